@@ -33,6 +33,8 @@ LAYERS = {
     "config": ("decentral.config", "decentral.user_code", "decentral.user_errors"),
     "topology": ("decentral.topology",),
     "interface": ("decentral.fused", "decentral.fused_loops", "decentral.interface", "decentral.peer"),
+    "optim": ("decentral.optim",),
+    "nn": ("decentral.nn",),
     "compression": ("decentral.compression",),
     "algorithms": ("decentral.algorithms",),
     "transport": ("decentral.transport",),

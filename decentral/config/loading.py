@@ -209,7 +209,7 @@ def _find_empty_or_repeated_methods(experiment: Experiment) -> Iterator[Fault]:
     for key in ("compare", "baselines"):
         for index, method in enumerate(getattr(experiment, key)):
             path: KeyPath = (key, index)
-            if not (method.algorithm or method.topology or method.optimizer or method.participation):
+            if all(value is None for name, value in method if name != "label"):
                 yield Fault(path, "names nothing to compare; required: at least one of algorithm, topology, optimizer")
             if method.label in labels:
                 other = format_key_path(labels[method.label])

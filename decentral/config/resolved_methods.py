@@ -1,11 +1,12 @@
 """The methods of an experiment with complete settings and labels: its own, those in `compare`, and the baselines."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from decentral.config import Algorithm, Experiment, Method, Optimizer, OwnCode, Section, Topology
+from decentral.config.local_training import LocalTraining
 from decentral.config.participation import Participation
 
 
@@ -25,6 +26,7 @@ class ResolvedMethod:
     optimizer: Optimizer
     baseline: bool
     participation: Participation | None = None
+    local_training: LocalTraining = field(default_factory=LocalTraining)
 
 
 def resolve_methods(experiment: Experiment) -> list[ResolvedMethod]:
@@ -38,6 +40,7 @@ def resolve_methods(experiment: Experiment) -> list[ResolvedMethod]:
             optimizer=entry.optimizer or experiment.optimizer,
             baseline=index > len(experiment.compare),
             participation=_resolve_participation(entry, experiment, index > len(experiment.compare)),
+            local_training=LocalTraining.resolve(entry, experiment),
         )
         for index, entry in enumerate(entries)
     ]
@@ -152,9 +155,21 @@ def _collect_settings(method: ResolvedMethod) -> dict[str, Any]:
             "schedule": schedule,
         }
         settings |= graph.options
+    settings |= describe_local_training(method.local_training)
     rate = " ".join(describe_learning_rate(method.optimizer)) or "constant"
     optimizer = {"optimizer": method.optimizer.name, "lr": method.optimizer.lr, "rate": rate}
     return {**settings, **optimizer, **method.optimizer.options}
+
+
+def describe_local_training(training: LocalTraining) -> dict[str, str]:
+    """Describe each section that is given by its name and non-default options, by key."""
+
+    def describe(section: Any) -> str:
+        if isinstance(section, list):
+            return " + ".join(map(describe, section)) or "none"
+        return " ".join([section.name, *given(section, *(key for key in type(section).model_fields if key != "name"))])
+
+    return {key: describe(section) for key, section in training.sections.items() if section is not None}
 
 
 def describe_learning_rate(optimizer: Optimizer) -> list[str]:

@@ -167,6 +167,7 @@ def write_run_description(
         "topology": method.topology.model_dump(mode="json"),
         "optimizer": method.optimizer.model_dump(mode="json"),
         "participation": method.participation.model_dump(mode="json") if method.participation else None,
+        **method.local_training.to_document(),
         "seed": seed,
         "root": str(experiment.folder.resolve()),
     }

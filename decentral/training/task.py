@@ -2,7 +2,7 @@
 
 import warnings
 from copy import deepcopy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from zlib import crc32
 
@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from decentral.config import Experiment, OwnCode
+from decentral.config.local_training import LocalTraining
 from decentral.data import loading, partition
 from decentral.data.feature_shift import FeatureShift, build_shift
 from decentral.data.minibatches import Batches, Minibatches, StoredBatches
@@ -30,7 +31,7 @@ from decentral.training.precision import FULL_PRECISION, Precision
 
 @dataclass(frozen=True, eq=False)
 class Task:
-    """What all methods of an experiment have in common for one seed."""
+    """What all methods of an experiment have in common for one seed, and the local training of one of them."""
 
     data: loading.Data
     shards: tuple[Tensor, ...]  # by node, indices of its training samples
@@ -44,6 +45,7 @@ class Task:
     metric: Metric | None = None  # a score of the user's own
     groups: tuple[ModelGroup, ...] = ()  # the largest model first; empty if all nodes have the same
     unlabeled: Tensor | None = None  # (M, ...) inputs that all nodes share
+    local_training: LocalTraining = field(default_factory=LocalTraining)  # of one method
 
     @cached_property
     def device(self) -> torch.device:

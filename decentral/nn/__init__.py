@@ -1,0 +1,1 @@
+"""Changes to a model that need nothing but torch: regularizers, sparsity, and weight matching."""
