@@ -32,6 +32,7 @@ ATTACKS = ("sign-flip", "alie", "foe", "mimic", "dissensus", "nan", "noise")
 OVERLAPPED = {"name": "dsgd", "order": "adapt-while-communicate"}
 PROTECTABLE: list[dict[str, Any]] = [
     *({"name": name} for name in ("dsgd", "qg-dsgdm", "qg-dadam", "decentlam", "epidemic", "delayed-dsgd")),
+    {"name": "local-descent", "every": 2},
     *({"name": name, "every": 2} for name in ("dsgd", "gasloc", "noloco")),
     OVERLAPPED,
     {"name": "slowmo", "every": 2, "average": "none"},

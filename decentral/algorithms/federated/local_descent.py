@@ -40,6 +40,10 @@ class LocalDescent(Algorithm):
     def allows_extra_gossip(self) -> bool:
         return True
 
+    @property
+    def allows_robust_aggregation(self) -> bool:
+        return True
+
     async def step(self, state: State, peer: Peer) -> Tensor:
         loss, gradient = await (peer.full_gradient(state.x) if self.needs_samples else peer.gradient(state.x))
         state.local.step(gradient)
