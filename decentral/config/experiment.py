@@ -9,6 +9,7 @@ from decentral.config.algorithms import Algorithm, Optimizer
 from decentral.config.clock import Clock, SlowTime
 from decentral.config.data import Data, Models, Partition, Shift
 from decentral.config.participation import Participation, ParticipationShorthand
+from decentral.config.regularizers import Regularizers
 from decentral.config.section import NameShorthand, OwnCode, Section
 from decentral.config.topology import Topology
 from decentral.errors import ConfigError
@@ -122,6 +123,8 @@ class Method(Section):
     optimizer: Annotated[Optimizer, NameShorthand] | None = None
     participation: Annotated[Participation, ParticipationShorthand] | None = None
     """Nodes that take part in this method; 1 for all."""
+    regularizers: Regularizers | None = None
+    """Regularizers of this method; `none` for none."""
 
 
 class Experiment(Section):
@@ -177,6 +180,8 @@ class Experiment(Section):
     partition, for all compared methods."""
     model: Models
     optimizer: Annotated[Optimizer, NameShorthand] = Optimizer()
+    regularizers: Regularizers | None = None
+    """Noise in the model's layers and penalties on its weights: one, or a list; none by default."""
     algorithm: Algorithm
     topology: Annotated[Topology, NameShorthand]
     participation: Annotated[Participation, ParticipationShorthand] | None = None

@@ -132,6 +132,8 @@ def _find_misread_values(raw: Any, value: Any, path: KeyPath = ()) -> Iterator[F
         yield Fault(
             path, f"found {format_value(raw)}; required: {'an integer' if isinstance(value, int) else 'a number'}"
         )
+    elif isinstance(raw, dict) and isinstance(value, list):  # one section in place of a list
+        yield from _find_misread_values(raw, value[0], path)
     elif isinstance(raw, dict):
         for key, item in raw.items():
             yield from _find_misread_values(item, value[key], (*path, key))

@@ -6,11 +6,14 @@ from typing import Any
 from pydantic_core import to_jsonable_python
 
 from decentral.config.experiment import Experiment, Method
+from decentral.config.regularizers import Regularizers
 
 
 @dataclass(frozen=True)
 class LocalTraining:
     """The sections of one method. Each field is a key of both `Experiment` and `Method`, and None if neither has it."""
+
+    regularizers: Regularizers | None = None
 
     @classmethod
     def resolve(cls, entry: Method, experiment: Experiment) -> "LocalTraining":

@@ -20,7 +20,7 @@ from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.drivers.dry_run import DryRun
 from decentral.errors import ConfigError
 from decentral.experiment.gradient_times import read_gradient_seconds
-from decentral.experiment.local_training import add_local_training
+from decentral.experiment.local_training import add_local_training, check_local_training
 from decentral.experiment.participation import adapt_method, add_participation, build_server_graph
 from decentral.experiment.private_setup import select_diagnostics, set_up_privacy
 from decentral.experiment.separate_models import bind_to_models, has_averaged_model
@@ -233,6 +233,7 @@ def prepare(
         experiment.rounds, experiment.evaluate_every, experiment.duration_s, experiment.evaluate_every_s
     )
     shared = add_local_training(shared or build_task(experiment, seed), method)
+    check_local_training(shared, algorithm, method)
     diagnostics = select_diagnostics(algorithm, experiment)
     space = Space(shared.parameter_count, shared.dtype, shared.layout)
     algorithm = _bind_to_task(algorithm, shared, experiment, method, diagnostics)

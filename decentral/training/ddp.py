@@ -19,6 +19,7 @@ from decentral.training.ddp_shared_memory import GradientAverager
 from decentral.training.loop import EvaluateFunction, PendingLosses, TrainingSchedule
 from decentral.training.objective import flat_parameters
 from decentral.training.precision import FULL_PRECISION, Precision
+from decentral.training.regularizers import PenaltyFunction
 from decentral.training.stragglers import Straggler
 from decentral.training.task import Task
 from decentral.transport.devices import synchronize
@@ -51,6 +52,7 @@ def train_ddp(
     """
     node = world.rank
     batches = task.build_batches(node)
+    penalty = task.regularize(module)
     torch.manual_seed(batches.integer_seed("forward"))  # dropout draws from torch's global generator
     with ddp_group(world, epoch) as averager:
         model = communication.build(module, straggler, averager)
@@ -64,7 +66,7 @@ def train_ddp(
             local.begin_round(optimizer, round)
             with straggler.slow_step() if straggler else nullcontext():
                 loss = run_pytorch_step(
-                    model, optimizer, batches, task.data.loss, task.precision, communication.every, round
+                    model, optimizer, batches, task.data.loss, task.precision, communication.every, round, penalty
                 )
             pending_losses.add(round, {node: loss.detach()})
             if schedule.is_evaluation_due(round):
@@ -83,12 +85,14 @@ def run_pytorch_step(
     precision: Precision = FULL_PRECISION,
     every: int = 1,
     round: int = 0,
+    penalty: PenaltyFunction | None = None,
 ) -> Tensor:
     """Run one round of an ordinary PyTorch loop, and return the minibatch loss `()`.
 
     Args:
         every: number of minibatches whose mean gradient takes a step; DDP averages it over the ranks only then.
         round: number of this minibatch, from 0.
+        penalty: is added to the loss for the backward pass only.
     """
     inputs, targets = batches.next()
     is_last = (round + 1) % every == 0
@@ -97,7 +101,7 @@ def run_pytorch_step(
     with nullcontext() if is_last else model.no_sync():  # type: ignore[operator]
         with precision.autocast(inputs.device):
             loss = loss_of(model(inputs), targets)
-        precision.run_backward(loss)
+        precision.run_backward(loss + penalty() if penalty else loss)
     if is_last:
         gradients = [parameter.grad for parameter in model.parameters() if parameter.grad is not None]
         precision.unscale_(gradients)

@@ -54,6 +54,9 @@ class Objective:
         loss: computes the mean loss of a minibatch from outputs and targets.
         samples: loads all inputs and targets of the node, if that is possible.
         unlabeled: loads the samples that all nodes share, if there are any.
+
+    Attributes:
+        penalty: its gradient is added to that of `loss`; its value is not part of the reported loss.
     """
 
     def __init__(
@@ -67,6 +70,7 @@ class Objective:
     ) -> None:
         self.layout = build_layout(module)
         self.module, self.loss, self.batches, self._precision = module, loss, batches, precision
+        self.penalty: Callable[[], Tensor] | None = None
         self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._forward_seed = batches.integer_seed("forward") >> 1
         self._views = ParameterViews(self._parameters, self.layout)
@@ -127,7 +131,7 @@ class Objective:
         try:
             with self._precision.autocast(at.device):
                 value = (loss or self.loss)(module(batch.inputs), batch.targets)
-            self._precision.run_backward(value)
+            self._precision.run_backward(value + self.penalty() if self.penalty and loss is None else value)
         except Exception as error:
             raise ConfigError(f"the model failed in training: {describe_error(error)}") from error
         self._precision.unscale_([gradient])

@@ -27,6 +27,7 @@ from decentral.training.metric import Metric, load_metric
 from decentral.training.model_groups import ModelGroup, build_model_groups, count_parameters
 from decentral.training.objective import Objective, build_layout, flat_parameters
 from decentral.training.precision import FULL_PRECISION, Precision
+from decentral.training.regularizers import PenaltyFunction, regularize
 
 
 @dataclass(frozen=True, eq=False)
@@ -152,9 +153,15 @@ class Task:
         own = self.for_node(node)
         samples = load_samples if self.data.stream is None else None
         unlabeled = None if self.unlabeled is None else load_unlabeled
-        return Objective(
+        objective = Objective(
             own.build_module(), own.data.loss, self.build_batches(node), self.precision, samples, unlabeled
         )
+        objective.penalty = own.regularize(objective.module)
+        return objective
+
+    def regularize(self, module: nn.Module) -> PenaltyFunction | None:
+        """Add the regularizers' noise to a copy of the initial model in place, and return their penalty, if any."""
+        return regularize(module, self.initial_model, self.local_training.regularizers)
 
     @property
     def dtype(self) -> torch.dtype:

@@ -1,0 +1,68 @@
+"""The sections of `regularizers:`: noise in a model's layers, and penalties on its weights."""
+
+from typing import Annotated, Any, Literal
+
+from pydantic import BeforeValidator, Discriminator, Field, Tag
+
+from decentral.config.section import NameShorthand, Section, get_tag
+
+
+def _expand_names(raw: Any) -> Any:
+    """Read a single name as a list, and numbers as the names that the layers of a Sequential have."""
+    names = [raw] if isinstance(raw, str | int) else raw
+    return [str(name) if isinstance(name, int) else name for name in names] if isinstance(names, list) else names
+
+
+class GhostNoise(Section):
+    """The noise that BatchNorm has with small batches, in training only (Kosson, Fan and Jaggi 2023)."""
+
+    name: Literal["ghost-noise"]
+    size: int = Field(16, ge=1, le=4096)
+    """Samples in a ghost batch; fewer give more noise."""
+    eps: float = Field(1e-3, gt=0)
+    """Number added to the variances."""
+    shift: bool = True
+    """Whether channels are shifted."""
+    scale: bool = True
+    """Whether channels are scaled."""
+    after: Annotated[list[str], Field(min_length=1), BeforeValidator(_expand_names)] | None = None
+    """Names of the layers whose outputs get noise, with * for any text. By default all normalization layers; in a model
+    without any, all linear and convolution layers but the last."""
+
+
+class Spectral(Section):
+    """A penalty on the change of each layer's largest singular value (Lewandowski et al. 2025)."""
+
+    name: Literal["spectral"]
+    strength: float = Field(1e-3, gt=0)
+    """Factor of the penalty."""
+    toward: Literal["start", "one"] = "start"
+    """Target: the values of the initial model; or 1, and 0 for biases, as in the paper."""
+    iterations: int | None = Field(8, ge=1)
+    """Iterations of the power method for each gradient; null for exact singular values."""
+
+
+class Wasserstein(Section):
+    """A penalty on the change of the distribution of each parameter's numbers (Lewandowski et al. 2023)."""
+
+    name: Literal["wasserstein"]
+    strength: float = Field(1e-3, gt=0)
+    """Factor of the penalty."""
+
+
+def _expand_list(raw: Any) -> Any:
+    if raw == "none":
+        return []
+    return [raw] if isinstance(raw, str | dict) else raw
+
+
+Regularizer = Annotated[
+    Annotated[GhostNoise, Tag("ghost-noise")]
+    | Annotated[Spectral, Tag("spectral")]
+    | Annotated[Wasserstein, Tag("wasserstein")],
+    Discriminator(get_tag),
+    NameShorthand,
+]
+
+Regularizers = Annotated[list[Regularizer], BeforeValidator(_expand_list)]
+"""A list of regularizers; a single one, or `none`, may stand for it."""
