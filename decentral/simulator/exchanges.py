@@ -1,4 +1,4 @@
-"""Exchanges and all-reduces in virtual time, computed beside the lockstep simulator, which computes the models."""
+"""Exchanges and collectives in virtual time, computed beside the lockstep simulator, which computes the models."""
 
 from collections.abc import Generator, Mapping
 from math import inf
@@ -15,6 +15,7 @@ from decentral.interface.peer import (
     Effect,
     Exchange,
     ExchangeMessages,
+    Gather,
     Mix,
     Post,
     Ticket,
@@ -33,7 +34,7 @@ class ExchangeSimulator(DriverWrapper):
         self._arrivals: dict[tuple[int, int, tuple[int, int]], float] = {}  # by sender, receiver, (round, exchange)
         self._posted: dict[Ticket, tuple[ExchangeMessages, tuple[int, int]]] = {}
         self._sums: dict[tuple[tuple[int, ...], int], list[float]] = {}  # when each node began, by members and number
-        self._reduced: dict[int, int] = {}  # all-reduces by each node, in this round
+        self._reduced: dict[int, int] = {}  # collectives by each node, in this round
 
     def read_clock(self) -> float:
         return self._time.elapsed_s
@@ -65,8 +66,9 @@ class ExchangeSimulator(DriverWrapper):
     def _begin_effect(self, node: int, effect: Effect[Any], round: int) -> Any:
         """Record what a node sends and what it waits for."""
         now_s = self._time.now_s[node]
-        if isinstance(effect, AllReduce):
-            members = resolve_members(effect, node, len(self.hosted_nodes))
+        if isinstance(effect, AllReduce | Gather):
+            nodes = len(self.hosted_nodes)
+            members = resolve_members(effect, node, nodes) if isinstance(effect, AllReduce) else tuple(range(nodes))
             key = members, self._reduced[node]
             self._reduced[node] += 1
             self._sums.setdefault(key, []).append(now_s)
@@ -96,6 +98,10 @@ class ExchangeSimulator(DriverWrapper):
             case AllReduce(x=x):
                 members, _ = pending
                 self._time.now_s[node] = max(self._sums[pending]) + self._time.all_reduce_s(members, x.nbytes)
+            case Gather(payload=payload):  # as the second half of an all-reduce, which spreads one part of each node
+                members, _ = pending
+                nbytes = len(members) * (HEADER_BYTES + payload_bytes(payload))
+                self._time.now_s[node] = max(self._sums[pending]) + self._time.all_reduce_s(members, nbytes) / 2
 
     def _wait(self, node: int, messages: ExchangeMessages, exchange: tuple[int, int]) -> None:
         arrivals_s = [self._arrivals.pop((sender, node, exchange)) for sender in messages.sources]

@@ -12,9 +12,10 @@ from decentral.algorithms import ALGORITHMS, TOKEN_METHODS
 from decentral.drivers.driver import Driver
 from decentral.drivers.lockstep import DeadlockError, LockstepDriver
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.peer import Gradient, LossAndGradient, Message, Payload, Receive, Send
+from decentral.interface.peer import Gradient, LossAndGradient, Message, Payload, Peer, Receive, Send
 from decentral.seeding import build_generator
 from decentral.simulator import ExchangeSimulator, Intervals, MessageSimulator, SimulatedLink, Slowdowns, VirtualTime
+from decentral.transport.frames import HEADER_BYTES
 from tests.contract.problems import DIMENSION, Quadratics, graph
 from tests.contract.runs import Run, play, same, sgd, simulate
 
@@ -199,3 +200,13 @@ def test_an_all_reduce_waits_for_all_and_takes_its_hops() -> None:
     time = VirtualTime([1.0, 2.0, 1.0, 1.0], lambda i, j: SimulatedLink(0.25, 1e3))
     run(ALGORITHMS["allreduce"](local=sgd(0.05)), "path-4", 3, time)
     assert time.elapsed_s == pytest.approx(3 * (2.0 + 6 * (0.25 + VECTOR / 4 / 1e3)))
+
+
+def test_a_gather_waits_for_all_and_takes_its_hops() -> None:
+    class Gathering(ALGORITHMS["allreduce"]):
+        async def average(self, x: Tensor, peer: Peer) -> Tensor:
+            return (await peer.gather((x.clone(),)))[0][0].clone()
+
+    time = VirtualTime([1.0, 2.0, 1.0, 1.0], lambda i, j: SimulatedLink(0.25, 1e3))
+    run(Gathering(local=sgd(0.05)), "path-4", 3, time)
+    assert time.now_s == pytest.approx([3 * (2.0 + 3 * (0.25 + (HEADER_BYTES + VECTOR) / 1e3))] * 4)
