@@ -22,6 +22,7 @@ _MODULES = {
     ),
     "decentral.interface": ("Algorithm", "Peer", "State"),
     "decentral.wrapping.api": (
+        "agree_on_batch_size",
         "evaluate_averaged",
         "init",
         "join",

@@ -14,6 +14,7 @@ from decentral.errors import PreemptedError as PreemptedError
 from decentral.interface.algorithm import Algorithm as Algorithm
 from decentral.interface.algorithm import State as State
 from decentral.interface.peer import Peer as Peer
+from decentral.wrapping.api import agree_on_batch_size as agree_on_batch_size
 from decentral.wrapping.api import evaluate_averaged as evaluate_averaged
 from decentral.wrapping.api import init as init
 from decentral.wrapping.api import join as join

@@ -35,7 +35,7 @@ from decentral.results.reading import read_comparison, read_evaluations
 from decentral.results.summary import describe_metric
 from decentral.topology.drawing.picture import Picture
 
-NODE_CURVES = ("node_accuracy", "node_test_loss", "node_metric", "bytes_sent")
+NODE_CURVES = ("node_accuracy", "node_test_loss", "node_metric", "bytes_sent", "batch_sizes", "samples")
 """Curves with one number for each node."""
 
 

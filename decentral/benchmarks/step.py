@@ -25,6 +25,7 @@ from decentral.config import Experiment
 from decentral.config.resolved_methods import resolve_methods
 from decentral.drivers.driver import Driver, all_reduce_bytes
 from decentral.errors import ConfigError
+from decentral.experiment.batch_setup import report_first_size
 from decentral.experiment.preparation import PreparedRun, prepare_all
 from decentral.experiment.run import build_driver, experiment_digest
 from decentral.experiment.transport_names import gather_transports
@@ -253,7 +254,8 @@ def _remove_communication(prepared: PreparedRun) -> PreparedRun:
 
 
 def _gossip(stack: ExitStack, world: World, prepared: PreparedRun, epoch: int, run: int) -> Subject:
-    node, objective = world.rank, prepared.task.build_objective(world.rank)
+    report_first_size(prepared.task)
+    node, objective = world.rank, replace(prepared.task, batch_policy=None).build_objective(world.rank)
     driver = stack.enter_context(closing(build_driver(world, prepared, objective.gradient, run, epoch)))
     peer, algorithm = prepared.build_peer(node), prepared.algorithm
     assert algorithm is not None

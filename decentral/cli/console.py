@@ -103,6 +103,8 @@ def format_evaluation(evaluation: "Evaluation") -> str:
     """Format an evaluation as one line."""
     worst = f" (worst node {min(evaluation.accuracies):.4f})" if evaluation.accuracies else ""
     scores = f"{_score(evaluation)}{worst}{_own_metric(evaluation)}"
+    if sizes := [size for size in evaluation.batch_sizes or () if size is not None]:
+        scores += f"  batch {min(sizes)}" + (f" to {max(sizes)}" if max(sizes) > min(sizes) else "")
     if not evaluation.has_averaged_model:
         return f"round {evaluation.round}  loss {_number(evaluation.loss)}  mean {scores}  {evaluation.seconds:.1f} s"
     return (

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Union
 
 from pydantic import Discriminator, Field, Tag
 
+from decentral.config.batch_sizes import BatchScaling
 from decentral.config.options import MethodSection, Registered
 from decentral.config.rates import Constant, LearningRate
 from decentral.config.section import OWN_CODE, NameShorthand, OpenSection, OwnCode, get_tag
@@ -19,6 +20,8 @@ class Optimizer(OpenSection):
     """Learning rate."""
     schedule: LearningRate = Constant()
     """Schedule of the learning rate over the rounds: constant, step, cosine or linear, each after a warm-up."""
+    batch_scaling: Annotated[BatchScaling, NameShorthand] | None = None
+    """Rule by which the learning rate follows the batch size; by default it does not."""
 
 
 CONTROL = "consensus-control"

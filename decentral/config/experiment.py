@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 from pydantic import Field, PrivateAttr
 
 from decentral.config.algorithms import Algorithm, Optimizer
+from decentral.config.batch_sizes import AdaptiveBatch
 from decentral.config.clock import Clock, SlowTime
 from decentral.config.data import Data, Models, Partition, Shift
 from decentral.config.participation import Participation, ParticipationShorthand
@@ -125,6 +126,8 @@ class Method(Section):
     """Nodes that take part in this method; 1 for all."""
     regularizers: Regularizers | None = None
     """Regularizers of this method; `none` for none."""
+    adaptive_batch: AdaptiveBatch | None = None
+    """Growth of the batches of this method; none for a fixed size."""
 
 
 class Experiment(Section):
@@ -138,6 +141,8 @@ class Experiment(Section):
     """Rounds to train; in a round every node takes one step."""
     batch_size: Annotated[int, Field(ge=1)] | Annotated[list[Annotated[int, Field(ge=1)]], Field(min_length=1)] = 32
     """Samples per node and step; a list has one number for each node."""
+    adaptive_batch: AdaptiveBatch | None = None
+    """Rule by which batches grow from `batch_size`; by default they do not."""
     seeds: list[Annotated[int, Field(ge=0, lt=2**31)]] = Field([0], min_length=1)
     """Seeds of `speedup`, one run each; `train` and `simulate` use the first."""
     evaluate_every: int = Field(10, ge=1)

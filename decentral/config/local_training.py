@@ -5,6 +5,7 @@ from typing import Any
 
 from pydantic_core import to_jsonable_python
 
+from decentral.config.batch_sizes import AdaptiveBatch
 from decentral.config.experiment import Experiment, Method
 from decentral.config.regularizers import Regularizers
 
@@ -14,6 +15,7 @@ class LocalTraining:
     """The sections of one method. Each field is a key of both `Experiment` and `Method`, and None if neither has it."""
 
     regularizers: Regularizers | None = None
+    adaptive_batch: AdaptiveBatch | None = None
 
     @classmethod
     def resolve(cls, entry: Method, experiment: Experiment) -> "LocalTraining":

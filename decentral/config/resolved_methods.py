@@ -158,6 +158,8 @@ def _collect_settings(method: ResolvedMethod) -> dict[str, Any]:
     settings |= describe_local_training(method.local_training)
     rate = " ".join(describe_learning_rate(method.optimizer)) or "constant"
     optimizer = {"optimizer": method.optimizer.name, "lr": method.optimizer.lr, "rate": rate}
+    if (scaling := method.optimizer.batch_scaling) is not None:
+        optimizer["batch_scaling"] = " ".join([scaling.name, *given(scaling, "reference")])
     return {**settings, **optimizer, **method.optimizer.options}
 
 

@@ -192,6 +192,11 @@ class RankDriver(Driver):
         back, self._has_returned = self.membership.rejoin(), True
         return back
 
+    @property
+    def linked_nodes(self) -> tuple[int, ...]:
+        """The nodes that the hosted one has a link to, ascending."""
+        return tuple(sorted(self._neighbors.links))
+
     def begin_round(self, round: int) -> None:
         """Begin a round, whose effects `answer` answers and whose answers `end_round` releases."""
         self._neighbors.round = round

@@ -19,6 +19,7 @@ from decentral.config.clock import SlowTime
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.drivers.dry_run import DryRun
 from decentral.errors import ConfigError
+from decentral.experiment.batch_setup import scale_learning_rate, set_up_batches
 from decentral.experiment.gradient_times import read_gradient_seconds
 from decentral.experiment.local_training import add_local_training, check_local_training
 from decentral.experiment.participation import adapt_method, add_participation, build_server_graph
@@ -184,10 +185,11 @@ class PreparedRun:
         """
         assert self.algorithm is not None
         peer, dry = self.build_peer(node), DryRun(self.nodes)
+        begin = self.task.batch_policy.imitate_step if self.task.batch_policy else begin_step
         try:
             state = self.algorithm.init(self.meta_vector(node), peer)
             for peer.round in range(min(self.training_schedule.rounds, DRY_ROUNDS)):
-                dry.advance(begin_step(self.algorithm, state, peer))
+                dry.advance(begin(self.algorithm, state, peer))
         except Exception as error:
             if not is_user_method(self.method):
                 raise
@@ -213,7 +215,7 @@ def prepare(
         ConfigError: an error in the experiment, its files or the user's code.
         MissingEnvironmentError: a package is missing.
     """
-    local = build_optimizer_factory(method.optimizer, experiment.rounds)
+    local = scale_learning_rate(build_optimizer_factory(method.optimizer, experiment.rounds), method, experiment)
     if experiment.duration_s is None:
         report_late_changes(method.optimizer, experiment.rounds)
     if experiment.tune is None:  # tuning replaces all learning rates
@@ -234,6 +236,7 @@ def prepare(
     )
     shared = add_local_training(shared or build_task(experiment, seed), method)
     check_local_training(shared, algorithm, method)
+    shared = set_up_batches(shared, algorithm, local, method)
     diagnostics = select_diagnostics(algorithm, experiment)
     space = Space(shared.parameter_count, shared.dtype, shared.layout)
     algorithm = _bind_to_task(algorithm, shared, experiment, method, diagnostics)

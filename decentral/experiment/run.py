@@ -29,6 +29,7 @@ from decentral.errors import (
     LostNeighborError,
     PreemptedError,
 )
+from decentral.experiment.batch_meter import BatchMeter
 from decentral.experiment.evaluation import EvaluationCallback, Evaluator
 from decentral.experiment.node_evaluation import NodeEvaluator
 from decentral.experiment.preparation import PreparedRun, check_simulatable, check_transport_support, is_user_method
@@ -46,8 +47,10 @@ from decentral.timeline import Timeline
 from decentral.tracing.recording import TraceSettings, record_timeline
 from decentral.training.asynchronous_loop import train_asynchronously
 from decentral.training.averaged_model import TrainedModules
+from decentral.training.batch_agreement import is_size
 from decentral.training.cpu_share import limit_cpu
 from decentral.training.ddp import train_ddp
+from decentral.training.ddp_batches import DDPBatches
 from decentral.training.ddp_communication import DDPCommunication
 from decentral.training.initial_model import broadcast_initial_model
 from decentral.training.loop import EvaluateFunction, HostedNodes, train
@@ -88,6 +91,7 @@ def simulate(
             driver = build_simulator(gradients, prepared.algorithm, None)
         else:
             time = build_virtual_time(clock, prepared.nodes, prepared.task.seed, prepared.folder, log)
+            time.work = {n: own.adaptive_batches.count_work for n, own in objectives.items() if own.adaptive_batches}
             surviving = prepared.topology if prepared.survives else None
             driver = build_simulator(gradients, prepared.algorithm, time, clock.starving, surviving)
         with wrap_user_errors(prepared):
@@ -226,8 +230,8 @@ def build_driver(
     driver = world.build_driver(prepared.topology, gradient, run, epoch, largest, timeline, waits, push_bytes)
     if driver.membership is not None and (algorithm := prepared.algorithm) is not None:
         x, peer = prepared.meta_vector(), prepared.build_peer(world.rank)
-        driver.membership.decode = lambda payload, round: algorithm.decode_payload(
-            payload, x, replace(peer, round=round)
+        driver.membership.decode = lambda payload, round: (
+            payload if is_size(payload) else algorithm.decode_payload(payload, x, replace(peer, round=round))
         )
         driver.membership.on_link_closed = log_link
     return driver
@@ -261,7 +265,8 @@ def _train_and_evaluate(
     peers = {node: prepared.build_peer(node) for node in objectives}
     modules = {node: objective.module for node, objective in objectives.items()}
     algorithm, schedule = prepared.algorithm, prepared.training_schedule
-    observe = omit_withheld_loss(algorithm, observe)
+    meter = BatchMeter(driver, {node: own.adaptive_batches for node, own in objectives.items()}, observe)
+    observe = omit_withheld_loss(algorithm, meter.observe)
     hub = HUB if isinstance(algorithm, HubMethod | ServerMethod) else None
     evaluator = Evaluator(
         prepared.task, driver, modules, observe, prepared.diagnostics, prepared.topology, schedule, hub
@@ -270,6 +275,7 @@ def _train_and_evaluate(
     evaluate: EvaluateFunction = evaluator
     if not has_averaged_model(algorithm, prepared.task):
         evaluate = NodeEvaluator(prepared.task, driver, objectives, observe, prepared.diagnostics)
+    evaluate = meter.gather_before(evaluate)
     if rank_run and rank_run.timeline is not None:
         evaluate = rank_run.timeline.time_calls("evaluate", evaluate)
     if rank_run and rank_run.world.transport.survive:
@@ -330,21 +336,25 @@ def _train_with_ddp(
 ) -> TrainedModules:
     module, node = prepared.task.build_module(), world.rank
     task, local = prepared.task, prepared.optimizer_factory
+    adaptive = DDPBatches(task, module, driver) if task.batch_policy else None
+    meter = BatchMeter(driver, {node: adaptive}, observe)
     evaluator = Evaluator(
-        task, driver, {node: module}, observe, prepared.diagnostics, schedule=prepared.training_schedule
+        task, driver, {node: module}, meter.observe, prepared.diagnostics, schedule=prepared.training_schedule
     )
-    evaluate: EvaluateFunction = evaluator
+    evaluate = meter.gather_before(evaluator)
     if timeline is not None:
         evaluate = timeline.time_calls("evaluate", evaluate)
         task, local = trace_ddp(task, local, module, timeline)
     communication = DDPCommunication(prepared.method.algorithm, prepared.task, world.size)
 
     def measure(round: int, *args: Any) -> None:
-        driver.bytes_sent[node] = communication.count_bytes(round)
+        driver.bytes_sent[node] = communication.count_bytes(round) + (adaptive.bytes_sent if adaptive else 0)
         evaluate(round, *args)
 
     straggler = prepared.build_straggler(node)
-    train_ddp(module, task, local, world, epoch, prepared.training_schedule, measure, communication, straggler)
+    train_ddp(
+        module, task, local, world, epoch, prepared.training_schedule, measure, communication, straggler, adaptive
+    )
     trained = TrainedModules({node: module})
     trained.averaged_model = evaluator.averaged_model
     trained.transport = gather_transports(driver, [communication.transport] if communication.transport else [])

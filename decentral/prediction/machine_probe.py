@@ -3,6 +3,7 @@
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from statistics import median
 from threading import Thread
 from time import perf_counter
@@ -40,7 +41,7 @@ def probe_machine(ranks: int, threads: int, model_bytes: int, alone: bool) -> Ma
 def measure_step_seconds(prepared: PreparedRun) -> float:
     """Measure the median time of one step without communication: gradient and local optimizer."""
     node = prepared.task.groups[0].nodes[0] if prepared.task.groups else 0  # one with the largest model
-    x, objective = prepared.task.initial_vector(), prepared.task.build_objective(node)
+    x, objective = prepared.task.initial_vector(), replace(prepared.task, batch_policy=None).build_objective(node)
     local = prepared.optimizer_factory.bind(x, objective.layout)
     times = []
     for _ in range(2 + _REPETITIONS):

@@ -7,6 +7,7 @@ import torch
 from decentral.algorithms.asynchronous.ad_psgd import ADPSGD
 from decentral.data.stored_samples import StoredColumn
 from decentral.drivers.driver import all_reduce_bytes
+from decentral.experiment.batch_setup import report_first_size
 from decentral.experiment.preparation import DRY_ROUNDS, PreparedRun
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.prediction import token_traffic
@@ -25,7 +26,9 @@ def bytes_per_round(prepared: PreparedRun, node: int) -> float:
     """
     if prepared.algorithm is None:
         communication = DDPCommunication(prepared.method.algorithm, prepared.task, prepared.nodes)
-        return communication.count_bytes(DRY_ROUNDS * communication.every) / (DRY_ROUNDS * communication.every)
+        every = prepared.task.batch_policy and prepared.task.batch_policy.agree_every
+        sizes = all_reduce_bytes(torch.empty(prepared.nodes), prepared.nodes) / every if every else 0
+        return communication.count_bytes(DRY_ROUNDS * communication.every) / (DRY_ROUNDS * communication.every) + sizes
     if token_traffic.is_token_method(prepared):
         return token_traffic.bytes_per_round(prepared)[node]
     if isinstance(prepared.algorithm, ADPSGD):
@@ -48,6 +51,7 @@ def _bytes_of_pairs(algorithm: ADPSGD, prepared: PreparedRun, node: int) -> floa
 
 def predict_step(prepared: PreparedRun, setting: Setting) -> Prediction:
     """Predict the time of a step: of the slowest node in each round, beyond `MAX_DRY_RUNS` nodes of the busiest one."""
+    report_first_size(prepared.task)
     if prepared.algorithm is None:
         return _predict_ddp(prepared, setting)
     if token_traffic.is_token_method(prepared):
@@ -73,9 +77,10 @@ def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
     shard = prepared.task.shards[node]
     data = prepared.task.data
     samples = sum(column[:1].nbytes for column in (data.train_inputs, data.train_targets))
-    held = len(shard)
+    held, policy = len(shard), prepared.task.batch_policy
     if isinstance(data.train_inputs, StoredColumn) or data.stream is not None:
         held = prepared.task.batch_sizes[node]  # the others are loaded when they are needed
+        held = policy.find_max_size(held, prepared.task.count_samples(node)) if policy else held
     degree = len(prepared.topology.neighbors(node)) if prepared.topology else 0
     algorithm, frame = _state_and_frame_bytes(prepared, node)
     return {

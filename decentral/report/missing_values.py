@@ -6,7 +6,7 @@ from decentral.report.quantities import NONE
 from decentral.results.comparison import MethodResult
 
 NOT_REACHED = "not reached"
-TARGET_FIELDS = ("rounds_to_target", "bytes_to_target", "seconds_to_target")
+TARGET_FIELDS = ("rounds_to_target", "bytes_to_target", "seconds_to_target", "samples_to_target")
 
 
 def count_missing(method: MethodResult, key: str) -> Counter[str]:
@@ -15,6 +15,8 @@ def count_missing(method: MethodResult, key: str) -> Counter[str]:
     Args:
         key: the number's field in `SeedResult`.
     """
+    if key == "samples_to_target" and key not in method.spread:  # they were not counted
+        return Counter()
     reason = NOT_REACHED if key in TARGET_FIELDS else classify_failure(method)
     return Counter(reason for run in method.per_seed if getattr(run, key) is None)
 

@@ -115,8 +115,23 @@ def select_columns(comparison: Comparison) -> list[Column]:
     """Select the columns: costs to the target if there is one, times if there is a clock, throughputs if unequal."""
     privacy = [EPSILON_COLUMN] if any(method.privacy for method in comparison.methods) else []
     every = select_scores(comparison) + privacy + (WHOLE_RUN if comparison.target is None else TO_TARGET)
+    every += _select_samples(comparison)
     columns = [column for column in every if comparison.clock != "none" or column.key not in NEEDS_A_CLOCK]
     return columns + _select_speedup(comparison) + ([THROUGHPUT_COLUMN] if has_throughputs(comparison) else [])
+
+
+def _select_samples(comparison: Comparison) -> list[Column]:
+    """Return the columns of batch sizes and samples if a method has them: its rounds are then no measure of work."""
+    if all(method.samples_per_node is None for method in comparison.methods):
+        return []
+    note = "Batch sizes and samples are means over the nodes, for methods with adaptive_batch."
+    if comparison.clock == "virtual":
+        note += " Virtual time leaves out what it costs to choose the sizes."
+    samples = Column("samples_to_target", "Samples to target", in_rounds, "lower")
+    if comparison.target is None:
+        samples = Column("samples_per_node", "Samples per node", in_rounds, None)
+    rate = [Column("samples_per_second", "Samples per second", in_rate, None)] if has_throughputs(comparison) else []
+    return [Column("final_batch_size", "Final batch size", in_rounds, None, note=note), samples, *rate]
 
 
 def _select_speedup(comparison: Comparison) -> list[Column]:

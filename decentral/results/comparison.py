@@ -120,6 +120,10 @@ class Evaluation(Document):
     """Progress of an asynchronous method, whose `round` is the nodes' mean number of steps; null for other methods."""
     tokens: list[TokenLocation] | None = None
     """Tokens at the end of a token method's run with `transport.survive`; null in all other lines."""
+    batch_sizes: list[int | None] | None = None
+    """Batch size of each node in its last step, null if the node failed; null without `adaptive_batch`."""
+    samples: list[int | None] | None = None
+    """The same of the samples in all of its minibatches so far."""
 
     @property
     def living_nodes(self) -> list[int]:
@@ -195,6 +199,13 @@ class SeedResult(Document):
     """Staleness of each node over the whole run, as in `AsynchronousProgress`; null unless it is asynchronous."""
     transport: str | None = None
     """What carried the messages, such as `shared memory`; null for simulated and failed runs and in older documents."""
+    final_batch_size: float | None = None
+    """Mean over the nodes that have trained; null without `adaptive_batch`, as are the numbers of samples."""
+    samples_per_node: float | None = None
+    """Mean samples in the minibatches of a node in the whole run."""
+    samples_to_target: float | None = None
+    samples_per_second: float | None = None
+    """Of the mean node; null without a clock."""
 
 
 class RepulsionSettings(Document):
@@ -256,6 +267,10 @@ class MethodResult(Document):
     bytes_per_node: float | None
     speedup_vs_allreduce: float | None
     speedup_vs_ddp: float | None
+    final_batch_size: float | None = None
+    samples_per_node: float | None = None
+    samples_to_target: float | None = None
+    samples_per_second: float | None = None
     speedup: Speedup | None = None
     """Null without a clock, a target or a baseline."""
     spread: dict[str, Spread]

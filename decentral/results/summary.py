@@ -32,6 +32,8 @@ MEASURES = (
 )
 METRIC_MEASURES = ("final_metric", "worst_node_metric")
 """Further ones of runs with a score of the user's own."""
+BATCH_MEASURES = ("final_batch_size", "samples_per_node", "samples_to_target", "samples_per_second")
+"""Further ones of runs with `adaptive_batch`."""
 
 
 def describe_metric(section: Metric | None) -> MetricDescription | None:
@@ -64,6 +66,7 @@ def summarize_run(
     """
     last = rows[-1] if rows and failure is None else None
     reached = next((row for row in rows if _reaches(row, target, metric)), None) if last else None
+    samples = _average_known(last.samples) if last else None
     return SeedResult(
         seed=seed,
         folder=folder,
@@ -84,7 +87,21 @@ def summarize_run(
         failure=failure,
         steps_per_second=compute_throughputs(last, steps_per_round) if last else None,
         staleness=last.free_run.staleness if last and last.free_run else None,
+        final_batch_size=_average_batch_size(last) if last else None,
+        samples_per_node=samples,
+        samples_to_target=_average_known(reached.samples) if reached else None,
+        samples_per_second=samples / last.seconds if samples and last and last.seconds else None,
     )
+
+
+def _average_known(counts: Sequence[int | None] | None) -> float | None:
+    known = [count for count in counts or () if count is not None]
+    return sum(known) / len(known) if known else None
+
+
+def _average_batch_size(row: Evaluation) -> float | None:
+    """Return the mean over the nodes that have drawn samples, which a hub has not."""
+    return _average_known([size for size, drawn in zip(row.batch_sizes or (), row.samples or (), strict=True) if drawn])
 
 
 def _find_worst(values: Sequence[float | None], metric: Metric) -> float | None:
@@ -137,6 +154,8 @@ def summarize_method(
 def compute_medians(runs: Sequence[SeedResult], metric: MetricDescription | None = None) -> dict[str, Any]:
     """Compute the fields of a `MethodResult` that summarize its seeds."""
     spread = {name: _spread(_read_values(runs, name), name) for name in MEASURES}
+    if any(run.samples_per_node is not None for run in runs):
+        spread |= {name: _spread(_read_values(runs, name), name, name.endswith("second")) for name in BATCH_MEASURES}
     if metric is not None:
         is_higher = metric.better == "higher"
         spread |= {name: _spread(_read_values(runs, name), name, is_higher) for name in METRIC_MEASURES}

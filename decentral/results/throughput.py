@@ -35,8 +35,8 @@ def summarize_throughput(runs: Sequence[SeedResult]) -> ThroughputSpread | None:
 
 
 def remove_throughputs(runs: Sequence[SeedResult]) -> list[SeedResult]:
-    """Remove the steps per second from runs that were simulated without a clock, whose seconds have no meaning."""
-    return [run.model_copy(update={"steps_per_second": None}) for run in runs]
+    """Remove the throughputs from runs that were simulated without a clock, whose seconds have no meaning."""
+    return [run.model_copy(update={"steps_per_second": None, "samples_per_second": None}) for run in runs]
 
 
 def has_unequal_speeds(experiment: Experiment, clock: ClockKind) -> bool:

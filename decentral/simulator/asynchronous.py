@@ -147,7 +147,7 @@ class AsynchronousSimulator(Simulator):
         match effect:
             case Computation():
                 answer = effect.ask(self._gradients[node])
-                until_s = self._time.gradient_end_s(node, at_s)
+                until_s = self._time.gradient_end_s(node, at_s, effect)
                 if until_s == inf:
                     self._waiting[node] = effect, at_s
                 self._queue.schedule(until_s, Phase.RESUME, node, partial(self._resume, node, answer))

@@ -3,9 +3,10 @@
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import Protocol
+from typing import Any, Protocol
 
 from decentral.drivers.lockstep import DeadlockError
+from decentral.interface.effects import Computation
 from decentral.simulator.all_reduces import compute_halving_s, compute_ring_s
 from decentral.simulator.event_log import EventLog, RecordedRun, Transfer
 from decentral.simulator.outages import Outages, Slowdowns, compute_end_s, next_up_s
@@ -46,6 +47,7 @@ class VirtualTime:
             message after the other, and receives one after the other.
         fastest_all_reduce: whether an all-reduce uses the faster of two algorithms, and not always a ring.
         recorded: log of an earlier run, whose times replace all of the above.
+        work: for nodes whose batches grow, returns how many times `gradient_s` a computation takes.
         now_s: time of each node.
     """
 
@@ -59,6 +61,7 @@ class VirtualTime:
     fastest_all_reduce: bool = False
     log: EventLog | None = None
     recorded: RecordedRun | None = None
+    work: Mapping[int, Callable[[Computation[Any]], int]] = field(default_factory=dict)
     now_s: list[float] = field(init=False)
     _free_s: dict[tuple[int, int], float] = field(default_factory=dict)  # when each link is free
     _up_s: dict[int, float] = field(default_factory=dict)  # when a node's connection can send the next message
@@ -81,7 +84,7 @@ class VirtualTime:
         """Time of the node that is furthest ahead."""
         return max(self.now_s)
 
-    def gradient_end_s(self, node: int, at_s: float) -> float:
+    def gradient_end_s(self, node: int, at_s: float, effect: Computation[Any] | None = None) -> float:
         """Return when a gradient that begins at `at_s` is finished; infinite for never."""
         number = self._gradients[node]
         self._gradients[node] += 1
@@ -89,6 +92,8 @@ class VirtualTime:
             until_s = self.recorded.gradient_end_s(node, number, at_s)
         else:
             work_s = self.gradient_s[node]
+            if effect is not None and node in self.work:
+                work_s *= self.work[node](effect)
             if node in self.factors:
                 work_s *= next(self.factors[node])
             slowdowns = [*self.slowdowns.get(node, ()), *self._standing.get(node, ())]
@@ -97,13 +102,13 @@ class VirtualTime:
             self.log.write_gradient(node, number, at_s, until_s)
         return until_s
 
-    def finite_gradient_end_s(self, node: int, at_s: float) -> float:
+    def finite_gradient_end_s(self, node: int, at_s: float, effect: Computation[Any] | None = None) -> float:
         """Return when a gradient is finished, for a node that all others wait for.
 
         Raises:
             DeadlockError: the gradient is never finished.
         """
-        until_s = self.gradient_end_s(node, at_s)
+        until_s = self.gradient_end_s(node, at_s, effect)
         if until_s == inf:
             raise DeadlockError(f"node {node} stands still for ever in a gradient that it began at {at_s:g} s")
         return until_s

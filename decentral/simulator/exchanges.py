@@ -88,7 +88,7 @@ class ExchangeSimulator(DriverWrapper):
     def _end_effect(self, node: int, effect: Effect[Any], answer: Any, pending: Any) -> None:
         match effect:
             case Computation():
-                self._time.now_s[node] = self._time.finite_gradient_end_s(node, self._time.now_s[node])
+                self._time.now_s[node] = self._time.finite_gradient_end_s(node, self._time.now_s[node], effect)
             case Post():
                 self._posted[answer] = pending
             case Collect(ticket=ticket):

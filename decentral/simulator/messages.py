@@ -98,7 +98,7 @@ class MessageSimulator(Simulator):
                 self._losses[node], self._time.now_s[node] = effect.loss, at_s
             case Computation():
                 answer = effect.ask(self._gradients[node])
-                self._schedule(self._time.finite_gradient_end_s(node, at_s), node, _Answer(answer))
+                self._schedule(self._time.finite_gradient_end_s(node, at_s, effect), node, _Answer(answer))
             case Send():
                 message, nbytes = self._messages.build_message(node, effect)
                 self._send(node, effect.to, message, nbytes, at_s)

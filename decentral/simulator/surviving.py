@@ -53,7 +53,7 @@ class SurvivingSimulator(Simulator):
     def _resume(self, node: int, answer: object, at_s: float) -> None:
         while not isinstance(effect := advance_step(self._steps[node], answer), FinishedStep):
             if isinstance(effect, Computation):
-                if (until_s := self._time.gradient_end_s(node, at_s)) == inf:
+                if (until_s := self._time.gradient_end_s(node, at_s, effect)) == inf:
                     self._waiting[node] = effect, at_s
                 self._queue.schedule(until_s, Phase.RESUME, node, partial(self._end_gradient, node, effect))
                 return

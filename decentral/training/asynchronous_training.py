@@ -184,10 +184,7 @@ class AsynchronousTraining(AsynchronousRun):
         ) or self._segments.is_requested():
             return None
         self._pace.on_round(step)
-        self._peers[node].round = step
-        self._states[node].local.begin_round(step)
-        self._objectives[node].begin_step()
-        return self._algorithm.step(self._states[node], self._peers[node])
+        return self._nodes.begin_step(node, self._states[node], step)
 
     def end_step(self, node: int, loss: Tensor, now_s: float) -> None:
         check_step(self._algorithm, self._states, self._models, {node: loss})

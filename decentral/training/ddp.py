@@ -14,6 +14,7 @@ from decentral.data.minibatches import Minibatches
 from decentral.errors import ConfigError, LostNeighborError
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.launch.world import World
+from decentral.training.ddp_batches import DDPBatches
 from decentral.training.ddp_communication import DDPCommunication
 from decentral.training.ddp_shared_memory import GradientAverager
 from decentral.training.loop import EvaluateFunction, PendingLosses, TrainingSchedule
@@ -42,6 +43,7 @@ def train_ddp(
     measure: EvaluateFunction,
     communication: DDPCommunication,
     straggler: Straggler | None = None,
+    adaptive: DDPBatches | None = None,
 ) -> None:
     """Train one rank's module with DDP, on the samples of the node with the same number.
 
@@ -51,8 +53,8 @@ def train_ddp(
         LostNeighborError: another rank failed or timed out.
     """
     node = world.rank
-    batches = task.build_batches(node)
     penalty = task.regularize(module)
+    batches = adaptive or task.build_batches(node)
     torch.manual_seed(batches.integer_seed("forward"))  # dropout draws from torch's global generator
     with ddp_group(world, epoch) as averager:
         model = communication.build(module, straggler, averager)
@@ -64,6 +66,8 @@ def train_ddp(
             schedule.on_round(round)
             began = perf_counter()
             local.begin_round(optimizer, round)
+            if adaptive is not None:
+                adaptive.begin_round(local, optimizer, round)
             with straggler.slow_step() if straggler else nullcontext():
                 loss = run_pytorch_step(
                     model, optimizer, batches, task.data.loss, task.precision, communication.every, round, penalty

@@ -39,6 +39,7 @@ class ModelSnapshot:
     seconds: float
     bytes_sent: int
     staleness: list[int]
+    batch_counts: tuple[int, int] | None = None  # of adaptive batches
 
 
 @dataclass
@@ -69,7 +70,7 @@ class DeferredEvaluation:
             self._evaluate_row(self._pending.pop(row))
 
     def _copy_node(self, node: int, seconds: float) -> ModelSnapshot:
-        state = self.states[node]
+        state, batches = self.states[node], self.objectives[node].adaptive_batches
         share = self.algorithm.weighted_model(state, self.peers[node])
         return ModelSnapshot(
             x=state.x.clone(),
@@ -80,6 +81,7 @@ class DeferredEvaluation:
             seconds=seconds,
             bytes_sent=self.driver.bytes_sent[node],
             staleness=self.algorithm.staleness(state),
+            batch_counts=None if batches is None else batches.counts,
         )
 
     def find_first_row(self, node: int) -> float:
@@ -117,6 +119,7 @@ class DeferredEvaluation:
         buffers = {node: self._swap_buffers(node, snapshot.buffers) for node, snapshot in snapshots.items()}
         self.driver.bytes_sent.update({node: snapshot.bytes_sent for node, snapshot in snapshots.items()})
         shares = {node: snapshot.share for node, snapshot in snapshots.items() if snapshot.share is not None}
+        counts = {node: snapshot.batch_counts for node, snapshot in snapshots.items() if snapshot.batch_counts}
         self.evaluate(
             round(sum(statistics.steps) / len(measured)),
             max(snapshot.seconds for snapshot in snapshots.values()),
@@ -124,6 +127,7 @@ class DeferredEvaluation:
             {node: snapshot.loss for node, snapshot in snapshots.items() if snapshot.loss is not None},
             *([shares] if shares else []),
             free=statistics,
+            **({"batch_counts": counts} if counts else {}),
         )
         self.driver.measure_without(())
         self.driver.bytes_sent.update(bytes_sent)

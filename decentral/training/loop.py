@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from decentral.drivers.driver import Driver, Simulator
+from decentral.drivers.driver import Driver, Simulator, Step
 from decentral.errors import DivergedError
 from decentral.fused import warm_up
 from decentral.interface.absence import begin_step
@@ -57,6 +57,15 @@ class HostedNodes:
     driver: Driver
     peers: Mapping[int, Peer]
     objectives: Mapping[int, Objective]
+
+    def begin_step(self, node: int, state: State, round: int) -> Step:
+        """Return a node's step of a round, with that round's learning rate and batch size."""
+        peer, objective = self.peers[node], self.objectives[node]
+        peer.round = round
+        state.local.begin_round(round)
+        objective.begin_step()
+        begin = begin_step if objective.adaptive_batches is None else objective.adaptive_batches.step
+        return begin(self.algorithm, state, peer)
 
 
 def train(
@@ -138,12 +147,8 @@ def train(
         boundary(round, snapshots)
         schedule.on_round(round)
         began = driver.read_clock()
-        for node in driver.hosted_nodes:
-            peers[node].round = round
-            states[node].local.begin_round(round)
-            objectives[node].begin_step()
         losses = driver.advance(
-            {node: begin_step(algorithm, states[node], peers[node]) for node in driver.hosted_nodes}, round
+            {node: nodes.begin_step(node, states[node], round) for node in driver.hosted_nodes}, round
         )
         check_step(algorithm, states, models, losses)
         pending_losses.add(round, losses)

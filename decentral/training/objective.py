@@ -13,6 +13,7 @@ from decentral.errors import ConfigError
 from decentral.interface.local_problem import Batch, LossFunction, UnlabeledSamples
 from decentral.interface.peer import Block, Computation, Layout, LossAndGradient
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
+from decentral.training.adaptive_batches import AdaptiveBatches
 from decentral.training.parameter_views import ParameterViews
 from decentral.training.precision import FULL_PRECISION, Precision
 from decentral.transport.devices import seed_generators
@@ -79,6 +80,7 @@ class Objective:
         self._samples = None if samples is None else cache(samples)
         self._unlabeled = None if unlabeled is None else cache(unlabeled)
         self._last_batch: Batch | None = None
+        self.adaptive_batches = batches if isinstance(batches, AdaptiveBatches) else None
 
     def begin_step(self) -> None:
         """Reuse the memory of the last step's gradients."""
@@ -86,7 +88,10 @@ class Objective:
 
     def gradient(self, at: Tensor, computation: Computation[Any] | None = None) -> Any:
         """Return the loss `()` and gradient `(d,)` of the next minibatch, or the answer to another computation."""
-        return self.differentiate(at, self.next_batch()) if computation is None else computation.compute(self)
+        answer = self.differentiate(at, self.next_batch()) if computation is None else computation.compute(self)
+        if self.adaptive_batches is not None:
+            self.adaptive_batches.observe(self.module)
+        return answer
 
     def next_batch(self) -> Batch:
         seed = self._forward_seed + self.batches.taken

@@ -26,7 +26,8 @@ class Snapshot:
         batches_taken: number of minibatches that the node has drawn.
         layout: position of each trained parameter in the flat vector `state.x`.
         tree: structure of the algorithm's State; its tensors are among `tensors`.
-        tensors: those of the State as `state.*`, and the module's buffers and frozen parameters as `module.*`.
+        tensors: those of the State as `state.*`, the module's buffers and frozen parameters as `module.*`, and the
+            state of adaptive batch sizes as `batches.*`.
         progress: `NodeProgress` of an asynchronous run, with tensors `course.*`; None in runs with rounds.
     """
 
@@ -65,7 +66,9 @@ class Snapshot:
         if progress is not None:  # nor has it this node's earlier models, or its links in virtual time
             module, name, fields = progress[kind]
             progress = {kind: [module, name, fields | {"kept": pack({}, "course")[0], "clock": None}]}
-        return replace(self, tree=tree, progress=progress)
+        # Sums of gradients are of this node's own samples.
+        tensors = {name: tensor for name, tensor in self.tensors.items() if not name.startswith("batches.sums.")}
+        return replace(self, tree=tree, tensors=tensors, progress=progress)
 
     def to_bytes(self) -> bytes:
         """Return everything, for another process."""
@@ -108,6 +111,8 @@ def capture(
     progress_tree, progress_tensors = pack(progress, "course", state.x.device)
     tensors |= progress_tensors
     tensors |= {f"module.{name}": tensor.detach().contiguous() for name, tensor in _untrained(objective.module).items()}
+    if objective.adaptive_batches is not None:
+        tensors |= {f"batches.{name}": tensor for name, tensor in objective.adaptive_batches.state_dict().items()}
     return Snapshot(round, seconds, bytes_sent, objective.batches.taken, objective.layout, tree, tensors, progress_tree)
 
 
@@ -127,6 +132,9 @@ def restore(snapshot: Snapshot, state: State, objective: Objective) -> None:
     for name, tensor in own.items():
         tensor.detach().copy_(saved[name])
     objective.batches.taken = snapshot.batches_taken
+    if objective.adaptive_batches is not None:
+        sizes = {key.removeprefix("batches."): t for key, t in snapshot.tensors.items() if key.startswith("batches.")}
+        objective.adaptive_batches.load_state_dict(sizes)
 
 
 def unshare_memory(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -23,6 +23,7 @@ from decentral.interface.local_problem import UnlabeledSamples
 from decentral.interface.peer import Layout
 from decentral.launch.own_device import resolve_own_device
 from decentral.seeding import derive_seed
+from decentral.training.adaptive_batches import AdaptiveBatches, BatchPolicy
 from decentral.training.metric import Metric, load_metric
 from decentral.training.model_groups import ModelGroup, build_model_groups, count_parameters
 from decentral.training.objective import Objective, build_layout, flat_parameters
@@ -47,6 +48,7 @@ class Task:
     groups: tuple[ModelGroup, ...] = ()  # the largest model first; empty if all nodes have the same
     unlabeled: Tensor | None = None  # (M, ...) inputs that all nodes share
     local_training: LocalTraining = field(default_factory=LocalTraining)  # of one method
+    batch_policy: BatchPolicy | None = None  # of the same method, if it has `adaptive_batch`
 
     @cached_property
     def device(self) -> torch.device:
@@ -122,6 +124,10 @@ class Task:
         inputs = self.shift.transform_training(inputs[shard], node)
         return (inputs if chosen is None else inputs[chosen]), targets
 
+    def count_samples(self, node: int) -> int | None:
+        """Return a node's number of training samples; None for a stream."""
+        return len(self.shards[node]) if self.data.stream is None else None
+
     def relative_samples(self, node: int) -> float:
         """Return a node's number of training samples, divided by the mean over all nodes."""
         return len(self.shards[node]) * len(self.shards) / sum(map(len, self.shards))
@@ -153,9 +159,10 @@ class Task:
         own = self.for_node(node)
         samples = load_samples if self.data.stream is None else None
         unlabeled = None if self.unlabeled is None else load_unlabeled
-        objective = Objective(
-            own.build_module(), own.data.loss, self.build_batches(node), self.precision, samples, unlabeled
-        )
+        batches = self.build_batches(node)
+        if (policy := self.batch_policy) is not None:
+            batches = AdaptiveBatches(batches, policy, self.batch_sizes[node], self.count_samples(node), own.data.loss)
+        objective = Objective(own.build_module(), own.data.loss, batches, self.precision, samples, unlabeled)
         objective.penalty = own.regularize(objective.module)
         return objective
 

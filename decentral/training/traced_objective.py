@@ -78,6 +78,8 @@ def trace_ddp(
 
     def begin(*_: Any) -> None:
         nonlocal began
+        if not module.training:  # adaptive batches measure
+            return
         timeline.begin_round(timeline.rounds_seen)
         began = perf_counter_ns()
 

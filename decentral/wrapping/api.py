@@ -19,6 +19,7 @@ from decentral.launch.default_group import DefaultGroup, adopt_ranks
 from decentral.launch.detection import detect_launcher
 from decentral.launch.rank_count import describe_separate_jobs
 from decentral.launch.world import World
+from decentral.wrapping.batch_agreement import agree_between_steps
 from decentral.wrapping.crash_report import CrashReport
 from decentral.wrapping.joining import Joined
 from decentral.wrapping.optimizer import GossipOptimizer
@@ -192,6 +193,18 @@ def join(*models: nn.Module) -> Joined:
         LostNeighborError: a rank failed, or did not call this in time.
     """
     return _get_session().join(models)
+
+
+def agree_on_batch_size(optimizer: Optimizer, size: int) -> int:
+    """Return the largest `size` of this node and its neighbors; of all nodes if the method has no graph.
+
+    Every rank calls it after the same steps, right after `optimizer.step()`.
+
+    Raises:
+        ConfigError: the optimizer is not wrapped, a round is under way, or the method's nodes cannot agree.
+        LostNeighborError: a neighbor failed, or did not call this.
+    """
+    return agree_between_steps(_get_session().find_wrapped(optimizer), size)
 
 
 def state_dict(optimizer: Optimizer) -> dict[str, Any]:

@@ -60,6 +60,10 @@ class RoundRunner(RoundProgress):
         self._before: list[object] = []  # what `_observe_state` returned when the step began
 
     @property
+    def algorithm(self) -> Algorithm:
+        return self._algorithm
+
+    @property
     def is_running(self) -> bool:
         """True from the beginning of a round to its end."""
         return self._step is not None

@@ -3,16 +3,13 @@
 from dataclasses import dataclass
 
 import torch
-from torch import Tensor, nn
-from torch.func import functional_call, grad, vmap
-from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch import Tensor
 
 from decentral.algorithms.private.random_source import RandomSource
-from decentral.errors import ConfigError
 from decentral.interface.effects import Computation
 from decentral.interface.local_problem import Batch, LocalProblem, LossAndGradient
+from decentral.optim.sample_gradients import differentiate_samples
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
-from decentral.user_code import describe_error
 
 MAX_NUMBERS = 1 << 24
 """Numbers in all gradients of one pass."""
@@ -63,24 +60,6 @@ def compute_sample_gradients(problem: LocalProblem, at: Tensor, batch: Batch) ->
         ConfigError: `torch.func` cannot transform the model or the loss.
     """
     module = problem.module_at(at)
-    trained = {name: parameter.detach() for name, parameter in module.named_parameters() if parameter.requires_grad}
-    buffers = {name: buffer.clone() for name, buffer in module.named_buffers()}
-    axis = None
-    if any(isinstance(layer, nn.RNNBase) for layer in module.modules()):  # under vmap they fail with common weights
-        axis, trained = 0, {name: each.expand(len(batch.inputs), *each.shape) for name, each in trained.items()}
-
-    def compute_loss(parameters: dict[str, Tensor], sample: Tensor, target: Tensor) -> Tensor:
-        return problem.loss(functional_call(module, (parameters, buffers), (sample[None],)), target[None])
-
-    # Dropout draws from torch's global generators, and fused attention has no rule for vmap.
-    with GLOBAL_GENERATOR_LOCK, sdpa_kernel(SDPBackend.MATH):
+    with GLOBAL_GENERATOR_LOCK:  # dropout draws from torch's global generators
         (torch.default_generator.manual_seed if at.is_cpu else torch.manual_seed)(batch.seed)
-        try:
-            found = vmap(grad(compute_loss), (axis, 0, 0), randomness="different")(trained, batch.inputs, batch.targets)
-        except Exception as error:
-            raise ConfigError(
-                f"torch.func cannot compute the gradients of single samples: {describe_error(error)}; use a model "
-                "without running statistics, .item() and branches on its inputs",
-                ("model",),
-            ) from error
-    return torch.cat([gradient.reshape(len(batch.inputs), -1) for gradient in found.values()], dim=1)
+        return torch.cat(differentiate_samples(module, problem.loss, batch.inputs, batch.targets), dim=1)

@@ -1,0 +1,184 @@
+"""Checks `adaptive_batch` and `optimizer.batch_scaling` against a method and its task, and applies them."""
+
+import warnings
+from dataclasses import replace
+from statistics import fmean
+from typing import Any
+
+from decentral.algorithms.federated.server_method import ServerMethod
+from decentral.algorithms.private.private_method import PrivateMethod
+from decentral.config import Experiment, Section
+from decentral.config.batch_sizes import BatchScaling, DiveBatch, GrowingBatch
+from decentral.config.resolved_methods import ResolvedMethod
+from decentral.errors import ConfigError, Notice
+from decentral.interface.algorithm import Algorithm
+from decentral.interface.optimizer import TorchOptimizerFactory
+from decentral.optim.batch_scaling import compute_lr_factor, find_scaling_rule
+from decentral.optim.sample_gradients import sum_sample_gradients
+from decentral.registry import class_of
+from decentral.training.adaptive_batches import BatchPolicy
+from decentral.training.batch_agreement import find_obstacle
+from decentral.training.task import Task
+
+_NEED_ONE_RATE = ("lead", "gut", "qg-gutm", "slowmo", "fedga", "walkman", "token-exchange")
+"""Methods, with their subclasses, in which terms with the rate must cancel or be equal between nodes."""
+_KEEP_OWN_MODELS = ("fedavg", "diloco", "feddf", "alone")
+"""Methods without a graph whose nodes do not all take the same step."""
+
+
+def scale_learning_rate(
+    local: TorchOptimizerFactory, method: ResolvedMethod, experiment: Experiment
+) -> TorchOptimizerFactory:
+    """Return the optimizer with the rate for the mean `batch_size`, and state the rule.
+
+    Raises:
+        ConfigError: there is no rule for the optimizer, or nothing for the rate to follow.
+    """
+    if (section := method.optimizer.batch_scaling) is None:
+        return local
+    grows = isinstance(method.local_training.adaptive_batch, GrowingBatch)
+    # An entry that turns the experiment's adaptive_batch off may keep its optimizer.
+    if section.reference is None and method.local_training.adaptive_batch is None:
+        raise ConfigError(
+            "found neither a reference nor adaptive_batch, so the rate has nothing to follow; give the batch size for "
+            "which lr holds, such as {reference: 32}",
+            section.path,
+        )
+    size = fmean(experiment.batch_size) if isinstance(experiment.batch_size, list) else experiment.batch_size
+    rule, reference = _select_rule(section, local, method), section.reference or size
+    factor = compute_lr_factor(rule, size, reference)
+    formula = f"{'sqrt' if rule == 'sqrt' else ''}(batch size / {reference:g})"
+    text = f"{method.label}: the learning rate is lr * {formula}, which is lr * {factor:.4g}{' at first' * grows}"
+    warnings.warn(text, Notice, stacklevel=2)
+    return replace(local, options={**local.options, "lr": local.options["lr"] * factor})
+
+
+def _select_rule(section: BatchScaling, local: TorchOptimizerFactory, method: ResolvedMethod) -> str:
+    if section.name != "auto":
+        return section.name
+    inner = _unwrap(method.algorithm)
+    if inner.name == "qg-dadam" or "adam" in (getattr(inner, "step_by", None), getattr(inner, "base", None)):
+        return "sqrt"
+    if isinstance(local.constructor, type) and (rule := find_scaling_rule(local.constructor)):
+        return rule
+    raise ConfigError(f"found auto; no rule is known for {method.optimizer.name}: give linear or sqrt", section.path)
+
+
+def _unwrap(method: Any) -> Any:
+    """Return the algorithm, or its section, within consensus control or robust aggregation."""
+    inner = getattr(method, "of", None)
+    return inner if isinstance(inner, Algorithm | Section) else method
+
+
+def set_up_batches(
+    task: Task, algorithm: Algorithm | None, local: TorchOptimizerFactory, method: ResolvedMethod
+) -> Task:
+    """Return the task with the batch policy of a method; `algorithm` is bound to its graph, and None for DDP.
+
+    Raises:
+        ConfigError: the sections do not suit the method, the data or the model.
+    """
+    section, scaling = method.local_training.adaptive_batch, method.optimizer.batch_scaling
+    policy = None
+    if scaling is not None and scaling.reference is not None:
+        _check_fixed_size(scaling, task, algorithm, method.algorithm.name)
+    if isinstance(section, GrowingBatch):
+        policy = BatchPolicy(section, _select_rule(scaling, local, method) if scaling else None)
+        _check_method(section, algorithm, method.algorithm.name)
+        _check_task(section, policy, task)
+        if scaling is not None:
+            _check_changing_rate(scaling, section, algorithm, method)
+    elif section is not None and _describe_other_samples(algorithm) is None:
+        policy = BatchPolicy(section)
+    return task if policy == task.batch_policy else replace(task, batch_policy=policy)
+
+
+def _takes_all_samples(algorithm: Algorithm | None) -> bool:
+    return _is_one_of(algorithm, "diff2") or (
+        _is_one_of(algorithm, "local-descent") and _unwrap(algorithm).needs_samples
+    )
+
+
+def _describe_other_samples(algorithm: Algorithm | None) -> str | None:
+    """Say why a method does not train on the node's minibatches; None if it does."""
+    if _takes_all_samples(algorithm):
+        return "takes all samples in every step"
+    if isinstance(algorithm, PrivateMethod):
+        return "would reveal its samples by the size, which no noise protects"
+    return "chooses the samples of its batches itself" if _is_one_of(algorithm, "curriculum") else None
+
+
+def _is_one_of(algorithm: Algorithm | None, *names: str) -> bool:
+    return isinstance(_unwrap(algorithm), tuple(map(class_of, names)))
+
+
+def _check_fixed_size(section: BatchScaling, task: Task, algorithm: Algorithm | None, name: str) -> None:
+    if _takes_all_samples(algorithm):
+        raise ConfigError(f"{name} takes all samples in every step, whatever batch_size; leave this out", section.path)
+    if task.data.stream is None and (most := max(map(len, task.shards))) < max(task.batch_sizes):
+        raise ConfigError(
+            f"found batch_size {max(task.batch_sizes)}, and no node has more than {most} samples, so the rate would be "
+            "too large; lower batch_size",
+            section.path,
+        )
+
+
+def _check_method(section: GrowingBatch, algorithm: Algorithm | None, name: str) -> None:
+    if reason := _describe_other_samples(algorithm):
+        raise ConfigError(f"{name} {reason}; give it adaptive_batch: none", section.path)
+    if section.agree_every and (reason := find_obstacle(algorithm)):
+        advice = "leave agree_every out, so that each node has its own size"
+        raise ConfigError(f"{name} {reason}; {advice}", (*section.path, "agree_every"))
+
+
+def _check_task(section: GrowingBatch, policy: BatchPolicy, task: Task) -> None:
+    sizes = task.batch_sizes
+    if section.max_size < (least := max(*sizes, 2 * min(sizes))):
+        raise ConfigError(
+            f"found max_size {section.max_size}; batches grow in multiples of batch_size: give {least} or more",
+            section.path,
+        )
+    if all(policy.find_max_size(size, task.count_samples(node)) == size for node, size in enumerate(sizes)):
+        raise ConfigError("no node has samples for two batches, so none can grow; lower batch_size", section.path)
+    if section.agree_every and len(set(sizes)) > 1:
+        raise ConfigError("found different sizes; with agree_every all begin alike: give one number", ("batch_size",))
+    if isinstance(section, DiveBatch) and section.samples is None and task.data.stream is not None:
+        raise ConfigError("found a stream, whose epoch has no known length; give one as samples: 1000", section.path)
+    small = replace(task, device_name="cpu", batch_sizes=(2,) * len(sizes), batch_policy=None)
+    for node in [group.nodes[0] for group in task.groups] or [0]:
+        objective = small.build_objective(node)
+        sum_sample_gradients(objective.module, objective.loss, *objective.batches.next())
+
+
+def _check_changing_rate(
+    scaling: BatchScaling, section: GrowingBatch, algorithm: Algorithm | None, method: ResolvedMethod
+) -> None:
+    name = _unwrap(method.algorithm).name
+    advice = "leave out batch_scaling or adaptive_batch"
+    if _is_one_of(algorithm, "async-sgd"):
+        raise ConfigError(f"the hub of {name} takes the steps, and does not know the sizes; {advice}", scaling.path)
+    if _is_one_of(algorithm, *_NEED_ONE_RATE):
+        reason = "needs the same rate at all nodes, and their sizes differ at times"
+        raise ConfigError(f"{name} {reason}; {advice}", scaling.path)
+    if section.agree_every or _is_one_of(algorithm, "alone"):
+        return
+    if _has_common_steps(algorithm):
+        reason = "must take the same step, and their sizes differ"
+        raise ConfigError(f"nodes of {name} {reason}; give adaptive_batch an agree_every, such as 10", scaling.path)
+    text = f"{method.label}: nodes with larger batches take longer steps, so their samples weigh more in the result"
+    warnings.warn(text, Notice, stacklevel=2)
+
+
+def _has_common_steps(algorithm: Algorithm | None) -> bool:
+    """Whether nodes average gradients, and keep the same model only by taking the same step."""
+    if algorithm is None or _is_one_of(algorithm, "hierarchical"):
+        return True
+    has_server = isinstance(algorithm, ServerMethod)
+    return algorithm.centralized and not has_server and not _is_one_of(algorithm, *_KEEP_OWN_MODELS)
+
+
+def report_first_size(task: Task) -> None:
+    """Say that a step time does not cover the growth of batches, if they grow."""
+    if isinstance(task.local_training.adaptive_batch, GrowingBatch):
+        text = "step times are those of the first batch size, without the measurements of adaptive_batch"
+        warnings.warn(text, Notice, stacklevel=1)

@@ -1,0 +1,1 @@
+"""Optimizers and their companions, which need nothing but torch."""
