@@ -18,12 +18,12 @@ from decentral.api.graph import Graph
 from decentral.checkpoint.store import METRICS_FILE
 from decentral.cli.console import format_evaluation
 from decentral.cli.speedup import print_captioned
-from decentral.config import Experiment, Metric
-from decentral.config.loading import validate_sections
+from decentral.config import Metric
 from decentral.errors import ConfigError
 from decentral.experiment.consensus_steps import load_consensus_steps
-from decentral.experiment.export import load_run_models, select_model
+from decentral.experiment.matched_export import load_model
 from decentral.experiment.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.recorded_experiment import restore_experiment
 from decentral.report import tables
 from decentral.report.figures import TITLES, Floats, Series, draw_curves
 from decentral.report.page import write_report
@@ -75,6 +75,7 @@ class RunResult:
         """
         found = {key: values[0] for key, values in align_runs([self.evaluations]).items()}
         found["loss"] = np.array([one.loss for one in self.evaluations], dtype=float)
+        found["moved_units"] = np.array([one.moved_units for one in self.evaluations], dtype=float)
         for key in NODE_CURVES:
             if any(getattr(one, key) is not None for one in self.evaluations):
                 # A run may have been resumed with a metric that it did not have before.
@@ -117,17 +118,18 @@ class RunResult:
         topology = self._prepared.experiment_topology
         return None if topology is None else Graph(topology)
 
-    def model(self, which: int | str = "average") -> nn.Module:
+    def model(self, which: int | str = "average", *, weight_matching: bool = False) -> nn.Module:
         """Return a trained model, in evaluation mode on the CPU.
 
         Args:
             which: "average" for the mean of all nodes' models, "best" for the best node's, or a node's number.
+            weight_matching: put hidden units into one order before the average, even if the run did not.
 
         Raises:
             ConfigError: there is no such model.
         """
         chosen = which if isinstance(which, str) else f"node={which}"
-        tensors, metadata = select_model(load_run_models(self.folder, None), chosen)
+        tensors, metadata = load_model(self.folder, None, chosen, weight_matching=weight_matching)
         module = self._prepared.task.for_node(int(metadata.get("node", 0))).build_module().cpu()
         module.load_state_dict(tensors)
         return module.eval()
@@ -135,9 +137,7 @@ class RunResult:
     @cached_property
     def _prepared(self) -> PreparedRun:
         """The run as it was prepared: its data, initial model and graph."""
-        sections = {key: value for key, value in self.settings.items() if key in Experiment.model_fields}
-        experiment = validate_sections(**sections | {"seeds": [self.seed]})
-        experiment._folder = Path(self.settings.get("root") or Path.cwd())
+        experiment = restore_experiment(self.settings)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the run gave the same warnings
             return prepare_main_method(experiment, load_consensus_steps(self.folder))

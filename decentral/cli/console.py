@@ -105,6 +105,8 @@ def format_evaluation(evaluation: "Evaluation") -> str:
     scores = f"{_score(evaluation)}{worst}{_own_metric(evaluation)}"
     if sizes := [size for size in evaluation.batch_sizes or () if size is not None]:
         scores += f"  batch {min(sizes)}" + (f" to {max(sizes)}" if max(sizes) > min(sizes) else "")
+    if evaluation.moved_units is not None:
+        scores += f"  units moved {evaluation.moved_units:.1%}"
     if not evaluation.has_averaged_model:
         return f"round {evaluation.round}  loss {_number(evaluation.loss)}  mean {scores}  {evaluation.seconds:.1f} s"
     return (

@@ -33,14 +33,24 @@ def export(
     ),
     from_: From = None,
     json: AsJson = False,
+    weight_matching: Annotated[
+        bool,
+        typer.Option(
+            "--weight-matching",
+            help="Put the nodes' hidden units into one order before the average; loads the run's code and data.",
+        ),
+    ] = False,
 ) -> None:
-    from decentral.experiment.export import load_run_models, select_model, write_model
+    from decentral.experiment.export import write_model
+    from decentral.experiment.matched_export import load_model
 
-    tensors, metadata = select_model(load_run_models(run, from_), model)
+    tensors, metadata = load_model(run, from_, model, weight_matching=weight_matching)
     write_model(output, tensors, metadata)
     document = {"file": str(output), **metadata, "numbers": sum(tensor.numel() for tensor in tensors.values())}
     if json:
         print_json(document)
     else:
         which = f"node {metadata['node']}" if "node" in metadata else f"the average of {metadata['nodes']} nodes"
+        if "moved_units" in metadata:
+            which += f"; weight matching moved {float(metadata['moved_units']):.1%} of the units"
         stdout().print(f"{output}: {metadata['experiment']} after round {metadata['round']}, {which}")

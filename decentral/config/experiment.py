@@ -13,6 +13,7 @@ from decentral.config.participation import Participation, ParticipationShorthand
 from decentral.config.regularizers import Regularizers
 from decentral.config.section import NameShorthand, OwnCode, Section
 from decentral.config.topology import Topology
+from decentral.config.weight_matching import Matching
 from decentral.errors import ConfigError
 
 
@@ -128,6 +129,7 @@ class Method(Section):
     """Regularizers of this method; `none` for none."""
     adaptive_batch: AdaptiveBatch | None = None
     """Growth of the batches of this method; none for a fixed size."""
+    weight_matching: Annotated[Matching, NameShorthand] | None = None
 
 
 class Experiment(Section):
@@ -192,6 +194,8 @@ class Experiment(Section):
     participation: Annotated[Participation, ParticipationShorthand] | None = None
     """Share of the nodes that take part at a time, such as 0.1, or a file that says when each is available. All take
     part by default, and in the baselines allreduce and ddp."""
+    weight_matching: Annotated[Matching, NameShorthand] | None = None
+    """Averages before which hidden units are put into a common order: evaluation, or mixing; none by default."""
     compare: list[Method] = Field([])
     """Further methods that `speedup` runs beside the file's own."""
     baselines: list[Method] = Field(

@@ -19,12 +19,14 @@ from decentral.experiment.diagnostics import (
     summarize_accuracies,
 )
 from decentral.experiment.sharpness import measure_sharpness
+from decentral.experiment.weight_matching import build_matching, is_matched
 from decentral.interface.absence import average_losses, read_loss
 from decentral.results.comparison import AsynchronousProgress, ControlStatistics, Evaluation, TokenLocation
 from decentral.topology.topology import Topology
 from decentral.training.averaged_model import StateDict, average_buffers, copy_state_dict, load_buffers
 from decentral.training.deferred_evaluation import AsynchronousStatistics
 from decentral.training.loop import TrainingSchedule
+from decentral.training.matched_models import match_models
 from decentral.training.objective import Objective
 from decentral.training.scoring import Score, score
 from decentral.training.task import Task
@@ -43,6 +45,8 @@ An evaluation may be delivered twice, if the recording process fails before the 
 
 class Evaluator:
     """Evaluator of all nodes of a run, which the driver's `mean` and `gather` bring together.
+
+    With `weight_matching`, the average and all distances are those of the matched models.
 
     Args:
         modules: modules of the hosted nodes, whose buffers (running statistics) are used with their models.
@@ -78,6 +82,7 @@ class Evaluator:
         self._consensus_bound = build_consensus_bound(topology) if "edges" in diagnostics else None
         self._buffers: dict[str, Tensor] = {}
         self._liars: Collection[int] = ()
+        self._matching = build_matching(task) if is_matched(task) else None
 
     def leave_out(self, liars: Collection[int]) -> None:
         """Measure without lying nodes. Node 0 records even if it lies: its process writes the run's files."""
@@ -103,12 +108,19 @@ class Evaluator:
             free: progress of all nodes in an asynchronous run.
             tokens: tokens at the end of the run.
         """
+        buffers = {node: dict(module.named_buffers()) for node, module in self._modules.items()}
+        unmatched, moved = models, None
+        if (matching := self._matching) is not None:
+            models, shares, orders, moved = match_models(
+                matching, self._task.layout, self._driver, models, shares or {}
+            )
+            buffers = {node: matching.permute(buffers[node], orders.get(node, {})) for node in buffers}
         average = self._compute_average(models, shares)
-        self._buffers = average_buffers(self._driver, self._modules, self._serving)
+        self._buffers = average_buffers(self._driver, buffers, self._serving)
         began = perf_counter()
         average_score = self._score_average(average) if self._predictions or self._is_recorder(models) else None
         own = {
-            node: self._evaluate_node(node, x, average, average_score, seconds, losses.get(node))
+            node: self._evaluate_node(node, unmatched[node], x - average, average_score, seconds, losses.get(node))
             for node, x in models.items()
         }
         gradients = {node: self._gradient(node, average) for node in models} if self._gradients else {}
@@ -116,6 +128,7 @@ class Evaluator:
         nodes, living = self._driver.gather(own, patience_s), self._driver.living_nodes
         # From here on all nodes go on together, so that further means need no longer timeout than in a round.
         further = self._compare_gradients(gradients, patience_s) | self._bound_consensus_distance(models, patience_s)
+        further["moved_units"] = moved
         if self._sharpness:
             module = self._build_averaged_module(average)
             further |= measure_sharpness(self._task, self._driver, module, average, models, TIMEOUT_FACTOR)
@@ -128,7 +141,7 @@ class Evaluator:
                 free_run = {"free_run": AsynchronousProgress(**free._asdict())} if free else {}
                 row = self._evaluation(round, average, average_score, nodes, living)
                 self._observe(row.model_copy(update=further | control | free_run | {"tokens": tokens}))
-                if (shares or len(models) < len(nodes)) and self._is_last(round, seconds, free):
+                if (shares or matching or len(models) < len(nodes)) and self._is_last(round, seconds, free):
                     self.averaged_model = copy_state_dict(self._build_averaged_module(average))
             # Here all nodes learn whether the recorder has failed.
             self._driver.gather({node: [0.0] for node in models}, patience_s)
@@ -162,7 +175,7 @@ class Evaluator:
         return score(self._build_averaged_module(average), self._data, self._task.metric)
 
     def _evaluate_node(
-        self, node: int, x: Tensor, average: Tensor, average_score: Score | None, seconds: float, loss: Tensor | None
+        self, node: int, x: Tensor, offset: Tensor, average_score: Score | None, seconds: float, loss: Tensor | None
     ) -> list[float]:
         module, test_inputs = self._build_node_module(x, node), self._task.test_inputs(node)
         own = score(module, self._data, self._task.metric if test_inputs is None else None)
@@ -173,7 +186,7 @@ class Evaluator:
             own = score(module, replace(self._data, test_inputs=test_inputs.to(self._task.device)), self._task.metric)
         training_loss = read_loss(loss) if loss is not None else torch.nan
         sent = self._driver.bytes_sent[node]
-        distance2 = squared_norm(x - average)
+        distance2 = squared_norm(offset)
         return [own.loss, own.accuracy, distance2, training_loss, seconds, float(sent), disagreement, own.metric]
 
     def _gradient(self, node: int, average: Tensor) -> Tensor:

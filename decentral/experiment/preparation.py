@@ -27,6 +27,7 @@ from decentral.experiment.private_setup import select_diagnostics, set_up_privac
 from decentral.experiment.separate_models import bind_to_models, has_averaged_model
 from decentral.experiment.simulator_setup import build_virtual_time
 from decentral.experiment.stragglers import add_stragglers, build_straggler
+from decentral.experiment.weight_matching import set_up_matching
 from decentral.interface.absence import IntermittentPeer, begin_step
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.optimizer import TorchOptimizerFactory
@@ -276,6 +277,7 @@ def _bind_to_task(
         algorithm = replace(algorithm, samples=tuple(len(shard) for shard in task.shards))
     if isinstance(algorithm, RobustMethod):
         algorithm = algorithm.for_experiment(task.data.classes, diagnostics)
+    algorithm = set_up_matching(algorithm, task, method.algorithm.name)
     return set_up_privacy(algorithm, method, experiment, task)
 
 

@@ -110,6 +110,8 @@ class Evaluation(Document):
     disagreement is with the most frequent prediction."""
     consensus_bound: float | None = None
     """Upper bound on the consensus distance from neighbors' differences alone; null unless diagnostics has edges."""
+    moved_units: float | None = None
+    """Share of the other nodes' units that matching to the first node moved; null without weight_matching."""
     hessian_trace: float | None = None
     """Estimate of tr H of the training loss at the averaged model; null unless diagnostics has sharpness."""
     consensus_sharpness: float | None = None

@@ -27,23 +27,24 @@ def copy_state_dict(module: nn.Module) -> StateDict:
     return {name: tensor.detach().cpu().clone().contiguous() for name, tensor in module.state_dict().items()}
 
 
-def average_buffers(driver: Driver, modules: Mapping[int, nn.Module], hub: int | None = None) -> dict[str, Tensor]:
+def average_buffers(
+    driver: Driver, buffers: Mapping[int, Mapping[str, Tensor]], hub: int | None = None
+) -> dict[str, Tensor]:
     """Return the means of the floating-point buffers over all nodes, by name; all nodes call this together.
 
     Args:
         driver: not called if there are no such buffers.
+        buffers: of each hosted node, by name.
         hub: None without one; it trains nothing, so its running statistics are left out.
     """
     found: dict[str, Tensor] = {}
-    floating = {
-        name: b for name, b in modules[driver.hosted_nodes[0]].named_buffers() if b.is_floating_point() and b.numel()
-    }
+    floating = {name: b for name, b in buffers[driver.hosted_nodes[0]].items() if b.is_floating_point() and b.numel()}
     for dtype in dict.fromkeys(buffer.dtype for buffer in floating.values()):
         names = [name for name, buffer in floating.items() if buffer.dtype == dtype]
-        vectors = {node: _flatten_buffers(module, names) for node, module in modules.items()}
+        vectors = {node: _flatten_buffers(own, names) for node, own in buffers.items()}
         weights = None
         if hub is not None:
-            weights = {node: float(node != hub) for node in modules}
+            weights = {node: float(node != hub) for node in buffers}
             vectors = {node: vector * weights[node] for node, vector in vectors.items()}
         mean = driver.mean(vectors, weights)
         parts = mean.split([floating[name].numel() for name in names])  # type: ignore[no-untyped-call]
@@ -63,6 +64,5 @@ def load_buffers(module: nn.Module, values: Mapping[str, Tensor]) -> None:
         own[name].copy_(tensor)
 
 
-def _flatten_buffers(module: nn.Module, names: Sequence[str]) -> Tensor:
-    own = dict(module.named_buffers())
+def _flatten_buffers(own: Mapping[str, Tensor], names: Sequence[str]) -> Tensor:
     return torch.cat([to_summation_dtype(own[name].detach().reshape(-1)) for name in names])

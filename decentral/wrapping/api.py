@@ -19,6 +19,7 @@ from decentral.launch.default_group import DefaultGroup, adopt_ranks
 from decentral.launch.detection import detect_launcher
 from decentral.launch.rank_count import describe_separate_jobs
 from decentral.launch.world import World
+from decentral.nn.weight_matching import WeightMatching
 from decentral.wrapping.batch_agreement import agree_between_steps
 from decentral.wrapping.crash_report import CrashReport
 from decentral.wrapping.joining import Joined
@@ -107,6 +108,7 @@ def wrap(
     synchronize: bool = True,
     seed: int = 0,
     samples: int | None = None,
+    weight_matching: WeightMatching | None = None,
 ) -> tuple[nn.Module, GossipOptimizer]:
     """Make an ordinary training loop train by gossip; all ranks must call this function together.
 
@@ -128,6 +130,7 @@ def wrap(
         synchronize: start every node with node 0's parameters and buffers; otherwise each keeps its own.
         seed: of the algorithm's random numbers.
         samples: this node's number of training samples, by which fedavg weights the models; on every rank or on none.
+        weight_matching: with it dsgd, fedavg and `evaluate_averaged` put hidden units into one order before averages.
 
     Raises:
         ConfigError: `init` was not called, the model is already wrapped, or arguments are invalid or differ by rank.
@@ -141,6 +144,7 @@ def wrap(
         "synchronize": synchronize,
         "seed": seed,
         "samples": samples,
+        "weight_matching": weight_matching,
     }
     session = _get_session()
     if session.world.rank == 0 and (change := _overrides.describe(arguments)):
@@ -148,7 +152,9 @@ def wrap(
     return session.wrap(model, optimizer, **_overrides.apply(arguments, optimizer))
 
 
-def evaluate_averaged(model: nn.Module, *, patience_s: float = 600.0) -> AbstractContextManager[nn.Module]:
+def evaluate_averaged(
+    model: nn.Module, *, patience_s: float = 600.0, weight_matching: WeightMatching | None = None
+) -> AbstractContextManager[nn.Module]:
     """Return a context in which a wrapped model is the average of all nodes' models; all ranks enter and exit together.
 
     Use it for evaluation and for the final model: training never averages over all nodes. Parameters are averaged, and
@@ -156,12 +162,13 @@ def evaluate_averaged(model: nn.Module, *, patience_s: float = 600.0) -> Abstrac
 
     Args:
         patience_s: extra time to wait at the end, compared with a step, for ranks that evaluate longer.
+        weight_matching: puts hidden units into node 0's order first; on every rank or on none. By default `wrap`'s.
 
     Raises:
         ConfigError: the model is not wrapped.
         LostNeighborError: a rank failed or did not enter in time.
     """
-    averaged = _get_session().find_wrapped(model).use_average(patience_s)
+    averaged = _get_session().find_wrapped(model).use_average(patience_s, weight_matching)
     return averaged if _log is None else _log.pause(averaged)
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import networkx as nx
 
+from decentral.algorithms.gossip.matched_averaging import add_matching
 from decentral.compression import Space
 from decentral.drivers.rank import RankDriver
 from decentral.errors import ConfigError
@@ -16,6 +17,7 @@ from decentral.interface.peer import Peer
 from decentral.launch.node_group import build_sum_over_ranks
 from decentral.launch.step_counts import StepCounts
 from decentral.launch.world import World
+from decentral.nn.weight_matching import WeightMatching
 from decentral.topology.topology import Topology
 from decentral.training.consensus_step import ConsensusSteps
 from decentral.training.method_loading import (
@@ -73,6 +75,10 @@ class Plan(ABC):
     description: str
     graph: Topology | None
 
+    def match_weights(self, matching: WeightMatching) -> None:
+        """Match models before the rounds average them; raise ConfigError if the method cannot."""
+        self.description += f", {matching}"
+
     @abstractmethod
     def build_rounds(self, context: RoundContext) -> RoundProgress:
         """Return the rounds, none of which has begun."""
@@ -103,6 +109,11 @@ class GossipPlan(Plan):
             self._method = bind_to_graph(method, graph, ("algorithm",)) or method
             run_trials(self._method, graph, flat, local, rate=local.first_rate)
         self.graph, self._flat, self._local = graph, flat, local
+
+    def match_weights(self, matching: WeightMatching) -> None:
+        super().match_weights(matching)
+        remedy = "give weight_matching to decentral.evaluate_averaged alone"
+        self._method = add_matching(self._method, matching, type(self._method).__name__, remedy)
 
     def build_rounds(self, context: RoundContext) -> RoundRunner:
         world, samples, graph = context.world, context.samples, self.graph

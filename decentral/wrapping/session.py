@@ -20,6 +20,7 @@ from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import LossAndGradient
 from decentral.launch.step_counts import StepCounts
 from decentral.launch.world import World
+from decentral.nn.weight_matching import WeightMatching
 from decentral.training.consensus_step import ConsensusSteps
 from decentral.training.initial_model import broadcast_initial_model
 from decentral.wrapping.data_parallel import check_not_data_parallel
@@ -34,6 +35,7 @@ from decentral.wrapping.settings import SectionSpec, prefix_errors_with_key
 from decentral.wrapping.sharded_model import check_shards
 from decentral.wrapping.step_log import StepLog
 from decentral.wrapping.user_optimizer import UserOptimizer
+from decentral.wrapping.weight_matching import fit_matching
 from decentral.wrapping.wrapped_model import Buffers, WrappedModel
 
 
@@ -66,6 +68,7 @@ class Session:
         seed: int = 0,
         samples: int | None = None,
         rate_factor: float = 1.0,
+        weight_matching: WeightMatching | None = None,
     ) -> tuple[nn.Module, GossipOptimizer]:
         """See `decentral.wrap`; `rate_factor` multiplies the optimizer's learning rates."""
         self._close_abandoned()
@@ -77,6 +80,8 @@ class Session:
         flat = FlatModel(model, optimizer)
         local = UserOptimizer(optimizer, flat, rate_factor)
         plan = self._planner.plan(algorithm, compression, topology, flat, local, synchronize)
+        if (matching := fit_matching(weight_matching, flat)) is not None:
+            plan.match_weights(matching)
         graph, layout = plan.graph, [tuple(block) for block in flat.layout]
         fingerprint = None if graph is None else graph.fingerprint
         run = _digest(plan.description, fingerprint, layout, flat.x.dtype, buffers, seed)
@@ -102,6 +107,7 @@ class Session:
                 rounds.log.describe(plan.description)
             outer = GossipOptimizer(optimizer, rounds, local)
             wrapped = WrappedModel(world, driver, flat, rounds, outer, plan.description, buffers, epoch, self.counts)
+            wrapped.matching = matching
         except BaseException:
             driver.close()
             raise

@@ -18,6 +18,7 @@ from decentral.errors import ConfigError, LostNeighborError
 from decentral.interface.algorithm import State
 from decentral.launch.step_counts import SAME_NUMBER, StepCounts, poll
 from decentral.launch.world import World
+from decentral.nn.weight_matching import WeightMatching
 from decentral.transport.devices import is_capturing_graph
 from decentral.wrapping.data_parallel import check_not_within_ddp
 from decentral.wrapping.flat_model import FlatModel
@@ -27,6 +28,7 @@ from decentral.wrapping.rank_agreement import compare_progress
 from decentral.wrapping.recomputation import is_in_backward, will_be_recomputed
 from decentral.wrapping.round_progress import RoundProgress
 from decentral.wrapping.step_guard import StepGuard
+from decentral.wrapping.weight_matching import check_same_matching, fit_matching, match_summand
 
 Buffers = Literal["local", "average"]
 VERSION = 1
@@ -54,6 +56,7 @@ class WrappedModel:
     buffers: Buffers
     run_number: int
     counts: StepCounts
+    matching: WeightMatching | None = None  # that `wrap` was given
     _handles: list[ForwardHook | RemovableHandle] = field(default_factory=list)
     _average_count: int = 0  # number of calls of `use_average`
     join_count: int = 0  # number of calls of `decentral.join`
@@ -96,22 +99,29 @@ class WrappedModel:
         self._loaded.add("optimizer")
 
     @contextmanager
-    def use_average(self, patience_s: float) -> Iterator[nn.Module]:
+    def use_average(self, patience_s: float, matching: WeightMatching | None = None) -> Iterator[nn.Module]:
         """Make the module the average of all nodes' models within the context; all ranks enter and exit it together.
 
         Raises:
             LostNeighborError: a rank failed or did not enter in time.
         """
         module = self.model.module
+        matching = fit_matching(matching, self.model) or self.matching
         self._wait_for_all()
+        check_same_matching(matching, self.driver)
         self.model.check_unchanged()
         self.model.read_parameters()
         with torch.inference_mode(False), torch.no_grad():
-            average = self._compute_mean(*self.rounds.averaging_weight())
-            own, mean = [], []
+            summand, weight = self.rounds.averaging_weight()
+            values = buffers = dict(module.named_buffers())
+            if matching is not None:
+                summand, values = match_summand(matching, self.model, self.driver, summand, weight)
+            average = self._compute_mean(summand, weight)
             if self.buffers == "average":
-                own = [buffer for buffer in module.buffers() if buffer.is_floating_point()]
-                mean = [self._compute_mean(buffer.reshape(-1)).view(buffer.shape) for buffer in own]
+                floating = {name: value for name, value in values.items() if value.is_floating_point()}
+                values = {name: self._compute_mean(b.reshape(-1)).view(b.shape) for name, b in floating.items()}
+            changed = [name for name in values if values[name] is not buffers[name]]
+            own, mean = [buffers[name] for name in changed], [values[name] for name in changed]
         with self.model.use_vector(average), _use_values(own, mean), self.rounds.suspend():
             torch.clear_autocast_cache()  # it holds casts of the node's own parameters
             yield module

@@ -118,14 +118,15 @@ class Mixed(nn.Module):
 def test_buffers_of_every_floating_dtype_are_averaged_and_others_are_not() -> None:
     """Four numbers of 30,000 have no sum in float16."""
     driver, modules = LockstepDriver([lambda _: None] * 4), {node: Mixed(node) for node in range(4)}  # type: ignore[arg-type, return-value]
-    found = average_buffers(driver, modules)
+    buffers = {node: dict(module.named_buffers()) for node, module in modules.items()}
+    found = average_buffers(driver, buffers)
     assert {name: tensor.dtype for name, tensor in found.items()} == {
         "usual": torch.float32, "low": torch.float16, "high": torch.float64
     }  # fmt: skip
     assert found["usual"].tolist() == [1.5, 3.0]
     assert found["low"].tolist() == [[30024.0], [30024.0]] or found["low"].tolist() == [[30016.0], [30016.0]]
     assert found["high"].item() == 1 + 1.5 * 2.0**-40
-    assert average_buffers(driver, modules, hub=0)["usual"].tolist() == [2.0, 4.0]
+    assert average_buffers(driver, buffers, hub=0)["usual"].tolist() == [2.0, 4.0]
 
 
 def test_without_floating_buffers_nothing_is_sent() -> None:
@@ -133,4 +134,4 @@ def test_without_floating_buffers_nothing_is_sent() -> None:
         def mean(self, *_: Any) -> torch.Tensor:
             raise AssertionError
 
-    assert average_buffers(Silent([lambda _: None]), {0: nn.Linear(2, 2)}) == {}  # type: ignore[arg-type, return-value]
+    assert average_buffers(Silent([lambda _: None]), {0: {}}) == {}  # type: ignore[arg-type, return-value]

@@ -1,0 +1,58 @@
+"""Applies an experiment's `weight_matching` to a method and its task, or says why it does not fit them."""
+
+from decentral.algorithms.gossip.matched_averaging import add_matching
+from decentral.errors import ConfigError
+from decentral.experiment.separate_models import has_averaged_model
+from decentral.interface.algorithm import Algorithm
+from decentral.nn.weight_matching import WeightMatching
+from decentral.training.task import Task
+
+EXAMPLES = 8
+"""Test samples on which a model is traced, and its permutations are checked."""
+
+
+def is_matched(task: Task) -> bool:
+    """Whether evaluations match weights."""
+    section = task.local_training.weight_matching
+    return section is not None and section.name != "none"
+
+
+def build_matching(task: Task) -> WeightMatching:
+    """Find the permutable units of a task's model; raise ConfigError if there are none."""
+    return WeightMatching(task.initial_model, task.data.test_inputs[:EXAMPLES])
+
+
+def set_up_matching(algorithm: Algorithm | None, task: Task, name: str) -> Algorithm | None:
+    """Return the method, which is None for DDP, in the form that the task's `weight_matching` asks for.
+
+    Raises:
+        ConfigError: the method or the model cannot be matched.
+    """
+    section = task.local_training.weight_matching
+    if section is None or section.name == "none":
+        return algorithm
+    if not has_averaged_model(algorithm, task):
+        raise ConfigError(
+            f"found {name}, whose nodes keep separate models without an average; set weight_matching: none for it",
+            section.path,
+        )
+    if algorithm is not None and algorithm.model_walks:
+        raise ConfigError(
+            f"found {name}, whose nodes add up their tokens before they could be matched; set weight_matching: none",
+            section.path,
+        )
+    sparsity = task.local_training.sections.get("sparsity")
+    if sparsity is not None and sparsity.name == "core":
+        raise ConfigError(
+            "found sparsity: core, whose units are chosen by their place, which matching changes; leave one out",
+            section.path,
+        )
+    if section.name == "mixing" and getattr(sparsity, "gossip", None) == "mask":
+        raise ConfigError("found gossip: mask; mixing matches whole models: use dense, or evaluation", section.path)
+    try:
+        matching = build_matching(task)
+        if algorithm is None or section.name == "evaluation":
+            return algorithm
+        return add_matching(algorithm, matching, name, "set weight_matching: evaluation for it")
+    except ConfigError as error:
+        raise ConfigError(str(error), section.path) from error
