@@ -53,6 +53,8 @@ class Manifest(Document):
     """CRC of all samples."""
     graph: int | None = None
     """`Topology.fingerprint`; None without a graph, and in checkpoints of earlier versions."""
+    schedule: int = 0
+    """CRC of the learning rate's factors if they come from a file, else 0."""
     versions: dict[str, str]
     device: str | None = None
     """Type of the device of node 0, such as cuda; None in checkpoints of earlier versions."""

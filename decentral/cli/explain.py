@@ -1,5 +1,6 @@
 """`decentral explain FILE`: show an experiment's graphs and predict its costs without running it."""
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -7,7 +8,9 @@ import typer
 from decentral.cli import gradient_noise, predicted_steps, privacy
 from decentral.cli.console import print_json, stdout
 from decentral.cli.options import AsJson, File, Overrides
+from decentral.cli.refine import print_refinement, write_refined_schedule
 from decentral.cli.tables import print_table
+from decentral.errors import ConfigError
 
 if TYPE_CHECKING:
     from decentral.config import Transport
@@ -41,6 +44,21 @@ def explain(
         typer.Option("--noise", help="Estimate the number of nodes and the delay at which the speed-up saturates."),
     ] = False,
     json: AsJson = False,
+    refine: Annotated[
+        bool,
+        typer.Option("--refine", help="Simulate a pilot run, and write a learning-rate schedule from its gradients."),
+    ] = False,
+    out: Annotated[
+        Path | None,
+        typer.Option("--out", metavar="FILE", help="File that --refine writes; default: NAME-schedule.txt."),
+    ] = None,
+    norm: Annotated[
+        str | None, typer.Option("--norm", metavar="NORM", help="Norm for --refine; default: l2 for SGD, l1 for Adam.")
+    ] = None,
+    smoothing: Annotated[
+        float | None,
+        typer.Option("--smoothing", metavar="SHARE", help="Share of rounds in the median of --refine; default: 0.1."),
+    ] = None,
 ) -> None:
     """Show an experiment's graphs, their gaps, bytes per round, memory per node, step times, and how to launch it."""
     from decentral.config.loading import load_experiment
@@ -48,12 +66,16 @@ def explain(
     from decentral.experiment.preparation import check_transport_support, prepare_all
     from decentral.prediction.plan import launch_commands
 
+    for option, value in {"--out": out, "--norm": norm, "--smoothing": smoothing}.items():
+        if value is not None and not refine:
+            raise ConfigError(f"found {option} without --refine; add --refine, or leave it out")
     request = predicted_steps.parse_request(link, latency, compute)
     loaded = load_experiment(file, set_ or ())
     experiment = loaded.experiment
     with loaded.document.locate_errors():
         methods = resolve_methods(experiment)
-        if experiment.transport.survive:  # only `train` runs such an experiment
+        # Only `train` runs an experiment that survives, and compared methods may name the schedule yet to be written.
+        if experiment.transport.survive or refine:
             methods = methods[:1]
         prepared = prepare_all(experiment, methods, experiment.seeds[0])
         for method in prepared:
@@ -61,6 +83,7 @@ def explain(
         plans = [describe_cost(method, experiment.transport) for method in prepared]
         noise_estimate = gradient_noise.estimate_noise(prepared[0].task) if noise else None
         prediction = None if request is None else predicted_steps.predict_steps(request, experiment, prepared)
+        refinement = write_refined_schedule(experiment, prepared[0], out, norm, smoothing) if refine else None
     commands = launch_commands(str(file), experiment.nodes)
     first = prepared[0].task
     document = {
@@ -73,6 +96,7 @@ def explain(
         "launch": commands,
         "prediction": prediction,
         "noise": noise_estimate,
+        "refinement": refinement,
         "privacy": privacy.predict_statements(prepared, experiment),
     }
     if json:
@@ -141,6 +165,8 @@ def _print(document: dict[str, Any], prepared: "list[PreparedRun]") -> None:
         predicted_steps.print_prediction(document["prediction"])
     if document["noise"] is not None:
         gradient_noise.print_noise(document["noise"])
+    if document["refinement"] is not None:
+        print_refinement(document["refinement"])
     out.print("\nlaunch:")
     for command in document["launch"]:
         out.print(f"  {command}", soft_wrap=True)

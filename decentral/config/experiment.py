@@ -9,6 +9,7 @@ from decentral.config.algorithms import Algorithm, Optimizer
 from decentral.config.batch_sizes import AdaptiveBatch
 from decentral.config.clock import Clock, SlowTime
 from decentral.config.data import Data, Models, Partition, Shift
+from decentral.config.order import DataOrder
 from decentral.config.participation import Participation, ParticipationShorthand
 from decentral.config.regularizers import Regularizers
 from decentral.config.section import NameShorthand, OwnCode, Section
@@ -130,6 +131,8 @@ class Method(Section):
     adaptive_batch: AdaptiveBatch | None = None
     """Growth of the batches of this method; none for a fixed size."""
     weight_matching: Annotated[Matching, NameShorthand] | None = None
+    order: DataOrder | None = None
+    """Order in which this method's nodes visit their samples."""
 
 
 class Experiment(Section):
@@ -196,6 +199,8 @@ class Experiment(Section):
     part by default, and in the baselines allreduce and ddp."""
     weight_matching: Annotated[Matching, NameShorthand] | None = None
     """Averages before which hidden units are put into a common order: evaluation, or mixing; none by default."""
+    order: DataOrder | None = None
+    """Order in which a node visits its samples; by default shuffled epochs without a rest that fills no minibatch."""
     compare: list[Method] = Field([])
     """Further methods that `speedup` runs beside the file's own."""
     baselines: list[Method] = Field(

@@ -7,6 +7,7 @@ from pydantic_core import to_jsonable_python
 
 from decentral.config.batch_sizes import AdaptiveBatch
 from decentral.config.experiment import Experiment, Method
+from decentral.config.order import DataOrder
 from decentral.config.regularizers import Regularizers
 from decentral.config.weight_matching import Matching
 
@@ -18,6 +19,7 @@ class LocalTraining:
     regularizers: Regularizers | None = None
     adaptive_batch: AdaptiveBatch | None = None
     weight_matching: Matching | None = None
+    order: DataOrder | None = None
 
     @classmethod
     def resolve(cls, entry: Method, experiment: Experiment) -> "LocalTraining":

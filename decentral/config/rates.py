@@ -1,10 +1,11 @@
 """Learning-rate schedules: sections of `optimizer:` that are functions of the round alone, without state to save."""
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from math import cos, pi
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
-from pydantic import Discriminator, Field, Tag
+from pydantic import BeforeValidator, Discriminator, Field, PrivateAttr, Tag
 
 from decentral.config.section import NameShorthand, Section, get_tag
 
@@ -19,6 +20,11 @@ class Rate(Section, ABC):
         """Return the factor on `lr` in a round, 0, 1, 2, ..., of an experiment with `rounds` rounds."""
         return self._after_warmup(round, rounds) * min(1.0, (round + 1) / max(self.warmup, 1))
 
+    @property
+    def fingerprint(self) -> int:
+        """Checksum of the factors that come from a file; 0 if there are none."""
+        return 0
+
     @abstractmethod
     def _after_warmup(self, round: int, rounds: int) -> float: ...
 
@@ -27,6 +33,17 @@ class Constant(Rate):
     """The same rate in all rounds after the warm-up."""
 
     name: Literal["constant"] = "constant"
+
+    def _after_warmup(self, round: int, rounds: int) -> float:  # noqa: ARG002  as the others
+        return 1.0
+
+
+class Warmup(Rate):
+    """The rate rises to `lr` in equal steps, and stays there."""
+
+    name: Literal["warmup"]
+    warmup: int = Field(100, ge=1)
+    """Rounds over which the rate rises."""
 
     def _after_warmup(self, round: int, rounds: int) -> float:  # noqa: ARG002  as the others
         return 1.0
@@ -80,16 +97,51 @@ class Linear(Falling):
         return 1 - done
 
 
+class Refined(Rate):
+    """Factors from a file, as `decentral explain FILE --refine` writes it. The path alone stands for this section."""
+
+    name: Literal["refined"]
+    file: str = Field(min_length=1)
+    """Text file with one factor on `lr` on each line."""
+    rounds: int | None = Field(None, ge=1)
+    """Rounds to which the factors are stretched, by default all of the experiment's; later rounds keep the last one."""
+    _interpolate: Callable[[int, int], float] | None = PrivateAttr(default=None)
+    _fingerprint: int = PrivateAttr(default=0)
+
+    def with_factors(self, interpolate: Callable[[int, int], float], fingerprint: int) -> "Refined":
+        """Return the section with what its file holds: the factor by round and number of rounds, and a checksum."""
+        read = self.model_copy()
+        read._interpolate, read._fingerprint = interpolate, fingerprint
+        return read
+
+    @property
+    def fingerprint(self) -> int:
+        return self._fingerprint
+
+    def _after_warmup(self, round: int, rounds: int) -> float:
+        assert self._interpolate is not None, "the file was not read"
+        return self._interpolate(round, self.rounds or rounds)
+
+
+def _expand_path(raw: Any) -> Any:
+    """Read a path in place of the name; `-s` moves a plain string to `name` when it adds a key."""
+    name = raw.get("name") if isinstance(raw, dict) and "file" not in raw else None
+    return {**raw, "name": "refined", "file": name} if isinstance(name, str) and {".", "/"} & {*name} else raw
+
+
 LearningRate = Annotated[
     Annotated[Constant, Tag("constant")]
+    | Annotated[Warmup, Tag("warmup")]
     | Annotated[Step, Tag("step")]
     | Annotated[Cosine, Tag("cosine")]
-    | Annotated[Linear, Tag("linear")],
+    | Annotated[Linear, Tag("linear")]
+    | Annotated[Refined, Tag("refined")],
     Discriminator(get_tag),
+    BeforeValidator(_expand_path),
     NameShorthand,
 ]
 
 
 def needs_rounds(rate: LearningRate) -> bool:
     """Return whether the rate depends on the experiment's number of rounds."""
-    return isinstance(rate, Falling) and rate.rounds is None
+    return isinstance(rate, Falling | Refined) and rate.rounds is None

@@ -155,7 +155,8 @@ def _collect_settings(method: ResolvedMethod) -> dict[str, Any]:
             "schedule": schedule,
         }
         settings |= graph.options
-    settings |= describe_local_training(method.local_training)
+    for key, text in describe_local_training(method.local_training).items():
+        settings["data_order" if key == "order" else key] = text  # dsgd and others have an option `order`
     rate = " ".join(describe_learning_rate(method.optimizer)) or "constant"
     optimizer = {"optimizer": method.optimizer.name, "lr": method.optimizer.lr, "rate": rate}
     if (scaling := method.optimizer.batch_scaling) is not None:

@@ -1,6 +1,6 @@
-"""Minibatches of one node, sampled without replacement in epochs over its samples."""
+"""Minibatches of one node, by default sampled without replacement in epochs over its samples."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Protocol
 
 import torch
@@ -79,12 +79,15 @@ class Batches:
         batch_size: samples per batch.
         seed: seed of the run.
         node: this node.
+        order: another order than the default.
     """
 
-    def __init__(self, inputs: Tensor, targets: Tensor, batch_size: int, seed: int, node: int) -> None:
+    def __init__(
+        self, inputs: Tensor, targets: Tensor, batch_size: int, seed: int, node: int, order: BatchOrder | None = None
+    ) -> None:
         assert len(inputs) == len(targets), (len(inputs), len(targets))
         self._inputs, self._targets = inputs, targets
-        self._order = BatchOrder(len(inputs), batch_size, seed, node, inputs.device)
+        self._order = order or BatchOrder(len(inputs), batch_size, seed, node, inputs.device)
         self._seed, self._node = seed, node
         self.taken = 0
 
@@ -104,6 +107,10 @@ class Batches:
         chosen = self._order.choose(number)
         return self._inputs.index_select(0, chosen), self._targets.index_select(0, chosen)
 
+    def load_in_parts(self) -> Iterator[Pair]:
+        """Yield all samples in their own order."""
+        yield self._inputs, self._targets
+
 
 class StoredBatches:
     """Minibatches of stored samples, in the same order; workers load the following ones ahead.
@@ -113,10 +120,13 @@ class StoredBatches:
         batch_size: samples per batch.
         seed: seed of the run.
         node: this node.
+        order: another order than the default.
     """
 
-    def __init__(self, samples: StoredSamples, batch_size: int, seed: int, node: int) -> None:
-        self._samples, self._order = samples, BatchOrder(len(samples.indices), batch_size, seed, node)
+    def __init__(
+        self, samples: StoredSamples, batch_size: int, seed: int, node: int, order: BatchOrder | None = None
+    ) -> None:
+        self._samples, self._order = samples, order or BatchOrder(len(samples.indices), batch_size, seed, node)
         self._seed, self._node = seed, node
         self._requests: dict[int, Callable[[], Pair]] = {}
         self.taken = 0
@@ -130,6 +140,10 @@ class StoredBatches:
         pair = self._requests.pop(self.taken)()
         self.taken += 1
         return pair
+
+    def load_in_parts(self) -> Iterator[Pair]:
+        """Yield all samples in their own order."""
+        return self._samples.load_in_parts()
 
     def _request(self, number: int) -> Callable[[], Pair]:
         return self._samples.request(self._order.choose(number), self.integer_seed(f"batch {number}"))

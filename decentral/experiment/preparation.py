@@ -22,8 +22,10 @@ from decentral.errors import ConfigError
 from decentral.experiment.batch_setup import scale_learning_rate, set_up_batches
 from decentral.experiment.gradient_times import read_gradient_seconds
 from decentral.experiment.local_training import add_local_training, check_local_training
+from decentral.experiment.order_checks import check_order
 from decentral.experiment.participation import adapt_method, add_participation, build_server_graph
 from decentral.experiment.private_setup import select_diagnostics, set_up_privacy
+from decentral.experiment.schedule_file import read_schedule_file
 from decentral.experiment.separate_models import bind_to_models, has_averaged_model
 from decentral.experiment.simulator_setup import build_virtual_time
 from decentral.experiment.stragglers import add_stragglers, build_straggler
@@ -216,6 +218,7 @@ def prepare(
         ConfigError: an error in the experiment, its files or the user's code.
         MissingEnvironmentError: a package is missing.
     """
+    method = read_schedule_file(method, experiment.folder)
     local = scale_learning_rate(build_optimizer_factory(method.optimizer, experiment.rounds), method, experiment)
     if experiment.duration_s is None:
         report_late_changes(method.optimizer, experiment.rounds)
@@ -238,6 +241,7 @@ def prepare(
     shared = add_local_training(shared or build_task(experiment, seed), method)
     check_local_training(shared, algorithm, method)
     shared = set_up_batches(shared, algorithm, local, method)
+    check_order(shared, method, experiment)
     diagnostics = select_diagnostics(algorithm, experiment)
     space = Space(shared.parameter_count, shared.dtype, shared.layout)
     algorithm = _bind_to_task(algorithm, shared, experiment, method, diagnostics)

@@ -13,7 +13,7 @@ from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.checkpoint.policy import CheckpointPolicy, RestoredCheckpoint
 from decentral.checkpoint.store import METRICS_FILE, CheckpointStore, Manifest
 from decentral.config import Checkpoint, Experiment, KeyPath
-from decentral.config.rates import needs_rounds
+from decentral.config.rates import Refined, needs_rounds
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.preparation import PreparedRun
 from decentral.results.atomic_write import write_atomically
@@ -124,6 +124,7 @@ def build_checkpoint_policy(
         clock=clock,
         data=prepared.task.fingerprint,
         graph=prepared.topology.fingerprint if prepared.topology else None,
+        schedule=prepared.method.optimizer.schedule.fingerprint,
         versions=collect_versions(),
         device=prepared.task.device.type,
         code=_digest_user_code(experiment, prepared),
@@ -285,6 +286,9 @@ def _check_same(manifest: Manifest, experiment: Experiment, prepared: PreparedRu
             "a run that is to grow needs optimizer.schedule.rounds from its beginning",
             ("rounds",),
         )
+    if isinstance(rate := prepared.method.optimizer.schedule, Refined) and manifest.schedule != rate.fingerprint:
+        problem = f"the factors in {rate.file} have changed since the checkpoint; restore them, or start a new run"
+        raise ConfigError(problem, rate.path)
     if manifest.data != prepared.task.fingerprint:
         raise ConfigError("the samples are not those that the checkpoint was trained on", ("data",))
     if prepared.topology is not None and not resizes and manifest.graph not in (None, prepared.topology.fingerprint):

@@ -17,6 +17,7 @@ FAULTS = {
     "data": "loaded other samples than node 0; all nodes must load identical data: seed all random numbers",
     "split": "assigns the samples to nodes in another way than node 0; all must do it alike: seed all random numbers",
     "model": "built a model of other layers than node 0; all must have the same shapes: seed all random numbers",
+    "schedule": "read another learning-rate schedule than node 0; copy the same file to all hosts",
     "graph": "built another graph, or other weights, than node 0, or read another trace; all must be the same: seed "
     "all random numbers",
 }
@@ -50,6 +51,7 @@ def compute_fingerprints(prepared: PreparedRun) -> dict[str, int]:
         "data": task.fingerprint,
         "split": split,
         "model": crc32(repr(kinds).encode()),
+        "schedule": prepared.method.optimizer.schedule.fingerprint,
         "graph": prepared.topology.fingerprint if prepared.topology else 0,
     }
 

@@ -51,7 +51,7 @@ def simulate_experiment(loaded: LoadedExperiment, output: Output, origin: Resume
         PreemptedError: SIGTERM ended the run.
     """
     experiment = loaded.experiment
-    with _configure_torch(experiment), loaded.document.locate_errors():
+    with configure_torch(experiment), loaded.document.locate_errors():
         resolve_own_device(experiment.device)
         steps = load_consensus_steps(origin.run_folder if origin else None, log=output.log)
         prepared = prepare_main_method(experiment, steps)
@@ -75,7 +75,7 @@ def compare_experiment(loaded: LoadedExperiment, output: Output, tuning: bool = 
         ConfigError: bad input, found before the first run of its seed.
     """
     experiment = loaded.experiment
-    with _configure_torch(experiment), loaded.document.locate_errors():
+    with configure_torch(experiment), loaded.document.locate_errors():
         steps = load_consensus_steps(None, log=output.log)
         methods = select_simulatable(resolve_methods(experiment))
         for prepared in prepare_all(experiment, methods, experiment.seeds[0], steps):
@@ -87,7 +87,7 @@ def compare_experiment(loaded: LoadedExperiment, output: Output, tuning: bool = 
 
 
 @contextmanager
-def _configure_torch(experiment: Experiment) -> Iterator[None]:
+def configure_torch(experiment: Experiment) -> Iterator[None]:
     """Compute with the experiment's threads and precision within the context."""
     threads, products = torch.get_num_threads(), torch.get_float32_matmul_precision()
     torch.set_num_threads(experiment.threads)

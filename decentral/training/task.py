@@ -11,10 +11,12 @@ from torch import Tensor, nn
 
 from decentral.config import Experiment, OwnCode
 from decentral.config.local_training import LocalTraining
+from decentral.config.order import PacedOrder
 from decentral.data import loading, partition
 from decentral.data.feature_shift import FeatureShift, build_shift
 from decentral.data.minibatches import Batches, Minibatches, StoredBatches
-from decentral.data.stored_samples import StoredColumn
+from decentral.data.orders import NamedOrder
+from decentral.data.stored_samples import CPU, StoredColumn
 from decentral.data.streams import StreamBatches
 from decentral.data.unlabeled_split import hold_out_unlabeled
 from decentral.data.validation_split import hold_out_validation
@@ -24,6 +26,7 @@ from decentral.interface.peer import Layout
 from decentral.launch.own_device import resolve_own_device
 from decentral.seeding import derive_seed
 from decentral.training.adaptive_batches import AdaptiveBatches, BatchPolicy
+from decentral.training.difficulty import score_difficulty
 from decentral.training.metric import Metric, load_metric
 from decentral.training.model_groups import ModelGroup, build_model_groups, count_parameters
 from decentral.training.objective import Objective, build_layout, flat_parameters
@@ -101,11 +104,27 @@ class Task:
         if (stream := self.data.stream) is not None:
             share = self.stream_nodes.index(node) if node in self.stream_nodes else 0, len(self.stream_nodes)
             return StreamBatches(stream, share, self.batch_sizes[node], self.seed, node, self.device)
+        if (order := self.local_training.order) is None or order.name == "default":
+            return self._build_indexed_batches(node)
+        if isinstance(order, PacedOrder) and node not in self._difficulties:
+            own, batches = self.for_node(node), self._build_indexed_batches(node)
+            self._difficulties[node] = score_difficulty(order, own.initial_model, own.data.loss, batches, self.device)
+        samples, size = len(self.shards[node]), self.batch_sizes[node]
+        device = CPU if isinstance(self.data.train_inputs, StoredColumn) else self.device
+        named = NamedOrder(order, samples, size, self.seed, node, self._difficulties.get(node), device)
+        return self._build_indexed_batches(node, named)
+
+    @cached_property
+    def _difficulties(self) -> dict[int, Tensor]:
+        """By node; kept, since evaluations and DDP build a node's minibatches again."""
+        return {}
+
+    def _build_indexed_batches(self, node: int, order: NamedOrder | None = None) -> Batches | StoredBatches:
         if isinstance(column := self.data.train_inputs, StoredColumn):
             samples = column.select(self.shards[node]).to(self.device).samples
-            return StoredBatches(samples, self.batch_sizes[node], self.seed, node)
+            return StoredBatches(samples, self.batch_sizes[node], self.seed, node, order)
         inputs, targets = self.samples(node)
-        return Batches(inputs.to(self.device), targets.to(self.device), self.batch_sizes[node], self.seed, node)
+        return Batches(inputs.to(self.device), targets.to(self.device), self.batch_sizes[node], self.seed, node, order)
 
     def samples(self, node: int, chosen: Tensor | None = None) -> tuple[Tensor, Tensor]:
         """Return a node's training inputs, with its feature shift, and targets, both `(N_i, ...)` and on the CPU.
@@ -286,4 +305,4 @@ def _report_small_nodes(shards: tuple[Tensor, ...], sizes: tuple[int, ...], samp
     counts = [len(shard) for shard, size in zip(shards, sizes, strict=True) if len(shard) < size < samples]
     if 2 * len(counts) > len(shards):
         text = f"{len(counts)} of {len(shards)} nodes hold fewer samples than batch_size (the fewest: {min(counts)})"
-        warnings.warn(f"{text}; each of their batches is all that they hold", Notice, stacklevel=2)
+        warnings.warn(f"{text}; their batches have as many as they hold", Notice, stacklevel=2)

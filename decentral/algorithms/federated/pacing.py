@@ -7,15 +7,15 @@ from typing import Literal
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from decentral.config.order import Pacing as Pacing
 from decentral.errors import ConfigError
-from decentral.interface.local_problem import Batch, LocalProblem
+from decentral.interface.local_problem import Batch, LocalProblem, LossFunction
 from decentral.interface.peer import Computation, LossAndGradient
 from decentral.user_code import describe_error
 
 Order = Literal["easy-first", "hard-first", "random", "all"]
-Pacing = Literal["linear", "quadratic", "root", "step", "exponential", "logarithmic"]
 
 PACINGS: dict[Pacing, Callable[[float], float]] = {
     "linear": lambda u: u,
@@ -43,28 +43,33 @@ def rank(losses: Tensor, order: Order, random: np.random.Generator) -> list[int]
     return losses.cpu().argsort(descending=order == "hard-first", stable=True).tolist()
 
 
+def compute_sample_losses(module: nn.Module, loss: LossFunction, inputs: Tensor, targets: Tensor) -> Tensor:
+    """Compute the loss of each sample, `(N,)`, in evaluation mode."""
+    losses = []
+    modes = {part: part.training for part in module.modules()}
+    try:
+        with torch.no_grad():
+            for first in range(0, len(inputs), _AT_ONCE):
+                some = inputs[first : first + _AT_ONCE]
+                outputs = module.eval()(some)
+                has_rows = isinstance(outputs, Tensor) and outputs.shape[:1] == some.shape[:1]
+                for index in range(len(some)):
+                    output = outputs[index, None] if has_rows else module(some[index, None])
+                    losses.append(loss(output, targets[first + index, None]))
+    except Exception as error:
+        raise ConfigError(f"the model failed in scoring single samples: {describe_error(error)}") from error
+    for part, mode in modes.items():
+        part.training = mode
+    return torch.stack(losses)
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class SampleLosses(Computation[Tensor]):
     """Compute the loss of each of the node's samples, `(N,)`, in evaluation mode."""
 
     def compute(self, problem: LocalProblem) -> Tensor:
         inputs, targets, _ = problem.load_samples()
-        module, losses = problem.module_at(self.at), []
-        modes = {part: part.training for part in module.modules()}
-        try:
-            with torch.no_grad():
-                for first in range(0, len(inputs), _AT_ONCE):
-                    some = inputs[first : first + _AT_ONCE]
-                    outputs = module.eval()(some)
-                    has_rows = isinstance(outputs, Tensor) and outputs.shape[:1] == some.shape[:1]
-                    for index in range(len(some)):
-                        output = outputs[index, None] if has_rows else module(some[index, None])
-                        losses.append(problem.loss(output, targets[first + index, None]))
-        except Exception as error:
-            raise ConfigError(f"the model failed in scoring single samples: {describe_error(error)}") from error
-        for part, mode in modes.items():
-            part.training = mode
-        return torch.stack(losses).to(self.at.dtype)
+        return compute_sample_losses(problem.module_at(self.at), problem.loss, inputs, targets).to(self.at.dtype)
 
     def imitate(self, gradient: LossAndGradient) -> Tensor:
         return gradient.loss.reshape(1).to(self.at.dtype)

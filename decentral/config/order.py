@@ -1,0 +1,73 @@
+"""The section `order:`: the order in which a node visits its samples."""
+
+from typing import Annotated, Literal
+
+from pydantic import Discriminator, Field, Tag
+
+from decentral.config.section import NameShorthand, Section, get_tag
+
+Pacing = Literal["linear", "quadratic", "root", "step", "exponential", "logarithmic"]
+
+
+class DefaultOrder(Section):
+    """As without the key: a new permutation in each epoch, whose rest is skipped if it fills no minibatch."""
+
+    name: Literal["default"]
+
+
+class WithReplacement(Section):
+    """Every sample of a minibatch is drawn independently from all of the node's."""
+
+    name: Literal["with-replacement"]
+
+
+class RandomReshuffling(Section):
+    """A new permutation in each epoch; a minibatch goes on into the next epoch, so that no sample is skipped."""
+
+    name: Literal["random-reshuffling"]
+
+
+class SingleShuffle(Section):
+    """The same permutation in all epochs; a minibatch goes on into the next epoch, so that no sample is skipped."""
+
+    name: Literal["single-shuffle"]
+
+
+class PacedOrder(Section):
+    """Samples are admitted little by little, in the order of their difficulty; random reshuffling follows."""
+
+    batches: int = Field(100, ge=1)
+    """Minibatches of a node after which all of its samples are admitted."""
+    start: float = Field(0.2, gt=0, le=1)
+    """Share of the samples that is admitted at first."""
+    pacing: Pacing = "linear"
+    """How the admitted share grows."""
+    teacher_steps: int = Field(50, ge=0)
+    """Steps of Adam that a copy of the initial model takes on the node's samples before the run; a sample's difficulty
+    is its loss under that copy. 0 suits a pretrained model."""
+    teacher_lr: float = Field(0.003, gt=0)
+    """Learning rate of these steps."""
+
+
+class EasyFirst(PacedOrder):
+    """Minibatches are drawn from a growing share of the easiest samples; random reshuffling follows."""
+
+    name: Literal["curriculum"]
+
+
+class HardFirst(PacedOrder):
+    """Minibatches are drawn from a growing share of the hardest samples; random reshuffling follows."""
+
+    name: Literal["anti-curriculum"]
+
+
+DataOrder = Annotated[
+    Annotated[DefaultOrder, Tag("default")]
+    | Annotated[WithReplacement, Tag("with-replacement")]
+    | Annotated[RandomReshuffling, Tag("random-reshuffling")]
+    | Annotated[SingleShuffle, Tag("single-shuffle")]
+    | Annotated[EasyFirst, Tag("curriculum")]
+    | Annotated[HardFirst, Tag("anti-curriculum")],
+    Discriminator(get_tag),
+    NameShorthand,
+]

@@ -1,0 +1,92 @@
+"""A simulated run that records the norms of its gradients, from which a schedule is refined."""
+
+from collections import defaultdict
+from dataclasses import dataclass, field, fields, replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from decentral.algorithms.private.private_method import PrivateMethod
+from decentral.errors import ConfigError
+from decentral.experiment.preparation import PreparedRun
+from decentral.experiment.run import simulate
+from decentral.experiment.tuning import Progress
+from decentral.interface.peer import Computation, LossAndGradient
+from decentral.optim.schedules import POWERS, Norm
+from decentral.training.objective import Objective
+from decentral.training.task import Task
+
+
+@dataclass(frozen=True, eq=False)
+class _PilotTask(Task):
+    """A task whose nodes record |g|_p^p of each gradient, by the number of their step."""
+
+    power: int = 2
+    recorded: dict[int, list[float]] = field(default_factory=lambda: defaultdict(list))
+
+    def build_objective(self, node: int) -> Objective:
+        objective = super().build_objective(node)
+        begin_step, gradient, step = objective.begin_step, objective.gradient, -1
+
+        def count_step(*args: Any, **kwargs: Any) -> None:
+            nonlocal step
+            step += 1
+            begin_step(*args, **kwargs)
+
+        def record(at: Tensor, computation: Computation[Any] | None = None) -> Any:
+            answer = gradient(at, computation)
+            if isinstance(answer, LossAndGradient):
+                self.recorded[step].append(float(torch.linalg.vector_norm(answer.gradient, self.power)) ** self.power)
+            return answer
+
+        vars(objective).update(begin_step=count_step, gradient=record)
+        return objective
+
+
+def choose_norm(prepared: PreparedRun) -> Norm:
+    """Return l1 if a method scales each coordinate of its steps as Adam does, else l2."""
+    section, local = prepared.method.algorithm, prepared.optimizer_factory
+    while section.name in ("consensus-control", "robust"):
+        section = section.of
+    optimizer = local.constructor([torch.nn.Parameter(torch.zeros(2, 2))], **local.options)
+    is_adaptive = "betas" in optimizer.param_groups[0] or isinstance(
+        optimizer, torch.optim.RMSprop | torch.optim.Adagrad
+    )
+    has_own_adam = section.name == "qg-dadam" or "adam" in section.model_dump().values()
+    return "l1" if is_adaptive or has_own_adam else "l2"
+
+
+def run_pilot(prepared: PreparedRun, norm: Norm, progress: Progress) -> list[float]:
+    """Simulate a method, and return a norm for each round: over nodes, the mean of l1 or root mean square of l2 norms.
+
+    Asynchronous nodes count their own steps. Rounds in which no node computes a gradient are interpolated.
+
+    Raises:
+        ConfigError: the method cannot be a pilot.
+        DivergedError: a loss is not finite.
+    """
+    _check_pilot(prepared)
+    shared = {each.name: getattr(prepared.task, each.name) for each in fields(Task)}
+    task = _PilotTask(**shared, power=POWERS[norm])
+    report = partial(progress, "pilot")
+    simulate(replace(prepared, task=task, diagnostics=frozenset()).report_rounds(report), report)
+    steps = sorted(task.recorded)
+    if len(steps) < 2:
+        raise ConfigError(f"found gradients in {len(steps)} of the pilot's rounds; required: at least 2", ("rounds",))
+    norms = [np.mean(task.recorded[step]) ** (1 / task.power) for step in steps]
+    return [float(value) for value in np.interp(range(prepared.training_schedule.rounds), steps, norms)]
+
+
+def _check_pilot(prepared: PreparedRun) -> None:
+    section = prepared.method.algorithm
+    if prepared.algorithm is None:
+        raise ConfigError("a pilot is simulated, and DDP cannot be; refine with -s algorithm=allreduce", section.path)
+    if isinstance(prepared.algorithm, PrivateMethod):
+        problem = f"a refined schedule tells of exact gradients, which the privacy of {section.name} does not cover"
+        raise ConfigError(f"{problem}; use linear, or refine with another method on public data", section.path)
+    if prepared.is_timed:
+        problem = "a schedule counts steps, not seconds; for the pilot, remove duration_s and give rounds"
+        raise ConfigError(problem, ("duration_s",))

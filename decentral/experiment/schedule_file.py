@@ -1,0 +1,35 @@
+"""Reads the file that a method's `optimizer.schedule` names."""
+
+import os
+from dataclasses import replace
+from pathlib import Path
+from zlib import crc32
+
+from decentral.config.rates import Refined
+from decentral.config.resolved_methods import ResolvedMethod
+from decentral.errors import ConfigError
+
+
+def read_schedule_file(method: ResolvedMethod, folder: Path) -> ResolvedMethod:
+    """Return the method with the factors of its schedule's file, if it has one.
+
+    Raises:
+        ConfigError: the file is missing, or holds no schedule.
+    """
+    section = method.optimizer.schedule
+    if not isinstance(section, Refined):
+        return method
+    from decentral.optim.schedules import Schedule  # other runs need not import the package's optimizers
+
+    path = folder / os.path.expanduser(section.file)
+    if not os.path.exists(path):
+        remedy = "`decentral explain FILE --refine -s optimizer.schedule=linear` writes one"
+        if os.path.exists(section.file):
+            remedy = f"relative paths start in the experiment's folder, so give {os.path.abspath(section.file)}"
+        raise ConfigError(f"found no file {path}; {remedy}", section.path)
+    try:
+        table = Schedule.load(path)
+    except ConfigError as error:
+        raise ConfigError(str(error), section.path) from error
+    read = section.with_factors(table.interpolate, crc32(repr(table.factors).encode()))
+    return replace(method, optimizer=method.optimizer.model_copy(update={"schedule": read}))
