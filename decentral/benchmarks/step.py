@@ -263,7 +263,8 @@ def _gossip(stack: ExitStack, world: World, prepared: PreparedRun, epoch: int, r
 
     def step(round: int) -> None:
         peer.round = round
-        objective.begin_step()
+        state.local.begin_round(round)
+        objective.begin_step(round)
         driver.advance({node: begin_step(algorithm, state, peer)}, round)
         driver.synchronize()
 

@@ -13,6 +13,7 @@ from decentral.config.order import DataOrder
 from decentral.config.participation import Participation, ParticipationShorthand
 from decentral.config.regularizers import Regularizers
 from decentral.config.section import NameShorthand, OwnCode, Section
+from decentral.config.sparsity import SparsitySection
 from decentral.config.topology import Topology
 from decentral.config.weight_matching import Matching
 from decentral.errors import ConfigError
@@ -133,6 +134,8 @@ class Method(Section):
     weight_matching: Annotated[Matching, NameShorthand] | None = None
     order: DataOrder | None = None
     """Order in which this method's nodes visit their samples."""
+    sparsity: SparsitySection | None = None
+    """Sparsity of this method; `none` for none."""
 
 
 class Experiment(Section):
@@ -192,6 +195,8 @@ class Experiment(Section):
     optimizer: Annotated[Optimizer, NameShorthand] = Optimizer()
     regularizers: Regularizers | None = None
     """Noise in the model's layers and penalties on its weights: one, or a list; none by default."""
+    sparsity: SparsitySection | None = None
+    """A pruned, narrow or low-rank model that is evaluated and saved in place of the dense one; none by default."""
     algorithm: Algorithm
     topology: Annotated[Topology, NameShorthand]
     participation: Annotated[Participation, ParticipationShorthand] | None = None

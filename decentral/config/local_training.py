@@ -9,6 +9,7 @@ from decentral.config.batch_sizes import AdaptiveBatch
 from decentral.config.experiment import Experiment, Method
 from decentral.config.order import DataOrder
 from decentral.config.regularizers import Regularizers
+from decentral.config.sparsity import SparsitySection
 from decentral.config.weight_matching import Matching
 
 
@@ -20,6 +21,7 @@ class LocalTraining:
     adaptive_batch: AdaptiveBatch | None = None
     weight_matching: Matching | None = None
     order: DataOrder | None = None
+    sparsity: SparsitySection | None = None
 
     @classmethod
     def resolve(cls, entry: Method, experiment: Experiment) -> "LocalTraining":

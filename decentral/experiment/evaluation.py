@@ -141,7 +141,8 @@ class Evaluator:
                 free_run = {"free_run": AsynchronousProgress(**free._asdict())} if free else {}
                 row = self._evaluation(round, average, average_score, nodes, living)
                 self._observe(row.model_copy(update=further | control | free_run | {"tokens": tokens}))
-                if (shares or matching or len(models) < len(nodes)) and self._is_last(round, seconds, free):
+                is_plain_mean = not (shares or matching or self._task.sparsity) and len(models) == len(nodes)
+                if not is_plain_mean and self._is_last(round, seconds, free):
                     self.averaged_model = copy_state_dict(self._build_averaged_module(average))
             # Here all nodes learn whether the recorder has failed.
             self._driver.gather({node: [0.0] for node in models}, patience_s)
@@ -265,13 +266,13 @@ class Evaluator:
         """Return a module with the parameters `x: (d,)` and a node's buffers."""
         if node == self._serving:
             return self._build_averaged_module(x)
-        module = self._probe.module_at(x)
+        module = self._probe.module_at(self._task.deploy(x))
         load_buffers(module, dict(self._modules[node].named_buffers()))
         return module
 
     def _build_averaged_module(self, average: Tensor) -> nn.Module:
         """Return the averaged model: parameters `(d,)`, mean buffers, and the first node's counts and the like."""
-        module = self._probe.module_at(average)
+        module = self._probe.module_at(self._task.deploy(average))
         load_buffers(module, dict(self._modules[self._driver.hosted_nodes[0]].named_buffers()) | self._buffers)
         return module
 
@@ -279,7 +280,7 @@ class Evaluator:
         optimum = self._data.optimum
         if optimum is None or optimum.shape != average.shape:
             return None
-        return finite_or_none(float((average - optimum).double().norm()))
+        return finite_or_none(float((self._task.deploy(average) - optimum).double().norm()))
 
 
 def to_control_statistics(notes: Mapping[str, float]) -> ControlStatistics:

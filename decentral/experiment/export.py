@@ -16,6 +16,7 @@ from decentral.algorithms.hub.hub_method import HUB, HubMethod
 from decentral.checkpoint.store import METRICS_FILE, CheckpointStore
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.participation import has_server
+from decentral.experiment.sparsity import deploy_saved
 from decentral.registry import METHODS, class_of
 from decentral.results.atomic_write import write_atomically
 from decentral.results.comparison import Evaluation
@@ -34,6 +35,7 @@ class RunModels:
         model_walks: True if the model moves from node to node, so that each node has the one that it saw last.
         has_hub: True if node 0 keeps the only trained model, and trains nothing itself.
         read_averaged_model: reads the averaged model that was evaluated last; None if the run has not kept it.
+        deploy: applies the run's sparsity to a checkpoint's dense model; final models have it already.
     """
 
     name: str
@@ -44,6 +46,7 @@ class RunModels:
     model_walks: bool = False
     has_hub: bool = False
     read_averaged_model: Callable[[], StateDict] | None = None
+    deploy: Callable[[StateDict, int], StateDict] = lambda model, _node: model
 
 
 def load_run_models(run: Path, wanted: str | None) -> RunModels:
@@ -62,9 +65,19 @@ def load_run_models(run: Path, wanted: str | None) -> RunModels:
     def model(node: int) -> StateDict:
         return checkpoints.read_snapshot(manifest, node).model_state_dict()
 
+    def deploy(dense: StateDict, node: int) -> StateDict:
+        return deploy_saved(dense, experiment, lambda: checkpoints.read_snapshot(manifest, node).layout)
+
     experiment = manifest.experiment
     return RunModels(
-        name, manifest.round, manifest.nodes, rows[-1], model, _model_walks(experiment), _has_hub(experiment)
+        name,
+        manifest.round,
+        manifest.nodes,
+        rows[-1],
+        model,
+        _model_walks(experiment),
+        _has_hub(experiment),
+        deploy=deploy,
     )
 
 
@@ -136,6 +149,7 @@ def select_model(source: RunModels, which: str) -> tuple[StateDict, Mapping[str,
     model = (
         build_averaged_model(source) if node is None or (source.has_hub and node == HUB) else source.read_model(node)
     )
+    model = source.deploy(model, last.living_nodes[0] if node is None else node)
     nodes = len(last.living_nodes) if node is None else source.nodes  # the mean is over the nodes that did not fail
     metadata = {"experiment": source.name, "round": str(source.round), "model": which, "nodes": str(nodes)}
     return model, {"format": "pt"} | metadata | ({} if node is None else {"node": str(node)})

@@ -56,7 +56,7 @@ class NodeEvaluator:
 
     def _score(self, node: int, x: Tensor) -> Score:
         """Score a node's model on its own test inputs; the predictions are those for the common ones."""
-        module, metric = self._objectives[node].module_at(x), self._task.metric
+        module, metric = self._objectives[node].deploy(x), self._task.metric
         data = replace(self._data, loss=self._task.for_node(node).data.loss)
         with use_evaluation_mode(module):
             if (shifted := self._task.test_inputs(node)) is None:

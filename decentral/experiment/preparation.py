@@ -28,6 +28,7 @@ from decentral.experiment.private_setup import select_diagnostics, set_up_privac
 from decentral.experiment.schedule_file import read_schedule_file
 from decentral.experiment.separate_models import bind_to_models, has_averaged_model
 from decentral.experiment.simulator_setup import build_virtual_time
+from decentral.experiment.sparsity import add_sparse_steps, set_up_sparsity
 from decentral.experiment.stragglers import add_stragglers, build_straggler
 from decentral.experiment.weight_matching import set_up_matching
 from decentral.interface.absence import IntermittentPeer, begin_step
@@ -220,6 +221,7 @@ def prepare(
     """
     method = read_schedule_file(method, experiment.folder)
     local = scale_learning_rate(build_optimizer_factory(method.optimizer, experiment.rounds), method, experiment)
+    local = add_sparse_steps(local, method)
     if experiment.duration_s is None:
         report_late_changes(method.optimizer, experiment.rounds)
     if experiment.tune is None:  # tuning replaces all learning rates
@@ -281,6 +283,7 @@ def _bind_to_task(
         algorithm = replace(algorithm, samples=tuple(len(shard) for shard in task.shards))
     if isinstance(algorithm, RobustMethod):
         algorithm = algorithm.for_experiment(task.data.classes, diagnostics)
+    algorithm = set_up_sparsity(algorithm, task, method)
     algorithm = set_up_matching(algorithm, task, method.algorithm.name)
     return set_up_privacy(algorithm, method, experiment, task)
 
@@ -292,6 +295,7 @@ def _check_stragglers_and_parameters(prepared: PreparedRun) -> None:
         return
     if is_user_method(prepared.method):  # which may need numbers, so that a meta tensor does not suffice
         is_chosen = bool(prepared.method.optimizer.model_fields_set)
+        is_chosen |= prepared.task.sparsity is not None and prepared.task.sparsity.changes_updates
         graph = prepared.topology  # with all nodes, since a trial's few rounds may have no two that are neighbors
         try_method(
             prepared.algorithm,

@@ -291,7 +291,7 @@ def _train_and_evaluate(
             token_recovery = build_token_recovery(algorithm, driver, peers)
             starts = {n: prepared.task.for_node(n).initial_vector() for n in peers} if prepared.task.groups else None
             models = train(hosted, start, schedule, evaluate, checkpointer, saved, token_recovery, starts)
-    trained = TrainedModules({node: objectives[node].module_at(x) for node, x in models.items()})
+    trained = TrainedModules({node: objectives[node].deploy(x) for node, x in models.items()})
     evaluator.load_hub_buffers(trained)
     trained.averaged_model = evaluator.averaged_model
     if rank_run and not rank_run.world.transport.survive:

@@ -14,6 +14,7 @@ from decentral.data.minibatches import Minibatches
 from decentral.errors import ConfigError, LostNeighborError
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.launch.world import World
+from decentral.nn.sparse_training import SparseTraining
 from decentral.training.ddp_batches import DDPBatches
 from decentral.training.ddp_communication import DDPCommunication
 from decentral.training.ddp_shared_memory import GradientAverager
@@ -59,6 +60,7 @@ def train_ddp(
     with ddp_group(world, epoch) as averager:
         model = communication.build(module, straggler, averager)
         optimizer = local.constructor(model.parameters(), **local.options)
+        sparse = None if task.sparsity is None else SparseTraining(module, optimizer, task.sparsity)
         seconds = 0.0
         pending_losses = PendingLosses(on_gpu=task.device.type != "cpu")
         measure(0, seconds, {node: flat_parameters(module)}, {})
@@ -70,7 +72,15 @@ def train_ddp(
                 adaptive.begin_round(local, optimizer, round)
             with straggler.slow_step() if straggler else nullcontext():
                 loss = run_pytorch_step(
-                    model, optimizer, batches, task.data.loss, task.precision, communication.every, round, penalty
+                    model,
+                    optimizer,
+                    batches,
+                    task.data.loss,
+                    task.precision,
+                    communication.every,
+                    round,
+                    penalty,
+                    sparse,
                 )
             pending_losses.add(round, {node: loss.detach()})
             if schedule.is_evaluation_due(round):
@@ -79,6 +89,10 @@ def train_ddp(
             seconds += perf_counter() - began
             if schedule.is_evaluation_due(round):
                 measure(round + 1, seconds, {node: flat_parameters(module)}, {node: loss.detach()})
+    if sparse is not None:
+        with sparse.deployed():
+            deployed = module.state_dict()
+        module.load_state_dict(deployed)
 
 
 def run_pytorch_step(
@@ -90,6 +104,7 @@ def run_pytorch_step(
     every: int = 1,
     round: int = 0,
     penalty: PenaltyFunction | None = None,
+    sparse: SparseTraining | None = None,
 ) -> Tensor:
     """Run one round of an ordinary PyTorch loop, and return the minibatch loss `()`.
 
@@ -102,7 +117,7 @@ def run_pytorch_step(
     is_last = (round + 1) % every == 0
     if round % every == 0:
         optimizer.zero_grad()
-    with nullcontext() if is_last else model.no_sync():  # type: ignore[operator]
+    with nullcontext() if is_last else model.no_sync(), sparse.training() if sparse else nullcontext():  # type: ignore[operator]
         with precision.autocast(inputs.device):
             loss = loss_of(model(inputs), targets)
         precision.run_backward(loss + penalty() if penalty else loss)

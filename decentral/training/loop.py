@@ -63,7 +63,7 @@ class HostedNodes:
         peer, objective = self.peers[node], self.objectives[node]
         peer.round = round
         state.local.begin_round(round)
-        objective.begin_step()
+        objective.begin_step(round)
         begin = begin_step if objective.adaptive_batches is None else objective.adaptive_batches.step
         return begin(self.algorithm, state, peer)
 

@@ -16,6 +16,7 @@ from decentral.seeding import GLOBAL_GENERATOR_LOCK
 from decentral.training.adaptive_batches import AdaptiveBatches
 from decentral.training.parameter_views import ParameterViews
 from decentral.training.precision import FULL_PRECISION, Precision
+from decentral.training.sparsity import NodeSparsity, deploy_vector
 from decentral.transport.devices import seed_generators
 from decentral.user_code import describe_error
 
@@ -81,10 +82,13 @@ class Objective:
         self._unlabeled = None if unlabeled is None else cache(unlabeled)
         self._last_batch: Batch | None = None
         self.adaptive_batches = batches if isinstance(batches, AdaptiveBatches) else None
+        self.sparsity: NodeSparsity | None = None
 
-    def begin_step(self) -> None:
-        """Reuse the memory of the last step's gradients."""
+    def begin_step(self, step: int = 0) -> None:
+        """Begin the node's step of this number, and reuse the memory of the last step's gradients."""
         self._gradients_taken, self._last_batch = 0, None
+        if self.sparsity is not None:
+            self.sparsity.step = step
 
     def gradient(self, at: Tensor, computation: Computation[Any] | None = None) -> Any:
         """Return the loss `()` and gradient `(d,)` of the next minibatch, or the answer to another computation."""
@@ -125,7 +129,8 @@ class Objective:
         self, at: Tensor, batch: Batch, loss: LossFunction | None = None, *, is_extra: bool = False
     ) -> LossAndGradient:
         module = self.module_at(at)
-        statistics = {name: buffer.clone() for name, buffer in module.named_buffers()} if is_extra else {}
+        is_kept = is_extra or (self.sparsity and not self.sparsity.rule.updates_statistics(self.sparsity.step))
+        statistics = {name: buffer.clone() for name, buffer in module.named_buffers()} if is_kept else {}
         gradient, blocks = self._allocate_gradient(at) if is_extra else self._next_gradient(at)
         gradient.zero_()
         for parameter, block in zip(self._parameters, blocks, strict=True):
@@ -150,8 +155,13 @@ class Objective:
         return gradient, [block.of(gradient) for block in self.layout]
 
     def module_at(self, at: Tensor) -> nn.Module:
-        """Return the module with the parameters `at: (d,)`."""
-        self._views.point_at(at)
+        """Return the module with the parameters `at: (d,)`, as sparse as this step trains it."""
+        self._views.point_at(at if self.sparsity is None else self.sparsity.substitute(at))
+        return self.module
+
+    def deploy(self, x: Tensor) -> nn.Module:
+        """Return the module with the deployed model of `x: (d,)`; without sparsity that is x."""
+        self._views.point_at(x if self.sparsity is None else deploy_vector(self.sparsity.rule, x, self.layout))
         return self.module
 
     def _next_gradient(self, at: Tensor) -> tuple[Tensor, list[Tensor]]:

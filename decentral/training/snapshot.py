@@ -110,6 +110,8 @@ def capture(
     tree, tensors = pack(state, "state")
     progress_tree, progress_tensors = pack(progress, "course", state.x.device)
     tensors |= progress_tensors
+    if objective.sparsity is not None:
+        tensors |= {f"sparsity.{name}": tensor for name, tensor in objective.sparsity.state.items()}
     tensors |= {f"module.{name}": tensor.detach().contiguous() for name, tensor in _untrained(objective.module).items()}
     if objective.adaptive_batches is not None:
         tensors |= {f"batches.{name}": tensor for name, tensor in objective.adaptive_batches.state_dict().items()}
@@ -129,6 +131,8 @@ def restore(snapshot: Snapshot, state: State, objective: Objective) -> None:
     if {name: (t.shape, t.dtype) for name, t in own.items()} != {name: (t.shape, t.dtype) for name, t in saved.items()}:
         raise ConfigError("the checkpoint is of another model: its buffers have other names, shapes or types")
     unpack(snapshot.tree, snapshot.tensors, state)
+    for name, tensor in objective.sparsity.state.items() if objective.sparsity else ():
+        tensor.copy_(snapshot.tensors[f"sparsity.{name}"])
     for name, tensor in own.items():
         tensor.detach().copy_(saved[name])
     objective.batches.taken = snapshot.batches_taken

@@ -24,6 +24,7 @@ from decentral.errors import ConfigError, Notice
 from decentral.interface.local_problem import UnlabeledSamples
 from decentral.interface.peer import Layout
 from decentral.launch.own_device import resolve_own_device
+from decentral.nn.sparsity import Sparsity
 from decentral.seeding import derive_seed
 from decentral.training.adaptive_batches import AdaptiveBatches, BatchPolicy
 from decentral.training.difficulty import score_difficulty
@@ -32,6 +33,7 @@ from decentral.training.model_groups import ModelGroup, build_model_groups, coun
 from decentral.training.objective import Objective, build_layout, flat_parameters
 from decentral.training.precision import FULL_PRECISION, Precision
 from decentral.training.regularizers import PenaltyFunction, regularize
+from decentral.training.sparsity import NodeSparsity, build_rule, deploy_vector
 
 
 @dataclass(frozen=True, eq=False)
@@ -98,6 +100,15 @@ class Task:
     def initial_vector(self) -> Tensor:
         """Copy the initial model's parameters to a flat vector `(d,)`."""
         return flat_parameters(self.initial_model).to(self.device)
+
+    @cached_property
+    def sparsity(self) -> Sparsity | None:
+        """The rule of `sparsity:`; None for dense models."""
+        return build_rule(self.local_training.sparsity)
+
+    def deploy(self, x: Tensor) -> Tensor:
+        """Return the deployed model `(d,)` of `x: (d,)`; without sparsity that is x."""
+        return x if self.sparsity is None else deploy_vector(self.sparsity, x, self.layout)
 
     def build_batches(self, node: int) -> Minibatches:
         """Create a node's minibatches, beginning with the first."""
@@ -183,6 +194,8 @@ class Task:
             batches = AdaptiveBatches(batches, policy, self.batch_sizes[node], self.count_samples(node), own.data.loss)
         objective = Objective(own.build_module(), own.data.loss, batches, self.precision, samples, unlabeled)
         objective.penalty = own.regularize(objective.module)
+        if self.sparsity is not None:
+            objective.sparsity = NodeSparsity(self.sparsity, own.initial_vector(), objective.layout)
         return objective
 
     def regularize(self, module: nn.Module) -> PenaltyFunction | None:

@@ -38,6 +38,11 @@ class GossipOptimizer(Optimizer):
         """True while the user's optimizer takes a local step for the algorithm."""
         return self._local.is_stepping
 
+    @property
+    def local_optimizer(self) -> Optimizer | None:
+        """The user's optimizer; None if the algorithm takes the local step itself."""
+        return None if self._rounds.replaces_optimizer else self.inner
+
     def begin_round(self) -> None:
         """Begin the next round now; needed if the loss is computed without calling the wrapped model itself."""
         self._rounds.begin()

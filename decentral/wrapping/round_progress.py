@@ -26,6 +26,7 @@ class RoundProgress(ABC):
 
     state: State
     waits_since: float | None
+    replaces_optimizer = False  # whether the algorithm takes the local step itself
 
     def __init__(self) -> None:
         self.round, self.is_suspended = 0, False

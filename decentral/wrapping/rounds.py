@@ -22,6 +22,7 @@ from decentral.errors import ConfigError, LostNeighborError
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, Effect, Gradient, LossAndGradient, Peer
 from decentral.launch.step_counts import StepCounts
+from decentral.training.sparsity import replaces_optimizer
 from decentral.training.step_checks import check_step
 from decentral.wrapping.first_gradient import FirstGradientCheck
 from decentral.wrapping.flat_model import FlatModel
@@ -52,6 +53,7 @@ class RoundRunner(RoundProgress):
         self.state: State = algorithm.init(model.x, peer)
         self._algorithm, self._driver, self._peer, self._model, self._local = algorithm, driver, peer, model, local
         self._first_gradient, self._counts, self._explain_loss = first_gradient, counts, explain_loss
+        self.replaces_optimizer = replaces_optimizer(algorithm)
         self._step: Step | None = None
         self._pending_gradient: Gradient | None = None
         self._gradients: list[Tensor] = []  # by Gradient effect of a step

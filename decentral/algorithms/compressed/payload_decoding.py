@@ -5,13 +5,13 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from decentral.compression import CompressorSpec, RandomKey, Space, build_compressor
+from decentral.compression import Compressor, CompressorSpec, RandomKey, Space, build_compressor
 from decentral.compression.compressor import MalformedMessageError
 from decentral.interface.peer import Payload, Peer
 
 
 def decode_messages(
-    compression: CompressorSpec, payload: Payload, x: Tensor, peer: Peer, streams: Sequence[int] = (0,)
+    compression: CompressorSpec | Compressor, payload: Payload, x: Tensor, peer: Peer, streams: Sequence[int] = (0,)
 ) -> Payload:
     """Return the vector `(d,)` of each message in a payload of this round, on the CPU.
 
@@ -24,7 +24,8 @@ def decode_messages(
     """
     if len(payload) != len(streams):
         raise ValueError(f"found {len(payload)} compressed messages; required: {len(streams)}")
-    compressor = build_compressor(compression, Space.of(x, peer.layout))
+    space = Space.of(x, peer.layout)
+    compressor = compression if isinstance(compression, Compressor) else build_compressor(compression, space)
     vectors = tuple(torch.empty(x.shape, dtype=x.dtype, device="cpu") for _ in payload)
     try:
         for message, vector, stream in zip(payload, vectors, streams, strict=True):

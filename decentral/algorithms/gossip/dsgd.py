@@ -62,6 +62,11 @@ class DSGD(Algorithm):
     def allows_robust_aggregation(self) -> bool:
         return bool(to_section(self.compression).name == "none")
 
+    @property
+    def _mixing_factor(self) -> float:
+        """Factor on the differences of compressed models."""
+        return 1.0
+
     def __post_init__(self) -> None:
         section = to_section(self.compression)
         if section.name not in ROUNDING_COMPRESSORS:
@@ -127,6 +132,7 @@ class DSGD(Algorithm):
         assert state.message is not None
         weights = dict(peer.row(turn).weights)
         weights[peer.node] -= 1
+        weights = {node: self._mixing_factor * weight for node, weight in weights.items()}
         messages = {peer.node: state.message} | {sender: payload[0] for sender, payload in received.items()}
         key = RandomKey(peer.seed, peer.round, peer.node)
         self._compressor(state.x, peer).add(state.x, weights, messages, key)

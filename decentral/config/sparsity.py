@@ -1,0 +1,81 @@
+"""The sections of `sparsity:`: a smaller model that is trained within the dense one, and deployed in its place."""
+
+from typing import Annotated, Any, Literal
+
+from pydantic import BeforeValidator, Discriminator, Field, Tag
+
+from decentral.config.section import NameShorthand, Section, get_tag
+
+
+def _expand_names(raw: Any) -> Any:
+    """Read a single name as a list, and numbers as the names that the layers of a Sequential have."""
+    names = [raw] if isinstance(raw, str | int) else raw
+    return [str(name) if isinstance(name, int) else name for name in names] if isinstance(names, list) else names
+
+
+LayerNames = Annotated[list[str], Field(min_length=1), BeforeValidator(_expand_names)]
+
+
+class Dense(Section):
+    """No sparsity."""
+
+    name: Literal["none"]
+
+
+class _OfLayers(Section):
+    layers: LayerNames | None = None
+    """Names of the layers that it applies to, with * for any text; by default all with a matrix or filters."""
+    exclude: LayerNames | None = None
+    """Names of layers to leave out."""
+
+
+class DPF(_OfLayers):
+    """Dynamic pruning with feedback (Lin et al. 2020): the gradient of the pruned model updates the dense one."""
+
+    name: Literal["dpf"]
+    amount: float = Field(0.9, ge=0, lt=1)
+    """Share of the weights that are 0 in the deployed model; biases and other vectors are not pruned."""
+    every: int = Field(1, ge=1)
+    """Steps for which a mask holds. The paper's 16 saves time, but needs a small or falling learning rate."""
+    ramp: int = Field(0, ge=0)
+    """Steps over which the sparsity of training rises from 0; evaluations always have the whole amount."""
+    per: Literal["model", "tensor"] = "model"
+    """Whether weights compete in the whole model, or within each tensor."""
+    gossip: Literal["dense", "mask"] = "dense"
+    """What dsgd sends: all weights, or those of the deployed model. Centralized baselines send as they always do."""
+    consensus_step: float | None = Field(None, gt=0, le=1)
+    """gamma, the factor on the mixing with gossip: mask; 0.3 by default."""
+
+
+class Core(_OfLayers):
+    """A narrow core that is trained in turns with the whole network (Mohtashami, Jaggi and Stich 2022)."""
+
+    name: Literal["core"]
+    width: float = Field(0.5, gt=0, le=1)
+    """Share of each hidden layer's units in the core."""
+    every: int = Field(2, ge=1)
+    """Every so many steps, the last one trains the core alone."""
+    deployed: Literal["core", "full"] = "core"
+    """The network that is evaluated and saved."""
+
+
+class TRP(_OfLayers):
+    """Trained rank pruning (Xu et al. 2020): singular values are truncated during training."""
+
+    name: Literal["trp"]
+    energy: float = Field(0.99, gt=0, le=1)
+    """Share of the sum of squared singular values that a truncation keeps."""
+    every: int = Field(20, ge=1)
+    """Steps between truncations."""
+    nuclear: float = Field(0.0, ge=0)
+    """Factor of the nuclear norm in the loss; above 0 it costs an SVD of each weight in every step."""
+
+
+SparsitySection = Annotated[
+    Annotated[Dense, Tag("none")]
+    | Annotated[DPF, Tag("dpf")]
+    | Annotated[Core, Tag("core")]
+    | Annotated[TRP, Tag("trp")],
+    Discriminator(get_tag),
+    NameShorthand,
+]

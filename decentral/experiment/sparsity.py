@@ -1,0 +1,95 @@
+"""Fits a method to the section `sparsity:`, and deploys the dense models of checkpoints."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import fields, replace
+from typing import Any
+
+from pydantic import TypeAdapter
+
+from decentral.algorithms.gossip.dsgd import DSGD
+from decentral.compression import Space, build_compressor
+from decentral.config.resolved_methods import ResolvedMethod
+from decentral.config.sparsity import DPF, SparsitySection
+from decentral.errors import ConfigError
+from decentral.interface.algorithm import Algorithm
+from decentral.interface.optimizer import TorchOptimizerFactory
+from decentral.interface.peer import Layout
+from decentral.nn.dynamic_pruning import DynamicPruning
+from decentral.training.averaged_model import StateDict
+from decentral.training.sparsity import SparseOptimizerFactory, build_rule, replaces_optimizer
+from decentral.training.task import Task
+
+
+def add_sparse_steps(local: TorchOptimizerFactory, method: ResolvedMethod) -> TorchOptimizerFactory:
+    """Return the local optimizer with the core steps or truncations of a method's sparsity, if it has any."""
+    rule = build_rule(method.local_training.sparsity)
+    if rule is None or not rule.changes_updates:
+        return local
+    return SparseOptimizerFactory(**_read_fields(local), rule=rule)
+
+
+def set_up_sparsity(algorithm: Algorithm | None, task: Task, method: ResolvedMethod) -> Algorithm | None:
+    """Return the algorithm, which is None for DDP, as it runs with the task's sparsity.
+
+    Raises:
+        ConfigError: the sparsity does not fit the method or a model.
+    """
+    section, rule = method.local_training.sparsity, task.sparsity
+    if section is None or rule is None:
+        return algorithm
+    for model in task.initial_models:
+        try:
+            rule.init_state({name: p for name, p in model.named_parameters() if p.requires_grad})
+        except ValueError as error:
+            raise ConfigError(str(error), section.path) from error
+    if rule.changes_updates and algorithm is not None and replaces_optimizer(algorithm):
+        raise ConfigError(
+            f"found {section.name}, which works within the step of the local optimizer, and {method.algorithm.name} "
+            "takes that step itself; use dpf or none for it, or a method such as dsgd",
+            section.path,
+        )
+    if not isinstance(section, DPF):
+        return algorithm
+    if section.gossip == "dense" and section.consensus_step is not None:
+        raise ConfigError("found consensus_step without gossip: mask; set that, or leave it out", section.path)
+    if section.gossip == "dense" or (method.baseline and method.algorithm.centralized):
+        return algorithm
+    if type(algorithm) is not DSGD:
+        raise ConfigError(
+            f"found mask with {method.algorithm.name}, which has messages of its own; use dsgd, or gossip: dense",
+            (*section.path, "gossip"),
+        )
+    return _mask_messages(algorithm, task, section)
+
+
+def _mask_messages(algorithm: DSGD, task: Task, section: DPF) -> DSGD:
+    from decentral.algorithms.gossip.masked_dsgd import MaskedDSGD  # it imports numba, which few runs need
+
+    assert isinstance(task.sparsity, DynamicPruning)
+    masked = MaskedDSGD(**_read_fields(algorithm), pruning=task.sparsity)
+    space = Space(task.parameter_count, task.dtype, task.layout)
+    sent = masked.build_compressor(space).message_bytes
+    if sent >= (dense := build_compressor(algorithm.compression, space).message_bytes):
+        raise ConfigError(
+            f"found mask, whose values and indices take {sent} bytes, and the dense model {dense}; prune more, or use "
+            "gossip: dense",
+            (*section.path, "gossip"),
+        )
+    return replace(masked, consensus_step=section.consensus_step or masked.consensus_step)
+
+
+def deploy_saved(model: StateDict, experiment: Mapping[str, Any], read_layout: Callable[[], Layout]) -> StateDict:
+    """Return the deployed model of a dense one.
+
+    Args:
+        experiment: as a checkpoint's manifest has it.
+        read_layout: tells trained parameters from buffers; called only if the experiment has sparsity.
+    """
+    section = experiment.get("sparsity")
+    if section is None or (rule := build_rule(TypeAdapter(SparsitySection).validate_python(section))) is None:
+        return model
+    return {**model, **rule.deploy({block.name: model[block.name] for block in read_layout()})}
+
+
+def _read_fields(instance: Any) -> dict[str, Any]:
+    return {field.name: getattr(instance, field.name) for field in fields(instance)}

@@ -1,0 +1,102 @@
+"""Rules of sparsity on a node's flat vector: in its gradients, in its local optimizer, and in the deployed model."""
+
+from dataclasses import dataclass
+from functools import cached_property
+
+import torch
+from torch import Tensor
+
+from decentral.config.sparsity import SparsitySection
+from decentral.errors import ConfigError
+from decentral.interface.algorithm import Algorithm
+from decentral.interface.optimizer import FlatOptimizer, TorchOptimizerFactory
+from decentral.interface.peer import Layout
+from decentral.nn.core_subnetwork import CoreSubnetwork
+from decentral.nn.dynamic_pruning import DynamicPruning
+from decentral.nn.rank_pruning import RankPruning
+from decentral.nn.sparsity import Sparsity, Weights
+
+RULES: dict[str, type[Sparsity]] = {"dpf": DynamicPruning, "core": CoreSubnetwork, "trp": RankPruning}
+
+
+def build_rule(section: SparsitySection | None) -> Sparsity | None:
+    """Build the rule of a section; None for a dense model.
+
+    Raises:
+        ConfigError: options exclude each other.
+    """
+    if section is None or section.name == "none":
+        return None
+    try:
+        return RULES[section.name](**section.model_dump(exclude={"name", "gossip", "consensus_step"}))
+    except ValueError as error:
+        raise ConfigError(str(error), section.path) from error
+
+
+def replaces_optimizer(algorithm: Algorithm) -> bool:
+    """Return whether a method, or the one within it, takes the local step itself, which a rule then cannot change."""
+    inner = getattr(algorithm, "of", None)
+    return replaces_optimizer(inner) if isinstance(inner, Algorithm) else algorithm.replaces_optimizer
+
+
+def deploy_vector(rule: Sparsity, x: Tensor, layout: Layout) -> Tensor:
+    """Return the deployed model `(d,)` of `x: (d,)`, which stays as it is."""
+    return _replace_blocks(x, layout, rule.deploy(_split(x, layout)))
+
+
+class NodeSparsity:
+    """A rule with the masks of one node, whose model is like `x: (d,)`.
+
+    Attributes:
+        step: the round, or in an asynchronous run the node's own step.
+        state: what checkpoints keep.
+    """
+
+    def __init__(self, rule: Sparsity, x: Tensor, layout: Layout) -> None:
+        self.rule, self._layout, self.step = rule, layout, 0
+        self.state = rule.init_state(_split(x, layout))
+
+    def substitute(self, x: Tensor) -> Tensor:
+        """Return the parameters `(d,)` with which this step computes in place of `x: (d,)`."""
+        return _replace_blocks(x, self._layout, self.rule.substitute(_split(x, self._layout), self.step, self.state))
+
+
+@dataclass(frozen=True, kw_only=True)
+class SparseOptimizerFactory(TorchOptimizerFactory):
+    """Creates local optimizers whose steps follow a rule."""
+
+    rule: Sparsity
+
+    def bind(self, x: Tensor, layout: Layout) -> FlatOptimizer:
+        plain = super().bind(x, layout)
+        return _SparseOptimizer(plain.optimizer, self, x, plain.parameters, layout)
+
+
+class _SparseOptimizer(FlatOptimizer):
+    factory: SparseOptimizerFactory
+    _round = 0
+
+    @cached_property
+    def _weights(self) -> Weights:
+        return {block.name: parameter for block, parameter in zip(self.layout, self.parameters, strict=True)}
+
+    def begin_round(self, round: int) -> None:
+        super().begin_round(round)
+        self._round = round
+
+    @torch.no_grad()
+    def step(self, gradient: Tensor, *, alike: bool = False) -> None:
+        if self.x.is_meta:  # a dry run has no values to update
+            return
+        self._point_at(gradient)
+        end_update = self.factory.rule.begin_update(self._weights, self._round, self.optimizer)
+        super().step(gradient, alike=alike)
+        end_update()
+
+
+def _split(x: Tensor, layout: Layout) -> Weights:
+    return {block.name: block.of(x) for block in layout}
+
+
+def _replace_blocks(x: Tensor, layout: Layout, values: Weights) -> Tensor:
+    return torch.cat([values.get(block.name, block.of(x)).flatten() for block in layout]) if values else x
