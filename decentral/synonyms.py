@@ -130,12 +130,28 @@ SYNONYMS: dict[str, tuple[str, ...]] = {
     "torch.optim.Adadelta": ("AdaDelta",),
     "torch.optim.Adafactor": ("Adafactor",),
     "torch.optim.RMSprop": ("RMSprop",),
-    "decentral.training.muon.Muon": ("Muon",),
+    "decentral.optim.Muon": ("Muon",),
+    "decentral.optim.AdaBelief": ("AdaBelief",),
+    "decentral.optim.DiffGrad": ("diffGrad",),
+    "decentral.optim.Lookahead": ("Lookahead",),
+    "decentral.optim.MultilayerLookahead": ("Multilayer Lookahead", "Nested Lookahead"),
+    "decentral.optim.RotationalSGD": ("Rotational SGD", "RV-SGDM"),
+    "decentral.optim.RotationalAdamW": ("Rotational AdamW", "RV-AdamW"),
+    "decentral.optim.RotationalLion": ("Rotational Lion", "RV-Lion"),
+    "decentral.optim.FRUGAL": ("FRUGAL",),
+    "decentral.optim.MFAC": ("M-FAC",),
+    "decentral.optim.AdaGradNorm": ("AdaGrad-Norm",),
 }
 """The literature's names by those of this package. A method, a graph and a compressor may share one."""
 
 OPTIMIZERS = [name for name in SYNONYMS if "." in name.partition(" ")[0]]
 """The optimizers above, by their import paths."""
+
+SHORT_OPTIMIZERS = {SYNONYMS[path][0].lower().replace(" ", "-"): path for path in OPTIMIZERS}
+"""The same paths by their short names in experiments: the first name above, such as `rotational-sgd`."""
+
+MOVED_OPTIMIZERS = [("decentral.training.muon.Muon", f"decentral.optim.{path}") for path in ("Muon", "muon.Muon")]
+"""Pairs of a path in checkpoints of release 0.1 and a present path of the same class."""
 
 
 def simplify_name(name: str) -> str:

@@ -2,26 +2,32 @@
 
 from typing import TYPE_CHECKING, Annotated, Any, Union
 
-from pydantic import Discriminator, Field, Tag
+from pydantic import Discriminator, Field, Tag, field_validator
 
 from decentral.config.batch_sizes import BatchScaling
 from decentral.config.options import MethodSection, Registered
 from decentral.config.rates import Constant, LearningRate
 from decentral.config.section import OWN_CODE, NameShorthand, OpenSection, OwnCode, get_tag
 from decentral.registry import METHODS
+from decentral.synonyms import SHORT_OPTIMIZERS
 
 
 class Optimizer(OpenSection):
-    """The local optimizer of every node: any torch.optim class by import path; further keys are its options."""
+    """The local optimizer of every node: any torch optimizer, by name or path; further keys are its options."""
 
     name: str = Field("torch.optim.SGD", pattern=r"^[A-Za-z_][\w.]*\.[A-Za-z_]\w*$")
-    """Import path of a torch.optim.Optimizer, such as torch.optim.AdamW."""
+    """Import path of a torch.optim.Optimizer, such as torch.optim.AdamW, or a short name, such as sgd, adamw, muon."""
     lr: float = Field(0.1, gt=0)
     """Learning rate."""
     schedule: LearningRate = Constant()
     """Schedule of the learning rate over the rounds: constant, step, cosine, linear or a file, each after a warm-up."""
     batch_scaling: Annotated[BatchScaling, NameShorthand] | None = None
     """Rule by which the learning rate follows the batch size; by default it does not."""
+
+    @field_validator("name", mode="before")
+    @classmethod
+    def _expand_short_name(cls, name: Any) -> Any:
+        return SHORT_OPTIMIZERS.get(name, name) if isinstance(name, str) else name
 
 
 CONTROL = "consensus-control"

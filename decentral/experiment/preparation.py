@@ -22,6 +22,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.batch_setup import scale_learning_rate, set_up_batches
 from decentral.experiment.gradient_times import read_gradient_seconds
 from decentral.experiment.local_training import add_local_training, check_local_training
+from decentral.experiment.optimizer_memory import warn_of_large_history
 from decentral.experiment.order_checks import check_order
 from decentral.experiment.participation import adapt_method, add_participation, build_server_graph
 from decentral.experiment.private_setup import select_diagnostics, set_up_privacy
@@ -244,6 +245,7 @@ def prepare(
     check_local_training(shared, algorithm, method)
     shared = set_up_batches(shared, algorithm, local, method)
     check_order(shared, method, experiment)
+    warn_of_large_history(method.optimizer, local, shared, experiment.nodes)
     diagnostics = select_diagnostics(algorithm, experiment)
     space = Space(shared.parameter_count, shared.dtype, shared.layout)
     algorithm = _bind_to_task(algorithm, shared, experiment, method, diagnostics)

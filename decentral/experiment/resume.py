@@ -19,6 +19,7 @@ from decentral.experiment.preparation import PreparedRun
 from decentral.results.atomic_write import write_atomically
 from decentral.results.comparison import COMPARISON_FILE, ClockKind, Evaluation
 from decentral.results.run_folder import AVERAGED_MODEL_FILE, collect_versions, write_run_description
+from decentral.synonyms import MOVED_OPTIMIZERS
 from decentral.topology import gallery
 from decentral.user_code import digest_user_files
 
@@ -310,5 +311,5 @@ def _differences(before: Any, now: Any, path: KeyPath = ()) -> Iterator[tuple[Ke
     if isinstance(before, Mapping) and isinstance(now, Mapping):
         for key in [*before, *(key for key in now if key not in before)]:
             yield from _differences(before.get(key, _ABSENT), now.get(key, _ABSENT), (*path, key))
-    elif before != now:
+    elif before != now and (before, now) not in MOVED_OPTIMIZERS:
         yield path, before, now

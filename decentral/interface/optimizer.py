@@ -74,7 +74,7 @@ class TorchOptimizerFactory:
         except ValueError as error:  # for example Muon's, which accepts only matrices
             raise ConfigError(
                 f"the local optimizer does not accept the model's parameters: {error}; use another one, or Muon with "
-                "AdamW beside it (optimizer.name: decentral.training.muon.Muon)"
+                "AdamW beside it (optimizer.name: muon)"
             ) from error
         return FlatOptimizer(optimizer, self, x, parameters, layout)
 

@@ -9,10 +9,10 @@ from decentral.data.stored_samples import StoredColumn
 from decentral.drivers.driver import all_reduce_bytes
 from decentral.experiment.batch_setup import report_first_size
 from decentral.experiment.preparation import DRY_ROUNDS, PreparedRun
-from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.prediction import token_traffic
 from decentral.prediction.step_time import Prediction, Setting, predict_ddp, predict_rounds
 from decentral.training.ddp_communication import DDPCommunication
+from decentral.training.optimizer import count_state_vectors
 from decentral.transport.frames import HEADER_BYTES, payload_bytes
 
 MAX_DRY_RUNS = 16  # largest number of nodes for which a prediction makes a dry run of each
@@ -86,7 +86,7 @@ def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
     return {
         "model": vector,
         "gradient": vector,
-        "optimizer": round(_optimizer_vectors(prepared.optimizer_factory) * vector),
+        "optimizer": round(count_state_vectors(prepared.optimizer_factory) * vector),
         "algorithm": algorithm,
         "messages": (degree + 1) * frame if degree else vector,
         "samples": samples * held + (0 if prepared.task.unlabeled is None else prepared.task.unlabeled.nbytes),
@@ -115,18 +115,6 @@ def _count_tensor_bytes(value: object) -> int:
     if is_dataclass(value):
         return sum(_count_tensor_bytes(getattr(value, field.name)) for field in fields(value))
     return 0
-
-
-def _optimizer_vectors(local: TorchOptimizerFactory) -> float:
-    """Count the numbers of optimizer state per parameter by one step on a few parameters."""
-    parameter = torch.nn.Parameter(torch.zeros(8, 8))
-    parameter.grad = torch.zeros_like(parameter)
-    optimizer = local.constructor([parameter], **local.options)
-    optimizer.step()
-    tensors = [
-        value for state in optimizer.state.values() for value in state.values() if isinstance(value, torch.Tensor)
-    ]
-    return sum(tensor.numel() for tensor in tensors if tensor.numel() > 1) / parameter.numel()
 
 
 def launch_commands(file: str, nodes: int) -> list[str]:

@@ -14,6 +14,7 @@ Finite numbers, strings, booleans and None stand for themselves in the tree; any
 
 import math
 import sys
+import warnings
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from typing import Any
@@ -24,6 +25,7 @@ from torch import Tensor
 from decentral.errors import ConfigError
 from decentral.interface.optimizer import FlatOptimizer
 from decentral.interface.peer import Ticket
+from decentral.optim.lookahead import MultilayerLookahead
 from decentral.training.bitwise_equality import is_bitwise_equal
 
 _ALLOWED = "a State consists of dataclasses, dicts, lists and tuples of tensors, numbers, strings and None"
@@ -129,7 +131,15 @@ class _Packer:
         raise ConfigError(f"a checkpoint cannot hold {name}, of type {type(value).__name__}; {_ALLOWED}")
 
     def _pack_optimizer(self, bound: FlatOptimizer, name: str) -> Any:
-        return {"optimizer": [self.pack(bound.x, f"{name}.x"), self.pack(_optimizer_state(bound), f"{name}.optimizer")]}
+        state = _optimizer_state(bound)
+        further = [key for key in state if key not in ("state", "param_groups")]
+        if further and not isinstance(bound.optimizer, MultilayerLookahead):  # which cannot resume without them
+            try:
+                pack(state, f"{name}.optimizer", self._device)
+            except ConfigError as error:  # release 0.1 ran such optimizers, and stored torch's two keys
+                warnings.warn(f"{error}; it leaves out {further}, so a resumed run may differ", stacklevel=1)
+                state = {key: part for key, part in state.items() if key not in further}
+        return {"optimizer": [self.pack(bound.x, f"{name}.x"), self.pack(state, f"{name}.optimizer")]}
 
     def _check_key(self, key: object, name: str) -> Any:
         if type(key) not in _PLAIN:
@@ -169,7 +179,7 @@ class _Packer:
 def _optimizer_state(bound: FlatOptimizer) -> dict[str, Any]:
     """Return the optimizer's state_dict with its outer containers copied to a plain dict and list."""
     state = bound.optimizer.state_dict()
-    return {"state": dict(state["state"]), "param_groups": list(state["param_groups"])}
+    return {**state, "state": dict(state["state"]), "param_groups": list(state["param_groups"])}
 
 
 def _assigned_fields(value: Any) -> Iterator[str]:
@@ -272,7 +282,8 @@ class _Unpacker:
         state = self.unpack(state, _optimizer_state(fresh), f"{name}.optimizer")
         self._device = before
         fresh.optimizer.load_state_dict(state)
-        if not is_bitwise_equal(_optimizer_state(fresh), state):
+        # Release 0.1 stored no other keys than torch's two.
+        if not is_bitwise_equal({key: part for key, part in _optimizer_state(fresh).items() if key in state}, state):
             kind = type(fresh.optimizer).__name__
             raise ConfigError(f"{name} cannot be restored: {kind}.load_state_dict changes what state_dict gave")
         return fresh

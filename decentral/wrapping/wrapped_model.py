@@ -19,6 +19,7 @@ from decentral.interface.algorithm import State
 from decentral.launch.step_counts import SAME_NUMBER, StepCounts, poll
 from decentral.launch.world import World
 from decentral.nn.weight_matching import WeightMatching
+from decentral.optim.state import iterate_state_tensors
 from decentral.transport.devices import is_capturing_graph
 from decentral.wrapping.data_parallel import check_not_within_ddp
 from decentral.wrapping.flat_model import FlatModel
@@ -161,8 +162,7 @@ class WrappedModel:
     @torch.no_grad()
     def copy_from(self, source: int) -> None:
         """Copy the model and the local optimizer's state from a node; all ranks call it together."""
-        state = [self.optimizer.state[parameter] for parameter in self.model.parameters]
-        tensors = [self.model.x, *self.model.module.buffers(), *(value for each in state for value in each.values())]
+        tensors = [self.model.x, *self.model.module.buffers(), *iterate_state_tensors(self.optimizer.inner)]
         is_source = self.world.rank == source
         self.model.read_parameters()
         for tensor in tensors:

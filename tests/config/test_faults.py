@@ -111,7 +111,7 @@ METHODS = ", ".join(sorted(registry.METHODS))
             "W_s = (1-s) I + s W in place of W. lazy: s = 1/2. optimal: the s with the fastest consensus, by the "
             "spectrum, that keeps the diagonal of W_s nonnegative",
         ),
-        ("optimizer: adam", "7:1: optimizer.name: found 'adam'; did you mean 'torch.optim.Adam'?"),
+        ("optimizer: Adam", "7:1: optimizer.name: found 'Adam'; did you mean 'torch.optim.Adam'?"),
         ("optimizer: {name: SDG}", "7:13: optimizer.name: found 'SDG'; did you mean 'torch.optim.SGD'?"),
         ("model: ./nets/small.py::Net()", "4:1: model.name: found './nets/small.py::Net()'; write nets.small:Net"),
         ("device: CUDA:1", "7:1: device: found 'CUDA:1'; did you mean 'cuda:1'?"),

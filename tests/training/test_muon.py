@@ -63,7 +63,7 @@ def test_what_is_refused() -> None:
     with pytest.raises(ValueError, match=r"found no parameter that is a matrix.* take torch.optim.AdamW"):
         Muon([torch.zeros(3)])
     plain = TorchOptimizerFactory(torch.optim.Muon, {"lr": 0.1})
-    with pytest.raises(ConfigError, match=r"Muon only supports 2D.*decentral\.training\.muon\.Muon"):
+    with pytest.raises(ConfigError, match=r"Muon only supports 2D.*optimizer\.name: muon"):
         plain.bind(torch.zeros(DIMENSION), LAYOUTS["many blocks"])
     for name in ("torch.optim.Muon", "decentral.training.muon.Muon"):
         section = validate_sections(optimizer={"name": name, "lr": 0.1}).optimizer

@@ -1,0 +1,62 @@
+"""The optimizers under `decentral.wrap`, on four ranks that are threads."""
+
+from copy import deepcopy
+from pathlib import Path
+
+import pytest
+import torch
+from torch import Tensor
+from torch.nn.functional import cross_entropy
+
+from decentral import optim
+from decentral.config import Transport
+from decentral.experiment.run import simulate
+from decentral.launch.world import World
+from decentral.wrapping.session import Session
+from tests.contract.ranks import on_ranks
+from tests.optim.cases import CASES
+from tests.optim.test_torch_behavior import build, differentiate, draw, flat
+from tests.wrapping.conftest import _one_thread  # noqa: F401
+from tests.wrapping.test_against_simulator import prepared
+
+FEW = ("multilayer-lookahead", "adagrad-norm")
+each_case = pytest.mark.parametrize(
+    "case", [pytest.param(case, marks=[pytest.mark.long] * (case not in FEW)) for case in CASES]
+)
+
+
+@each_case
+def test_a_loop_that_is_saved_and_loaded_is_the_simulator(case: str, tmp_path: Path) -> None:
+    ready = prepared(tmp_path, "gradient-tracking", optimizer=CASES[case], partition="iid")
+
+    def work(world: World) -> Tensor:
+        session, batches, saved = Session(world), ready.task.build_batches(world.rank), None
+        for steps in (5, 7):
+            model = ready.task.build_module()
+            for x in model.parameters():
+                x.data += world.rank  # the optimizer is made before node 0's model arrives
+            inner = build(case, model.parameters())
+            model, optimizer = session.wrap(model, inner, algorithm="gradient-tracking", topology="ring")
+            parts = model, optimizer, session.find_wrapped(optimizer)
+            for part, state in zip(parts, saved or (), strict=False):
+                part.load_state_dict(state)
+            for _ in range(steps):
+                inputs, targets = batches.next()
+                optimizer.zero_grad()
+                cross_entropy(model(inputs), targets).backward()
+                optimizer.step()
+            saved = deepcopy([part.state_dict() for part in parts])
+        session.close()
+        return flat(model)
+
+    expected = simulate(ready, lambda _: None)
+    assert all(torch.equal(found, flat(expected[node])) for node, found in enumerate(on_ranks(4, work)))
+
+
+def test_the_closure_reaches_the_optimizer_within_lookahead() -> None:
+    session, one, other = Session(World.single_rank(Transport())), draw(), draw()
+    plain, inner = (optim.Lookahead(torch.optim.LBFGS(each.parameters(), max_iter=3), 1) for each in (one, other))
+    plain.step(lambda: differentiate(one))
+    session.wrap(other, inner)[1].step(lambda: differentiate(other))
+    session.close()
+    assert torch.equal(flat(one), flat(other))

@@ -1,0 +1,167 @@
+"""What every torch optimizer does, in a loop that knows nothing of gossip."""
+
+from copy import deepcopy
+from io import BytesIO
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.optim import LBFGS, SGD, Optimizer
+from torch.optim.lr_scheduler import LambdaLR
+
+from decentral import config, optim
+from decentral.training.optimizer import build_optimizer_factory
+from tests.optim.cases import CASES
+
+each_case = pytest.mark.parametrize("case", CASES)
+
+
+def build(case: str, parameters: Any, **changes: Any) -> Optimizer:
+    factory = build_optimizer_factory(config.Optimizer(**CASES[case] | changes), 1)
+    return factory.constructor(parameters, **factory.options)
+
+
+def draw(seed: int = 0) -> nn.Sequential:
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Conv1d(2, 4, 3), nn.Flatten(), nn.Tanh(), nn.Linear(8, 3))
+
+
+def differentiate(model: nn.Module) -> Tensor:
+    model.zero_grad()
+    loss = (model(torch.arange(80.0).square().sin().view(10, 2, 4).to(flat(model))) - 1).square().mean()
+    loss.backward()
+    return loss
+
+
+def flat(model: nn.Module) -> Tensor:
+    return nn.utils.parameters_to_vector(model.parameters()).detach()
+
+
+def train(model: nn.Module, optimizer: Optimizer, steps: int = 7) -> Tensor:
+    for _ in range(steps):
+        differentiate(model)
+        optimizer.step()
+    return flat(model)
+
+
+def train_anew(case: str, steps: int = 7, **changes: Any) -> Tensor:
+    return train(model := draw(), build(case, model.parameters(), **changes), steps)
+
+
+def test_every_optimizer_has_a_case() -> None:
+    assert {type(build(case, draw().parameters())).__name__ for case in CASES} | {"Muon"} == set(optim.__all__)
+
+
+@each_case
+def test_a_closure_gives_the_same_steps_and_a_hook_sees_each_once(case: str) -> None:
+    optimizer, calls = build(case, (model := draw()).named_parameters()), []
+    optimizer.register_step_post_hook(lambda *_: calls.append(1))
+    with torch.no_grad():
+        losses = [optimizer.step(lambda: differentiate(model)) for _ in range(7)]
+    assert torch.equal(flat(model), train_anew(case))
+    assert losses[-1] < losses[0]
+    assert len(calls) == 7
+
+
+@each_case
+def test_a_copy_and_a_saved_state_go_on_with_the_same_bits(case: str) -> None:
+    for dtype in [torch.float32] if case == "m-fac" else [torch.float32, torch.bfloat16]:
+        train(model := draw().to(dtype), optimizer := build(case, model.parameters()))
+        copied, other, file = deepcopy((model, optimizer)), draw(1).to(dtype), BytesIO()
+        train(other, loaded := build(case, other.parameters(), lr=0.001), 2)
+        torch.save(optimizer.state_dict(), file)
+        loaded.load_state_dict(torch.load(BytesIO(file.getvalue())))
+        other.load_state_dict(model.state_dict())
+        assert torch.equal(train(model, optimizer), train(*copied))
+        assert torch.equal(flat(model), train(other, loaded))
+
+
+@each_case
+def test_a_scheduler_sets_the_rate_also_after_loading(case: str) -> None:
+    optimizer = build(case, (model := draw()).parameters())
+    optimizer.load_state_dict(optimizer.state_dict())
+    LambdaLR(optimizer, lambda _: 0.5)
+    assert torch.equal(train(model, optimizer), train_anew(case, lr=CASES[case]["lr"] / 2))
+    assert not torch.equal(flat(model), train_anew(case))
+
+
+@each_case
+def test_groups_have_their_own_rates_and_parameters_without_gradients_stay(case: str) -> None:
+    model, start, unused = draw(), draw(), nn.Parameter(torch.eye(3))
+    optimizer = build(case, [{"params": [unused, model[3].weight]}, {"params": model[3].bias, "lr": 0.0}])
+    optimizer.step()
+    train(model, optimizer, 2)
+    optimizer.add_param_group({"params": model[0].parameters()})
+    train(model, optimizer)
+    assert list(map(torch.equal, model.parameters(), start.parameters())) == [False, False, False, True]
+    assert torch.equal(unused, torch.eye(3))
+
+
+@each_case
+def test_parameters_may_be_replaced_before_the_first_step_and_moved_at_any_time(case: str) -> None:
+    optimizer = build(case, (model := draw(1)).parameters())
+    assert torch.equal(flat(model), flat(draw(1)))
+    assert not optimizer.state
+    model.load_state_dict(draw().state_dict())
+    for _ in range(7):
+        train(model, optimizer, 1)
+        for x in model.parameters():
+            old, x.data = x.data, x.data.clone()
+            old.fill_(torch.nan)
+            x.grad.fill_(torch.nan)
+    assert torch.equal(flat(model), train_anew(case))
+
+
+@each_case
+@pytest.mark.parametrize("value", [0.0, torch.nan])
+def test_gradients_of_zero_do_no_harm_and_those_of_nan_show_in_the_model(case: str, value: float) -> None:
+    optimizer = build(case, (model := draw()).parameters())
+    for x in model.parameters():
+        x.grad = torch.full_like(x, value)
+    optimizer.step()
+    assert flat(model).isfinite().all() == (value == 0)
+
+
+@pytest.mark.parametrize(
+    ("name", "option", "value"),
+    [
+        ("AdaBelief", "eps", 0),
+        ("DiffGrad", "betas", 0.9),
+        ("AdaGradNorm", "lr", float("nan")),
+        ("AdaGradNorm", "initial_accumulator_value", 0),
+        ("MFAC", "history", 2.5),
+        ("MFAC", "damping", 0),
+        ("FRUGAL", "density", 25),
+        ("FRUGAL", "subspace", "column"),
+        ("FRUGAL", "every", 0),
+        ("RotationalSGD", "momentum", 1),
+        ("RotationalAdamW", "weight_decay", 0),
+        ("RotationalLion", "angle_beta", "high"),
+    ],
+)
+def test_a_bad_option_of_a_group_is_refused(name: str, option: str, value: Any) -> None:
+    with pytest.raises(ValueError, match=f"found {option}={value!r}; required: "):
+        getattr(optim, name)([{"params": draw().parameters(), option: value}])
+
+
+def test_other_mistakes_are_refused() -> None:
+    model = draw().bfloat16()
+    with pytest.raises(TypeError, match="found a generator; required: an optimizer"):
+        optim.Lookahead(model.parameters())
+    with pytest.raises(ValueError, match="without slow weights"):
+        optim.Lookahead(inner := SGD(model.parameters())).load_state_dict(inner.state_dict())
+    with pytest.raises(ValueError, match="history=512 and 3"):
+        optim.MFAC(model[0].parameters()).add_param_group({"params": model[3].parameters(), "history": 3})
+    with pytest.raises(RuntimeError, match="16 bits"):
+        train(model, optim.MFAC(model.parameters()))
+    model[3].weight.grad = model[3].weight.grad.to_sparse()
+    with pytest.raises(RuntimeError, match="sparse"):
+        optim.FRUGAL(model.parameters()).step()
+
+
+def test_lookahead_passes_the_closure_on() -> None:
+    one, other = draw(), draw()
+    LBFGS(one.parameters(), max_iter=3).step(lambda: differentiate(one))
+    optim.Lookahead(LBFGS(other.parameters(), max_iter=3), 1, 0.5).step(lambda: differentiate(other))
+    assert torch.allclose(flat(other), (flat(one) + flat(draw())) / 2, atol=1e-6)
