@@ -14,10 +14,9 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.parallel import DistributedDataParallel
 
 from decentral.experiment.preparation import PreparedRun
-from decentral.nn.sparse_training import SparseTraining
-from decentral.training.ddp import run_pytorch_step
 from decentral.training.ddp_communication import DDPCommunication
 from decentral.training.ddp_shared_memory import GradientAverager
+from decentral.training.ddp_step import DDPStep
 
 Step = Callable[[int], object]
 """Runs one step; the argument is its round."""
@@ -76,13 +75,11 @@ def _bucket_optimizer(prepared: PreparedRun, named: Iterable[tuple[str, Tensor]]
 
 
 def _loop(prepared: PreparedRun, node: int, model: nn.Module, every: int = 1) -> StepAndFinish:
-    batches, loss_of = prepared.task.build_batches(node), prepared.task.data.loss
     optimizer = prepared.optimizer_factory.constructor(model.parameters(), **prepared.optimizer_factory.options)
-    rule = prepared.task.sparsity
-    sparse = None if rule is None else SparseTraining(model.get_submodule("module"), optimizer, rule)
+    train = DDPStep(prepared.task, model, optimizer, prepared.task.build_batches(node), every)
 
     def step(round: int) -> None:
-        run_pytorch_step(model, optimizer, batches, loss_of, prepared.task.precision, every, round, sparse=sparse)
+        train(round)
 
     return step, do_nothing
 

@@ -25,7 +25,7 @@ from decentral.config import Experiment
 from decentral.config.resolved_methods import resolve_methods
 from decentral.drivers.driver import Driver, all_reduce_bytes
 from decentral.errors import ConfigError
-from decentral.experiment.batch_setup import report_first_size
+from decentral.experiment.local_training.batch_sizes import report_first_size
 from decentral.experiment.preparation import PreparedRun, prepare_all
 from decentral.experiment.run import build_driver, experiment_digest
 from decentral.experiment.transport_names import gather_transports

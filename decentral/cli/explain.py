@@ -107,6 +107,7 @@ def explain(
 
 def describe_cost(prepared: "PreparedRun", transport: "Transport") -> dict[str, Any]:
     """Return the predicted costs of one method as a document."""
+    from decentral.config.resolved_methods import describe_local_training
     from decentral.experiment.participation import describe_participation
     from decentral.experiment.preparation import count_nccl_links
     from decentral.prediction.plan import bytes_per_round, memory_bytes
@@ -126,6 +127,7 @@ def describe_cost(prepared: "PreparedRun", transport: "Transport") -> dict[str, 
         "control": describe_control_traffic(prepared),
         "free_run": describe_asynchronous_traffic(prepared),
         "participation": describe_participation(prepared.algorithm, prepared.topology),
+        "local_training": describe_local_training(prepared.method.local_training),
     }
 
 
@@ -158,7 +160,8 @@ def _print(document: dict[str, Any], prepared: "list[PreparedRun]") -> None:
     out.print("\nat the busiest node:")
     print_table(("method", "sent per round", "memory"), costs)
     for row in document["methods"]:
-        for text in filter(None, (row["control"], row["free_run"], row["participation"])):
+        local = "; ".join(f"{key} {text}" for key, text in row["local_training"].items())
+        for text in filter(None, (row["control"], row["free_run"], row["participation"], local)):
             out.print(f"{row['name']}: {text}")
     privacy.print_statements(document["privacy"])
     if document["prediction"] is not None:

@@ -23,7 +23,7 @@ def write_refined_schedule(
         ConfigError: bad input, or the file exists or cannot be written.
         DivergedError: the pilot's loss is not finite.
     """
-    from decentral.experiment.pilot import choose_norm, run_pilot
+    from decentral.experiment.local_training.pilot import choose_norm, run_pilot
     from decentral.experiment.simulation import configure_torch
     from decentral.optim.schedules import SMOOTHING, Norm, check_refinement, refine_schedule
 

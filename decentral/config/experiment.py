@@ -127,15 +127,16 @@ class Method(Section):
     optimizer: Annotated[Optimizer, NameShorthand] | None = None
     participation: Annotated[Participation, ParticipationShorthand] | None = None
     """Nodes that take part in this method; 1 for all."""
-    regularizers: Regularizers | None = None
-    """Regularizers of this method; `none` for none."""
-    adaptive_batch: AdaptiveBatch | None = None
-    """Growth of the batches of this method; none for a fixed size."""
-    weight_matching: Annotated[Matching, NameShorthand] | None = None
     order: DataOrder | None = None
-    """Order in which this method's nodes visit their samples."""
+    """Order of this method's samples; `default` for that without the key."""
+    adaptive_batch: AdaptiveBatch | None = None
+    """Growth of this method's batches; `none` for a fixed size."""
     sparsity: SparsitySection | None = None
-    """Sparsity of this method; `none` for none."""
+    """Sparsity of this method; `none` for a dense model."""
+    regularizers: Regularizers | None = None
+    """Regularizers of this method; `none` turns the experiment's off."""
+    weight_matching: Annotated[Matching, NameShorthand] | None = None
+    """Weight matching of this method; `none` for plain averages."""
 
 
 class Experiment(Section):

@@ -5,12 +5,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, Discriminator, Field, Tag
 
 from decentral.config.section import NameShorthand, Section, get_tag
-
-
-def _expand_names(raw: Any) -> Any:
-    """Read a single name as a list, and numbers as the names that the layers of a Sequential have."""
-    names = [raw] if isinstance(raw, str | int) else raw
-    return [str(name) if isinstance(name, int) else name for name in names] if isinstance(names, list) else names
+from decentral.config.sparsity import LayerNames
 
 
 class GhostNoise(Section):
@@ -25,7 +20,7 @@ class GhostNoise(Section):
     """Whether channels are shifted."""
     scale: bool = True
     """Whether channels are scaled."""
-    after: Annotated[list[str], Field(min_length=1), BeforeValidator(_expand_names)] | None = None
+    after: LayerNames | None = None
     """Names of the layers whose outputs get noise, with * for any text. By default all normalization layers; in a model
     without any, all linear and convolution layers but the last."""
 

@@ -28,6 +28,20 @@ class ResolvedMethod:
     participation: Participation | None = None
     local_training: LocalTraining = field(default_factory=LocalTraining)
 
+    @property
+    def stepping_algorithm(self) -> Algorithm:
+        """The section of the algorithm, or of the one within consensus control or robust aggregation."""
+        section = self.algorithm
+        while section.name in ("consensus-control", "robust"):
+            section = section.of
+        return section
+
+    @property
+    def has_own_adam(self) -> bool:
+        """Whether the algorithm steps as Adam does, whatever the local optimizer."""
+        section = self.stepping_algorithm
+        return section.name == "qg-dadam" or "adam" in (getattr(section, key, None) for key in ("step_by", "base"))
+
 
 def resolve_methods(experiment: Experiment) -> list[ResolvedMethod]:
     """Return the experiment's method, then `compare`, then `baselines`, with missing sections from the experiment."""

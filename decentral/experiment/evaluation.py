@@ -18,8 +18,8 @@ from decentral.experiment.diagnostics import (
     squared_norm,
     summarize_accuracies,
 )
+from decentral.experiment.local_training.weight_matching import build_matching, is_matched
 from decentral.experiment.sharpness import measure_sharpness
-from decentral.experiment.weight_matching import build_matching, is_matched
 from decentral.interface.absence import average_losses, read_loss
 from decentral.results.comparison import AsynchronousProgress, ControlStatistics, Evaluation, TokenLocation
 from decentral.topology.topology import Topology

@@ -15,8 +15,8 @@ from safetensors.torch import load, save
 from decentral.algorithms.hub.hub_method import HUB, HubMethod
 from decentral.checkpoint.store import METRICS_FILE, CheckpointStore
 from decentral.errors import ConfigError, Notice
+from decentral.experiment.local_training.sparsity import deploy_saved
 from decentral.experiment.participation import has_server
-from decentral.experiment.sparsity import deploy_saved
 from decentral.registry import METHODS, class_of
 from decentral.results.atomic_write import write_atomically
 from decentral.results.comparison import Evaluation
@@ -35,7 +35,7 @@ class RunModels:
         model_walks: True if the model moves from node to node, so that each node has the one that it saw last.
         has_hub: True if node 0 keeps the only trained model, and trains nothing itself.
         read_averaged_model: reads the averaged model that was evaluated last; None if the run has not kept it.
-        deploy: applies the run's sparsity to a checkpoint's dense model; final models have it already.
+        deploy: gives a checkpoint's model the run's sparsity and the names of tied weights, as final models have them.
     """
 
     name: str
@@ -66,7 +66,9 @@ def load_run_models(run: Path, wanted: str | None) -> RunModels:
         return checkpoints.read_snapshot(manifest, node).model_state_dict()
 
     def deploy(dense: StateDict, node: int) -> StateDict:
-        return deploy_saved(dense, experiment, lambda: checkpoints.read_snapshot(manifest, node).layout)
+        snapshot = checkpoints.read_snapshot(manifest, node)
+        stored = deploy_saved(dense, experiment, snapshot.layout)
+        return {name: stored[own] for name, own in snapshot.names.items()} if snapshot.names else stored
 
     experiment = manifest.experiment
     return RunModels(

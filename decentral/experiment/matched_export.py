@@ -8,8 +8,8 @@ from pathlib import Path
 
 from decentral.errors import ConfigError
 from decentral.experiment.export import RunModels, load_run_models, select_model
+from decentral.experiment.local_training.weight_matching import build_matching
 from decentral.experiment.recorded_experiment import restore_experiment
-from decentral.experiment.weight_matching import build_matching
 from decentral.nn.weight_matching import WeightMatching
 from decentral.training.averaged_model import StateDict
 from decentral.training.task import build_task

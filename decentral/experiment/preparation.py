@@ -19,19 +19,14 @@ from decentral.config.clock import SlowTime
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.drivers.dry_run import DryRun
 from decentral.errors import ConfigError
-from decentral.experiment.batch_setup import scale_learning_rate, set_up_batches
 from decentral.experiment.gradient_times import read_gradient_seconds
-from decentral.experiment.local_training import add_local_training, check_local_training
-from decentral.experiment.optimizer_memory import warn_of_large_history
-from decentral.experiment.order_checks import check_order
+from decentral.experiment.local_training.schedule_file import read_schedule_file
+from decentral.experiment.local_training.setup import build_local_optimizer, set_up_local_training
 from decentral.experiment.participation import adapt_method, add_participation, build_server_graph
 from decentral.experiment.private_setup import select_diagnostics, set_up_privacy
-from decentral.experiment.schedule_file import read_schedule_file
 from decentral.experiment.separate_models import bind_to_models, has_averaged_model
 from decentral.experiment.simulator_setup import build_virtual_time
-from decentral.experiment.sparsity import add_sparse_steps, set_up_sparsity
 from decentral.experiment.stragglers import add_stragglers, build_straggler
-from decentral.experiment.weight_matching import set_up_matching
 from decentral.interface.absence import IntermittentPeer, begin_step
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.optimizer import TorchOptimizerFactory
@@ -57,7 +52,6 @@ from decentral.training.method_loading import (
 )
 from decentral.training.method_trial import try_method
 from decentral.training.objective import flat_parameters
-from decentral.training.optimizer import build_optimizer_factory, report_late_changes, warn_of_default_learning_rate
 from decentral.training.stragglers import Straggler
 from decentral.training.task import Task, build_task
 from decentral.transport.devices import MAX_NCCL_LINKS, NCCL_LINK_BYTES
@@ -221,12 +215,7 @@ def prepare(
         MissingEnvironmentError: a package is missing.
     """
     method = read_schedule_file(method, experiment.folder)
-    local = scale_learning_rate(build_optimizer_factory(method.optimizer, experiment.rounds), method, experiment)
-    local = add_sparse_steps(local, method)
-    if experiment.duration_s is None:
-        report_late_changes(method.optimizer, experiment.rounds)
-    if experiment.tune is None:  # tuning replaces all learning rates
-        warn_of_default_learning_rate(method.optimizer)
+    local = build_local_optimizer(method, experiment)
     algorithm = build_algorithm(method.algorithm, local, experiment.folder)
     check_optimizer(algorithm, local, method.algorithm.name, method.optimizer.path)
     algorithm = adapt_method(algorithm, method, experiment)
@@ -241,11 +230,8 @@ def prepare(
     schedule = TrainingSchedule(
         experiment.rounds, experiment.evaluate_every, experiment.duration_s, experiment.evaluate_every_s
     )
-    shared = add_local_training(shared or build_task(experiment, seed), method)
-    check_local_training(shared, algorithm, method)
-    shared = set_up_batches(shared, algorithm, local, method)
-    check_order(shared, method, experiment)
-    warn_of_large_history(method.optimizer, local, shared, experiment.nodes)
+    shared = shared or build_task(experiment, seed)
+    shared, algorithm = set_up_local_training(shared, algorithm, local, method, experiment)
     diagnostics = select_diagnostics(algorithm, experiment)
     space = Space(shared.parameter_count, shared.dtype, shared.layout)
     algorithm = _bind_to_task(algorithm, shared, experiment, method, diagnostics)
@@ -285,8 +271,6 @@ def _bind_to_task(
         algorithm = replace(algorithm, samples=tuple(len(shard) for shard in task.shards))
     if isinstance(algorithm, RobustMethod):
         algorithm = algorithm.for_experiment(task.data.classes, diagnostics)
-    algorithm = set_up_sparsity(algorithm, task, method)
-    algorithm = set_up_matching(algorithm, task, method.algorithm.name)
     return set_up_privacy(algorithm, method, experiment, task)
 
 
@@ -401,5 +385,4 @@ def check_cpu_limits(prepared: PreparedRun) -> None:
 
 def is_user_method(method: ResolvedMethod) -> bool:
     """Whether a method is the user's own code, with or without consensus control or robust aggregation."""
-    section = method.algorithm
-    return isinstance(section.of if section.name in ("consensus-control", "robust") else section, OwnCode)
+    return isinstance(method.stepping_algorithm, OwnCode)

@@ -29,8 +29,8 @@ from decentral.errors import (
     LostNeighborError,
     PreemptedError,
 )
-from decentral.experiment.batch_meter import BatchMeter
 from decentral.experiment.evaluation import EvaluationCallback, Evaluator
+from decentral.experiment.local_training.batch_meter import BatchMeter
 from decentral.experiment.node_evaluation import NodeEvaluator
 from decentral.experiment.preparation import PreparedRun, check_simulatable, check_transport_support, is_user_method
 from decentral.experiment.private_setup import omit_withheld_loss

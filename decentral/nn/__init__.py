@@ -1,5 +1,21 @@
-"""Changes to a model that need nothing but torch: regularizers, sparsity, and weight matching."""
+"""Changes to a model, for any PyTorch loop: regularizers, sparsity, and weight matching."""
 
+from decentral.nn.core_subnetwork import CoreSubnetwork
+from decentral.nn.dynamic_pruning import DynamicPruning
+from decentral.nn.ghost_noise import GhostNoise, add_ghost_noise
+from decentral.nn.penalties import SpectralPenalty, WassersteinPenalty
+from decentral.nn.rank_pruning import RankPruning
+from decentral.nn.sparse_training import SparseTraining
 from decentral.nn.weight_matching import WeightMatching
 
-__all__ = ["WeightMatching"]
+__all__ = [
+    "CoreSubnetwork",
+    "DynamicPruning",
+    "GhostNoise",
+    "RankPruning",
+    "SparseTraining",
+    "SpectralPenalty",
+    "WassersteinPenalty",
+    "WeightMatching",
+    "add_ghost_noise",
+]

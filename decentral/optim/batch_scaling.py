@@ -5,6 +5,8 @@ Both rules are second-hand, and hold only while batches are small enough for noi
 
 from torch.optim import Optimizer
 
+from decentral.optim.lookahead import MultilayerLookahead
+
 _EXPONENTS = {"linear": 1.0, "sqrt": 0.5}
 _ADAPTIVE = ("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adafactor", "AdaBelief", "DiffGrad")
 _RULES = {"sgd": "linear", "asgd": "linear"} | {name.lower(): "sqrt" for name in _ADAPTIVE}
@@ -26,7 +28,10 @@ def compute_lr_factor(rule: str | Optimizer, batch_size: float, reference: float
     """
     name = rule
     if not isinstance(name, str):
-        kind = type(getattr(rule, "inner", rule))
+        optimizer = getattr(rule, "inner", rule)
+        while isinstance(optimizer, MultilayerLookahead):
+            optimizer = optimizer.optimizer
+        kind = type(optimizer)
         name = find_scaling_rule(kind) or kind.__name__
     if name not in _EXPONENTS:
         raise ValueError(f"found {name}, for which no rule is known; give 'linear' or 'sqrt'")

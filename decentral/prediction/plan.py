@@ -7,7 +7,7 @@ import torch
 from decentral.algorithms.asynchronous.ad_psgd import ADPSGD
 from decentral.data.stored_samples import StoredColumn
 from decentral.drivers.driver import all_reduce_bytes
-from decentral.experiment.batch_setup import report_first_size
+from decentral.experiment.local_training.batch_sizes import report_first_size
 from decentral.experiment.preparation import DRY_ROUNDS, PreparedRun
 from decentral.prediction import token_traffic
 from decentral.prediction.step_time import Prediction, Setting, predict_ddp, predict_rounds

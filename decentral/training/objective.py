@@ -59,6 +59,9 @@ class Objective:
 
     Attributes:
         penalty: its gradient is added to that of `loss`; its value is not part of the reported loss.
+        sparsity: the rule and masks with which the module computes.
+        on_gradient: called with each gradient that the method gets.
+        step: the round, or in an asynchronous run the node's own step.
     """
 
     def __init__(
@@ -83,18 +86,20 @@ class Objective:
         self._last_batch: Batch | None = None
         self.adaptive_batches = batches if isinstance(batches, AdaptiveBatches) else None
         self.sparsity: NodeSparsity | None = None
+        self.on_gradient: Callable[[Tensor], None] | None = None
+        self.step = 0
 
     def begin_step(self, step: int = 0) -> None:
         """Begin the node's step of this number, and reuse the memory of the last step's gradients."""
-        self._gradients_taken, self._last_batch = 0, None
-        if self.sparsity is not None:
-            self.sparsity.step = step
+        self.step, self._gradients_taken, self._last_batch = step, 0, None
 
     def gradient(self, at: Tensor, computation: Computation[Any] | None = None) -> Any:
         """Return the loss `()` and gradient `(d,)` of the next minibatch, or the answer to another computation."""
         answer = self.differentiate(at, self.next_batch()) if computation is None else computation.compute(self)
         if self.adaptive_batches is not None:
             self.adaptive_batches.observe(self.module)
+        if self.on_gradient is not None and isinstance(answer, LossAndGradient):
+            self.on_gradient(answer.gradient)
         return answer
 
     def next_batch(self) -> Batch:
@@ -129,7 +134,7 @@ class Objective:
         self, at: Tensor, batch: Batch, loss: LossFunction | None = None, *, is_extra: bool = False
     ) -> LossAndGradient:
         module = self.module_at(at)
-        is_kept = is_extra or (self.sparsity and not self.sparsity.rule.updates_statistics(self.sparsity.step))
+        is_kept = is_extra or (self.sparsity and not self.sparsity.rule.updates_statistics(self.step))
         statistics = {name: buffer.clone() for name, buffer in module.named_buffers()} if is_kept else {}
         gradient, blocks = self._allocate_gradient(at) if is_extra else self._next_gradient(at)
         gradient.zero_()
@@ -156,7 +161,7 @@ class Objective:
 
     def module_at(self, at: Tensor) -> nn.Module:
         """Return the module with the parameters `at: (d,)`, as sparse as this step trains it."""
-        self._views.point_at(at if self.sparsity is None else self.sparsity.substitute(at))
+        self._views.point_at(at if self.sparsity is None else self.sparsity.substitute(at, self.step))
         return self.module
 
     def deploy(self, x: Tensor) -> nn.Module:

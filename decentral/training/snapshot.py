@@ -29,6 +29,8 @@ class Snapshot:
         tensors: those of the State as `state.*`, the module's buffers and frozen parameters as `module.*`, and the
             state of adaptive batch sizes as `batches.*`.
         progress: `NodeProgress` of an asynchronous run, with tensors `course.*`; None in runs with rounds.
+        names: for each name of the module's `state_dict`, the one under which it is stored; None if they are the same,
+            as without tied weights and without buffers that are not persistent.
     """
 
     round: int
@@ -39,6 +41,7 @@ class Snapshot:
     tree: Any
     tensors: Mapping[str, Tensor]
     progress: Any = None
+    names: Mapping[str, str] | None = None
 
     def model_state_dict(self) -> dict[str, Tensor]:
         """Return the node's model under the module's own names."""
@@ -57,6 +60,7 @@ class Snapshot:
             "layout": [[block.name, list(block.shape), block.start] for block in self.layout],
             "state": self.tree,
         }
+        document |= {} if self.names is None else {"names": self.names}
         return document if self.progress is None else document | {"course": self.progress}
 
     def for_another_node(self) -> "Snapshot":
@@ -94,6 +98,7 @@ class Snapshot:
             document["state"],
             tensors,
             document.get("course"),
+            document.get("names"),
         )
 
 
@@ -115,7 +120,8 @@ def capture(
     tensors |= {f"module.{name}": tensor.detach().contiguous() for name, tensor in _untrained(objective.module).items()}
     if objective.adaptive_batches is not None:
         tensors |= {f"batches.{name}": tensor for name, tensor in objective.adaptive_batches.state_dict().items()}
-    return Snapshot(round, seconds, bytes_sent, objective.batches.taken, objective.layout, tree, tensors, progress_tree)
+    taken, names = objective.batches.taken, _find_stored_names(objective.module)
+    return Snapshot(round, seconds, bytes_sent, taken, objective.layout, tree, tensors, progress_tree, names)
 
 
 def restore(snapshot: Snapshot, state: State, objective: Objective) -> None:
@@ -150,6 +156,14 @@ def unshare_memory(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         unshared[name] = tensor.clone() if address in seen else tensor
         seen.add(address)
     return unshared
+
+
+def _find_stored_names(module: nn.Module) -> dict[str, str] | None:
+    stored = dict(module.named_parameters()) | dict(module.named_buffers())
+    by_identity = {id(tensor): name for name, tensor in stored.items()}
+    found = {name: by_identity.get(id(value), name) for name, value in module.state_dict(keep_vars=True).items()}
+    names = {name: own for name, own in found.items() if own in stored}
+    return None if names.keys() == stored.keys() else names
 
 
 def _untrained(module: nn.Module) -> dict[str, Tensor]:

@@ -48,17 +48,16 @@ class NodeSparsity:
     """A rule with the masks of one node, whose model is like `x: (d,)`.
 
     Attributes:
-        step: the round, or in an asynchronous run the node's own step.
         state: what checkpoints keep.
     """
 
     def __init__(self, rule: Sparsity, x: Tensor, layout: Layout) -> None:
-        self.rule, self._layout, self.step = rule, layout, 0
+        self.rule, self._layout = rule, layout
         self.state = rule.init_state(_split(x, layout))
 
-    def substitute(self, x: Tensor) -> Tensor:
-        """Return the parameters `(d,)` with which this step computes in place of `x: (d,)`."""
-        return _replace_blocks(x, self._layout, self.rule.substitute(_split(x, self._layout), self.step, self.state))
+    def substitute(self, x: Tensor, step: int) -> Tensor:
+        """Return the parameters `(d,)` with which a step computes in place of `x: (d,)`."""
+        return _replace_blocks(x, self._layout, self.rule.substitute(_split(x, self._layout), step, self.state))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,7 +17,7 @@ from decentral.nn.sparse_training import SparseTraining
 from decentral.training.objective import flat_parameters
 from decentral.wrapping.session import Session
 from tests.contract.ranks import on_ranks
-from tests.experiment.test_sparse_runs import SECTIONS
+from tests.local_training.test_sparsity import SECTIONS
 from tests.wrapping.test_against_simulator import NODES, prepared
 
 EARLY = {"name": "dsgd", "order": "combine-then-adapt"}

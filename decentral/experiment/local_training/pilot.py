@@ -3,7 +3,7 @@
 from collections import defaultdict
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
-from typing import Any
+from inspect import signature
 
 import numpy as np
 import torch
@@ -14,9 +14,10 @@ from decentral.errors import ConfigError
 from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.run import simulate
 from decentral.experiment.tuning import Progress
-from decentral.interface.peer import Computation, LossAndGradient
+from decentral.optim.batch_scaling import find_scaling_rule
 from decentral.optim.schedules import POWERS, Norm
 from decentral.training.objective import Objective
+from decentral.training.optimizer import find_stepping_class
 from decentral.training.task import Task
 
 
@@ -29,34 +30,19 @@ class _PilotTask(Task):
 
     def build_objective(self, node: int) -> Objective:
         objective = super().build_objective(node)
-        begin_step, gradient, step = objective.begin_step, objective.gradient, -1
 
-        def count_step(*args: Any, **kwargs: Any) -> None:
-            nonlocal step
-            step += 1
-            begin_step(*args, **kwargs)
+        def record(gradient: Tensor) -> None:
+            self.recorded[objective.step].append(float(torch.linalg.vector_norm(gradient, self.power)) ** self.power)
 
-        def record(at: Tensor, computation: Computation[Any] | None = None) -> Any:
-            answer = gradient(at, computation)
-            if isinstance(answer, LossAndGradient):
-                self.recorded[step].append(float(torch.linalg.vector_norm(answer.gradient, self.power)) ** self.power)
-            return answer
-
-        vars(objective).update(begin_step=count_step, gradient=record)
+        objective.on_gradient = record
         return objective
 
 
 def choose_norm(prepared: PreparedRun) -> Norm:
     """Return l1 if a method scales each coordinate of its steps as Adam does, else l2."""
-    section, local = prepared.method.algorithm, prepared.optimizer_factory
-    while section.name in ("consensus-control", "robust"):
-        section = section.of
-    optimizer = local.constructor([torch.nn.Parameter(torch.zeros(2, 2))], **local.options)
-    is_adaptive = "betas" in optimizer.param_groups[0] or isinstance(
-        optimizer, torch.optim.RMSprop | torch.optim.Adagrad
-    )
-    has_own_adam = section.name == "qg-dadam" or "adam" in section.model_dump().values()
-    return "l1" if is_adaptive or has_own_adam else "l2"
+    _, kind = find_stepping_class(prepared.method.optimizer)
+    is_adaptive = find_scaling_rule(kind) == "sqrt" or "betas" in signature(kind).parameters
+    return "l1" if is_adaptive or prepared.method.has_own_adam else "l2"
 
 
 def run_pilot(prepared: PreparedRun, norm: Norm, progress: Progress) -> list[float]:

@@ -1,6 +1,6 @@
 """Fits a method to the section `sparsity:`, and deploys the dense models of checkpoints."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import fields, replace
 from typing import Any
 
@@ -78,17 +78,17 @@ def _mask_messages(algorithm: DSGD, task: Task, section: DPF) -> DSGD:
     return replace(masked, consensus_step=section.consensus_step or masked.consensus_step)
 
 
-def deploy_saved(model: StateDict, experiment: Mapping[str, Any], read_layout: Callable[[], Layout]) -> StateDict:
+def deploy_saved(model: StateDict, experiment: Mapping[str, Any], layout: Layout) -> StateDict:
     """Return the deployed model of a dense one.
 
     Args:
         experiment: as a checkpoint's manifest has it.
-        read_layout: tells trained parameters from buffers; called only if the experiment has sparsity.
+        layout: tells trained parameters from buffers.
     """
     section = experiment.get("sparsity")
     if section is None or (rule := build_rule(TypeAdapter(SparsitySection).validate_python(section))) is None:
         return model
-    return {**model, **rule.deploy({block.name: model[block.name] for block in read_layout()})}
+    return {**model, **rule.deploy({block.name: model[block.name] for block in layout})}
 
 
 def _read_fields(instance: Any) -> dict[str, Any]:

@@ -9,14 +9,14 @@ import torch
 
 from decentral.cli.explain import explain
 from decentral.errors import ConfigError
-from decentral.experiment.pilot import choose_norm, run_pilot
+from decentral.experiment.local_training.pilot import choose_norm, run_pilot
 from decentral.experiment.preparation import prepare_main_method
 from decentral.experiment.same_inputs import compute_fingerprints
 from decentral.optim.schedules import Norm, Schedule, refine_schedule
-from decentral.registry import METHODS
 from tests.combinations import for_each
-from tests.experiment.test_data_order import PACED, PRIVATE, build_settings
 from tests.experiment.test_resume import NODES, Place, assert_same, metrics, models
+from tests.local_training.methods import PRIVATE, SIMULATED, choose_settings
+from tests.local_training.test_data_order import PACED
 
 pytestmark = pytest.mark.filterwarnings("ignore:the refined rate peaks")
 
@@ -100,10 +100,10 @@ def test_a_run_resumes_only_with_the_same_factors(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", [name for name in METHODS if name != "ddp"])
+@pytest.mark.parametrize("name", SIMULATED)
 def test_every_method_follows_the_schedule_of_its_pilot(name: str, tmp_path: Path) -> None:
     """The last rate is 0, and some methods divide by the rate."""
-    place = Place(tmp_path, **build_settings(name), checkpoint={})
+    place = Place(tmp_path, **choose_settings(name), checkpoint={})
     norms = [1.0, 1.0] if name in PRIVATE else run_pilot(prepare_main_method(place.experiment()), "l2", lambda *_: None)
     refine_schedule(norms).save(tmp_path / "rates.txt")
     refined = place.simulate("refined", optimizer={"lr": 0.05, "schedule": "rates.txt"})

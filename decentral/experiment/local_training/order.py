@@ -36,9 +36,7 @@ def check_order(task: Task, method: ResolvedMethod, experiment: Experiment) -> N
 
 def _describe_own_sampling(method: ResolvedMethod) -> str | None:
     """Say how a method chooses samples if it does not train on the node's minibatches; None if it does."""
-    section = method.algorithm
-    while section.name in ("consensus-control", "robust"):
-        section = section.of
+    section = method.stepping_algorithm
     if section.name in METHODS and issubclass(class_of(section.name), PrivateMethod):
         return f"{section.name} chooses its samples itself, as its accounting of privacy requires"
     if section.name == "local-descent" and section.gradient == "full":

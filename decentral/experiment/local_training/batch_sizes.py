@@ -7,7 +7,7 @@ from typing import Any
 
 from decentral.algorithms.federated.server_method import ServerMethod
 from decentral.algorithms.private.private_method import PrivateMethod
-from decentral.config import Experiment, Section
+from decentral.config import Experiment
 from decentral.config.batch_sizes import BatchScaling, DiveBatch, GrowingBatch
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError, Notice
@@ -18,6 +18,7 @@ from decentral.optim.sample_gradients import sum_sample_gradients
 from decentral.registry import class_of
 from decentral.training.adaptive_batches import BatchPolicy
 from decentral.training.batch_agreement import find_obstacle
+from decentral.training.optimizer import find_stepping_class
 from decentral.training.task import Task
 
 _NEED_ONE_RATE = ("lead", "gut", "qg-gutm", "slowmo", "fedga", "walkman", "token-exchange")
@@ -45,7 +46,7 @@ def scale_learning_rate(
             section.path,
         )
     size = fmean(experiment.batch_size) if isinstance(experiment.batch_size, list) else experiment.batch_size
-    rule, reference = _select_rule(section, local, method), section.reference or size
+    rule, reference = _select_rule(section, method), section.reference or size
     factor = compute_lr_factor(rule, size, reference)
     formula = f"{'sqrt' if rule == 'sqrt' else ''}(batch size / {reference:g})"
     text = f"{method.label}: the learning rate is lr * {formula}, which is lr * {factor:.4g}{' at first' * grows}"
@@ -53,26 +54,23 @@ def scale_learning_rate(
     return replace(local, options={**local.options, "lr": local.options["lr"] * factor})
 
 
-def _select_rule(section: BatchScaling, local: TorchOptimizerFactory, method: ResolvedMethod) -> str:
+def _select_rule(section: BatchScaling, method: ResolvedMethod) -> str:
     if section.name != "auto":
         return section.name
-    inner = _unwrap(method.algorithm)
-    if inner.name == "qg-dadam" or "adam" in (getattr(inner, "step_by", None), getattr(inner, "base", None)):
+    if method.has_own_adam:
         return "sqrt"
-    if isinstance(local.constructor, type) and (rule := find_scaling_rule(local.constructor)):
+    if rule := find_scaling_rule(find_stepping_class(method.optimizer)[1]):
         return rule
     raise ConfigError(f"found auto; no rule is known for {method.optimizer.name}: give linear or sqrt", section.path)
 
 
 def _unwrap(method: Any) -> Any:
-    """Return the algorithm, or its section, within consensus control or robust aggregation."""
+    """Return the algorithm, or the one within consensus control or robust aggregation."""
     inner = getattr(method, "of", None)
-    return inner if isinstance(inner, Algorithm | Section) else method
+    return inner if isinstance(inner, Algorithm) else method
 
 
-def set_up_batches(
-    task: Task, algorithm: Algorithm | None, local: TorchOptimizerFactory, method: ResolvedMethod
-) -> Task:
+def set_up_batches(task: Task, algorithm: Algorithm | None, method: ResolvedMethod) -> Task:
     """Return the task with the batch policy of a method; `algorithm` is bound to its graph, and None for DDP.
 
     Raises:
@@ -83,7 +81,7 @@ def set_up_batches(
     if scaling is not None and scaling.reference is not None:
         _check_fixed_size(scaling, task, algorithm, method.algorithm.name)
     if isinstance(section, GrowingBatch):
-        policy = BatchPolicy(section, _select_rule(scaling, local, method) if scaling else None)
+        policy = BatchPolicy(section, _select_rule(scaling, method) if scaling else None)
         _check_method(section, algorithm, method.algorithm.name)
         _check_task(section, policy, task)
         if scaling is not None:
@@ -153,7 +151,7 @@ def _check_task(section: GrowingBatch, policy: BatchPolicy, task: Task) -> None:
 def _check_changing_rate(
     scaling: BatchScaling, section: GrowingBatch, algorithm: Algorithm | None, method: ResolvedMethod
 ) -> None:
-    name = _unwrap(method.algorithm).name
+    name = method.stepping_algorithm.name
     advice = "leave out batch_scaling or adaptive_batch"
     if _is_one_of(algorithm, "async-sgd"):
         raise ConfigError(f"the hub of {name} takes the steps, and does not know the sizes; {advice}", scaling.path)

@@ -7,19 +7,18 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from decentral.algorithms.hub.hub_method import HubMethod
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.preparation import prepare_main_method
 from decentral.interface.peer import FullGradient
-from decentral.registry import METHODS, class_of
+from decentral.registry import METHODS
 from decentral.training.task import Task
 from tests.combinations import for_each
-from tests.experiment.test_resume import VARIATIONS, Place, assert_same, methods_of, models
+from tests.experiment.test_resume import Place, assert_same, models
+from tests.local_training.methods import PRIVATE, choose_settings
 
 PACED = {"name": "curriculum", "batches": 12, "teacher_steps": 3}
 ORDERS = ["with-replacement", "random-reshuffling", "single-shuffle", PACED, PACED | {"name": "anti-curriculum"}]
-PRIVATE = ("dp-sgd", "diff2")
 
 DATA = """
 import torch
@@ -59,27 +58,6 @@ def build_task(folder: Path, data: str = "tensors", **changes: Any) -> Task:
     (folder / "ordered_data.py").write_text(DATA)
     place = Place(folder, data=f"ordered_data:{data}", partition=None, batch_size=6)
     return prepare_main_method(place.experiment(**changes)).task
-
-
-def build_settings(name: str) -> dict[str, Any]:
-    """Keys with which a registered method runs."""
-    kind = class_of(name)
-    options: dict[str, dict[str, Any]] = {
-        "curriculum": {"sample_order": "all", "client_order": "easy-first", "client_rounds": 4},
-        "fedfix": {"every_s": 0.3},
-        "robust": {"of": "dsgd", "aggregation": "geometric-median", "check_agreement": False},
-        "ringmaster": {"drop_after": 4},
-        "monna": {"check_agreement": False},
-        "dp-sgd": {"noise": 0.5, "randomness": "seed"},
-        "diff2": {"noise": 0.5, "randomness": "seed"},
-    }
-    every = {"every": 2} if isinstance(default := getattr(kind, "every", 1), int) and default > 2 else {}
-    settings: dict[str, Any] = {"algorithm": {"name": name, **every, **options.get(name, {})}}
-    settings |= next((each for each in VARIATIONS.values() if methods_of({"": each}) == {name}), {})
-    settings |= {"unlabeled": 32} if name in ("feddf", "trust-distillation") else {}
-    settings |= {"topology": "star"} if issubclass(kind, HubMethod) else {}
-    settings |= {"clock": {"gradient_s": 0.1}} if kind.is_asynchronous else {}
-    return settings | {"optimizer": {"lr": 0.05}, "diagnostics": [], "evaluate_every": 7}
 
 
 @for_each(order=["random-reshuffling", "single-shuffle"])
@@ -165,7 +143,8 @@ def test_a_curriculum_resumes_and_cannot_change(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("name", [name for name in METHODS if name not in (*PRIVATE, "ddp")])
 def test_every_method_follows_and_resumes(name: str, tmp_path: Path) -> None:
-    assert_followed_and_resumed(Place(tmp_path, **build_settings(name)))
+    options = {"sample_order": "all", "client_order": "easy-first", "client_rounds": 4} if name == "curriculum" else {}
+    assert_followed_and_resumed(Place(tmp_path, **choose_settings(name, **options)))
 
 
 @pytest.mark.long

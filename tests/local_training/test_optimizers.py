@@ -1,7 +1,5 @@
-"""The optimizers in experiments: with every method, resumed, on real processes and on a second device."""
+"""The optimizers in experiments: with every method, and resumed."""
 
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +12,9 @@ from decentral.experiment.preparation import prepare_main_method
 from decentral.experiment.run import simulate
 from decentral.registry import class_of
 from decentral.training.objective import flat_parameters
-from tests.accelerator.device import can_build
 from tests.experiment.test_resume import Place, assert_same, metrics
+from tests.local_training.methods import SIMULATED, choose_settings
 from tests.optim.cases import CASES
-from tests.optim.methods import SETTINGS
 
 long = pytest.mark.long
 
@@ -54,12 +51,9 @@ def test_further_state_that_cannot_be_stored_is_left_out_with_a_warning(tmp_path
 
 
 @long
-@pytest.mark.parametrize("method", SETTINGS)
+@pytest.mark.parametrize("method", SIMULATED)
 def test_a_method_steps_with_each_optimizer_or_says_why_not(method: str, tmp_path: Path) -> None:
-    place, ends = (
-        Place(tmp_path, **SETTINGS[method], rounds=12, evaluate_every=12, diagnostics=[], checkpoint={}),
-        set(),
-    )
+    place, ends = Place(tmp_path, **choose_settings(method), rounds=12, checkpoint={}), set()
     for optimizer in CASES.values():
         experiment = place.experiment(optimizer=optimizer)
         if class_of(method).replaces_optimizer is True:
@@ -104,44 +98,3 @@ def test_a_node_comes_back(case: str, tmp_path: Path) -> None:
     place = Place(tmp_path, optimizer=CASES[case], transport={"survive": True}, rounds=24, checkpoint={}, clock=clock)
     first, *_, last = metrics(place.simulate("run"))
     assert last["test_loss"] < first["test_loss"]
-
-
-def run_program(name: str, folder: Path, *launcher: str) -> None:
-    command = [sys.executable, *launcher, "-m", "tests.optim.programs", name, str(folder)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=500)
-    assert done.returncode == 0, done.stderr[-6000:]
-
-
-@long
-@pytest.mark.processes
-@pytest.mark.timeout(600)
-def test_four_processes_that_resume_are_the_simulator(tmp_path: Path) -> None:
-    run_program("ranks", tmp_path, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=4")
-    for case, optimizer in CASES.items():
-        place = Place(tmp_path, nodes=4, optimizer=optimizer)
-        assert torch.equal(load_models(tmp_path / f"{case}-gossip", 4), load_models(place.simulate(case), 4)), case
-        ddp = load_models(tmp_path / f"{case}-ddp", 4)
-        assert (ddp == ddp[0]).all(), case
-        reduced = load_models(place.simulate(f"{case}-reduced", algorithm="allreduce", rounds=7), 4)
-        assert (ddp - reduced).abs().median() < 1e-4, case  # single signs depend on the order of sums
-
-
-@long
-@pytest.mark.processes
-@pytest.mark.timeout(600)
-@pytest.mark.skipif(not can_build(), reason="needs a C++ compiler and ninja")
-def test_a_second_device_resumes_and_gives_the_models_of_the_cpu(tmp_path: Path) -> None:
-    run_program("device", tmp_path)
-    for case, optimizer in CASES.items():
-        whole = load_models(tmp_path / f"{case}-whole")
-        assert torch.equal(whole, load_models(tmp_path / f"{case}-stopped")), case
-        assert (whole - load_models(Place(tmp_path, optimizer=optimizer).simulate(case))).abs().median() < 1e-4, case
-
-
-@long
-@pytest.mark.processes
-def test_ranks_of_one_model_still_have_one_after_they_joined(tmp_path: Path) -> None:
-    """A rank that has joined does not clip, so the whole state must be copied to it: Lookahead's inner one too."""
-    run_program("join", tmp_path, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2")
-    for case in CASES:
-        assert (tmp_path / f"{case}-0").read_bytes() == (tmp_path / f"{case}-1").read_bytes(), case

@@ -14,10 +14,9 @@ from decentral.seeding import GLOBAL_GENERATOR_LOCK
 from decentral.training.objective import flat_parameters
 from decentral.wrapping.batch_agreement import agree_between_steps
 from decentral.wrapping.session import Session
-from tests.batch_sizes.cases import AGREED, BASE, FOLLOWS
-from tests.batch_sizes.test_runs import prepare, run
 from tests.contract.ranks import on_ranks
 from tests.experiment.test_resume import Place
+from tests.local_training.test_batch_sizes import AGREED, BASE, FOLLOWS, prepare, run
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 

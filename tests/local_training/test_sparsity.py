@@ -9,18 +9,18 @@ import torch
 from safetensors.torch import load_file
 
 import decentral
-from decentral.algorithms import HUB_METHODS
 from decentral.checkpoint.store import CheckpointStore
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError
 from decentral.experiment.export import load_run_models, select_model
 from decentral.experiment.preparation import prepare_all, prepare_main_method
-from decentral.registry import METHODS, class_of
+from decentral.registry import class_of
 from decentral.training.averaged_model import StateDict
 from decentral.training.scoring import score
 from decentral.transport.frames import HEADER_BYTES
 from tests.combinations import for_each
-from tests.experiment.test_resume import TREE, VARIATIONS, Place, assert_same, methods_of, metrics, models
+from tests.experiment.test_resume import TREE, VARIATIONS, Place, assert_same, metrics, models
+from tests.local_training.methods import SIMULATED, choose_settings
 
 DPF = {"name": "dpf", "amount": 0.75, "every": 3, "ramp": 6}
 SECTIONS: dict[str, dict[str, Any]] = {
@@ -136,31 +136,8 @@ def test_what_cannot_work_is_refused(case: tuple[dict[str, Any], str], tmp_path:
         prepare_main_method(Place(tmp_path).experiment(**case[0]))
 
 
-PRIVATE = {"epsilon": 30, "randomness": "seed"}
-OPTIONS: dict[str, dict[str, Any]] = {
-    "dp-sgd": PRIVATE,
-    "diff2": PRIVATE,
-    "consensus-control": {"of": "dsgd", "target": 0.2},
-    "robust": {"of": "dsgd", "aggregation": "geometric-median", "check_agreement": False},
-    "ringmaster": {"drop_after": 4},
-    "monna": {"f": 0},
-    "feddf": {"every": 4, "steps": 2},
-    "fedfix": {"every_s": 0.03},
-}
-
-
-def choose_settings(name: str) -> dict[str, Any]:
-    kind = class_of(name)
-    settings = next((each for each in VARIATIONS.values() if methods_of({"": each}) == {name}), {"algorithm": name})
-    settings = settings | {"optimizer": {"lr": 0.1}, "evaluate_every": 10, "diagnostics": []}
-    settings |= {"algorithm": {"name": name, **OPTIONS[name]}} if name in OPTIONS else {}
-    settings |= {"clock": {"gradient_s": 0.01}} if kind.is_asynchronous else {}
-    settings |= {"topology": "star"} if name in HUB_METHODS else {}
-    return settings | ({"unlabeled": 40} if "distillation" in kind.__module__ else {})
-
-
 @pytest.mark.long
-@pytest.mark.parametrize("name", sorted(METHODS.keys() - {"ddp"}))
+@pytest.mark.parametrize("name", SIMULATED)
 @for_each(kind=["dpf", "core", "trp"])
 def test_every_method_trains_by_the_rule_and_resumes(name: str, kind: str, tmp_path: Path) -> None:
     place = Place(tmp_path, **choose_settings(name), sparsity=SECTIONS[kind])

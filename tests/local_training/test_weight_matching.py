@@ -1,8 +1,5 @@
 """`weight_matching` in experiments: evaluations, exports, and rounds that mix."""
 
-import json
-import subprocess
-import sys
 from collections.abc import Mapping
 from dataclasses import replace
 from itertools import permutations
@@ -16,25 +13,23 @@ from safetensors import safe_open
 from safetensors.torch import load_file
 from torch import Tensor
 
-from decentral.algorithms.hub.hub_method import HubMethod
-from decentral.api.experiments import simulate
 from decentral.api.results import RunResult
 from decentral.cli.export import export
 from decentral.drivers.driver import Simulator
 from decentral.drivers.lockstep import LockstepDriver
 from decentral.errors import ConfigError
 from decentral.experiment.evaluation import Evaluator
+from decentral.experiment.local_training.weight_matching import build_matching
 from decentral.experiment.matched_export import load_model
 from decentral.experiment.preparation import prepare_main_method
-from decentral.experiment.weight_matching import build_matching
 from decentral.interface.peer import LossAndGradient
-from decentral.registry import METHODS, class_of
+from decentral.registry import class_of
 from decentral.results.comparison import Evaluation
 from decentral.training.objective import flat_parameters
 from decentral.training.scoring import score
-from tests.accelerator.device import can_build
 from tests.combinations import for_each
-from tests.experiment.test_resume import VARIATIONS, Place, assert_same, metrics, models
+from tests.experiment.test_resume import Place, assert_same, metrics, models
+from tests.local_training.methods import SIMULATED, choose_settings
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -176,28 +171,11 @@ def test_what_cannot_be_matched_is_refused(tmp_path: Path) -> None:
         assert caught.value.at == ("weight_matching",)
 
 
-def choose_settings(name: str) -> dict[str, Any]:
-    """Return settings with which a method runs."""
-    options: dict[str, dict[str, Any]] = {
-        "robust": {"of": "dsgd", "aggregation": "mean", "attack": {"name": "dissensus", "nodes": [0]}},
-        "monna": {"f": 0},
-        "ringmaster": {"drop_after": 3},
-        "fedfix": {"every_s": 0.02},
-        "dp-sgd": {"noise": 0.1, "randomness": "seed"},
-        "diff2": {"noise": 0.1, "randomness": "seed"},
-    }
-    sections = ((each, each.get("algorithm")) for each in VARIATIONS.values())
-    known = (each for each, given in sections if (given["name"] if isinstance(given, dict) else given) == name)
-    settings = next(known, {"algorithm": {"name": name, **options.get(name, {})}})
-    if issubclass(class_of(name), HubMethod):
-        settings = settings | {"topology": "star"}
-    return {"optimizer": {"lr": 0.05}, "clock": {"gradient_s": 0.01}, "rounds": 8, "unlabeled": 50} | settings
-
-
 @pytest.mark.long
-@pytest.mark.parametrize("name", [name for name in METHODS if name != "ddp"])
+@pytest.mark.parametrize("name", SIMULATED)
 def test_every_method_trains_as_without_matched_evaluations(tmp_path: Path, name: str) -> None:
-    place = Place(tmp_path, **choose_settings(name))
+    options = {"aggregation": "mean", "attack": {"name": "dissensus", "nodes": [0]}} if name == "robust" else {}
+    place = Place(tmp_path, **choose_settings(name, **options), rounds=8)
     if name not in ("dsgd", "fedavg", "allreduce"):
         with pytest.raises(ConfigError, match="set weight_matching: "):
             prepare_main_method(place.experiment(weight_matching="mixing"))
@@ -238,28 +216,3 @@ def stream(): return Stream(), Stream()
 def test_ranks_that_survive_equal_the_simulator(tmp_path: Path) -> None:
     place = Place(tmp_path, **DRIFTING, weight_matching="mixing", transport={"survive": True})
     assert models(place.on_ranks("ranks")) == models(place.simulate("simulated"))
-
-
-@pytest.mark.long
-@pytest.mark.processes
-@pytest.mark.timeout(400)
-def test_four_processes_resume_and_equal_the_simulator(tmp_path: Path) -> None:
-    place = Place(tmp_path, **DRIFTING, nodes=4, weight_matching="mixing")
-    run, whole = tmp_path / "stopped", place.simulate("whole")
-    simulate(tmp_path / "experiment.yaml", out=run, rounds=6)
-    command = [sys.executable, "-m", "decentral", "train", str(tmp_path / "experiment.yaml"), "--resume", str(run)]
-    subprocess.run(command, check=True, timeout=380)
-    for which in ("node=0", "node=1", "node=2", "node=3", "average"):
-        ours, theirs = (load_model(each, None, which)[0] for each in (run, whole))
-        torch.testing.assert_close(ours, theirs, rtol=1e-5 * (which == "average"), atol=1e-6 * (which == "average"))
-    assert metrics(run)[-1]["moved_units"] == metrics(whole)[-1]["moved_units"] > 0
-
-
-@pytest.mark.long
-@pytest.mark.processes
-@pytest.mark.timeout(900)
-@pytest.mark.skipif(not can_build(), reason="needs a C++ compiler and ninja")
-def test_an_accelerator_gives_the_models_of_the_cpu(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "tests.accelerator.weight_matching", str(tmp_path)]
-    done = subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=900)
-    assert json.loads(done.stdout.splitlines()[-1]) == [True] * (len(MIXING) + 1)

@@ -41,7 +41,7 @@ def set_up_matching(algorithm: Algorithm | None, task: Task, name: str) -> Algor
             f"found {name}, whose nodes add up their tokens before they could be matched; set weight_matching: none",
             section.path,
         )
-    sparsity = task.local_training.sections.get("sparsity")
+    sparsity = task.local_training.sparsity
     if sparsity is not None and sparsity.name == "core":
         raise ConfigError(
             "found sparsity: core, whose units are chosen by their place, which matching changes; leave one out",

@@ -2,8 +2,6 @@
 
 import json
 import os
-import subprocess
-import sys
 from copy import deepcopy
 from math import ceil
 from pathlib import Path
@@ -14,21 +12,23 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from decentral.algorithms import HUB_METHODS, ROBUST_METHODS
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.run import simulate
-from decentral.registry import METHODS
 from decentral.results.comparison import Evaluation
 from decentral.training.objective import flat_parameters
-from tests.accelerator.device import can_build
-from tests.batch_sizes.cases import AGREED, BASE, DIVE, FOLLOWS, NORM, ON_PROCESSES
 from tests.combinations import for_each
 from tests.data.datasets import Points, Stream
-from tests.experiment.test_resume import VARIATIONS, Place, assert_same, methods_of, metrics
+from tests.experiment.test_resume import Place, assert_same, metrics
+from tests.local_training.methods import SIMULATED, choose_settings
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
+NORM = {"name": "norm-test", "eta": 0.7, "max_size": 64}
+AGREED = NORM | {"agree_every": 3}
+DIVE = {"name": "divebatch", "delta": 0.6, "samples": 32, "max_size": 64}
+FOLLOWS = {"lr": 0.02, "batch_scaling": "auto"}
+BASE: dict[str, Any] = {"nodes": 4, "batch_size": 4, "diagnostics": [], "optimizer": {"lr": 0.02}}
 CLOCK = {"gradient_s": 1.0, "latency_s": 0.0, "rate_bit_s": None}
 
 
@@ -186,26 +186,12 @@ NO_GROWTH = {"dp-sgd", "diff2", "curriculum"}
 NO_AGREEMENT = {"mcgd", "sa-srrw", "walkman", "token-gossip", "token-exchange", "robust", "monna", "alone"}
 NO_RATE = {"lead", "lead-lsvrg", "gut", "qg-gutm", "slowmo", "fedga", "gradalign", "walkman", "token-exchange"}
 NO_RATE |= {"async-sgd", "ringmaster", "dc-asgd"}
-OPTIONS: dict[str, dict[str, Any]] = {
-    "dp-sgd": {"noise": 1.0},
-    "diff2": {"noise": 1.0},
-    "feddf": {"steps": 2},
-    "fedfix": {"every_s": 2.0, "every": 2},
-    "fedasync": {"every": 2},
-    "fedbuff": {"every": 2},
-    "robust": {"of": "dsgd", "aggregation": "trimmed-mean"},
-    "ringmaster": {"drop_after": 4},
-}
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", [name for name in METHODS if name != "ddp"])
+@pytest.mark.parametrize("name", SIMULATED)
 def test_every_method_grows_its_batches_or_is_refused(place: Place, name: str) -> None:
-    known = [each for each in VARIATIONS.values() if methods_of({"": each}) == {name}]
-    place.changes |= known[0] if known else {"algorithm": {"name": name, **OPTIONS.get(name, {})}}
-    place.changes |= {"clock": CLOCK, "rounds": 10, "evaluate_every": 10, "unlabeled": 20, **BASE}
-    if name in HUB_METHODS | ROBUST_METHODS:
-        place.changes["topology"] = "star" if name in HUB_METHODS else "complete"
+    place.changes |= choose_settings(name) | {"clock": CLOCK, "rounds": 10, "evaluate_every": 10, **BASE}
     section, plain = NORM | {"eta": 0.01, "max_size": 12}, prepare(place)
     if name in NO_GROWTH:
         with pytest.raises(ConfigError, match="adaptive_batch: none"):
@@ -227,37 +213,3 @@ def test_every_method_grows_its_batches_or_is_refused(place: Place, name: str) -
             prepare(place, adaptive_batch=section, optimizer=FOLLOWS)
     else:
         assert not torch.equal(models, run(prepare(place, adaptive_batch=section, optimizer=FOLLOWS))[1])
-
-
-@pytest.mark.long
-@pytest.mark.processes
-@pytest.mark.timeout(900)
-@pytest.mark.skipif(not can_build(), reason="needs a C++ compiler and ninja")
-def test_an_accelerator_resumes_to_the_models_of_the_cpu(tmp_path: Path) -> None:
-    assert subprocess.run([sys.executable, "-m", "tests.batch_sizes.on_device", str(tmp_path)]).returncode == 0
-
-
-@pytest.mark.long
-@pytest.mark.processes
-@pytest.mark.timeout(400)
-def test_four_processes_that_resume_equal_the_simulator(place: Place) -> None:
-    command = [sys.executable, "-m", "tests.batch_sizes.cases", str(place.folder)]
-    ranks = [subprocess.Popen([*command, str(rank)]) for rank in range(4)]
-    try:
-        assert [rank.wait(300) for rank in ranks] == [0] * 4
-    finally:
-        for rank in ranks:
-            rank.kill()
-
-    def count(folder: Path) -> list[Any]:
-        return [(row["batch_sizes"], row["samples"], row["bytes_sent"]) for row in metrics(folder)]
-
-    for name, changes in ON_PROCESSES.items():
-        real, simulated = place.folder / name, place.simulate(f"simulated {name}", **changes)
-        assert count(real) == count(simulated), name
-        for file in (f"models/node-{node}.safetensors" for node in range(4)):
-            assert (real / file).read_bytes() == (simulated / file).read_bytes(), name
-    ddp, reduced = place.folder / "ddp", place.simulate("allreduce", **ON_PROCESSES["agreed"], algorithm="allreduce")
-    assert count(ddp) == count(reduced)
-    assert metrics(ddp)[-1]["test_loss"] == pytest.approx(metrics(reduced)[-1]["test_loss"], abs=1e-5)
-    assert min(metrics(place.folder / "asynchronous")[-1]["batch_sizes"]) > 4

@@ -11,10 +11,9 @@ from safetensors.torch import load_file
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError
 from decentral.experiment.preparation import prepare_all, prepare_main_method
-from decentral.training.ddp import run_pytorch_step
-from decentral.training.objective import flat_parameters
 from tests.combinations import for_each
 from tests.experiment.test_resume import Place, assert_same, models
+from tests.local_training.methods import PRIVATE, SIMULATED, choose_settings
 
 REGULARIZERS = ["ghost-noise", {"name": "spectral", "strength": 0.3}, {"name": "wasserstein", "strength": 0.1}]
 
@@ -41,17 +40,6 @@ def test_the_spectral_penalty_keeps_the_largest_singular_value(tmp_path: Path) -
     assert abs(held - start) < 0.25 * (plain - start)
 
 
-def test_the_loop_of_ddp_has_the_penalty_of_the_others(tmp_path: Path) -> None:
-    task = prepare_main_method(Place(tmp_path).experiment(regularizers=REGULARIZERS[1:])).task
-    module, batches, objective = task.build_module(), task.build_batches(0), task.build_objective(0)
-    penalty, optimizer, x = task.regularize(module), torch.optim.SGD(module.parameters(), 0.5), task.initial_vector()
-    for _ in range(5):
-        loss, gradient = objective.gradient(x)
-        x -= 0.5 * gradient
-        assert run_pytorch_step(module, optimizer, batches, task.data.loss, penalty=penalty) == loss
-    assert torch.equal(flat_parameters(module), x)
-
-
 def test_each_compared_method_has_its_own(tmp_path: Path) -> None:
     compare = [{"regularizers": "none"}, {"algorithm": "d2"}]
     experiment = Place(tmp_path).experiment(regularizers="spectral", compare=compare, baselines=[])
@@ -76,3 +64,13 @@ def test_each_compared_method_has_its_own(tmp_path: Path) -> None:
 def test_what_would_have_no_effect_is_refused(case: tuple[dict[str, Any], str], tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=case[1]):
         prepare_main_method(Place(tmp_path, regularizers="ghost-noise").experiment(**case[0]))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", [name for name in SIMULATED if name not in PRIVATE])
+def test_every_method_is_regularized_and_resumes(name: str, tmp_path: Path) -> None:
+    place = Place(tmp_path, **choose_settings(name))
+    plain = models(place.simulate("plain"))
+    for number, regularizer in enumerate(REGULARIZERS[:2]):
+        whole = models(place.simulate(str(number), regularizers=regularizer))
+        assert plain != whole == models(place.simulate(str(number), regularizers=regularizer, resume="round-10"))

@@ -1,0 +1,34 @@
+"""Settings with which each method of the registry runs, and communicates within a few rounds."""
+
+from typing import Any
+
+from decentral.algorithms import HUB_METHODS
+from decentral.registry import METHODS, class_of
+from tests.experiment.test_resume import VARIATIONS, methods_of
+
+SIMULATED = [name for name in METHODS if name != "ddp"]
+PRIVATE = ("dp-sgd", "diff2")
+
+OPTIONS: dict[str, dict[str, Any]] = {
+    **{name: {"noise": 0.1, "randomness": "seed"} for name in PRIVATE},
+    "consensus-control": {"of": "dsgd", "target": 0.2, "relative": True},
+    "feddf": {"steps": 2},
+    "fedfix": {"every_s": 3.0},
+    "monna": {"f": 0},
+    "ringmaster": {"drop_after": 4},
+    "robust": {"of": "dsgd", "aggregation": "geometric-median", "check_agreement": False},
+    "trust-distillation": {"warmup": 2},
+}
+
+
+def choose_settings(name: str, **options: Any) -> dict[str, Any]:
+    """Return keys of an experiment for a method with these further options."""
+    kind, options = class_of(name), OPTIONS.get(name, {}) | options
+    every = {"every": 2} if isinstance(default := getattr(kind, "every", 1), int) and default > 2 else {}
+    settings: dict[str, Any] = {"algorithm": {"name": name, **every, **options}}
+    if not options:
+        settings |= next((each for each in VARIATIONS.values() if methods_of({"": each}) == {name}), {})
+    settings |= {"unlabeled": 32} if name in ("feddf", "trust-distillation") else {}
+    settings |= {"topology": "star"} if name in HUB_METHODS else {}
+    settings |= {"clock": {"gradient_s": 1.0}} if kind.is_asynchronous else {}
+    return settings | {"optimizer": {"lr": 0.05}, "diagnostics": [], "evaluate_every": 7}

@@ -1,0 +1,79 @@
+"""Runs that need processes of their own: `python -m tests.local_training.programs ranks|device|join FOLDER`."""
+
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.distributed import PrefixStore
+
+import decentral
+from decentral.config import Transport
+from decentral.experiment.compare import Recording
+from decentral.experiment.main_method import run_main_method
+from decentral.experiment.resume import ResumePoint
+from decentral.launch.detection import detect_launcher
+from decentral.launch.world import World
+from decentral.nn import WeightMatching
+from tests.accelerator import device
+from tests.experiment.test_resume import silent
+from tests.local_training.cases import CASES, FOR_DDP, OPTIMIZERS, SECTIONS, build_place
+from tests.nn.matched_models import ROWS, around
+from tests.optim.test_torch_behavior import build, differentiate, draw, train
+from tests.wrapping.test_sparsity import check_wrapped_loop
+
+
+def run_on_ranks(folder: Path) -> None:
+    """As one of four ranks, stop and resume each case; and run it by DDP."""
+    world = World.join(detect_launcher(), Transport(), 4, 0)
+
+    def run(case: str, name: str, checkpoint_name: str | None = None, **changes: Any) -> None:
+        (out := folder / name).mkdir(exist_ok=True)
+        experiment = build_place(folder / f"rank-{world.rank}", case).experiment(**changes)
+        store = PrefixStore(f"{name}/{checkpoint_name}", world.store)
+        store.set(f"ready/{world.rank}", "")
+        store.wait([f"ready/{rank}" for rank in range(4)])
+        run_main_method(
+            replace(world, store=store, lasting_store=store, transport=experiment.transport),
+            Recording(out, experiment, "", silent, writes=world.rank == 0),
+            ResumePoint(out, checkpoint_name) if checkpoint_name else None,
+        )
+
+    for case in CASES:
+        run(case, case, rounds=5)
+        run(case, case, "round-5")
+    for case in FOR_DDP:
+        run(case, f"{case}-ddp", algorithm="ddp", checkpoint={}, rounds=10)
+    run("divebatch", "asynchronous", algorithm="ad-psgd", adaptive_batch={"name": "norm-test", "max_size": 64})
+
+
+def run_on_device(folder: Path) -> None:
+    """Simulate each case on the second device: at once, and with a stop."""
+    device.register()
+    for case in CASES:
+        place = build_place(folder, case)
+        place.simulate(case, device=device.NAME)
+        place.simulate(f"{case}-stopped", device=device.NAME, rounds=5)
+        place.simulate(f"{case}-stopped", device=device.NAME, resume="")
+    for kind in SECTIONS:
+        check_wrapped_loop(folder, kind, "dsgd", device.NAME)
+    assert WeightMatching(around(lambda _, h: h).to(device.NAME), ROWS.to(device.NAME)).unit_count == 19
+
+
+def run_uneven_loops(folder: Path) -> None:
+    """Train by ddp with clipping, for more steps on higher ranks; join; and write the model of three steps later."""
+    decentral.init()
+    for case in OPTIMIZERS:
+        model, optimizer = decentral.wrap(model := draw(), build(case, model.parameters()), algorithm="ddp")
+        for _ in range(2 + 3 * decentral.rank()):
+            differentiate(model)
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+            optimizer.step()
+        decentral.join(model)
+        (folder / f"{case}-{decentral.rank()}").write_bytes(train(model, optimizer, 3).numpy().tobytes())
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    {"ranks": run_on_ranks, "device": run_on_device, "join": run_uneven_loops}[sys.argv[1]](Path(sys.argv[2]))

@@ -1,0 +1,49 @@
+"""Several parts of local training in one run."""
+
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+from decentral.errors import ConfigError
+from decentral.experiment.matched_export import load_model
+from tests.experiment.test_resume import Place, assert_same, metrics, models
+from tests.local_training.cases import REGULARIZERS, SECTIONS, build_place
+from tests.local_training.test_sparsity import assert_deployed
+
+
+def test_all_parts_act_at_once_and_resume(tmp_path: Path) -> None:
+    place = build_place(tmp_path, "together-matched")
+    place.changes |= {"regularizers": REGULARIZERS, "rounds": 8}
+    whole = place.simulate("whole")
+    place.simulate("stopped", rounds=5)
+    assert_same(whole, place.simulate("stopped", resume=""))
+    assert min(metrics(whole)[-1]["batch_sizes"]) > 4
+    for checkpoint in (None, "round-5"):
+        assert_deployed(load_model(whole, checkpoint, "average")[0], "dpf")
+    for key in ("order", "regularizers"):
+        assert models(whole) != models(place.simulate(key, **{key: None}))
+
+
+def test_sparsity_that_cannot_be_matched_is_refused(tmp_path: Path) -> None:
+    place = Place(tmp_path, rounds=1)
+    for kind in ("core", "mask"):
+        with pytest.raises(ConfigError, match=f": {kind}"):
+            place.simulate(kind, sparsity=SECTIONS[kind], weight_matching="mixing")
+    with pytest.raises(ConfigError, match="train with weight_matching"):
+        load_model(place.simulate("dpf", sparsity="dpf"), None, "average", weight_matching=True)
+
+
+def build_tied() -> nn.Module:
+    shared = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Tanh())
+    shared.register_buffer("cache", torch.ones(2), persistent=False)
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 8), shared, shared, nn.Linear(8, 10))
+
+
+@pytest.mark.parametrize("changes", [{}, {"sparsity": "dpf", "weight_matching": "evaluation"}], ids=str)
+def test_a_checkpoint_exports_the_names_of_the_state_dict(changes: dict[str, str], tmp_path: Path) -> None:
+    run = Place(tmp_path, model=f"{__name__}:build_tied", rounds=5, **changes).simulate("run")
+    for which in ("average", "node=1"):
+        build_tied().load_state_dict(model := load_model(run, "round-5", which)[0])
+        torch.testing.assert_close(model, load_model(run, None, which)[0])
