@@ -137,7 +137,8 @@ class RunResult:
     @cached_property
     def _prepared(self) -> PreparedRun:
         """The run as it was prepared: its data, initial model and graph."""
-        experiment = restore_experiment(self.settings)
+        optimizer = self.settings["optimizer"] | {"schedule": "constant"}  # a schedule's file may have moved
+        experiment = restore_experiment(self.settings | {"optimizer": optimizer})
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the run gave the same warnings
             return prepare_main_method(experiment, load_consensus_steps(self.folder))

@@ -208,8 +208,10 @@ def _subjects(
         step_and_finish, transport = build_ddp_method(method, world.rank, averager)
         subjects[method.label] = Subject(*step_and_finish, bytes_per_round(method, world.rank), transport)
     torch_backend = describe_torch_backend() if baselines else None
+    # The loop of decent-dp has neither sparsity nor regularizers, and would win by doing less.
+    is_plain = prepared[0].task.sparsity is None and not prepared[0].task.local_training.regularizers
     for name in baselines:
-        if not name.startswith("decent-dp") or find_spec("decent_dp") is not None:
+        if not name.startswith("decent-dp") or (is_plain and find_spec("decent_dp") is not None):
             step, finish = BASELINES[name](prepared[0], world.rank)
             nbytes = all_reduce_bytes(prepared[0].meta_vector(), world.size)
             known = nbytes if name.startswith("ddp") and "fp16" not in name else None

@@ -21,6 +21,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decentral.nn.sparsity import Sparsity, Weights, check_option, list_matrices
+from decentral.optim.lookahead import MultilayerLookahead
 
 Index = tuple[slice, ...]
 _ALL = slice(None)
@@ -111,7 +112,13 @@ class CoreSubnetwork(Sparsity):
                         before[key][index] = tensor[index]
                         tensor.copy_(before[key])
 
-        return restore
+        inner = optimizer
+        while isinstance(inner, MultilayerLookahead):
+            inner = inner.optimizer
+        if inner is optimizer:
+            return restore
+        # Before Lookahead goes back: with an even k, weights outside the core would otherwise never do so.
+        return inner.register_step_post_hook(torch.no_grad()(lambda *_: restore())).remove
 
     def _narrow(self, weights: Weights) -> Weights:
         return {name: _zero_outside(weights[name], index) for name, index in self.locate(weights).items()}

@@ -37,7 +37,8 @@ class Penalty(nn.Module, ABC):
     def _select(self, model: nn.Module) -> list[tuple[str, Tensor]]:
         named = [*model.named_parameters()]
         chosen = [named[position] for position in self._positions]
-        return [(name, each.to(torch.promote_types(each.dtype, torch.float32))) for name, each in chosen]
+        # Copies, since sparsity points the parameters at other values before the backward pass.
+        return [(name, each.to(torch.promote_types(each.dtype, torch.float32), copy=True)) for name, each in chosen]
 
     def _build_target(self, name: str, parameter: Tensor) -> Tensor:
         return self._measure(name, parameter)

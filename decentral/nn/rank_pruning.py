@@ -44,10 +44,11 @@ class RankPruning(Sparsity):
         check_option("every", self.every, self.every >= 1, "1 or more")
         check_option("nuclear", self.nuclear, self.nuclear >= 0, "0 or more")
 
-    def begin_update(self, weights: Weights, step: int, optimizer: Optimizer) -> Callable[[], None]:  # noqa: ARG002
+    def begin_update(self, weights: Weights, step: int, optimizer: Optimizer) -> Callable[[], None]:
+        scale = getattr(optimizer, "grad_scale", None)  # GradScaler's, which a fused optimizer undoes in its step
         for name in self.select_names(weights) if self.nuclear else ():
             if (gradient := weights[name].grad) is not None:
-                gradient.add_(_compute_subgradient(weights[name]), alpha=self.nuclear)
+                gradient.add_(_compute_subgradient(weights[name]), alpha=self.nuclear * float(scale or 1))
 
         def truncate() -> None:
             for name, truncated in self.deploy(weights).items() if (step + 1) % self.every == 0 else ():

@@ -82,7 +82,7 @@ def move_run_aside(folder: Path) -> Path:
 
 def method_folder_name(index: int, label: str) -> str:
     """Return the name of a method's folder in a comparison, such as `00-dsgd-ring` for the first, dsgd ring."""
-    return f"{index:02d}-{sub('[^A-Za-z0-9=.]+', '-', label).strip('.-')}"
+    return f"{index:02d}-{sub('[^A-Za-z0-9=.]+', '-', label).strip('.-')}"[:255]  # the limit of file systems
 
 
 _NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP)

@@ -32,6 +32,7 @@ class DDPStep:
         precision, is_last = self._task.precision, (round + 1) % self._every == 0
         if round % self._every == 0:
             self._optimizer.zero_grad()
+        penalty = self._penalty() if self._penalty else None  # of the dense weights
         with ExitStack() as contexts:
             if not is_last:
                 contexts.enter_context(self._model.no_sync())  # type: ignore[operator]
@@ -40,7 +41,7 @@ class DDPStep:
             inputs, targets = self._batches.next()  # batches that adapt measure the sparse model here
             with precision.autocast(inputs.device):
                 loss = self._task.data.loss(self._model(inputs), targets)
-            precision.run_backward(loss + self._penalty() if self._penalty else loss)
+            precision.run_backward(loss if penalty is None else loss + penalty)
         if is_last:
             gradients = [parameter.grad for parameter in self._model.parameters() if parameter.grad is not None]
             precision.unscale_(gradients)

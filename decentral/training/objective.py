@@ -133,6 +133,10 @@ class Objective:
     def differentiate(
         self, at: Tensor, batch: Batch, loss: LossFunction | None = None, *, is_extra: bool = False
     ) -> LossAndGradient:
+        penalty = None
+        if self.penalty and loss is None:
+            self._views.point_at(at)  # the dense weights: a pruned one stays 0, however far a penalty pushes it
+            penalty = self.penalty()
         module = self.module_at(at)
         is_kept = is_extra or (self.sparsity and not self.sparsity.rule.updates_statistics(self.step))
         statistics = {name: buffer.clone() for name, buffer in module.named_buffers()} if is_kept else {}
@@ -146,7 +150,7 @@ class Objective:
         try:
             with self._precision.autocast(at.device):
                 value = (loss or self.loss)(module(batch.inputs), batch.targets)
-            self._precision.run_backward(value + self.penalty() if self.penalty and loss is None else value)
+            self._precision.run_backward(value if penalty is None else value + penalty)
         except Exception as error:
             raise ConfigError(f"the model failed in training: {describe_error(error)}") from error
         self._precision.unscale_([gradient])

@@ -27,6 +27,8 @@ class ForwardHook:
 
     def _reduce_without_hook(self, protocol: Any) -> Any:
         reduced: Any = type(self._module).__reduce_ex__(self._module, protocol)
+        if len(reduced) == 2:  # without state, and so without hooks, as a module of torch.compile
+            return reduced
         function, arguments, state, *rest = reduced
         if isinstance(state, dict) and "_forward_pre_hooks" in state:
             hooks = OrderedDict(

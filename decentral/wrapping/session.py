@@ -188,8 +188,8 @@ class Session:
         return self._search_wrapped(model) is not None
 
     def _search_wrapped(self, wanted: object) -> WrappedModel | None:
-        wanted = getattr(wanted, "_orig_mod", wanted)  # within torch.compile's
-        found = (each for each in self._list_wrapped() if wanted is each.model.module or wanted is each.optimizer)
+        ids = id(wanted), id(getattr(wanted, "_orig_mod", wanted))  # torch.compile may come before or after `wrap`
+        found = (each for each in self._list_wrapped() if id(each.model.module) in ids or wanted is each.optimizer)
         return next(found, None)
 
     def join(self, models: Sequence[nn.Module]) -> Joined:

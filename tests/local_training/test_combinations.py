@@ -1,13 +1,17 @@
 """Several parts of local training in one run."""
 
+from copy import deepcopy
 from pathlib import Path
 
 import pytest
 import torch
 from torch import nn
 
+from decentral.api.results import RunResult
 from decentral.errors import ConfigError
 from decentral.experiment.matched_export import load_model
+from decentral.results.run_folder import method_folder_name
+from decentral.wrapping.forward_hook import ForwardHook
 from tests.experiment.test_resume import Place, assert_same, metrics, models
 from tests.local_training.cases import REGULARIZERS, SECTIONS, build_place
 from tests.local_training.test_sparsity import assert_deployed
@@ -47,3 +51,30 @@ def test_a_checkpoint_exports_the_names_of_the_state_dict(changes: dict[str, str
     for which in ("average", "node=1"):
         build_tied().load_state_dict(model := load_model(run, "round-5", which)[0])
         torch.testing.assert_close(model, load_model(run, None, which)[0])
+
+
+def test_penalties_see_the_dense_weights(tmp_path: Path) -> None:
+    """At the start these are at the penalties' minimum, and the pruned ones are not."""
+    place = Place(tmp_path, rounds=1, sparsity="dpf")
+    penalties = [{"name": name, "strength": 1} for name in ("spectral", "wasserstein")]
+    runs = place.simulate("plain"), place.simulate("penalized", regularizers=penalties)
+    torch.testing.assert_close(*(load_model(run, None, "average")[0] for run in runs))
+
+
+def test_a_result_opens_without_the_file_of_its_schedule(tmp_path: Path) -> None:
+    result = RunResult(build_place(tmp_path, "schedule").simulate("run", rounds=2))
+    (tmp_path / "rates.txt").unlink()
+    assert result.graph is not None
+    torch.testing.assert_close(result.model().state_dict(), load_model(result.folder, None, "average")[0])
+
+
+def test_a_label_of_many_settings_can_name_a_folder(tmp_path: Path) -> None:
+    (tmp_path / method_folder_name(1, "dsgd" + " key=value" * 40)).mkdir()
+
+
+def test_a_compiled_model_can_be_copied_with_the_hook_of_wrap() -> None:
+    """Weight matching works on a copy."""
+    model = torch.compile(nn.Linear(2, 2), backend="eager")
+    assert isinstance(model, nn.Module)
+    ForwardHook(model, lambda: None)
+    assert not deepcopy(model)._forward_pre_hooks

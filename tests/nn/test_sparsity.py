@@ -16,6 +16,7 @@ from decentral.nn.dynamic_pruning import DynamicPruning
 from decentral.nn.rank_pruning import RankPruning
 from decentral.nn.sparse_training import SparseTraining
 from decentral.nn.sparsity import Sparsity
+from decentral.optim.lookahead import Lookahead
 from decentral.training.language_models import Transformer
 from decentral.training.objective import flat_parameters
 from tests.combinations import for_each
@@ -248,3 +249,20 @@ def test_mistakes_in_the_loop_are_named() -> None:
     for rule in (DynamicPruning, CoreSubnetwork, RankPruning):
         with pytest.raises(ValueError, match="=90; required: a share"):
             rule(90)
+
+
+def test_lookahead_takes_all_weights_back_after_a_core_step() -> None:
+    plain, ahead = Loop(CoreSubnetwork()), Loop(CoreSubnetwork(), lambda p: Lookahead(SGDM(p), k=4, alpha=0.5))
+    torch.testing.assert_close(ahead.train(4), (plain.train(0) + plain.train(4)) / 2)
+
+
+def test_the_nuclear_norm_counts_under_a_scaler_with_a_fused_optimizer() -> None:
+    def train(scale: float) -> Tensor:
+        loop = Loop(RankPruning(nuclear=0.1), partial(SGDM, fused=True))
+        scaler = torch.GradScaler("cpu", init_scale=scale)
+        with loop.sparse.training():
+            scaler.scale(loop.model(torch.tensor(INPUTS)).mean()).backward()
+        scaler.step(loop.optimizer)
+        return flat_parameters(loop.model)
+
+    torch.testing.assert_close(train(1024), train(1))

@@ -232,6 +232,7 @@ def test_a_compiled_model(session: Session) -> None:
     ordinary(after, optimizer)  # type: ignore[arg-type]
     assert same(model.state_dict(), plain.state_dict())
     assert session.find_wrapped(after) is session.find_wrapped(model)
+    assert session.find_wrapped(before).model.module is before
 
 
 def test_parameters_that_are_given_other_memory(session: Session) -> None:
