@@ -1,6 +1,6 @@
 """The methods of an experiment with complete settings and labels: its own, those in `compare`, and the baselines."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -96,7 +96,10 @@ def _build_labels(resolved: Sequence[ResolvedMethod]) -> Iterator[str]:
             yield method.label
             continue
         similar_methods = [other for other in unlabeled if _describe(other) == _describe(method)]
-        label = numbered = " ".join([_describe(method), *_list_differences(method, similar_methods)])
+        differences = _list_differences(method, similar_methods, _collect_settings)
+        # Even if the algorithms differ too: a pruned model must not pass for the work of its algorithm.
+        differences += _list_differences(method, unlabeled, _collect_local_training)
+        label = numbered = " ".join([_describe(method), *differences])
         count = 1
         while numbered in taken:
             count += 1
@@ -147,11 +150,17 @@ def describe_schedule(topology: Topology) -> list[str]:
     ]
 
 
-def _list_differences(method: ResolvedMethod, similar_methods: Sequence[ResolvedMethod]) -> list[str]:
-    """List the settings that distinguish a method from others with the same description, such as `lr=0.05`."""
-    others = [_collect_settings(similar) for similar in similar_methods]
-    own = _collect_settings(method)
+def _list_differences(
+    method: ResolvedMethod, methods: Sequence[ResolvedMethod], collect: Callable[[ResolvedMethod], dict[str, Any]]
+) -> list[str]:
+    """List those of some settings that distinguish a method from others, such as `lr=0.05`."""
+    own, others = collect(method), [*map(collect, methods)]
     return [f"{key}={value}" for key, value in own.items() if any(other.get(key) != value for other in others)]
+
+
+def _collect_local_training(method: ResolvedMethod) -> dict[str, str]:
+    described = describe_local_training(method.local_training)
+    return {"data_order" if key == "order" else key: text for key, text in described.items()}  # dsgd has an `order` too
 
 
 def _collect_settings(method: ResolvedMethod) -> dict[str, Any]:
@@ -169,8 +178,6 @@ def _collect_settings(method: ResolvedMethod) -> dict[str, Any]:
             "schedule": schedule,
         }
         settings |= graph.options
-    for key, text in describe_local_training(method.local_training).items():
-        settings["data_order" if key == "order" else key] = text  # dsgd and others have an option `order`
     rate = " ".join(describe_learning_rate(method.optimizer)) or "constant"
     optimizer = {"optimizer": method.optimizer.name, "lr": method.optimizer.lr, "rate": rate}
     if (scaling := method.optimizer.batch_scaling) is not None:

@@ -9,7 +9,9 @@ from torch import nn
 
 from decentral.api.results import RunResult
 from decentral.errors import ConfigError
+from decentral.experiment.local_training.pilot import run_pilot
 from decentral.experiment.matched_export import load_model
+from decentral.experiment.preparation import prepare_main_method
 from decentral.results.run_folder import method_folder_name
 from decentral.wrapping.forward_hook import ForwardHook
 from tests.experiment.test_resume import Place, assert_same, metrics, models
@@ -37,6 +39,11 @@ def test_sparsity_that_cannot_be_matched_is_refused(tmp_path: Path) -> None:
             place.simulate(kind, sparsity=SECTIONS[kind], weight_matching="mixing")
     with pytest.raises(ConfigError, match="train with weight_matching"):
         load_model(place.simulate("dpf", sparsity="dpf"), None, "average", weight_matching=True)
+
+
+def test_a_pilot_measures_the_core_alone(tmp_path: Path) -> None:
+    norms = run_pilot(prepare_main_method(Place(tmp_path).experiment(sparsity="core", rounds=4)), "l2", lambda *_: None)
+    assert norms[0] == norms[1] != norms[2] == pytest.approx((norms[1] + norms[3]) / 2)
 
 
 def build_tied() -> nn.Module:

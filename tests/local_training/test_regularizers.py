@@ -47,7 +47,7 @@ def test_each_compared_method_has_its_own(tmp_path: Path) -> None:
     assert {run.label: run.task.build_objective(0).penalty is not None for run in runs} == {
         "dsgd ring regularizers=spectral": True,
         "dsgd ring regularizers=none": False,
-        "d2 ring": True,
+        "d2 ring regularizers=spectral": True,
     }
 
 

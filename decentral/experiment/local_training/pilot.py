@@ -32,6 +32,8 @@ class _PilotTask(Task):
         objective = super().build_objective(node)
 
         def record(gradient: Tensor) -> None:
+            if self.sparsity is not None and not self.sparsity.updates_statistics(objective.step):
+                return  # a core and the full network take turns, and their norms differ
             self.recorded[objective.step].append(float(torch.linalg.vector_norm(gradient, self.power)) ** self.power)
 
         objective.on_gradient = record
