@@ -6,6 +6,7 @@ import pytest
 
 from decentral.shipped import list_shipped_experiments
 from tests.cli.conftest import SMALL, Command
+from tests.optim.cases import CASES as OPTIMIZERS
 
 SEVEN = "import networkx as nx\n\ndef build(nodes):\n    return nx.cycle_graph(7)\n"
 APART = "import networkx as nx\n\ndef build(nodes):\n    return nx.Graph([(0, 1), (2, 3)])\n"
@@ -40,11 +41,14 @@ ALIAS_BOMB = SMALL + "compare: [&a [x, x], &b [*a, *a], &c [*b, *b], *c]\n"
     ],
 )
 def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> None:
+    if name == "optimizers" and "muon" not in OPTIMIZERS:
+        pytest.skip("Muon needs torch 2.9")
     result = decentral("check", name, "--json")
     assert (result.code, result.json["ok"]) == (0, True)
     told = [line.partition(": nodes hold different data")[0] for line in result.complaints.splitlines()]
     biased = "decentral: warning: async-sgd with assign: ready, by which fast nodes get more jobs"
-    assert told == ([biased] if name == "stragglers" else []), "it compares what that costs"
+    rule = "decentral: agreed, rate follows: the learning rate is lr * (batch size / 4), which is lr * 1 at first"
+    assert told == {"stragglers": [biased], "batch_sizes": [rule]}.get(name, []), "it compares what that costs"
 
 
 def test_it_lists_the_methods_that_speedup_would_run(decentral: Command, small: Path) -> None:

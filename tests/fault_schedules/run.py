@@ -12,10 +12,12 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.tokens.token_method import TokenMethod
+from decentral.data.minibatches import Batches
 from decentral.interface.peer import LossAndGradient, Payload, Peer
 from decentral.simulator import Scenario, SurvivingAsynchronousSimulator, SurvivingRoundSimulator
 from decentral.training.asynchronous_loop import train_asynchronously
 from decentral.training.loop import HostedNodes, TrainingSchedule, train
+from decentral.training.objective import Objective
 from decentral.training.segments import SegmentPolicy
 from tests.contract.problems import DIMENSION
 from tests.fault_schedules.invariants import MAX_STEPS, Delivery, Forgetting, Invariant, Recovery, View, require
@@ -115,9 +117,8 @@ def run_schedule(label: str, seed: int) -> tuple[Counter[str], Any]:
     simulator = SurvivingAsynchronousSimulator if algorithm.is_asynchronous else SurvivingRoundSimulator
     driver = simulator([partial(compute_gradient, n) for n in nodes], schedule.build_time(), scenario)
     view.membership = driver.membership
-    objective = SimpleNamespace(
-        module=torch.nn.Module(), layout=method.layout, batches=SimpleNamespace(taken=0), begin_step=lambda: None
-    )
+    objective = Objective(torch.nn.Module(), torch.dist, Batches(start, start, 1, seed, 0))  # computes nothing
+    objective.layout = method.layout
     hosted = HostedNodes(WatchedMethod(view), driver, peers, dict.fromkeys(nodes, objective))
     length = TrainingSchedule(MAX_STEPS + 150, MAX_STEPS + 150)
     with closing(driver), suppress(Recovered):
