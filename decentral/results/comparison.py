@@ -237,7 +237,7 @@ class Speedup(Document):
     pairs: int
     """Number of seeds that were compared."""
     finding: Finding
-    """What the interval shows; `no difference shown` if it includes 1."""
+    """What the interval shows; `no difference shown` if it includes 1, or comes within 2 % of it."""
 
 
 class MethodResult(Document):

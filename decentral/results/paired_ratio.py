@@ -9,6 +9,9 @@ from typing import Literal
 CONFIDENCE = 0.95
 """Least probability that an interval contains the true median."""
 
+MARGIN = 1.02
+"""Factor by which an interval must miss 1 to show a difference; the noise of timings can give smaller ones."""
+
 Finding = Literal["faster", "slower", "no difference shown"]
 
 
@@ -29,9 +32,9 @@ class PairedRatio:
     @property
     def finding(self) -> Finding:
         """What the ratio shows: `faster` if the method costs less than the baseline."""
-        if self.low > 1:
+        if self.low > MARGIN:
             return "faster"
-        return "slower" if self.high < 1 else "no difference shown"
+        return "slower" if self.high < 1 / MARGIN else "no difference shown"
 
 
 def compare_pairs(costs: Sequence[float | None], baseline: Sequence[float | None]) -> PairedRatio:

@@ -45,3 +45,8 @@ def test_the_ratio_is_that_of_the_pairs_and_not_of_the_medians() -> None:
     costs, baseline = [1, 2, 3, 4, 5, 60], [2, 4, 6, 8, 10, 120]
     found = compare_pairs(costs, baseline)
     assert (found.median, found.low, found.high, found.finding) == (2, 2, 2, "faster")
+
+
+def test_an_interval_that_misses_1_by_less_than_2_percent_shows_no_difference() -> None:
+    findings = [compare_pairs([1.0] * 6, [ratio] * 6).finding for ratio in (0.97, 0.99, 1.01, 1.03)]
+    assert findings == ["slower", "no difference shown", "no difference shown", "faster"]
