@@ -76,12 +76,7 @@ def _bucket_optimizer(prepared: PreparedRun, named: Iterable[tuple[str, Tensor]]
 
 def _loop(prepared: PreparedRun, node: int, model: nn.Module, every: int = 1) -> StepAndFinish:
     optimizer = prepared.optimizer_factory.constructor(model.parameters(), **prepared.optimizer_factory.options)
-    train = DDPStep(prepared.task, model, optimizer, prepared.task.build_batches(node), every)
-
-    def step(round: int) -> None:
-        train(round)
-
-    return step, do_nothing
+    return DDPStep(prepared.task, model, optimizer, prepared.task.build_batches(node), every), do_nothing
 
 
 def do_nothing() -> None:

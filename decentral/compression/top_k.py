@@ -22,8 +22,28 @@ from decentral.compression.sparse import Part, Selector
 from decentral.compression.top_k_selection import Selection, select_largest
 
 
+class EliasFanoSelector(Selector):
+    """A selector whose indices may lie anywhere in the vector, and are sent in Elias-Fano encoding."""
+
+    space: Space
+
+    @cached_property
+    def _format(self) -> EliasFanoEncoding:
+        return EliasFanoEncoding(self.space.size, self.count)
+
+    @property
+    def index_bytes(self) -> int:
+        return self._format.bytes
+
+    def write(self, indices: Array, out: Array, key: RandomKey) -> None:  # noqa: ARG002
+        self._format.write(indices, out)
+
+    def read(self, message: Array, key: RandomKey) -> Array:  # noqa: ARG002
+        return self._format.read(message)
+
+
 @dataclass(frozen=True)
-class TopK(Selector):
+class TopK(EliasFanoSelector):
     """The numbers of largest magnitude of each part; if `coarse`, only 7 bits of the significand are compared."""
 
     space: Space
@@ -33,14 +53,6 @@ class TopK(Selector):
     @cached_property
     def count(self) -> int:
         return sum(part.k for part in self.parts)
-
-    @cached_property
-    def _format(self) -> EliasFanoEncoding:
-        return EliasFanoEncoding(self.space.size, self.count)
-
-    @property
-    def index_bytes(self) -> int:
-        return self._format.bytes
 
     @property
     def contraction(self) -> float:
@@ -71,11 +83,8 @@ class TopK(Selector):
         values = np.concatenate([selection.values for selection in found])
         return Selection(np.concatenate(indices), values, sum(selection.unfit for selection in found))
 
-    def write(self, indices: Array, out: Array, key: RandomKey) -> None:  # noqa: ARG002
-        self._format.write(indices, out)
-
-    def read(self, message: Array, key: RandomKey) -> Array:  # noqa: ARG002
-        indices = self._format.read(message)
+    def read(self, message: Array, key: RandomKey) -> Array:
+        indices = super().read(message, key)
         if len(self.parts) == 1:
             return indices
         ends = np.cumsum([part.k for part in self.parts])

@@ -11,8 +11,9 @@ from torch import Tensor
 from decentral.drivers.driver import Driver
 from decentral.experiment.diagnostics import summarize_accuracies
 from decentral.experiment.evaluation import TIMEOUT_FACTOR, EvaluationCallback, finite_or_none
+from decentral.interface.local_problem import use_evaluation_mode
 from decentral.results.comparison import Evaluation
-from decentral.training.objective import Objective, use_evaluation_mode
+from decentral.training.objective import Objective
 from decentral.training.scoring import Score, score
 from decentral.training.task import Task
 

@@ -1,6 +1,7 @@
 """A node's own model and samples, as a `Computation` sees them."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor, nn
@@ -61,3 +62,15 @@ class LocalProblem(Protocol):
 
     def module_at(self, at: Tensor) -> nn.Module:
         """Return the model with the parameters `at: (d,)`."""
+
+
+@contextmanager
+def use_evaluation_mode(module: nn.Module) -> Iterator[None]:
+    """Put a module into evaluation mode; afterwards each part has its own mode again, such as a frozen BatchNorm."""
+    modes = [(part, part.training) for part in module.modules()]
+    module.eval()
+    try:
+        yield
+    finally:
+        for part, was_training in modes:
+            part.training = was_training

@@ -95,6 +95,11 @@ Layout = Sequence[Block]
 """The parameter tensors of the model, in their order in the flat vector."""
 
 
+def split_vector(x: Tensor, layout: Layout) -> dict[str, Tensor]:
+    """Return the parameter tensors in `x: (d,)` by name, as views."""
+    return {block.name: block.of(x) for block in layout}
+
+
 @dataclass(slots=True)
 class Peer:
     """What a node knows about the run, and the effects as methods.

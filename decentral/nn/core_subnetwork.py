@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decentral.nn.sparsity import Sparsity, Weights, check_option, list_matrices
-from decentral.optim.lookahead import MultilayerLookahead
+from decentral.optim.lookahead import unwrap_lookahead
 
 Index = tuple[slice, ...]
 _ALL = slice(None)
@@ -112,9 +112,7 @@ class CoreSubnetwork(Sparsity):
                         before[key][index] = tensor[index]
                         tensor.copy_(before[key])
 
-        inner = optimizer
-        while isinstance(inner, MultilayerLookahead):
-            inner = inner.optimizer
+        inner = unwrap_lookahead(optimizer)
         if inner is optimizer:
             return restore
         # Before Lookahead goes back: with an even k, weights outside the core would otherwise never do so.

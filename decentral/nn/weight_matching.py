@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import ConfigError
-from decentral.interface.peer import Layout
+from decentral.interface.peer import Layout, split_vector
 from decentral.nn.permutation_search import Permutation, count_moved, permute_tensors, search_permutation
 from decentral.nn.unit_verification import find_units
 
@@ -117,13 +117,15 @@ class WeightMatching:
 
     def match_vector(self, x: Tensor, reference: Tensor, layout: Layout) -> Permutation:
         """Do as `match` for flat parameters `(d,)`."""
-        return {} if x.is_meta else self.match(_split(x, layout), _split(reference, layout))
+        return {} if x.is_meta else self.match(split_vector(x, layout), split_vector(reference, layout))
 
     def permute_vector(self, x: Tensor, permutation: Permutation, layout: Layout) -> Tensor:
         """Return flat parameters `(d,)` with permuted units; `x` itself if none moves."""
         if not count_moved(permutation):
             return x
-        return torch.cat([tensor.reshape(-1) for tensor in permute_tensors(_split(x, layout), permutation).values()])
+        return torch.cat(
+            [tensor.reshape(-1) for tensor in permute_tensors(split_vector(x, layout), permutation).values()]
+        )
 
     def _read_parameters(self, model: Weights) -> dict[str, Tensor]:
         tensors = _read_tensors(model)
@@ -138,7 +140,3 @@ def _read_tensors(model: Weights) -> Mapping[str, Tensor]:
     if not isinstance(model, nn.Module | Mapping):
         raise ConfigError(f"found a {type(model).__name__}; required: a module or its state_dict()")
     return model.state_dict() if isinstance(model, nn.Module) else model
-
-
-def _split(x: Tensor, layout: Layout) -> dict[str, Tensor]:
-    return {block.name: block.of(x) for block in layout}

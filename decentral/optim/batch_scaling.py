@@ -5,7 +5,7 @@ Both rules are second-hand, and hold only while batches are small enough for noi
 
 from torch.optim import Optimizer
 
-from decentral.optim.lookahead import MultilayerLookahead
+from decentral.optim.lookahead import unwrap_lookahead
 
 _EXPONENTS = {"linear": 1.0, "sqrt": 0.5}
 _ADAPTIVE = ("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adafactor", "AdaBelief", "DiffGrad")
@@ -28,10 +28,7 @@ def compute_lr_factor(rule: str | Optimizer, batch_size: float, reference: float
     """
     name = rule
     if not isinstance(name, str):
-        optimizer = getattr(rule, "inner", rule)
-        while isinstance(optimizer, MultilayerLookahead):
-            optimizer = optimizer.optimizer
-        kind = type(optimizer)
+        kind = type(unwrap_lookahead(getattr(name, "inner", name)))
         name = find_scaling_rule(kind) or kind.__name__
     if name not in _EXPONENTS:
         raise ValueError(f"found {name}, for which no rule is known; give 'linear' or 'sqrt'")

@@ -150,3 +150,10 @@ class Lookahead(MultilayerLookahead):
         self, optimizer: Optimizer, k: int = 5, alpha: float = 0.8, inner_momentum: InnerMomentum = "keep"
     ) -> None:
         super().__init__(optimizer, (k,), (alpha,), inner_momentum)
+
+
+def unwrap_lookahead(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer within any number of Lookaheads; any other one itself."""
+    while isinstance(optimizer, MultilayerLookahead):
+        optimizer = optimizer.optimizer
+    return optimizer

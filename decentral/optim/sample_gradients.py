@@ -6,7 +6,7 @@ from torch.func import functional_call, grad, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from decentral.errors import ConfigError
-from decentral.interface.local_problem import LossFunction
+from decentral.interface.local_problem import LossFunction, use_evaluation_mode
 from decentral.user_code import describe_error
 
 _MAX_NUMBERS = 1 << 24  # in all gradients of one pass
@@ -51,16 +51,11 @@ def sum_sample_gradients(
     dtype = torch.promote_types(trained[0].dtype, torch.float32)
     total = torch.zeros(sum(each.numel() for each in trained), dtype=dtype, device=trained[0].device)
     squares, size = total.new_zeros(()), max(1, _MAX_NUMBERS // len(total))
-    modes = [(part, part.training) for part in module.modules()]
-    module.eval()
-    try:
+    with use_evaluation_mode(module):
         for some_inputs, some_targets in zip(torch.split(inputs, size), torch.split(targets, size), strict=True):
             blocks = [
                 each.detach().to(dtype) for each in differentiate_samples(module, loss, some_inputs, some_targets)
             ]
             total += torch.cat([block.sum(0) for block in blocks])
             squares += torch.cat([torch.linalg.vector_norm(block, dim=1) for block in blocks]).square().sum()
-    finally:
-        for part, was_training in modes:
-            part.training = was_training
     return total, squares

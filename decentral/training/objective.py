@@ -1,7 +1,6 @@
 """A node's module and minibatches as a function of one flat vector; algorithms never see the module."""
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import cache
 from typing import Any
 
@@ -10,7 +9,7 @@ from torch import Tensor, nn
 
 from decentral.data.minibatches import Minibatches
 from decentral.errors import ConfigError
-from decentral.interface.local_problem import Batch, LossFunction, UnlabeledSamples
+from decentral.interface.local_problem import Batch, LossFunction, UnlabeledSamples, use_evaluation_mode
 from decentral.interface.peer import Block, Computation, Layout, LossAndGradient
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
 from decentral.training.adaptive_batches import AdaptiveBatches
@@ -34,18 +33,6 @@ def build_layout(module: nn.Module) -> Layout:
 def flat_parameters(module: nn.Module) -> Tensor:
     """Copy the trainable parameters to a vector `(d,)`, in the layout's order."""
     return nn.utils.parameters_to_vector(p for p in module.parameters() if p.requires_grad).detach()
-
-
-@contextmanager
-def use_evaluation_mode(module: nn.Module) -> Iterator[None]:
-    """Put a module into evaluation mode; afterwards each part has its own mode again, such as a frozen BatchNorm."""
-    modes = [(part, part.training) for part in module.modules()]
-    module.eval()
-    try:
-        yield
-    finally:
-        for part, was_training in modes:
-            part.training = was_training
 
 
 class Objective:

@@ -10,7 +10,7 @@ from decentral.config.sparsity import SparsitySection
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import FlatOptimizer, TorchOptimizerFactory
-from decentral.interface.peer import Layout
+from decentral.interface.peer import Layout, split_vector
 from decentral.nn.core_subnetwork import CoreSubnetwork
 from decentral.nn.dynamic_pruning import DynamicPruning
 from decentral.nn.rank_pruning import RankPruning
@@ -41,7 +41,7 @@ def replaces_optimizer(algorithm: Algorithm) -> bool:
 
 def deploy_vector(rule: Sparsity, x: Tensor, layout: Layout) -> Tensor:
     """Return the deployed model `(d,)` of `x: (d,)`, which stays as it is."""
-    return _replace_blocks(x, layout, rule.deploy(_split(x, layout)))
+    return _replace_blocks(x, layout, rule.deploy(split_vector(x, layout)))
 
 
 class NodeSparsity:
@@ -53,11 +53,11 @@ class NodeSparsity:
 
     def __init__(self, rule: Sparsity, x: Tensor, layout: Layout) -> None:
         self.rule, self._layout = rule, layout
-        self.state = rule.init_state(_split(x, layout))
+        self.state = rule.init_state(split_vector(x, layout))
 
     def substitute(self, x: Tensor, step: int) -> Tensor:
         """Return the parameters `(d,)` with which a step computes in place of `x: (d,)`."""
-        return _replace_blocks(x, self._layout, self.rule.substitute(_split(x, self._layout), step, self.state))
+        return _replace_blocks(x, self._layout, self.rule.substitute(split_vector(x, self._layout), step, self.state))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,10 +91,6 @@ class _SparseOptimizer(FlatOptimizer):
         end_update = self.factory.rule.begin_update(self._weights, self._round, self.optimizer)
         super().step(gradient, alike=alike)
         end_update()
-
-
-def _split(x: Tensor, layout: Layout) -> Weights:
-    return {block.name: block.of(x) for block in layout}
 
 
 def _replace_blocks(x: Tensor, layout: Layout, values: Weights) -> Tensor:

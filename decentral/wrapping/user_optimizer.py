@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from decentral.errors import ConfigError
 from decentral.interface.optimizer import describe_beyond_sgd
 from decentral.interface.peer import Layout
-from decentral.optim.lookahead import MultilayerLookahead
+from decentral.optim.lookahead import unwrap_lookahead
 from decentral.wrapping.flat_model import FlatModel
 
 Closure = Callable[[], Tensor]
@@ -46,10 +46,7 @@ class UserOptimizer:
 
     def __init__(self, optimizer: Optimizer, model: FlatModel, rate_factor: float = 1.0) -> None:
         self._optimizer, self._model, self._rate_factor = optimizer, model, rate_factor
-        stepping = optimizer
-        while isinstance(stepping, MultilayerLookahead):
-            stepping = stepping.optimizer
-        closure = inspect.signature(type(stepping).step).parameters.get("closure")
+        closure = inspect.signature(type(unwrap_lookahead(optimizer)).step).parameters.get("closure")
         self.needs_closure = closure is not None and closure.default is inspect.Parameter.empty
         self.answer: GradientAnswer | None = None
         self.is_stepping = False

@@ -12,7 +12,7 @@ from tests.accelerator.device import can_build
 from tests.experiment.test_resume import metrics
 from tests.local_training.cases import CASES, FOR_DDP, OPTIMIZERS, build_place
 from tests.local_training.test_optimizers import load_models
-from tests.local_training.test_sparsity import export
+from tests.local_training.test_sparsity import SECTIONS, assert_deployed, export
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(900)]
 
@@ -51,6 +51,11 @@ def test_processes_that_stop_and_resume_equal_the_simulator(case: str, on_ranks:
     assert torch.equal(load_models(real, 4), load_models(simulated, 4))
     assert read_counts(real) == read_counts(simulated)
     torch.testing.assert_close(export(real, "average"), export(simulated, "average"))
+    if case.startswith("matched"):
+        assert metrics(real)[-1]["moved_units"] > 0
+    if case in SECTIONS:
+        for which in ("average", *(f"node={node}" for node in range(4))):
+            assert_deployed(export(real, which), case)
 
 
 @pytest.mark.parametrize("case", FOR_DDP)

@@ -47,7 +47,7 @@ def assert_deployed(model: StateDict, kind: str) -> None:
     if kind == "trp":
         assert 0 < torch.linalg.matrix_rank(first) < len(first)
     else:
-        share = 0.5 if kind == "core" else 0.75
+        share = 1 - round(0.5 * len(first)) / len(first) if kind == "core" else 0.75
         assert (first == 0).sum() + (last == 0).sum() == round(share * (first.numel() + last.numel()))
 
 

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from decentral.config.order import Pacing as Pacing
 from decentral.errors import ConfigError
-from decentral.interface.local_problem import Batch, LocalProblem, LossFunction
+from decentral.interface.local_problem import Batch, LocalProblem, LossFunction, use_evaluation_mode
 from decentral.interface.peer import Computation, LossAndGradient
 from decentral.user_code import describe_error
 
@@ -46,20 +46,17 @@ def rank(losses: Tensor, order: Order, random: np.random.Generator) -> list[int]
 def compute_sample_losses(module: nn.Module, loss: LossFunction, inputs: Tensor, targets: Tensor) -> Tensor:
     """Compute the loss of each sample, `(N,)`, in evaluation mode."""
     losses = []
-    modes = {part: part.training for part in module.modules()}
     try:
-        with torch.no_grad():
+        with use_evaluation_mode(module), torch.no_grad():
             for first in range(0, len(inputs), _AT_ONCE):
                 some = inputs[first : first + _AT_ONCE]
-                outputs = module.eval()(some)
+                outputs = module(some)
                 has_rows = isinstance(outputs, Tensor) and outputs.shape[:1] == some.shape[:1]
                 for index in range(len(some)):
                     output = outputs[index, None] if has_rows else module(some[index, None])
                     losses.append(loss(output, targets[first + index, None]))
     except Exception as error:
         raise ConfigError(f"the model failed in scoring single samples: {describe_error(error)}") from error
-    for part, mode in modes.items():
-        part.training = mode
     return torch.stack(losses)
 
 
