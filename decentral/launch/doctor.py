@@ -15,6 +15,7 @@ from decentral.launch.detection import detect_launcher
 from decentral.launch.process_settings import count_cores
 from decentral.launch.rank_count import describe_separate_jobs, rank_variables
 from decentral.launch.subprocess_probe import ProbeResult, run_command, run_probe
+from decentral.transport.memory_files import find_sharing_obstacle
 
 Verdict = Literal["ok", "missing", "broken"]
 MPI_EXTRA = "pip install 'decentral[mpi]'"
@@ -187,10 +188,8 @@ def shared_memory_finding() -> Finding:
     """Check what shared-memory links need."""
     free_bytes = shutil.disk_usage("/dev/shm").free if Path("/dev/shm").is_dir() else 0
     facts: dict[str, Any] = {"dev_shm_free_bytes": free_bytes}
-    try:
-        os.close(os.memfd_create("decentral-doctor"))
-    except (AttributeError, OSError) as error:
-        return Finding("shared memory", "missing", f"no memfd_create ({error}); links go through sockets", facts=facts)
+    if (obstacle := find_sharing_obstacle()) is not None:
+        return Finding("shared memory", "missing", f"{obstacle}; ranks of one host are linked by gloo", facts=facts)
     return Finding("shared memory", "ok", f"memfd_create; {free_bytes / 1e9:.1f} GB free in /dev/shm", facts=facts)
 
 

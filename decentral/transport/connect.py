@@ -18,7 +18,7 @@ from decentral.transport.authentication import authenticate, read_secret
 from decentral.transport.gloo import GlooLink, GuardedGlooLink, describe_error
 from decentral.transport.links import BrokenLinkError, FramePool, Link
 from decentral.transport.process_group_links import Backend, ProcessGroupLink, StreamFramePool
-from decentral.transport.shared_memory import LocalListener, SharedFramePool, SharedLink, connect_locally
+from decentral.transport.shared_memory import NO_DOMAIN, LocalListener, SharedFramePool, SharedLink, connect_locally
 
 _CONNECTING_AT_ONCE = 8
 MAIN_MEMORY = "main memory"
@@ -69,7 +69,7 @@ def separate_hosts_error(node: int, other: int) -> MissingEnvironmentError:
     """Return the error for nodes that `transport: shared-memory` cannot connect."""
     return MissingEnvironmentError(
         f"transport: shared-memory, but nodes {node} and {other} share no memory: they are on different hosts, in "
-        "different network namespaces, of different users, or not on Linux; use auto"
+        "different network namespaces, of different users, or on a system without it (see `decentral doctor`); use auto"
     )
 
 
@@ -114,7 +114,8 @@ class Connector:
 
     def connect_nobody(self) -> Links:
         """Return links to which those to neighbors can be added while the node runs."""
-        return Links((LinkGroup({}, self._create_frame_pool(self.transport in ("auto", "shared-memory"))),))
+        shared = self.transport in ("auto", "shared-memory") and shared_memory.memory_domain() is not None
+        return Links((LinkGroup({}, self._create_frame_pool(shared)),))
 
     def _create_frame_pool(self, shared: bool) -> FramePool:
         return SharedFramePool(f"decentral-node-{self.node}") if shared else FramePool(self.pinned)
@@ -158,22 +159,14 @@ class Connector:
             raise self._connect_error(neighbor, error) from error
 
     def _over_the_host(self, ordered: Sequence[int], deadline: float) -> LinkGroup:
-        if self.transport not in ("auto", "shared-memory"):
-            return self._authenticate(
-                LinkGroup(self._between_hosts(ordered, deadline), FramePool(self.pinned)), deadline
-            )
-        with closing(LocalListener()) as listener:
-            near = self._on_this_host(ordered, listener, deadline)
-            far = [neighbor for neighbor in ordered if neighbor not in near]
-            if far and self.transport == "shared-memory":
-                raise separate_hosts_error(self.node, far[0])
-            frame_pool = self._create_frame_pool(bool(near))
-            links = (
-                self._within_host(near, listener, frame_pool, deadline)
-                if isinstance(frame_pool, SharedFramePool)
-                else {}
-            )
-            return self._authenticate(LinkGroup({**links, **self._between_hosts(far, deadline)}, frame_pool), deadline)
+        may_share = self.transport in ("auto", "shared-memory")
+        near = self._connect_within_host(ordered, deadline) if may_share else {}
+        far = [neighbor for neighbor in ordered if neighbor not in near]
+        frame_pool = self._create_frame_pool(bool(near))
+        links: dict[int, Link] = {}
+        if isinstance(frame_pool, SharedFramePool):
+            links = {neighbor: SharedLink(connection, frame_pool) for neighbor, connection in near.items()}
+        return self._authenticate(LinkGroup({**links, **self._between_hosts(far, deadline)}, frame_pool), deadline)
 
     def _authenticate(self, link_group: LinkGroup, deadline: float) -> LinkGroup:
         """Return the links, whose other ends know the job's secret, if there is one."""
@@ -190,16 +183,25 @@ class Connector:
                 raise self._connect_error(neighbor, error) from error
         return link_group
 
-    def _on_this_host(self, neighbors: Iterable[int], listener: LocalListener, deadline: float) -> dict[int, str]:
-        """Return the neighbors that share memory with this node, and the address of each."""
-        own_domain = shared_memory.memory_domain() or f"node {self.node}"
-        self.store.set(f"host/{self.node}", f"{own_domain} {listener.address}")
-        found = {}
-        for neighbor in neighbors:
-            domain, _, address = self._read(f"host/{neighbor}", neighbor, deadline).rpartition(" ")
-            if domain == own_domain:
-                found[neighbor] = address
-        return found
+    def _connect_within_host(self, neighbors: Sequence[int], deadline: float) -> dict[int, socket]:
+        """Connect to the neighbors that share memory with this node."""
+        if (domain := shared_memory.memory_domain()) is None:
+            self.store.set(f"host/{self.node}", NO_DOMAIN)
+            if self.transport == "shared-memory":
+                raise separate_hosts_error(self.node, neighbors[0])
+            return {}
+        with closing(LocalListener()) as listener:
+            self.store.set(f"host/{self.node}", f"{domain} {listener.address}")
+            hosts = {other: self._read(f"host/{other}", other, deadline).rpartition(" ") for other in neighbors}
+            near = {other: address for other, (other_domain, _, address) in hosts.items() if other_domain == domain}
+            if len(near) < len(hosts) and self.transport == "shared-memory":
+                raise separate_hosts_error(self.node, next(other for other in hosts if other not in near))
+            connections: dict[int, socket] = {}
+            try:
+                connect_locally(connections, self.node, near, listener, deadline)
+            except OSError as error:
+                raise self._connect_error(min(near.keys() - connections.keys()), error) from error
+            return connections
 
     def _read(self, key: str, neighbor: int, deadline: float) -> str:
         try:
@@ -207,17 +209,6 @@ class Connector:
             return str(self.store.get(key).decode())
         except RuntimeError as error:
             raise self._connect_error(neighbor, error) from error
-
-    def _within_host(
-        self, near: Mapping[int, str], listener: LocalListener, frame_pool: SharedFramePool, deadline: float
-    ) -> dict[int, Link]:
-        """Connect to neighbors on this host: the higher-numbered end of an edge connects, the other accepts."""
-        connections: dict[int, socket] = {}
-        try:
-            connect_locally(connections, self.node, near, listener, deadline)
-        except OSError as error:
-            raise self._connect_error(min(near.keys() - connections.keys()), error) from error
-        return {neighbor: SharedLink(connection, frame_pool) for neighbor, connection in connections.items()}
 
     def _between_hosts(self, neighbors: Iterable[int], deadline: float) -> dict[int, Link]:
         if self.transport in ("auto", "mpi") and self.make_mpi_link is not None:

@@ -26,7 +26,7 @@ from decentral.transport.frames import RunInfo
 from decentral.transport.links import BrokenLinkError, Link
 from decentral.transport.liveness import Incarnation, Liveness, Return
 from decentral.transport.relinking import Call, Relinker, receive_bytes, send_bytes
-from decentral.transport.shared_memory import SharedFramePool, memory_domain
+from decentral.transport.shared_memory import SharedFramePool
 from decentral.transport.store_mailbox import StoreMailbox
 
 AHEAD = 2
@@ -181,8 +181,6 @@ class Readmission:
         raise ExcludedNodeError(f"node {self._node} cannot come back: {obstacle}")
 
     def _find_obstacle(self, deadline: float) -> str | None:
-        if memory_domain() is None:
-            return "that needs Linux"
         if self._store.check(["over"]):
             return "the run is over"
         if self.quarantined.issuperset(self.neighbors):

@@ -7,12 +7,10 @@ one exchange ahead of the other, whose memory then stays bounded. The kernel wak
 a process that ends, and frees memory that no process uses: nothing is left behind, even if a process is killed.
 """
 
-import fcntl
 import mmap
 import os
 import secrets
 import socket
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
@@ -27,6 +25,7 @@ from torch import Tensor
 
 from decentral.transport.frames import HEADER_BYTES, padded_size
 from decentral.transport.links import CLOSED, NO_ANSWER, BrokenLinkError, Finish, FramePool, Link, WrongSizeError
+from decentral.transport.memory_files import create_shared_file, find_sharing_obstacle, has_fixed_size
 
 FLAGS_BYTES = 1 << 12
 """Start of a slot: one byte for each reader, 1 once it has read the frame. A page, so frames are aligned."""
@@ -37,7 +36,8 @@ _EMPTY_NOTIFICATION = _NOTIFICATION.pack(0, 0, 0)
 _KEPT = 4
 """Pushed frames that a neighbor may keep: one that it reads, one unread, and two in flight."""
 _HELLO = Struct("<16sI")  # the secret, the caller's node
-_SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW if sys.platform == "linux" else 0
+NO_DOMAIN = "-"
+"""What a process that cannot share memory tells the others, in place of its domain and its listener's address."""
 
 
 def memory_domain() -> str | None:
@@ -45,7 +45,7 @@ def memory_domain() -> str | None:
 
     They need one kernel, one network namespace (for the sockets' names), and one user.
     """
-    if sys.platform != "linux" or not hasattr(os, "memfd_create"):
+    if find_sharing_obstacle() is not None:
         return None
     try:
         with open("/proc/sys/kernel/random/boot_id") as boot:
@@ -76,14 +76,6 @@ class _Slot:
         return self.frame
 
 
-def create_shared_file(name: str, size: int) -> int:
-    """Create an anonymous file of fixed size in memory, and return its descriptor."""
-    file = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-    os.ftruncate(file, size)
-    fcntl.fcntl(file, fcntl.F_ADD_SEALS, _SEALS)
-    return file
-
-
 def map_shared_file(file: int, size: int, flags: int = 0) -> Tensor:
     """Return the memory of a file of this process, `(size,)` uint8."""
     return torch.frombuffer(mmap.mmap(file, size, flags=mmap.MAP_SHARED | flags), dtype=torch.uint8)
@@ -94,7 +86,7 @@ def map_received_file(file: int, size: int, flags: int = 0) -> Tensor:
     process.
     """
     try:
-        if fcntl.fcntl(file, fcntl.F_GET_SEALS) & _SEALS != _SEALS or os.fstat(file).st_size != size:
+        if not has_fixed_size(file, size):
             raise BrokenLinkError("its memory file is not sealed, or not of the size that it should have")
         return map_shared_file(file, size, flags)
     finally:

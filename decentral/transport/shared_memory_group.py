@@ -22,10 +22,11 @@ from decentral.transport.barrier import ROW_BYTES, Barrier
 from decentral.transport.collectives import WorldGroup
 from decentral.transport.gloo import describe_error
 from decentral.transport.links import CLOSED, BrokenLinkError
+from decentral.transport.memory_files import create_shared_file
 from decentral.transport.shared_memory import (
+    NO_DOMAIN,
     LocalListener,
     connect_locally,
-    create_shared_file,
     describe_socket_error,
     map_received_file,
     map_shared_file,
@@ -200,10 +201,13 @@ def connect_host_group(store: Store, rank: int, size: int, timeout_s: float) -> 
         store: store of this group alone.
 
     Raises:
-        SeparateHostsError: not all ranks are on one host; every rank finds this.
+        SeparateHostsError: not all ranks can share memory; every rank finds this.
         BrokenLinkError: a rank did not take part in time.
     """
-    deadline, domain = monotonic() + timeout_s, memory_domain() or f"rank {rank}"
+    deadline, domain = monotonic() + timeout_s, memory_domain()
+    if domain is None:
+        store.set(f"host/{rank}", NO_DOMAIN)
+        raise SeparateHostsError(rank, (rank + 1) % size)
     connections: dict[int, socket.socket] = {}
     with closing(LocalListener()) as listener:
         try:

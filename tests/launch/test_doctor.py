@@ -141,7 +141,7 @@ def test_a_launchers_half_environment_is_fatal(monkeypatch: pytest.MonkeyPatch) 
 
 def test_shared_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     assert shared_memory_finding().verdict == "ok"
-    monkeypatch.delattr(os, "memfd_create")
+    monkeypatch.setattr(sys, "platform", "darwin")
     assert shared_memory_finding().verdict == "missing"
 
 
