@@ -55,8 +55,7 @@ class DefaultGroup:
         self._own: Any = None
         self._original: Callable[..., None] = dist.init_process_group
         if not dist.is_initialized():
-            # Packages ask for the backend's name, and torch gives none to a group for several devices.
-            self.init(None if torch.accelerator.is_available() else "gloo")
+            self.init(_choose_backends())
             self._own = dist.group.WORLD
         _replace_everywhere(self._original, self.init)
 
@@ -105,8 +104,21 @@ class DefaultGroup:
         self._own = None
 
 
+def _choose_backends() -> str:
+    """Return gloo for the CPU, and beside it the accelerator's own backend, if it has one.
+
+    Given no backend, torch makes one for the accelerator alone, and tensors on the CPU then have none.
+    """
+    accelerator = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
+    backend = dist.Backend.default_device_backend_map.get(accelerator.type) if accelerator else None
+    if accelerator is None or backend in (None, "gloo") or not dist.is_backend_available(backend):
+        return "gloo"
+    return f"cpu:gloo,{accelerator.type}:{backend}"
+
+
 def _replace_everywhere(function: Callable[..., None], replacement: Callable[..., None]) -> None:
     """Replace `init_process_group`, also in modules that have imported it by name."""
     for module in [distributed_c10d, *sys.modules.values()]:
-        if vars(module).get(NAME) == function:
+        # Not getattr of the name, which lazy modules answer by imports; and None stands for a blocked import.
+        if getattr(module, "__dict__", {}).get(NAME) == function:
             setattr(module, NAME, replacement)
