@@ -20,7 +20,7 @@ class Row(NamedTuple):
 
 
 def read_rows(text: str) -> list[Row]:
-    """Split a table into rows, by tabs, semicolons or commas, whichever its first line has, else by spaces.
+    """Split a table into rows, by tabs, semicolons or commas, whichever it begins with, else by spaces.
 
     Empty lines and comments, which begin with # or %, are left out; so are empty fields at the end of all rows.
     """
@@ -29,12 +29,11 @@ def read_rows(text: str) -> list[Row]:
     ]
     if not lines:
         return []
-    separator = next((mark for mark in SEPARATORS if mark in lines[0][1].partition("{")[0]), None)
+    first = next((line for _, line in lines if not line.strip().isdigit()), "")  # a count has no separator
+    separator = next((mark for mark in SEPARATORS if mark in first.partition("{")[0]), None)
     rows = list(_split_by_spaces(lines) if separator is None else _split(lines, separator))
-    while rows and max(len(row.fields) for row in rows) > 2 and not any(_has_last_field(row, rows) for row in rows):
-        length = max(len(row.fields) for row in rows) - 1
-        rows = [row._replace(fields=row.fields[:length]) for row in rows]
-    return rows
+    width = max((column for row in rows for column, field in enumerate(row.fields, start=1) if field), default=0)
+    return [row._replace(fields=row.fields[: max(2, width)]) for row in rows]
 
 
 def parse_decimal(text: str) -> float:
@@ -48,11 +47,6 @@ def parse_decimal(text: str) -> float:
 
 def _has_content(line: str) -> bool:
     return bool(line.strip(" \t;,\r\f\v")) and not _COMMENT.match(line)
-
-
-def _has_last_field(row: Row, rows: Sequence[Row]) -> bool:
-    length = max(len(other.fields) for other in rows)
-    return len(row.fields) == length and row.fields[-1] != ""
 
 
 def _split_by_spaces(lines: Sequence[tuple[int, str]]) -> Iterator[Row]:

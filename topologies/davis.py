@@ -7,7 +7,7 @@ Metropolis weights have the second eigenvalue 0.9179 and the last -0.4343. The w
 import networkx as nx
 
 
-def build(nodes: int) -> nx.Graph:
+def build(nodes: int = 32) -> nx.Graph:
     if nodes != 32:
         raise ValueError(f"nodes={nodes}; this network has exactly 32")
     return nx.convert_node_labels_to_integers(nx.davis_southern_women_graph())

@@ -7,7 +7,7 @@
 import networkx as nx
 
 
-def build(nodes: int) -> nx.Graph:
+def build(nodes: int = 15) -> nx.Graph:
     if nodes != 15:
         raise ValueError(f"nodes={nodes}; this network has exactly 15")
     return nx.convert_node_labels_to_integers(nx.florentine_families_graph())

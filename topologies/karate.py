@@ -7,7 +7,7 @@ out. Metropolis weights have the second eigenvalue 0.9688 and the last -0.0799.
 import networkx as nx
 
 
-def build(nodes: int) -> nx.Graph:
+def build(nodes: int = 34) -> nx.Graph:
     if nodes != 34:
         raise ValueError(f"nodes={nodes}; this network has exactly 34")
     return nx.Graph(nx.karate_club_graph().edges)

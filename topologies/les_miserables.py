@@ -7,7 +7,7 @@ Metropolis weights have the second eigenvalue 0.9927 and the last -0.0534.
 import networkx as nx
 
 
-def build(nodes: int) -> nx.Graph:
+def build(nodes: int = 77) -> nx.Graph:
     if nodes != 77:
         raise ValueError(f"nodes={nodes}; this network has exactly 77")
     numbered = nx.convert_node_labels_to_integers(nx.les_miserables_graph())

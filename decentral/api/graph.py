@@ -24,7 +24,7 @@ class Graph:
 
     Args:
         topology: a name of `decentral topology list`, the path of a graph file, or a networkx graph on 0..n-1.
-        nodes: number of nodes; by default 8, or those of the networkx graph.
+        nodes: number of nodes; by default those of a graph that has one size, else 8.
         options: keys of the `topology` section: `weights`, `scaling`, `schedule`, and the graph's own options.
 
     Raises:
@@ -38,9 +38,9 @@ class Graph:
             self.topology = topology
             return
         given = isinstance(topology, nx.Graph)
-        if nodes is None:
-            nodes = len(topology) if given else 8
         with prefix_errors_with_key():
+            if nodes is None:
+                nodes = len(topology) if given else gallery.count_nodes(str(topology), Path()) or 8
             checked = validate_sections(nodes=nodes, topology={**options, "name": "graph" if given else topology})
             self.topology = (
                 build_from_graph(topology, checked.topology, checked.nodes)

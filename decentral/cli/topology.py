@@ -83,7 +83,7 @@ def load_topology(
     """Load a topology by its name and `-s` options; return its config section too.
 
     Args:
-        nodes: None for the number that a data file has, and `default_nodes` of other graphs.
+        nodes: None for the number of a graph that has one size, and `default_nodes` for other graphs.
         mixes: False if the command uses no mixing weights.
     """
     from decentral.config.document import Document

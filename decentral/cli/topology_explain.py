@@ -32,7 +32,7 @@ Noise = Annotated[
 def explain(
     name: Annotated[str, typer.Argument(help="Name from `topology list`, or a file.", show_default=False)],
     nodes: Annotated[
-        int | None, typer.Option("--nodes", metavar="N", help="Number of nodes; default: that of a data file, else 8.")
+        int | None, typer.Option("--nodes", metavar="N", help="Number of nodes; default: the graph's own, else 8.")
     ] = None,
     options: Annotated[
         list[str] | None,

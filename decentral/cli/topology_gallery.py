@@ -22,9 +22,7 @@ Output = Annotated[
 ]
 Nodes = Annotated[
     int | None,
-    typer.Option(
-        "--nodes", min=1, max=100_000, metavar="N", help="Number of nodes; default: that of a data file, else 8."
-    ),
+    typer.Option("--nodes", min=1, max=100_000, metavar="N", help="Number of nodes; default: the graph's own, else 8."),
 ]
 Matrix = Annotated[bool, typer.Option("--matrix", help="With -o: draw the mixing matrix, not the graph.")]
 

@@ -21,7 +21,7 @@ def population(
     nodes: Annotated[
         int | None,
         typer.Option(
-            "--nodes", min=1, max=10_000, metavar="N", help="Number of nodes; default: that of a data file, else 100."
+            "--nodes", min=1, max=10_000, metavar="N", help="Number of nodes; default: the graph's own, else 100."
         ),
     ] = None,
     kernel: Annotated[

@@ -2,7 +2,7 @@
 
 import warnings
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import networkx as nx
@@ -12,6 +12,7 @@ from decentral.errors import ConfigError, Notice
 from decentral.seeding import build_turn_generator
 from decentral.topology.consensus_check import check_consensus, is_disconnected
 from decentral.topology.edge_coloring import split_into_matchings
+from decentral.topology.file_graph import merge_parallel_edges
 from decentral.topology.graph_validation import validate_graph, validate_turn
 from decentral.topology.mixing import MixingMatrix, build_mixing_matrix
 from decentral.topology.scaling import scale_matrix
@@ -27,6 +28,9 @@ CHECKED_TURNS = 32
 
 REPEATED_TURNS = 8
 """Number of these turns that are requested twice, to detect a schedule that draws without a seed."""
+
+SYMMETRIC_WEIGHTS = ("metropolis", "fastest")
+"""Weights that only an undirected graph has."""
 
 WeightFunction = Callable[[nx.Graph], MixingMatrix]
 """Function that returns the mixing matrix of one turn's graph, with the section's weights and scaling."""
@@ -54,7 +58,9 @@ def build_topology(raw: RawTopology, section: config.Topology, nodes: int, *, mi
     Raises:
         ConfigError: the graphs are not valid, or do not permit what the section requires.
     """
-    weigh = _build_weight_function(section.weights or raw.weights or "metropolis", section.scaling)
+    weights = section.weights or raw.weights or "metropolis"
+    weigh = _build_weight_function(weights, section.scaling)
+    raw = _simplify_graphs(raw, weights)
     if raw.turn_graph is None and len(raw.graphs) == 1:
         turns: Sequence[nx.Graph] = [validate_graph(raw.graphs[0], nodes, raw.source)]
         topology = _build_from_one_graph(turns[0], raw, section, weigh)
@@ -83,6 +89,22 @@ def build_from_graph(graph: nx.Graph, section: config.Topology, nodes: int, *, m
     for key in section.options:
         raise ConfigError(f"found the option {key!r}; a graph that is given takes `weights`, `scaling` and `schedule`")
     return build_topology(RawTopology([graph], "the given graph"), section, nodes, mixes=mixes)
+
+
+def _simplify_graphs(raw: RawTopology, weights: str) -> RawTopology:
+    """Count parallel edges once, and for symmetric weights also the two directions of a link, with notices."""
+    graphs, remarks = [], list(raw.warnings)
+    for graph in raw.graphs:
+        if isinstance(graph, nx.MultiGraph):
+            simple = merge_parallel_edges(graph)
+            graph = simple.graph
+            remarks += filter(None, [simple.to_warning(raw.source)])
+        is_two_way = isinstance(graph, nx.DiGraph) and all(graph.has_edge(j, i) for i, j in graph.edges)
+        if is_two_way and weights in SYMMETRIC_WEIGHTS:
+            graph = nx.Graph(graph)
+            remarks.append(Notice(f"{raw.source}: each link goes both ways, so it is undirected for {weights} weights"))
+        graphs.append(graph)
+    return replace(raw, graphs=graphs, warnings=remarks)
 
 
 def _collect_position_warnings(raw: RawTopology, links: nx.Graph) -> list[Warning]:

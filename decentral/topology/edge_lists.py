@@ -8,7 +8,6 @@ from dataclasses import replace
 from typing import Any
 
 import networkx as nx
-import numpy as np
 
 from decentral.text_encoding import decode
 from decentral.text_files import Row, parse_decimal, read_rows
@@ -23,8 +22,8 @@ from decentral.topology.file_graph import (
     parse_label,
     resolve_directed,
 )
-from decentral.topology.matrix_graph import build_matrix_graph
 from decentral.topology.pasted_edges import replace_arrows, unwrap_tuples
+from decentral.topology.text_matrices import parse_matrix
 
 COLUMN_NAMES = {
     "source": ("source", "from", "src", "u", "i", "node1", "start", "sender", "tail"),
@@ -40,11 +39,18 @@ def parse_edges(content: bytes, directed: bool | None = None) -> FileGraph:
     """Parse a text with an edge in each line, as `i j`, `i j weight` or `i j {'weight': w}`, or an adjacency matrix.
 
     A header may name the columns. A column `type` may contain `directed` or `undirected`, the same in all rows.
+    The numbers of nodes and edges may come first.
     """
     text, has_arrows = replace_arrows(unwrap_tuples(decode(content)))
-    rows = read_rows(text)
-    if (matrix := _read_matrix(rows)) is not None:
-        return build_matrix_graph(matrix)
+    counts, rows = _split_off_counts(read_rows(text))
+    file_graph = None if rows and _is_header(rows[0]) else parse_matrix(rows)
+    if file_graph is None:
+        file_graph = _parse_rows(rows, directed, has_arrows)
+    _check_counts(counts, file_graph.graph, len(rows))
+    return file_graph
+
+
+def _parse_rows(rows: list[Row], directed: bool | None, has_arrows: bool) -> FileGraph:
     columns, rows, notes = _find_columns(rows)
     types = {row.fields[columns.index("type")].lower() for row in rows if _has_type(row, columns)}
     declares_direction = bool(types) and types <= {"directed", "undirected"}
@@ -78,19 +84,25 @@ def _has_type(row: Row, columns: Sequence[str]) -> bool:
     return "type" in columns and len(row.fields) > columns.index("type") and bool(row.fields[columns.index("type")])
 
 
-def _read_matrix(rows: Sequence[Row]) -> np.ndarray[Any, np.dtype[np.float64]] | None:
-    """Return the entries of a square table of numbers; None for a list of edges.
+def _split_off_counts(rows: list[Row]) -> tuple[list[int], list[Row]]:
+    """Return the numbers that stand alone in the first line or two, and the other rows."""
+    counts = []
+    for row in rows[: min(2, len(rows) - 1)]:
+        if any(row.fields[1:]) or not isinstance(count := parse_label(row.fields[0]), int):
+            break
+        counts.append(count)
+    return counts, rows[len(counts) :]
 
-    Three rows of three numbers may be edges with weights, so they are a matrix only if they are symmetric.
-    """
-    size = len(rows)
-    if size < 3 or any(len(row.fields) != size or row.rest for row in rows):
-        return None
-    try:
-        entries = np.array([[parse_decimal(field) for field in row.fields] for row in rows])
-    except ValueError:
-        return None
-    return entries if size > 3 or (entries == entries.T).all() else None
+
+def _check_counts(counts: Sequence[int], graph: nx.Graph, lines: int) -> None:
+    """Raise ValueError unless the counts are of nodes, of edges, or of both in this order."""
+    edges = (lines, graph.number_of_edges())
+    if list(counts) in ([], [len(graph)], *([count] for count in edges), *([len(graph), count] for count in edges)):
+        return
+    raise ValueError(
+        f"it begins with the count {' and '.join(map(str, counts))}, but has {lines:,} edges between {len(graph):,} "
+        "nodes; correct the count, or add the missing edges"
+    )
 
 
 def _find_columns(rows: list[Row]) -> tuple[list[str], list[Row], tuple[str, ...]]:
@@ -99,8 +111,8 @@ def _find_columns(rows: list[Row]) -> tuple[list[str], list[Row], tuple[str, ...
     if not rows:
         return plain, rows, ()
     first, rest = rows[0], rows[1:]
-    header = [_resolve_name(field) for field in first.fields]
-    if {"source", "target"} <= set(header):
+    if _is_header(first):
+        header = [_resolve_name(field) for field in first.fields]
         if repeated := [name for name, number in Counter(header).items() if name in COLUMN_NAMES and number > 1]:
             raise ValueError(f"its header has two columns for the {repeated[0]}: {','.join(first.fields)[:60]!r}")
         return header, rest, ()
@@ -109,9 +121,14 @@ def _find_columns(rows: list[Row]) -> tuple[list[str], list[Row], tuple[str, ...
         ends = [parse_label(field) for field in first.fields[:2]]
         if len(ends) == 2 and all(isinstance(end, str) and not _is_numeric(end) for end in ends):
             return plain, rest, (f"header {' '.join(first.fields)[:40]}",)
-        if len(first.fields) == 2 and ends == [len(numbers), len(rest)] and ends[0] not in numbers:
+        is_like_an_edge = set(ends) <= numbers and ends[0] != ends[-1] and len(rest[0].fields) == 2
+        if len(first.fields) == 2 and ends == [len(numbers), len(rest)] and not is_like_an_edge:
             return plain, rest, (f"line of {ends[0]} nodes and {ends[1]} edges",)
     return plain, rows, ()
+
+
+def _is_header(row: Row) -> bool:
+    return {"source", "target"} <= set(map(_resolve_name, row.fields))
 
 
 def _resolve_name(field: str) -> str:

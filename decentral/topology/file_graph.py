@@ -85,26 +85,39 @@ def build_graph(edges: Iterable[ListedEdge], directed: bool | None, nodes: nx.Gr
     """Build the graph of the edges that a file lists.
 
     Args:
-        edges: in the file's order; an edge may be repeated with the same data.
+        edges: in the file's order. Parallel edges count once, with the data of the first.
         directed: None if neither the file nor the user specifies it.
         nodes: the nodes with their attributes, if the file lists them too.
 
     Raises:
-        ValueError: an edge is repeated with other data.
+        ValueError: `directed` is None, and an edge is listed in both directions with different data.
     """
     graph: nx.Graph = nx.DiGraph() if directed else nx.Graph()
     graph.add_nodes_from(() if nodes is None else nodes.nodes(data=True))
     listed: set[tuple[Label, Label]] = set()
-    repeated = 0
+    repeated = other_weights = 0
     for i, j, data, where in edges:
-        if graph.has_edge(i, j) and graph.edges[i, j] != data:
-            hint = "" if (i, j) in listed else "; directed: true reads them as two edges"
-            raise ValueError(f"{where} gives the edge {i}-{j} again with other data{hint}")
-        repeated += (i, j) in listed
+        first = graph.get_edge_data(i, j)
+        if first is None:
+            graph.add_edges_from([(i, j, data)])
+        elif first != data and directed is None and (i, j) not in listed:
+            raise ValueError(
+                f"{where} gives the edge {i}-{j} again with other data; directed: true reads them as two edges"
+            )
+        elif first != data or (i, j) in listed:
+            repeated += 1
+            other_weights += first.get("weight") != data.get("weight")
         listed.add((i, j))
-        graph.add_edge(i, j, **data)
     direction, doubtful = _describe_direction(listed, directed)
-    return FileGraph(graph, direction, unused=format_count("repeated edge", repeated), is_ambiguous=doubtful)
+    weights = f" ({other_weights:,} with another weight than the first, which counts)" if other_weights else ""
+    unused = tuple(phrase + weights for phrase in format_count("repeated edge", repeated))
+    return FileGraph(graph, direction, unused=unused, is_ambiguous=doubtful or other_weights > 0)
+
+
+def merge_parallel_edges(graph: nx.Graph) -> FileGraph:
+    """Return the simple graph of a graph or multigraph."""
+    edges = ((i, j, data, "") for i, j, data in graph.edges(data=True))
+    return replace(build_graph(edges, graph.is_directed(), graph), direction_note="")
 
 
 def resolve_directed(declared: bool, requested: bool | None) -> bool:

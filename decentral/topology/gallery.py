@@ -7,6 +7,7 @@ which has the same options, each turn has the edges that this function returns: 
 weights. The file is executed as the user's own code; data files are only parsed. Their one option is `directed`, for
 edge lists that do not specify it.
 
+A graph of one size gives it as the default of `nodes`.
 An option that is annotated as a Path is relative to the experiment. If each node of a graph has an attribute
 `pos`, (x, y), drawings place it there.
 """
@@ -87,13 +88,16 @@ def find(name: str, folder: Path) -> Path:
 
 
 def count_nodes(name: str, folder: Path) -> int | None:
-    """Return the number of nodes of a data file; None for a Python file, which builds a graph of any size.
+    """Return the number of nodes of a data file, or the default of `build(nodes=...)`; None if there is no default.
 
     Raises:
         ConfigError: there is no such graph, or the file cannot be read.
     """
     path = find(name, folder)
-    return None if path.suffix == ".py" else len(read_graph(path))
+    if path.suffix != ".py":
+        return len(read_graph(path))
+    default = next((parameter.default for parameter in _read_parameters(path).values()), None)
+    return default if isinstance(default, int) else None
 
 
 def read_names(name: str, folder: Path) -> dict[int, str]:
@@ -135,10 +139,11 @@ def read_summary(path: Path) -> str:
 
 def read_options(path: Path) -> dict[str, inspect.Parameter]:
     """Return the options of a Python file, which is executed for this; a data file has none."""
-    if path.suffix != ".py":
-        return {}
-    parameters = inspect.signature(get_function(_execute_file(path, ()), "build", ())).parameters
-    return dict(list(parameters.items())[1:])
+    return dict(list(_read_parameters(path).items())[1:]) if path.suffix == ".py" else {}
+
+
+def _read_parameters(path: Path) -> Mapping[str, inspect.Parameter]:
+    return inspect.signature(get_function(_execute_file(path, ()), "build", ())).parameters
 
 
 def _list_shipped_files() -> dict[str, Path]:

@@ -7,6 +7,7 @@ i -> j lets i send to j. Text labels that denote a number become that number.
 
 import gzip
 import json
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from io import BytesIO
@@ -34,6 +35,7 @@ from decentral.topology.file_graph import (
     describe_unused_attributes,
     format_count,
     format_names,
+    merge_parallel_edges,
     number_nodes,
     parse_label,
     resolve_directed,
@@ -43,6 +45,7 @@ from decentral.topology.matrix_graph import build_matrix_graph
 MAX_BYTES = 64 * 2**20
 MAT_HEADER_BYTES, MAT_COMPRESSED = 128, 15
 GRAPHML = "{http://graphml.graphdrawing.org/xmlns}"
+_GML_GRAPH = re.compile(r'"[^"]*"|#.*|(?P<start>\bgraph\s*\[)')
 
 
 def parse_graphml(content: bytes) -> FileGraph:
@@ -54,18 +57,20 @@ def parse_graphml(content: bytes) -> FileGraph:
             data.setdefault(key, value)
     folders = sum(node.get("yfiles.foldertype") == "group" for node in root.iter(f"{GRAPHML}node"))
     further = sum(1 for _ in root.iter(f"{GRAPHML}graph")) - 1 - folders  # graphs in folders are read
-    return FileGraph(graph, unused=(*format_count("further graph", further), *_describe_unused(graph)))
+    return _simplify(graph, format_count("further graph", further))
 
 
 def parse_gml(content: bytes) -> FileGraph:
     """Parse a GML document; nodes are named by their labels if these are distinct numbers, else by their ids."""
-    graph = nx.parse_gml(decode(content).splitlines(), label="id")
+    # networkx refuses parallel edges unless the file declares a multigraph, which few do.
+    text = _GML_GRAPH.sub(lambda match: match[0] + (" multigraph 1 " if match["start"] else ""), decode(content))
+    graph = nx.parse_gml(text.splitlines(), label="id")
     labels = {node: parse_label(str(label)) for node, label in graph.nodes(data="label")}
     if all(isinstance(label, int) for label in labels.values()) and len(set(labels.values())) == len(labels):
         for _, data in graph.nodes(data=True):
             del data["label"]
         graph = nx.relabel_nodes(graph, labels)
-    return FileGraph(graph, unused=_describe_unused(graph))
+    return _simplify(graph)
 
 
 def parse_gexf(content: bytes) -> FileGraph:
@@ -82,16 +87,10 @@ def parse_pajek(content: bytes) -> FileGraph:
     return _simplify(nx.relabel_nodes(found, {node: parse_label(str(node)) for node in found}))
 
 
-def _simplify(found: nx.Graph) -> FileGraph:
-    """Return a graph without parallel edges, which must have equal data."""
-    nodes: nx.Graph = nx.Graph()
-    nodes.add_nodes_from(found.nodes(data=True))
-    edges = (
-        (i, j, {key: value for key, value in data.items() if key != "id"}, f"edge {number}")
-        for number, (i, j, data) in enumerate(found.edges(data=True))
-    )
-    built = build_graph(edges, found.is_directed(), nodes)
-    return FileGraph(built.graph, unused=(*built.unused, *_describe_unused(built.graph)))
+def _simplify(graph: nx.Graph, unused: tuple[str, ...] = ()) -> FileGraph:
+    """Return a graph without parallel edges, with notes on the attributes that are not used."""
+    simple = merge_parallel_edges(graph)
+    return replace(simple, unused=(*unused, *simple.unused, *_describe_unused(graph)))
 
 
 def parse_npy(content: bytes) -> FileGraph:
@@ -146,8 +145,6 @@ def parse_node_link(content: bytes, directed: bool | None = None) -> FileGraph:
     document = _parse_json(decode(content))
     if not isinstance(document, dict) or "nodes" not in document or not {"edges", "links"} & document.keys():
         raise ValueError("it is no mapping with `nodes` and `edges` or `links`")
-    if document.get("multigraph"):
-        raise ValueError("it is a multigraph")
     if (declared := document.get("directed")) not in (None, True, False):
         raise ValueError(f"its `directed` is {str(declared)[:40]!r}, neither true nor false")
     nodes = nx.Graph()
@@ -192,8 +189,10 @@ TEXT_PARSERS = (*PARSERS_WITH_DIRECTED, parse_dot, parse_gml)
 
 _EXPECTED: dict[Callable[..., FileGraph], str] = {
     parse_graphml: "GraphML without DTD or entities, its node ids 0..nodes-1",
-    parse_gml: "GML of a simple graph, its labels or else its ids 0..nodes-1",
-    parse_edges: "one edge a line, as `i j`, `i j weight` or columns with a header of source, target and weight",
+    parse_gml: "GML, its labels or else its ids 0..nodes-1",
+    parse_edges: (
+        "one edge a line, as `i j`, `i j weight` or columns with a header of source, target and weight; or a matrix"
+    ),
     parse_adjacency_list: "a node and its neighbors in each line, as `i j k`",
     parse_npz: "a square sparse matrix as scipy.sparse.save_npz writes it",
     parse_matrix_market: "a square matrix in the Matrix Market format",

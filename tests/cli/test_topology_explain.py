@@ -106,12 +106,6 @@ def directed_cycle(path: Path) -> None:
     nx.write_graphml(nx.cycle_graph(4, create_using=nx.DiGraph), path)
 
 
-def multigraph(path: Path) -> None:
-    graph = nx.MultiGraph(nx.cycle_graph(4))
-    graph.add_edge(0, 1)
-    nx.write_graphml(graph, path)
-
-
 def not_readable(path: Path) -> None:
     path.write_bytes(b"\xff\xfe\x00binary")
 
@@ -123,7 +117,6 @@ def not_readable(path: Path) -> None:
         ("negative.edgelist", lines("0 1 -0.5", "1 2 0.5"), 3, ("-s", "weights=given"), "has weight -0.5"),
         ("heavy.edgelist", lines("0 1 0.9", "1 2 0.9"), 3, ("-s", "weights=given"), "sum to 1.8"),
         ("duplicate.edgelist", lines("0 1 0.5", "1 0 0.25"), 2, (), "line 2 gives the edge 1-0 again with other data"),
-        ("twice.graphml", multigraph, 4, (), "a multigraph; a simple networkx.Graph or DiGraph is required"),
         ("labels.edgelist", lines("1 2", "2 c"), 3, (), "a node labeled 'c'"),
         (
             "cycle.graphml",

@@ -272,7 +272,7 @@ def test_given_weights_from_a_file(tmp_path):
         ("def build(): ...\n", "TypeError"),
         ("def build(nodes): ...\n", "mine.py returned a NoneType"),
         ("import networkx as nx\ndef build(nodes): return nx.path_graph(7)\n", "mine.py returned 7 nodes for nodes=8"),
-        ("import networkx as nx\ndef build(nodes): return nx.DiGraph(nx.cycle_graph(nodes))\n", "found a directed one"),
+        ("import networkx as nx\ndef build(nodes): return nx.cycle_graph(nodes, nx.DiGraph)\n", "found a directed one"),
         ("import networkx as nx\ndef build(nodes): return nx.path_graph('abcdefgh')\n", "a node labeled 'a'"),
         ("import networkx as nx\ndef build(nodes): return nx.empty_graph(nodes)\n", "8 components"),
     ],
