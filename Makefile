@@ -5,7 +5,7 @@ BIN := $(VENV)/bin
 export OMP_NUM_THREADS := 1
 export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile all modules again
 
-.PHONY: run test test-long test-lowest lint bench clean
+.PHONY: run test test-long test-release test-extras test-conda test-lowest lint bench clean
 
 run: $(VENV)/installed
 	$(BIN)/decentral speedup quickstart
@@ -16,6 +16,25 @@ test: $(VENV)/installed lint
 # Slower tests, and combinations of parameters, that `make test` leaves out.
 test-long: $(VENV)/installed
 	$(BIN)/pytest -n 2 --dist worksteal -m long
+
+# Before a release, after `make test`: all extras, the long tests, and a new user's start under conda's Python.
+RELEASE := .venv-release
+EXTRAS_TESTS := tests/compression/test_kernels.py tests/integrations
+test-release: test-extras test-conda
+	PATH="$(abspath $(RELEASE))/bin:$$PATH" pytest -n 2 --dist worksteal -m long -rfEs $(addprefix --ignore=,$(EXTRAS_TESTS))
+
+# Triton's kernels and the trainers, in one process: Triton's interpreter must be chosen before its import.
+test-extras: $(RELEASE)/installed
+	$(RELEASE)/bin/pytest -m '' --no-skips $(EXTRAS_TESTS)
+
+CONDA ?= $(shell command -v micromamba || command -v mamba || command -v conda || true)
+CONDA_PYTHON ?= 3.11
+test-conda:
+	@test -n "$(CONDA)" || { echo "found no micromamba, mamba or conda; install one, or name it: make CONDA=PATH $@"; exit 2; }
+	set -e; folder=$$(mktemp -d); trap 'rm -rf "$$folder"' EXIT; \
+	$(CONDA) create --yes --quiet --prefix "$$folder/env" --override-channels --channel conda-forge python=$(CONDA_PYTHON) pip; \
+	"$$folder/env/bin/pip" install --quiet --disable-pip-version-check --no-compile -c launch/constraints.txt '.[data]'; \
+	cd "$$folder"; env/bin/decentral speedup quickstart --out run; test -s run/report.html
 
 # The tests with the lowest versions that pyproject.toml allows, before a release. Needs 8 GB of disk.
 LOWEST := .venv-lowest
@@ -32,10 +51,12 @@ lint: $(VENV)/installed
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
-$(VENV)/installed: pyproject.toml launch/constraints.txt
+$(VENV)/installed: EXTRAS := dev
+$(RELEASE)/installed: EXTRAS := dev,gpu,integrations
+$(VENV)/installed $(RELEASE)/installed: pyproject.toml launch/constraints.txt
 	$(PYTHON) -c 'import sys; sys.exit("decentral needs Python 3.11 or newer; this is " + sys.version.split()[0] + ": make PYTHON=python3.11 run") if sys.version_info < (3, 11) else 0'
-	$(PYTHON) -m venv $(VENV)
-	$(BIN)/pip install --quiet --disable-pip-version-check --no-compile -c launch/constraints.txt -e '.[dev]'
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile -c launch/constraints.txt -e '.[$(EXTRAS)]'
 	touch $@
 
 # The tables of step times in docs/results.md, into bench/: half an hour, on a quiet machine, as root for the network lab.
@@ -55,4 +76,4 @@ bench: $(VENV)/installed
 	cat bench/*.txt
 
 clean:
-	rm -rf $(VENV) $(LOWEST) .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) $(RELEASE) $(LOWEST) .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -1,4 +1,4 @@
-"""Keep the garbage collector from searching torch and thousands of collected tests again and again."""
+"""Options and hooks of all tests."""
 
 import gc
 from collections.abc import Generator
@@ -6,8 +6,21 @@ from collections.abc import Generator
 import pytest
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--no-skips", action="store_true", help="Let a test that is skipped fail.")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if report.skipped and isinstance(report.longrepr, tuple) and item.config.getoption("--no-skips"):
+        report.outcome, report.longrepr = "failed", f"{report.longrepr[2]} (a failure, with --no-skips)"
+    return report
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from searching torch and thousands of collected tests again and again."""
     gc.disable()
     try:
         return (yield)
