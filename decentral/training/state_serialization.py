@@ -16,7 +16,8 @@ import math
 import sys
 import warnings
 from collections.abc import Iterator, Mapping
-from dataclasses import fields, is_dataclass
+from copy import copy
+from dataclasses import MISSING, fields, is_dataclass
 from typing import Any
 
 import torch
@@ -142,9 +143,9 @@ class _Packer:
         return {"optimizer": [self.pack(bound.x, f"{name}.x"), self.pack(state, f"{name}.optimizer")]}
 
     def _check_key(self, key: object, name: str) -> Any:
-        if type(key) not in _PLAIN:
-            raise ConfigError(f"a checkpoint cannot hold {name}: its key {key!r} is neither a number nor a string")
-        return key
+        if type(key) not in (*_PLAIN, float, tuple):
+            raise ConfigError(f"a checkpoint cannot hold {name}: its key {key!r} is no number, string or tuple")
+        return self.pack(key, name)
 
     def _check_unique(self, value: object, name: str) -> None:
         """Raise ConfigError for a second reference to a container: after a restart it would refer to a copy."""
@@ -195,7 +196,8 @@ def unpack(tree: Any, tensors: Mapping[str, Tensor], fresh: object, device: torc
 
     If `fresh` is a dataclass, the result is `fresh` itself. Its `x` and the vectors of its local optimizers are also
     filled in place, since the training loop and the optimizers refer to them. Tensors go to the device of their
-    counterpart in `fresh`, those of a local optimizer to where torch.optim wants them.
+    counterpart in `fresh`, those of a local optimizer to where torch.optim wants them. A field of a dataclass that the
+    tree lacks keeps its value in `fresh`, or else gets its default.
 
     Args:
         tensors: by name; they become part of the value.
@@ -246,7 +248,8 @@ class _Unpacker:
                 return self._unpack_named_tuple(content, fresh, name)
             case "dict":
                 old = fresh if isinstance(fresh, dict) else {}
-                return {key: self.unpack(item, old.get(key), f"{name}.{key}") for key, item in content}
+                pairs = ((self.unpack(key, None, name), item) for key, item in content)
+                return {key: self.unpack(item, old.get(key), f"{name}.{key}") for key, item in pairs}
             case "list":
                 return self._items(content, fresh, name)
             case "tuple":
@@ -304,11 +307,24 @@ class _Unpacker:
         kind = _find_class(module, qualified, fresh)
         if not is_dataclass(kind):
             raise ValueError(f"{qualified} is no dataclass")
-        restored = fresh if fresh is self._root and type(fresh) is kind else object.__new__(kind)
+        if isinstance(fresh, kind):  # also of a subclass, to which a later release has added fields
+            restored = fresh if fresh is self._root else copy(fresh)
+        else:
+            restored = _create_with_defaults(kind)
         for field in sorted(parts, key=lambda field: [f.name for f in fields(kind)].index(field)):
             value = self.unpack(parts[field], getattr(fresh, field, None), f"{name}.{field}")
             object.__setattr__(restored, field, value)
         return restored
+
+
+def _create_with_defaults(kind: type[Any]) -> Any:
+    """Return an object of a dataclass in which only the fields that have defaults are set."""
+    created = object.__new__(kind)
+    for field in fields(kind):
+        default = field.default if field.default_factory is MISSING else field.default_factory()
+        if default is not MISSING:
+            object.__setattr__(created, field.name, default)
+    return created
 
 
 def _reference(kind: type) -> tuple[str, str]:

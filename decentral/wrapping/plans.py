@@ -1,10 +1,9 @@
 """How the rounds of a wrapped model are made: by an algorithm over a graph, or as in an ordinary PyTorch loop."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 import networkx as nx
 
@@ -29,6 +28,7 @@ from decentral.training.method_loading import (
 )
 from decentral.wrapping.first_gradient import FirstGradientCheck
 from decentral.wrapping.flat_model import FlatModel
+from decentral.wrapping.method_description import describe_algorithm
 from decentral.wrapping.needed_samples import refuse_samples
 from decentral.wrapping.plain_rounds import PlainRounds
 from decentral.wrapping.round_progress import RoundProgress
@@ -69,10 +69,12 @@ class Plan(ABC):
 
     Attributes:
         description: of the algorithm and its topology.
+        options: the algorithm or the section of `ddp` that is described; None for training without messages.
         graph: None if nodes have no neighbors.
     """
 
     description: str
+    options: object
     graph: Topology | None
 
     def match_weights(self, matching: WeightMatching) -> None:
@@ -91,7 +93,7 @@ class PlainPlan(Plan):
 
     def __init__(self, method: PlainMethod, flat: FlatModel, local: UserOptimizer) -> None:
         self._method, self._flat, self._local = method, flat, local
-        self.description = str(method)
+        self.description, self.options = str(method), method.options
 
     def build_rounds(self, context: RoundContext) -> PlainRounds:
         options, size = self._method.options, context.world.size
@@ -104,7 +106,8 @@ class GossipPlan(Plan):
     graph: Topology
 
     def __init__(self, method: Algorithm, graph: Topology, flat: FlatModel, local: UserOptimizer) -> None:
-        self.description = f"{_describe_algorithm(method)} on {graph.name} of {graph.nodes}, {len(graph.edges)} edges"
+        self.description = f"{describe_algorithm(method)} on {graph.name} of {graph.nodes}, {len(graph.edges)} edges"
+        self.options = method
         with prefix_errors_with_key():
             self._method = bind_to_graph(method, graph, ("algorithm",)) or method
             run_trials(self._method, graph, flat, local, rate=local.first_rate)
@@ -197,13 +200,3 @@ class Planner:
                 "found algorithm 'ddp' for a model that FSDP divides over ranks; make the mesh of all ranks (HSDP), "
                 "which averages their gradients, and do not wrap the model"
             )
-
-
-def _describe_algorithm(algorithm: Algorithm) -> str:
-    """Describe an algorithm with its options, as `DSGD(order='adapt-then-combine', every=1)`."""
-    options: Mapping[str, Any] = {key: value for key, value in vars(algorithm).items() if key != "local"}
-    texts = {
-        key: _describe_algorithm(value) if isinstance(value, Algorithm) else repr(value)
-        for key, value in options.items()
-    }
-    return f"{type(algorithm).__name__}({', '.join(f'{key}={value}' for key, value in texts.items())})"

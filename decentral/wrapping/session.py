@@ -106,7 +106,7 @@ class Session:
             if rounds.log is not None:
                 rounds.log.describe(plan.description)
             outer = GossipOptimizer(optimizer, rounds, local)
-            wrapped = WrappedModel(world, driver, flat, rounds, outer, plan.description, buffers, epoch, self.counts)
+            wrapped = WrappedModel(world, driver, flat, rounds, outer, plan, buffers, epoch, self.counts)
             wrapped.matching = matching
         except BaseException:
             driver.close()

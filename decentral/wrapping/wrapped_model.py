@@ -1,10 +1,10 @@
-"""A wrapped model on this node: begins its rounds, evaluates the average, and saves and loads the algorithm's state."""
+"""A wrapped model on this node: begins its rounds, and evaluates the average."""
 
 import sys
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field, fields, is_dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from time import monotonic
 from typing import Any, Literal
@@ -14,8 +14,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from decentral.drivers.rank import RankDriver
-from decentral.errors import ConfigError, LostNeighborError
-from decentral.interface.algorithm import State
+from decentral.errors import LostNeighborError
 from decentral.launch.step_counts import SAME_NUMBER, StepCounts, poll
 from decentral.launch.world import World
 from decentral.nn.weight_matching import WeightMatching
@@ -25,14 +24,15 @@ from decentral.wrapping.data_parallel import check_not_within_ddp
 from decentral.wrapping.flat_model import FlatModel
 from decentral.wrapping.forward_hook import ForwardHook
 from decentral.wrapping.optimizer import GossipOptimizer
+from decentral.wrapping.plans import Plan
 from decentral.wrapping.rank_agreement import compare_progress
 from decentral.wrapping.recomputation import is_in_backward, will_be_recomputed
 from decentral.wrapping.round_progress import RoundProgress
+from decentral.wrapping.saved_state import StateSaver
 from decentral.wrapping.step_guard import StepGuard
 from decentral.wrapping.weight_matching import check_same_matching, fit_matching, match_summand
 
 Buffers = Literal["local", "average"]
-VERSION = 1
 ALLOWED_LAG_S = 5.0
 """Seconds that ranks may be apart before `use_average` asks whether they take different numbers of steps."""
 
@@ -42,7 +42,7 @@ class WrappedModel:
     """A model, its optimizer and the algorithm that connects them.
 
     Args:
-        method: description of the algorithm and its topology; checkpoints of other methods are refused.
+        plan: the algorithm and its topology.
         buffers: whether `use_average` averages floating-point buffers (running statistics) or keeps each node's own.
         run_number: number of this model among those that the job has wrapped.
         counts: the ranks' numbers of steps.
@@ -53,7 +53,7 @@ class WrappedModel:
     model: FlatModel
     rounds: RoundProgress
     optimizer: GossipOptimizer
-    method: str
+    plan: Plan
     buffers: Buffers
     run_number: int
     counts: StepCounts
@@ -66,6 +66,7 @@ class WrappedModel:
     def __post_init__(self) -> None:
         self._handles = [ForwardHook(owner, self._on_forward) for owner in self.model.owners]
         self._handles.append(self.optimizer.inner.register_load_state_dict_post_hook(self._on_optimizer_loaded))
+        self._saver = StateSaver(self.world, self.model, self.rounds, self.plan)
         self._guard = StepGuard(self.model, self.optimizer)
         found = None if self.rounds.is_plain else next(_running_statistics(self.model.module), None)
         if found is not None and self.buffers == "local" and self.world.size > 1 and self.world.rank == 0:
@@ -86,7 +87,7 @@ class WrappedModel:
             return
         if self._loaded == {"optimizer"} and self.rounds.has_memory and self.rounds.round == 0 < self.world.size - 1:
             warnings.warn(
-                f"the optimizer's state was loaded and that of {self.method} was not, so it starts anew; "
+                f"the optimizer's state was loaded and that of {self.plan.description} was not, so it starts anew; "
                 "load it by decentral.load_state_dict",
                 stacklevel=6,
             )
@@ -173,46 +174,13 @@ class WrappedModel:
         self.model.point_at(self.model.x)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the algorithm's state beside the model and the local optimizer's, and the number of rounds.
-
-        Raises:
-            ConfigError: a round is under way that has already changed the model or sent messages, or the state has a
-                field that is neither tensor nor number.
-        """
-        self._end_begun_round("saved")
-        return {**self._identity(), "round": self.rounds.round, "algorithm": _copy_state(self.rounds.state)}
+        """See `decentral.state_dict`."""
+        return self._saver.save()
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Load what `state_dict` returned on this node.
-
-        Raises:
-            ConfigError: the state is of another node, number of nodes or method, or a round is under way.
-        """
-        self._end_begun_round("loaded")
-        for key, own in self._identity().items():
-            if key not in saved or saved[key] != own:
-                raise ConfigError(f"found a checkpoint with {key} {saved.get(key)!r}; required: {own!r}")
-        own = _copy_state(self.rounds.state)
-        if saved["algorithm"].keys() != own.keys():
-            raise ConfigError(f"found algorithm state {sorted(saved['algorithm'])}; required: {sorted(own)}")
-        for name, value in saved["algorithm"].items():
-            # Files are often read to the CPU, with torch.load(path, map_location="cpu").
-            device = current.device if isinstance(current := own[name], Tensor) else self.model.x.device
-            setattr(self.rounds.state, name, _copy_value(value, name, device))
-        self.rounds.round = int(saved["round"])
+        """See `decentral.load_state_dict`."""
+        self._saver.load(saved)
         self._loaded.add("algorithm")
-
-    def _identity(self) -> dict[str, Any]:
-        return {"version": VERSION, "node": self.world.rank, "nodes": self.world.size, "method": self.method}
-
-    def _end_begun_round(self, what: str) -> None:
-        """Withdraw a round that a forward pass has begun; the next one begins it again."""
-        if not self.rounds.withdraw():
-            raise ConfigError(
-                f"the algorithm's state cannot be {what} within a round, in which {self.method} has already exchanged "
-                "models; do it right after the model's own optimizer.step(), or run passes that do not train with "
-                "model.eval() or torch.no_grad()"
-            )
 
     def close(self, why: str) -> None:
         """Remove the hooks from the model, which keeps its parameters, and close the links."""
@@ -234,7 +202,7 @@ class WrappedModel:
         if rounds.has_failed or has_crashed or self.driver.bytes_sent[node]:
             return
         if rounds.round:
-            warnings.warn(f"nodes exchanged nothing in {rounds.round} steps of {self.method}", stacklevel=5)
+            warnings.warn(f"nodes exchanged nothing in {rounds.round} steps of {self.plan.description}", stacklevel=5)
         elif rounds.is_running:
             warnings.warn(
                 "the model was run in training, but step() of the optimizer that decentral.wrap returned was never "
@@ -264,24 +232,3 @@ def _use_values(tensors: list[Tensor], values: list[Tensor]) -> Iterator[None]:
 def _fill(tensors: list[Tensor], values: list[Tensor]) -> None:
     for tensor, value in zip(tensors, values, strict=True):
         tensor.copy_(value)
-
-
-def _copy_state(state: State) -> dict[str, Any]:
-    """Copy the fields of a State, without the model x and the local optimizer, which have state_dicts of their own."""
-    assert is_dataclass(state)
-    names = [field.name for field in fields(state) if field.name not in ("x", "local")]
-    return {name: _copy_value(getattr(state, name), name) for name in names}
-
-
-def _copy_value(value: Any, name: str, device: torch.device | None = None) -> Any:
-    """Copy a value, with its tensors moved to `device`, if given."""
-    match value:
-        case Tensor():
-            return value.detach().to(device, copy=True)
-        case dict():
-            return {key: _copy_value(item, name, device) for key, item in value.items()}
-        case list() | tuple():
-            return type(value)(_copy_value(item, name, device) for item in value)
-        case None | bool() | int() | float() | str():
-            return value
-    raise ConfigError(f"the algorithm's state.{name} is a {type(value).__name__}; tensors and numbers can be saved")

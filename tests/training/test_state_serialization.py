@@ -211,7 +211,7 @@ BUFFER = torch.zeros(6)
         (_with(deque([1])), "state.extra, of type deque"),
         (_with({"a": {3, 4}}), "state.extra.a, of type set"),
         (_with(lambda: 3), "state.extra, of type function"),
-        (_with({(1, 2): 3}), r"state.extra: its key \(1, 2\)"),
+        (_with({frozenset([1]): 3}), r"state.extra: its key frozenset"),
         (_with([TWICE, TWICE]), "state.extra.1: it is the same object as state.extra.0"),
         (_with([Ticket(3)]), "state.extra.0: its exchange is under way"),
         (_with(torch.zeros(2).to_sparse()), "state.extra, a tensor of"),

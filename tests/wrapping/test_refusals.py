@@ -250,7 +250,7 @@ def test_checkpoints_of_others(session: Session) -> None:
     _, first = session.wrap(model, sgd(model))
     _, second = session.wrap(other, sgd(other), algorithm=CTA)
     saved = session.find_wrapped(first).state_dict()
-    with pytest.raises(ConfigError, match=r"found a checkpoint with method .DSGD.order='adapt-then-combine'"):
+    with pytest.raises(ConfigError, match=r"`algorithm.order` is .adapt-then-combine.; required: .combine-then-adapt"):
         session.find_wrapped(second).load_state_dict(saved)
     with pytest.raises(ConfigError, match="found a checkpoint with node 3; required: 0"):
         session.find_wrapped(first).load_state_dict({**saved, "node": 3})
@@ -285,7 +285,7 @@ class Replacing(Algorithm):
 def test_what_an_algorithm_must_not_do(session: Session) -> None:
     model = mlp()
     _, optimizer = session.wrap(model, sgd(model), algorithm=Unsavable)
-    with pytest.raises(ConfigError, match=r"state\.graph is a Graph; tensors and numbers can be saved"):
+    with pytest.raises(ConfigError, match=r"cannot hold state\.graph, of type Graph"):
         session.find_wrapped(optimizer).state_dict()
     model = mlp()
     with pytest.raises(ConfigError, match=r"Replacing gives state\.x a new tensor.*change state\.x in place"):

@@ -1,0 +1,129 @@
+"""The text that names a method with all its options, and how a saved one is compared with today's method.
+
+    Choco(compression=TopK(name='top-k', fraction=0.1), consensus_step=0.3, every=1) on ring of 4, 4 edges
+
+Texts are compared option by option. An option that a text lacks has its default: a new one voids no saved state.
+"""
+
+import re
+from ast import literal_eval
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import MISSING, fields, is_dataclass
+from typing import Any, NamedTuple
+
+from pydantic import BaseModel
+
+from decentral.interface.algorithm import Algorithm
+
+_TOKENS = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|.""", re.DOTALL)
+_ADDRESS = re.compile(r" at 0x[0-9a-f]+")
+"""In the text of a function or an object; it differs from process to process."""
+
+
+class Difference(NamedTuple):
+    """What a saved text has, where today's method has something else."""
+
+    key: str  # such as "algorithm.compression.fraction"
+    saved: str
+    required: str
+
+
+class _Call(NamedTuple):
+    """The parts of `name(option=text, ...) rest`."""
+
+    name: str
+    options: dict[str, str]
+    rest: str
+
+
+def describe_algorithm(algorithm: Algorithm) -> str:
+    """Describe an algorithm with its options, as `DSGD(order='adapt-then-combine', every=1)`."""
+    options = (f"{key}={_describe(value)}" for key, value in vars(algorithm).items() if key != "local")
+    return f"{type(algorithm).__name__}({', '.join(options)})"
+
+
+def find_difference(saved: str, description: str, method: object) -> Difference | None:
+    """Return the first difference between a saved description and today's; None if they mean the same.
+
+    Args:
+        description: of `method` and its topology.
+        method: an algorithm, the section of `ddp`, or None for training without messages.
+    """
+    before, now = _parse(saved), _parse(description)
+    if before.name != now.name:
+        return Difference("algorithm", before.name, now.name)
+    if method is not None and (difference := next(_compare_options(before.options, method, "algorithm"), None)):
+        return difference
+    if before.rest != now.rest:
+        return Difference("topology", before.rest.removeprefix(" on "), now.rest.removeprefix(" on "))
+    return None
+
+
+def _compare_options(saved: dict[str, str], value: Any, key: str) -> Iterator[Difference]:
+    """Yield the differences between saved options and those of an algorithm, a section or another dataclass."""
+    defaults = _list_defaults(value)
+    for name, text in saved.items():
+        if hasattr(value, name):
+            yield from _compare(text, getattr(value, name), f"{key}.{name}")
+        else:
+            yield Difference(f"{key}.{name}", text, "a release that has this option")
+    for name, default in defaults.items():
+        if name not in saved and default is not MISSING:
+            yield from _compare(_describe(default), getattr(value, name), f"{key}.{name}")
+
+
+def _compare(saved: str, value: object, key: str) -> Iterator[Difference]:
+    if _is_same(saved, value):
+        return
+    call, name = _parse(saved), getattr(value, "name", None)
+    if isinstance(value, BaseModel) and saved == repr(name):  # a section that was given by its name alone
+        yield from _compare_options({}, value, key)
+    elif call.name == type(value).__name__ and _list_defaults(value):
+        yield from _compare_options(call.options, value, key)
+    elif call.options != {"name": repr(value)}:
+        yield Difference(key, saved, _describe(value))
+
+
+def _is_same(saved: str, value: object) -> bool:
+    with suppress(ValueError, SyntaxError, RuntimeError):  # the text is no literal, or the value an array
+        if literal_eval(saved) == value:
+            return True
+    return _ADDRESS.sub("", saved) == _ADDRESS.sub("", _describe(value))
+
+
+def _describe(value: object) -> str:
+    return describe_algorithm(value) if isinstance(value, Algorithm) else repr(value)
+
+
+def _list_defaults(value: object) -> dict[str, object]:
+    """Return the default of each option of a section or a dataclass; MISSING for those that have none."""
+    if isinstance(value, BaseModel):
+        return {
+            name: MISSING if field.is_required() else field.get_default(call_default_factory=True)
+            for name, field in type(value).model_fields.items()
+        }
+    if is_dataclass(value):
+        return {
+            field.name: field.default if field.default_factory is MISSING else field.default_factory()
+            for field in fields(value)
+        }
+    return {}
+
+
+def _parse(text: str) -> _Call:
+    """Split a text at the commas within its first parentheses."""
+    name, _, inside = text.partition("(")
+    parts, depth, rest = [""], 0, ""
+    for match in _TOKENS.finditer(inside):
+        token = match.group()
+        depth += (token in "([{") - (token in ")]}")
+        if depth < 0:
+            rest = inside[match.end() :]
+            break
+        if token == "," and depth == 0:
+            parts.append("")
+        else:
+            parts[-1] += token
+    options = (part.strip().partition("=") for part in parts if part)
+    return _Call(name, {option: value for option, _, value in options}, rest)

@@ -1,0 +1,127 @@
+"""The algorithm's state of a wrapped model, as `decentral.state_dict` returns it and `load_state_dict` takes it.
+
+    version, node, nodes, round    numbers
+    method                         description of the algorithm and its topology (`method_description`)
+    layout                         checksum of the trained parameters' shapes
+    algorithm, tree                tensors by name, and their structure (`state_serialization`), of the State's fields
+                                   other than the model and the local optimizer, which have state dicts of their own
+
+Version 1 has no `layout` and no `tree`: its `algorithm` holds the fields themselves.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Any
+from zlib import crc32
+
+from decentral.errors import ConfigError
+from decentral.launch.world import World
+from decentral.training.state_serialization import pack, unpack
+from decentral.wrapping.flat_model import FlatModel
+from decentral.wrapping.method_description import find_difference
+from decentral.wrapping.plans import Plan
+from decentral.wrapping.round_progress import RoundProgress
+
+VERSION = 2
+_KEYS = {"version", "node", "nodes", "method", "round", "algorithm"}
+_ROOT = "state"
+
+
+def is_saved_state(value: object) -> bool:
+    """Return whether a value has the form of what `decentral.state_dict` returns."""
+    return isinstance(value, Mapping) and value.keys() >= _KEYS
+
+
+@dataclass(frozen=True)
+class StateSaver:
+    """Saves and loads the state of one wrapped model's algorithm on this node."""
+
+    world: World
+    model: FlatModel
+    rounds: RoundProgress
+    plan: Plan
+
+    def save(self) -> dict[str, Any]:
+        """Return a copy of the state, which `torch.load` reads with `weights_only=True`.
+
+        Raises:
+            ConfigError: a round is under way that has already changed the model or sent messages, or the state has a
+                field that cannot be stored.
+        """
+        self._end_begun_round("saved")
+        tree, tensors = pack(self._get_fields(), _ROOT, self.model.x.device)
+        return {
+            "version": VERSION,
+            "node": self.world.rank,
+            "nodes": self.world.size,
+            "method": self.plan.description,
+            "layout": self._compute_layout_checksum(),
+            "round": self.rounds.round,
+            "algorithm": {name.removeprefix(f"{_ROOT}."): tensor.clone() for name, tensor in tensors.items()},
+            "tree": tree,
+        }
+
+    def load(self, saved: Mapping[str, Any]) -> set[str]:
+        """Load what `save` returned on this node, and return the names of the State's fields that it holds.
+
+        Raises:
+            ConfigError: the state is of another node, number of nodes, method or model, or a round is under way.
+        """
+        self._end_begun_round("loaded")
+        self._check(saved)
+        device, current = self.model.x.device, self._get_fields()
+        if saved["version"] == 1:
+            tree, tensors = pack(dict(saved["algorithm"]), _ROOT)
+        else:
+            tree, tensors = saved["tree"], {f"{_ROOT}.{name}": tensor for name, tensor in saved["algorithm"].items()}
+        loaded = unpack(tree, {name: tensor.clone() for name, tensor in tensors.items()}, current, device)
+        if unknown := sorted(loaded.keys() - current.keys()):
+            raise ConfigError(
+                f"found a checkpoint with the algorithm's state {unknown}; required: some of {sorted(current)}; load "
+                "it with the code that saved it"
+            )
+        for name, value in loaded.items():
+            setattr(self.rounds.state, name, value)
+        self.rounds.round = int(saved["round"])
+        return set(loaded)
+
+    def _get_fields(self) -> dict[str, Any]:
+        state = self.rounds.state
+        return {field.name: getattr(state, field.name) for field in fields(state) if field.name not in ("x", "local")}
+
+    def _compute_layout_checksum(self) -> int:
+        return crc32(repr([block.shape for block in self.model.layout]).encode())
+
+    def _check(self, saved: Mapping[str, Any]) -> None:
+        if not is_saved_state(saved):
+            content = f"the keys {list(saved)[:4]}" if isinstance(saved, Mapping) else f"a {type(saved).__name__}"
+            raise ConfigError(f"found {content} as the algorithm's state; give it what decentral.state_dict returned")
+        if saved["version"] not in (1, VERSION):
+            raise ConfigError(
+                f"found a checkpoint with version {saved['version']!r}; required: at most {VERSION}; update decentral"
+            )
+        for key, required in (("nodes", self.world.size), ("node", self.world.rank)):
+            if saved[key] != required:
+                raise ConfigError(
+                    f"found a checkpoint with {key} {saved[key]!r}; required: {required}; load on each rank what it "
+                    "has saved, or load the model alone"
+                )
+        if difference := find_difference(saved["method"], self.plan.description, self.plan.options):
+            raise ConfigError(
+                f"found a checkpoint whose `{difference.key}` is {difference.saved}; required: {difference.required}; "
+                "give decentral.wrap the arguments that it had then, or load the model and the optimizer alone"
+            )
+        if saved.get("layout") not in (None, self._compute_layout_checksum()):
+            raise ConfigError(
+                "found a checkpoint of a model whose trained parameters have other shapes; wrap the same model, or "
+                "load the model alone"
+            )
+
+    def _end_begun_round(self, action: str) -> None:
+        """Withdraw a round that a forward pass has begun; the next one begins it again."""
+        if not self.rounds.withdraw():
+            raise ConfigError(
+                f"the algorithm's state cannot be {action} within a round, in which {self.plan.description} has "
+                "already exchanged models; do it right after the model's own optimizer.step(), or run passes that do "
+                "not train with model.eval() or torch.no_grad()"
+            )

@@ -1,0 +1,103 @@
+"""Every method of the registry that `wrap` takes, with options under which few steps reach all of its state."""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, fields
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from decentral.algorithms.federated.server_method import ServerMethod
+from decentral.algorithms.tokens.token_method import TokenMethod
+from decentral.launch.world import World
+from decentral.registry import METHODS, class_of
+from decentral.wrapping.session import Session
+from decentral.wrapping.wrapped_model import WrappedModel
+from tests.contract.ranks import on_ranks
+
+NODES = 3
+EVERY = 3
+SPARSE = {"compression": {"name": "top-k", "fraction": 0.3}, "consensus_step": 0.3}
+OPTIONS: dict[str, dict[str, Any]] = {
+    **dict.fromkeys(("choco", "beer", "motef", "deepsqueeze", "sparseloco"), SPARSE),
+    **{name: {"compression": "int8"} for name in ("dcd", "ecd")},
+    "hierarchical": {"group": 1},
+    "sparta": {"fraction": 0.3},
+    "delayed-dsgd": {"delay": 2},
+    "consensus-control": {"of": "qg-dsgdm", "target": 0.01},
+    "robust": {"of": "qg-dsgdm", "aggregation": "mean"},
+    "monna": {"f": 0},
+}
+NEED_SAMPLES = ("gt-hsgd", "lead-lsvrg", "trust-distillation", "feddf", "dp-sgd", "diff2")
+
+
+def find_reason_to_leave_out(name: str) -> str | None:
+    method = class_of(name)
+    if name == "ddp":
+        return "needs torch's default process group, which threads cannot have; see test_beside_torch"
+    if name in NEED_SAMPLES or issubclass(method, ServerMethod):
+        return "wrap refuses it: it needs samples or a server"
+    if method.is_asynchronous or issubclass(method, TokenMethod):
+        return "wrap refuses it: it has no common rounds"
+    return None
+
+
+def _build_arguments(name: str) -> dict[str, Any]:
+    every = {"every": EVERY} if any(field.name == "every" for field in fields(class_of(name))) else {}
+    topology = "epidemic" if name == "epidemic" else "path"
+    return {"algorithm": {"name": name, **every, **OPTIONS.get(name, {})}, "topology": topology}
+
+
+CASES: dict[str, dict[str, Any]] = {
+    **{name: _build_arguments(name) for name in METHODS if find_reason_to_leave_out(name) is None},
+    "choco, overlapped": {"algorithm": {"name": "choco", "order": "adapt-while-communicate", **SPARSE}},
+    "choco, copies by edge": {"algorithm": {"name": "choco", **SPARSE}, "topology": "base_k"},
+    "fedavg, compressed": {"algorithm": {"name": "fedavg", "every": EVERY, "compression": "fp16"}},
+    "sgp, delayed": {"algorithm": {"name": "sgp", "delay": 1}},
+}
+"""Arguments of `wrap`."""
+
+
+@dataclass
+class Loop:
+    """A user's loop on one rank, which fits a sum: the best weights are all 1."""
+
+    model: nn.Module
+    optimizer: Optimizer
+    wrapped: WrappedModel
+
+    @classmethod
+    def start(cls, session: Session, arguments: dict[str, Any], weights: float = 0.0, lr: float = 0.02) -> "Loop":
+        model = nn.Sequential(nn.Linear(12, 4, bias=False))
+        nn.init.constant_(model[0].weight, weights)  # type: ignore[arg-type]
+        model, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), lr), **arguments)
+        return cls(model, optimizer, session.find_wrapped(model))
+
+    @property
+    def weights(self) -> Tensor:
+        return next(self.model.parameters()).detach().clone()
+
+    def train(self, steps: Iterable[int], after_step: Callable[[], object] = lambda: None) -> Tensor:
+        """Take the steps of these numbers, and return the weights."""
+        for step in steps:
+            generator = torch.Generator().manual_seed(100 * step + self.wrapped.world.rank)
+            inputs = torch.randn(16, 12, generator=generator).to(self.weights.dtype)
+            self.optimizer.zero_grad()
+            (self.model(inputs) - inputs.sum(1, keepdim=True)).square().mean().backward()
+            self.optimizer.step()
+            after_step()
+        return self.weights
+
+
+def in_sessions(work: Callable[[Session], Any], nodes: int = NODES) -> list[Any]:
+    """Return `work(session)` of each rank."""
+
+    def run(world: World) -> Any:
+        session = Session(world)
+        try:
+            return work(session)
+        finally:
+            session.close()
+
+    return on_ranks(nodes, run)
