@@ -11,6 +11,8 @@ from importlib.metadata import version
 from time import perf_counter
 from typing import Any
 
+from decentral.launch.mpi_library import select_mpi_library
+
 Facts = dict[str, Any]
 
 
@@ -78,6 +80,7 @@ def mpi_probe() -> Facts:
     """Return the MPI library that mpi4py loads, without initializing MPI, which only ranks may do."""
     import mpi4py
 
+    select_mpi_library()
     mpi4py.rc.initialize = False
     mpi4py.rc.finalize = False
     from mpi4py import MPI
@@ -94,6 +97,7 @@ def mpi_probe() -> Facts:
 
 def mpi_rank_probe() -> Facts:
     """Sum a number over all ranks, as one of those that mpirun started."""
+    select_mpi_library()
     from mpi4py import MPI
 
     world = MPI.COMM_WORLD

@@ -5,6 +5,7 @@ import torch
 from decentral.config import Transport
 from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.launch.detection import LaunchedRank
+from decentral.launch.mpi_library import select_mpi_library
 from decentral.transport import nccl
 from decentral.transport.mpi_context import MPIContext, select_interfaces
 from decentral.transport.process_group_links import Backend
@@ -58,6 +59,7 @@ def init_mpi(launched: LaunchedRank, transport: Transport) -> MPIContext | None:
             raise MissingEnvironmentError(
                 f"transport: mpi, but {launched.launcher} started this rank; start it with mpirun, or use auto"
             )
+        select_mpi_library()
         select_interfaces(transport.interface)
         return MPIContext(launched.rank, launched.size)
     except MissingEnvironmentError:

@@ -26,6 +26,10 @@ _TEXT_BYTES = 1024
 _INTERFACE_SETTINGS = ("OMPI_MCA_btl_tcp_if_include", "OMPI_MCA_btl_tcp_if_exclude")
 _NEVER_USED = ("127.0.0.1/8", "sppp")
 """Open MPI's own default."""
+_USE_LAUNCHERS_LIBRARY = (
+    "set MPI4PY_LIBMPI to the launcher's libmpi.so.12 or libmpi.so.40, or if it has neither, build mpi4py for it "
+    "(`pip install --force-reinstall --no-binary mpi4py mpi4py`); without MPI, set MASTER_ADDR and MASTER_PORT"
+)
 
 
 def load_mpi() -> Any:
@@ -39,9 +43,10 @@ def load_mpi() -> Any:
     try:
         from mpi4py import MPI
     except (ImportError, RuntimeError) as error:
-        raise MissingEnvironmentError(
-            f"MPI cannot be loaded ({str(error).splitlines()[0][:120]}); pip install 'decentral[mpi]'"
-        ) from error
+        is_absent = isinstance(error, ModuleNotFoundError) and error.name == "mpi4py"
+        remedy = "`pip install mpi4py` uses the launcher's MPI" if is_absent else _USE_LAUNCHERS_LIBRARY
+        reason = ": ".join(str(error).splitlines()[:2])[:200]
+        raise MissingEnvironmentError(f"MPI cannot be loaded ({reason}); {remedy}") from error
     return MPI
 
 
@@ -78,7 +83,8 @@ class MPIContext:
         if (world.rank, world.size) != (rank, size):
             raise MissingEnvironmentError(
                 f"the launcher started rank {rank} of {size}, and MPI reports rank {world.rank} of {world.size}: "
-                "mpi4py uses another MPI than the launcher's; run `decentral doctor` to see which"
+                f"mpi4py has loaded {self._mpi.get_vendor()[0]}, another MPI than the launcher's; "
+                f"{_USE_LAUNCHERS_LIBRARY}"
             )
         self.comm = world.Dup()
         self.comm.Set_errhandler(self._mpi.ERRORS_RETURN)  # a lost rank raises an exception instead of ending the job

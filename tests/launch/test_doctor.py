@@ -59,10 +59,15 @@ def test_a_broken_mpi_is_one_line(broken_mpi: Path, body: str, told: str) -> Non
     assert "\n" not in found.text
 
 
-def test_an_mpi_that_is_not_there_is_missing_and_the_remedy_is_named(broken_mpi: Path) -> None:
+def test_an_mpi_that_is_not_there_is_missing_and_the_remedy_is_named(
+    broken_mpi: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(broken_mpi.parent))
     broken_mpi.write_text("raise ModuleNotFoundError(\"No module named 'mpi4py'\")")
     found = mpi_finding(run_probe("mpi"))
     assert (found.verdict, found.text) == ("missing", "pip install 'decentral[mpi]'")
+    broken_mpi.with_name("mpiexec").touch(0o700)  # a cluster's MPI, which the extra would hide
+    assert mpi_finding(run_probe("mpi")).text == "pip install mpi4py"
 
 
 def test_what_was_asked_in_vain_leaves_no_process(tmp_path: Path) -> None:
@@ -101,6 +106,12 @@ def test_what_ompi_info_says(out: str, verdict: str) -> None:
         ("ULFM", verdict),
         ("CUDA in MPI", verdict),
     ]
+
+
+def test_no_finding_promises_that_mpi_moves_gpu_memory() -> None:
+    """The doctor said "from GPU to GPU", but MPI links always send from main memory."""
+    for output in (CUDA_AND_ULFM, NEITHER):
+        assert "go through main memory" in [*open_mpi_findings(ProbeResult(output))][1].text
 
 
 def test_without_ompi_info_nothing_is_claimed() -> None:
