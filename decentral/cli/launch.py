@@ -41,6 +41,18 @@ PerHost = Annotated[
 Hosts = Annotated[str, typer.Option("--hosts", metavar="A,B,...", help="Names of the hosts (torchrun, mpirun).")]
 Image = Annotated[str, typer.Option("--image", help="Container image (kubernetes, kubernetes-mpi, skypilot).")]
 Partition = Annotated[str, typer.Option("--partition", help="Slurm partition.")]
+Account = Annotated[str, typer.Option("--account", help="Slurm account that the job is charged to.")]
+Qos = Annotated[str, typer.Option("--qos", help="Slurm quality of service.")]
+Mem = Annotated[str, typer.Option("--mem", metavar="SIZE", help="Memory of each host (slurm), such as 64G.")]
+CpusPerRank = Annotated[
+    int | None,
+    typer.Option(
+        "--cpus-per-rank",
+        min=1,
+        metavar="C",
+        help="Cores to request for each rank; default: its threads and data workers, on a GPU at least 4.",
+    ),
+]
 Time = Annotated[str, typer.Option("--time", help="Slurm time limit, such as 04:00:00.")]
 Setup = Annotated[
     str, typer.Option("--setup", metavar="COMMAND", help="Shell command to run first, such as 'module load openmpi'.")
@@ -79,6 +91,10 @@ def launch(
     dry_run: DryRun = False,
     force: Force = False,
     json: AsJson = False,
+    account: Account = "",
+    qos: Qos = "",
+    mem: Mem = "",
+    cpus_per_rank: CpusPerRank = None,
 ) -> None:
     """Write a script that runs `decentral train FILE` on a cluster, and print the command that submits it.
 
@@ -134,7 +150,12 @@ def launch(
         host_names=tuple(name.strip() for name in hosts.split(",")) if hosts else (),
         image=image,
         partition=partition,
+        account=account,
+        qos=qos,
+        mem=mem,
         time=time,
+        cpus_per_rank=cpus_per_rank or 0,
+        workers=experiment.workers,
         setup=setup,
         workdir=workdir,
         claim=claim,

@@ -21,12 +21,17 @@ OPTION_PATTERNS: dict[str, tuple[str, str]] = {
     "host_names": (r"[A-Za-z0-9][A-Za-z0-9._:-]*", "host names with commas between them, such as --hosts node1,node2"),
     "image": (r"[A-Za-z0-9][A-Za-z0-9._:/@-]*", "a container image, such as registry.example.org/me/train:1"),
     "partition": (rf"{WORD}(,{WORD})*", "a partition of your cluster (sinfo lists them)"),
+    "account": (WORD, "an account of your cluster (`sacctmgr show associations` lists them)"),
+    "qos": (WORD, "a quality of service of your cluster (`sacctmgr show qos` lists them)"),
+    "mem": (r"\d+[KMGT]?", "the memory of each host in Slurm's format, such as 64G, or 0 for all of it"),
     "time": (r"(\d+-)?\d+(:\d+){0,2}", "a time in Slurm's format, such as 04:00:00 or 1-12"),
     "workdir": (r"/[A-Za-z0-9._/-]*[A-Za-z0-9._-]", "an absolute path without spaces"),
     "claim": (r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", "the name of a PersistentVolumeClaim"),
     "gpu": (WORD, "a type of GPU, such as --gpu H100"),
 }
 """Allowed form of each option: scripts contain them without quotes, for example in an #SBATCH line."""
+CPUS_PER_GPU = 4
+"""Least default for a rank on a GPU, whose threads for NCCL and for the links run beside the one that computes."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +54,12 @@ class Job:
     host_names: tuple[str, ...] = ()
     image: str = ""
     partition: str = ""
+    account: str = ""
+    qos: str = ""
+    mem: str = ""  # of each host
     time: str = ""
+    cpus_per_rank: int = 0  # 0 for the default of `rank_cpus`
+    workers: int = 0  # processes that load data, per rank
     setup: str = ""
     workdir: str = "/workspace"
     claim: str = ""
@@ -85,6 +95,11 @@ class Job:
         for value in given if isinstance(given, tuple) else (given,):
             if value and not re.fullmatch(form, value):
                 raise ConfigError(f"found {value[:80]!r}; required: {required}")
+
+    @property
+    def rank_cpus(self) -> int:
+        """Cores that the job requests for each rank."""
+        return self.cpus_per_rank or max(self.threads + self.workers, CPUS_PER_GPU if self.gpus_per_host else 1)
 
     @property
     def placeholders(self) -> list[str]:
@@ -127,17 +142,22 @@ def _launcher(
     return Launcher(files, submit, frozenset(takes.split()), frozenset(needs.split()))
 
 
+SLURM_OPTIONS = "partition account qos mem time cpus_per_rank setup gpu"
+KUBERNETES_OPTIONS = "image workdir setup cpus_per_rank"
 HOSTFILE = {"hostfile.j2": "hostfile"}
 LAUNCHERS: dict[str, Launcher] = {
     "torchrun": _launcher("torchrun.sh.j2", "bash {script}{first}", "host_names setup"),
     "mpirun": _launcher("mpirun.sh.j2", "bash {script}", "host_names setup as_root", more=HOSTFILE),
-    "slurm-srun": _launcher("slurm-srun.sh.j2", "sbatch {script}", "partition time setup gpu"),
-    "slurm-torchrun": _launcher("slurm-torchrun.sh.j2", "sbatch {script}", "partition time setup gpu"),
-    "kubernetes": _launcher("kubernetes.yaml.j2", "kubectl apply -f {script}", "image workdir setup", "image"),
+    "slurm-srun": _launcher("slurm-srun.sh.j2", "sbatch {script}", SLURM_OPTIONS),
+    "slurm-torchrun": _launcher("slurm-torchrun.sh.j2", "sbatch {script}", SLURM_OPTIONS),
+    "kubernetes": _launcher("kubernetes.yaml.j2", "kubectl apply -f {script}", KUBERNETES_OPTIONS, "image"),
     "kubernetes-mpi": _launcher(
-        "kubernetes-mpi.yaml.j2", "kubectl apply -f {script}", "image workdir setup claim as_root", "image"
+        "kubernetes-mpi.yaml.j2",
+        "kubectl apply -f {script}",
+        f"{KUBERNETES_OPTIONS} claim as_root",
+        "image",
     ),
-    "skypilot": _launcher("skypilot.yaml.j2", "sky launch -c {label} {script}", "image setup gpu"),
+    "skypilot": _launcher("skypilot.yaml.j2", "sky launch -c {label} {script}", "image setup gpu cpus_per_rank"),
 }
 ALIASES = {"slurm": "slurm-torchrun"}
 CARRIES_FILE = frozenset({"kubernetes", "kubernetes-mpi"})
@@ -146,7 +166,7 @@ STARTS_MPI = frozenset({"mpirun", "slurm-srun", "kubernetes-mpi"})
 """Launchers under which `transport: mpi` can run."""
 STARTS_HOSTS_APART = frozenset({"torchrun", "kubernetes", "skypilot"})
 """Launchers whose script runs once on each host, and so cannot make one secret for all."""
-OPTIONS = {"host_names": "--hosts", "as_root": "--as-root"}
+OPTIONS = {"host_names": "--hosts", "as_root": "--as-root", "cpus_per_rank": "--cpus-per-rank"}
 """Command-line options for fields of Job, if not `--field`."""
 
 
@@ -182,6 +202,10 @@ def check_options(launcher: str, job: Job) -> None:
         raise ConfigError(f"--with {launcher} does not support {_option(name)}; it is for {users}")
     for name in sorted(kind.needs - given):
         raise ConfigError(f"--with {launcher} needs {_option(name)}: {OPTION_PATTERNS[name][1]}")
+    if 0 < job.cpus_per_rank < job.threads:
+        raise ConfigError(
+            f"found --cpus-per-rank {job.cpus_per_rank} for `threads: {job.threads}`; required: a core for each thread"
+        )
     if job.gpu and not job.gpus_per_host:
         raise ConfigError(f"--gpu {job.gpu} for an experiment on the CPU; set -s device=cuda, or leave --gpu out")
     if launcher == "skypilot" and job.gpus_per_host and not job.gpu:

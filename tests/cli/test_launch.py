@@ -38,6 +38,12 @@ time.sleep(60)
 """
 
 
+def test_slurm_gets_account_qos_memory_and_cores(decentral: Command, small: Path) -> None:
+    options = ("--account", "lab-7", "--qos", "high", "--mem", "64G", "--cpus-per-rank", "8")
+    lines = decentral("launch", "small.yaml", "--with", "slurm", *options, "--dry-run").out.splitlines()
+    assert {f"#SBATCH --{line}" for line in ("account=lab-7", "qos=high", "mem=64G", "cpus-per-task=8")} <= {*lines}
+
+
 def test_it_writes_beside_and_never_over(decentral: Command, small: Path) -> None:
     result = decentral("launch", "small.yaml", "--with", "mpirun")
     assert (result.code, result.err) == (0, "")

@@ -139,7 +139,23 @@ def test_a_job_requests_a_gpu_for_each_rank(tmp_path: Path, launcher: str, gpu: 
     on_gpus = rendered(tmp_path, launcher, gpus_per_host=count_gpus("auto", ranks_per_host=2), gpu=gpu)
     assert request_of_gpus in next(iter(on_gpus.files.values()))
     on_cpus = rendered(tmp_path, launcher, gpus_per_host=count_gpus("cpu", ranks_per_host=2))
-    assert next(iter(on_gpus.files.values())).replace(request_of_gpus, "") == next(iter(on_cpus.files.values()))
+    assert not re.search("gpus-per|nvidia|accelerators", next(iter(on_cpus.files.values())))
+
+
+@pytest.mark.parametrize(
+    ("more", "cpus"),
+    [({}, 1), ({"workers": 2}, 3), ({"gpus_per_host": 2}, 4), ({"gpus_per_host": 2, "cpus_per_rank": 2}, 2)],
+)
+@pytest.mark.parametrize("launcher", [name for name, kind in LAUNCHERS.items() if "cpus_per_rank" in kind.takes])
+def test_a_job_requests_cores_for_all_work_of_a_rank(
+    tmp_path: Path, launcher: str, more: dict[str, Any], cpus: int
+) -> None:
+    """A rank on a GPU got one core, for its computing thread, NCCL's threads and its data workers together."""
+    gpu = {"gpu": "H100"} if launcher == "skypilot" and "gpus_per_host" in more else {}
+    text = next(iter(rendered(tmp_path, launcher, threads=1, **more, **gpu).files.values()))
+    ranks = 1 if launcher == "slurm-srun" else 2
+    assert re.findall(r'(?:cpus-per-task=|cpus?: "?)(\d+)', text) == [str(ranks * cpus)]
+    assert "export OMP_NUM_THREADS=1\n" in text
 
 
 def test_a_device_with_a_number_needs_all_gpus_up_to_it() -> None:
@@ -186,7 +202,9 @@ def test_an_mpi_job(tmp_path: Path) -> None:
         assert mounts["runs"]["mountPath"] == f"{tmp_path}/runs"
         assert pod["volumes"][0]["configMap"]["name"] == experiment["metadata"]["name"]
         assert pod["volumes"][1]["persistentVolumeClaim"]["claimName"] == "my-runs"
-    assert replicas["Worker"]["template"]["spec"]["containers"][0]["args"][0].endswith("exec /usr/sbin/sshd -De\n")
+    assert replicas["Worker"]["template"]["spec"]["containers"][0]["args"][0].endswith(
+        "exec /usr/sbin/sshd -De -o StrictModes=no\n"
+    )
 
 
 def test_a_sky_task(tmp_path: Path) -> None:
@@ -258,6 +276,9 @@ def test_what_has_no_safe_place_in_a_script_is_refused(tmp_path: Path, more: dic
         ("slurm-srun", {"image": "x"}, "does not support --image; it is for kubernetes, kubernetes-mpi, skypilot"),
         ("slurm-srun", {"time": "soon"}, "found 'soon'; required: a time in Slurm's format"),
         ("slurm-srun", {"partition": "a b"}, "found 'a b'; required: a partition"),
+        ("slurm-srun", {"mem": "64 GB"}, "found '64 GB'; required: the memory of each host"),
+        ("slurm-srun", {"cpus_per_rank": 2}, "found --cpus-per-rank 2 for `threads: 3`"),
+        ("mpirun", {"account": "lab"}, "does not support --account; it is for slurm-srun, slurm-torchrun"),
         ("kubernetes", {"image": ""}, "needs --image: a container image"),
         ("kubernetes", {"image": "a b"}, "found 'a b'; required: a container image"),
         ("kubernetes", {"claim": "c"}, "does not support --claim; it is for kubernetes-mpi"),

@@ -41,12 +41,19 @@ CONTAINER = fields(
     volumeMounts=items(fields("name mountPath", name=TEXT, mountPath=TEXT, subPath=TEXT)),
 )
 VOLUME = fields(
-    "name", name=TEXT, configMap=fields(name=TEXT), persistentVolumeClaim=fields("claimName", claimName=TEXT)
+    "name",
+    name=TEXT,
+    configMap=fields(name=TEXT),
+    persistentVolumeClaim=fields("claimName", claimName=TEXT),
+    emptyDir=fields(medium={"enum": ["Memory"]}),
 )
+POD = fields(spec=fields("containers", containers=items(CONTAINER), volumes=items(VOLUME)))
+JOBS = items(fields("name", name=TEXT, template=fields(spec=fields(template=POD))))
+PATCH = fields("manager", manager=TEXT, trainingRuntimeSpec=fields(template=fields(spec=fields(replicatedJobs=JOBS))))
 REPLICAS = fields(
     replicas=NUMBER,
     restartPolicy={"enum": ["Always", "OnFailure", "Never", "ExitCode"]},
-    template=fields(spec=fields("containers", containers=items(CONTAINER), volumes=items(VOLUME))),
+    template=POD,
 )
 SPECS = {
     # trainer.kubeflow.org/v1alpha1 of August 2026
@@ -62,6 +69,7 @@ SPECS = {
             numProcPerNode=NUMBER,
             resourcesPerNode=RESOURCES,
         ),
+        runtimePatches=items(PATCH),
         suspend={"type": "boolean"},
         activeDeadlineSeconds=NUMBER,
     ),
@@ -84,6 +92,21 @@ def test_the_operators_know_every_field(
 ) -> None:
     document = manifests(rendered(tmp_path, launcher, **options, **more))[-1]
     jsonschema.validate(document["spec"], SPECS[document["kind"]])
+
+
+@pytest.mark.parametrize("launcher", ["kubernetes", "kubernetes-mpi"])
+def test_pods_with_gpus_have_memory_for_nccl(tmp_path: Path, launcher: str) -> None:
+    """A pod has 64 MB in /dev/shm, which is too little for two of NCCL's communicators; each edge has one."""
+    spec = manifests(rendered(tmp_path, launcher, gpus_per_host=2))[-1]["spec"]
+    if launcher == "kubernetes":
+        (job,) = spec["runtimePatches"][0]["trainingRuntimeSpec"]["template"]["spec"]["replicatedJobs"]
+        pod = job["template"]["spec"]["template"]["spec"]
+        assert job["name"] == pod["containers"][0]["name"] == "node"  # as in the runtime torch-distributed
+    else:
+        pod = spec["mpiReplicaSpecs"]["Worker"]["template"]["spec"]
+    (mount,) = [mount for mount in pod["containers"][0]["volumeMounts"] if mount["mountPath"] == "/dev/shm"]
+    assert {"name": mount["name"], "emptyDir": {"medium": "Memory"}} in pod["volumes"]
+    assert "/dev/shm" not in "".join(rendered(tmp_path, launcher).files.values())
 
 
 def test_the_schema_refuses_an_unknown_field(tmp_path: Path) -> None:
