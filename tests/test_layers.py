@@ -22,6 +22,7 @@ LAYERS = {
         "decentral.compiled",
         "decentral.errors",
         "decentral.missing_packages",
+        "decentral.operating_system",
         "decentral.registry",
         "decentral.seeding",
         "decentral.shipped",

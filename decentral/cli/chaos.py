@@ -1,6 +1,5 @@
 """`decentral chaos FILE`: train while processes are killed and stopped at random, and say what it cost."""
 
-import os
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
@@ -9,7 +8,6 @@ import typer
 from decentral.cli.console import print_json, print_stderr, stdout
 from decentral.cli.options import AsJson, File, Out, Overrides
 from decentral.cli.tables import print_table
-from decentral.errors import MissingEnvironmentError
 
 if TYPE_CHECKING:
     from decentral.chaos.outcome import ChaosOutcome
@@ -48,8 +46,6 @@ def chaos(
     from decentral.results.round_log import FOLDER_VARIABLE, has_begun
     from decentral.results.run_folder import create_run_folder, lock_run_folder, write_json
 
-    if not hasattr(os, "killpg"):
-        raise MissingEnvironmentError("chaos needs signals as Linux and macOS have them")
     overrides = ["transport.survive=true", *(set_ or [])]
     if load_experiment(file, overrides).experiment.algorithm.name not in TOKEN_METHODS:  # whose nodes cannot come back
         overrides.insert(0, f"transport.restarts={min(kills, 1000)}")

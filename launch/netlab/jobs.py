@@ -17,12 +17,21 @@ from lab import Lab
 from names import Names
 
 _SET_PARENT_DEATH_SIGNAL = 1
+_SYS_PIDFD_OPEN = 434  # on all processors
 _GRACE_S = 10.0
-_LIBC = ctypes.CDLL(None)
+_LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def _end_with_parent() -> None:
     _LIBC.prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGTERM)
+
+
+def _open_pidfd(pid: int) -> int:
+    """Open a file that is readable once a process has ended; conda's and uv's Pythons lack `os.pidfd_open`."""
+    file: int = _LIBC.syscall(ctypes.c_long(_SYS_PIDFD_OPEN), ctypes.c_long(pid), ctypes.c_long(0))
+    if file < 0:
+        raise LabError(f"pidfd_open: {os.strerror(ctypes.get_errno())}; the lab needs Linux 5.3 or newer")
+    return file
 
 
 @dataclass
@@ -59,7 +68,7 @@ class Jobs:
         self._jobs: list[Job] = []
         self._begin = monotonic()
         if lab.router is not None:
-            self._selector.register(os.pidfd_open(lab.router.pid), selectors.EVENT_READ, lab)
+            self._selector.register(_open_pidfd(lab.router.pid), selectors.EVENT_READ, lab)
 
     def __enter__(self) -> "Jobs":
         return self
@@ -84,7 +93,7 @@ class Jobs:
         )
         job = Job(host, process)
         self._jobs.append(job)
-        self._selector.register(os.pidfd_open(process.pid), selectors.EVENT_READ, job)
+        self._selector.register(_open_pidfd(process.pid), selectors.EVENT_READ, job)
         if process.stdout is not None and process.stderr is not None:
             self._pass_on(host, process.stdout, sys.stdout)
             self._pass_on(host, process.stderr, sys.stderr)

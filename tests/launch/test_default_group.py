@@ -1,0 +1,46 @@
+"""torch's default process group serves the CPU on every machine, whatever `sys.modules` holds."""
+
+import sys
+from contextlib import closing
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from decentral.config import Transport
+from decentral.launch.default_group import DefaultGroup, _choose_backends
+from decentral.launch.world import World
+
+
+def imitate_accelerator(patch: pytest.MonkeyPatch, kind: str) -> None:
+    patch.setattr(torch.accelerator, "is_available", lambda: True)
+    patch.setattr(torch.accelerator, "current_accelerator", lambda check_available=False: torch.device(kind))
+    patch.setattr(torch._C, "_get_accelerator", lambda: torch.device(kind))
+
+
+def test_the_cpu_has_a_backend_beside_an_accelerator(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Given no backend, torch made one for the accelerator alone: "No backend type associated with device type cpu"."""
+    imitate_accelerator(monkeypatch, "mps")
+    with closing(DefaultGroup(World.single_rank(Transport()))):
+        dist.all_reduce(x := torch.ones(1))
+        assert (dist.get_backend(), float(x)) == ("gloo", 1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "built", "expected"),
+    [("cuda", True, "cpu:gloo,cuda:nccl"), ("xpu", True, "cpu:gloo,xpu:xccl"), ("cuda", False, "gloo")],
+)
+def test_an_accelerator_gets_its_own_backend(
+    monkeypatch: pytest.MonkeyPatch, kind: str, built: bool, expected: str
+) -> None:
+    imitate_accelerator(monkeypatch, kind)
+    monkeypatch.setattr(dist, "is_backend_available", lambda _: built)
+    assert _choose_backends() == expected
+
+
+@pytest.mark.parametrize("entry", [None, object(), 0])
+def test_an_entry_of_sys_modules_need_not_be_a_module(monkeypatch: pytest.MonkeyPatch, entry: object) -> None:
+    """None, which blocks an import, raised a TypeError in `vars`."""
+    monkeypatch.setitem(sys.modules, "blocked_package", entry)
+    with closing(DefaultGroup(World.single_rank(Transport()))) as group:
+        assert dist.init_process_group == group.init

@@ -1,0 +1,1 @@
+"""Other Pythons and operating systems, by stand-ins for what they lack."""
