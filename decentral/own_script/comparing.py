@@ -17,6 +17,8 @@ from decentral.results.run_folder import collect_versions, method_folder_name, w
 from decentral.wrapping.overrides import MEASUREMENT
 from decentral.wrapping.step_log import Measurement
 
+UNKNOWN_RANKS = "the pattern matches no line that a rank has printed from Python, so the first rank to arrive counts"
+
 
 @dataclass(frozen=True)
 class Plan:
@@ -131,7 +133,8 @@ class ScriptComparer:
         folder = self._folder / method_folder_name(self._entries.index(entry), variant.name) / label
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
-        measurement = Measurement(str(folder), plan.steps, plan.seconds, has_target=target is not None)
+        pattern = target.pattern.pattern if target and target.pattern else None
+        measurement = Measurement(str(folder), plan.steps, plan.seconds, target is not None, pattern)
         variables = {**variant.variables, MEASUREMENT: measurement.to_json()}
         outcome = run_command(plan.command, variables, folder, target, self._log)
         logs = RunLogs.read(folder)
@@ -143,6 +146,8 @@ class ScriptComparer:
         if error is not None:
             self._log(f"{variant.name} {label} failed: {error}; its output is in {folder / LOG_FILE}")
             return error
+        if pattern is not None and len(logs.events) > 1 and not logs.find("print"):
+            self._log(f"{variant.name} {label}: {UNKNOWN_RANKS}")
         self._observe_ranks(logs)
         run = ScriptRun(
             repetition=repetition,

@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
 from statistics import mean
 from typing import Any
@@ -41,10 +42,13 @@ class RunLogs:
         """Return the values of the target's number that each rank has reported, without ranks that report none.
 
         Args:
-            printed: by `time()`, the values that the target's pattern found in the output of all ranks.
+            printed: by `time()`, the values that the target's pattern found in the output of all ranks; they count as
+                those of one rank, and only if no rank has seen its own.
         """
         if target.pattern is not None:
-            return [[(self._to_training_s(at), value) for at, value in printed]] if printed else []
+            if ranks := self.find("print"):
+                return [self._list_printed(rank, target) for rank in ranks]
+            return [[(_to_training_s(self.events.get(0, []), at), value) for at, value in printed]] if printed else []
         reports = [[event for event in events if event["event"] == "report"] for events in self.events.values()]
         values = [
             [(event["seconds"], event["values"][target.name]) for event in own if target.name in event["values"]]
@@ -52,13 +56,15 @@ class RunLogs:
         ]
         return [own for own in values if own]
 
-    def _to_training_s(self, at: float) -> float:
-        """Return how long rank 0 had trained at some `time()`."""
-        events = self.events.get(0, [])
-        began = next((event["time"] for event in events if event["event"] == "start"), at)
-        pauses = [event for event in events if event["event"] == "pause" and event["ended"] > began]
-        paused_s = sum(max(0.0, min(at, each["ended"]) - max(began, each["began"])) for each in pauses)
-        return float(max(0.0, at - began - paused_s))
+    def _list_printed(self, rank: int, target: Target) -> list[Sighting]:
+        """Return the worst value that a rank has printed after each step: it may print a line for every rank."""
+        prints = (event for event in self.events[rank] if event["event"] == "print")
+        steps = [list(events) for _, events in groupby(prints, key=lambda event: event["step"])]
+        clock = [event for event in self.events[rank] if event["event"] in ("start", "pause")]
+        return [
+            (_to_training_s(clock, events[-1]["time"]), target.choose_worst(event["value"] for event in events))
+            for events in steps
+        ]
 
     def list_names(self) -> list[str]:
         """Return the names of all numbers that were reported."""
@@ -82,6 +88,14 @@ def summarize_steps(ends: Sequence[Event]) -> dict[str, float]:
         "waited_s": mean(end["waited_s"] for end in ends),
         "step_bytes": max(end["bytes"] for end in ends),
     }
+
+
+def _to_training_s(events: Sequence[Event], at: float) -> float:
+    """Return how long the rank with these events had trained at some `time()`."""
+    began = next((event["time"] for event in events if event["event"] == "start"), at)
+    pauses = [event for event in events if event["event"] == "pause" and event["ended"] > began]
+    paused_s = sum(max(0.0, min(at, each["ended"]) - max(began, each["began"])) for each in pauses)
+    return float(max(0.0, at - began - paused_s))
 
 
 def _read_events(path: Path) -> list[Event]:

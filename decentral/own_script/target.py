@@ -3,9 +3,11 @@
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
+from math import isnan
 
 from decentral.config.strict_yaml import one_line
 from decentral.errors import ConfigError
+from decentral.wrapping.printed_values import find_value
 
 _FORM = re.compile(r"\s*([\w./ -]+?)\s*(<=|>=|=|<|>)\s*(\S+)\s*")
 _LOWER_IS_BETTER = re.compile(r"loss|err|perplexity|ppl|nll|mse|mae|rmse|fid|wer|cer|bpb|bpc", re.IGNORECASE)
@@ -50,17 +52,12 @@ class Target:
         return value >= self.value if self.is_least else value <= self.value
 
     def choose_worst(self, values: Iterable[float]) -> float:
-        """Return the worst of some values."""
-        return (min if self.is_least else max)(values)
+        """Return the worst of some values; NaN is worse than any number."""
+        return max(values, key=lambda value: (isnan(value), -value if self.is_least else value))
 
     def search(self, line: str) -> float | None:
         """Return the number in a line of the script's output, if there is one."""
-        if self.pattern is None or (found := self.pattern.search(line)) is None:
-            return None
-        try:
-            return float(found[1].rstrip("."))
-        except (TypeError, ValueError):
-            return None
+        return None if self.pattern is None else find_value(self.pattern, line)
 
     def __str__(self) -> str:
         return f"{self.name} {'≥' if self.is_least else '≤'} {self.value:g}"

@@ -1,11 +1,12 @@
 """Times the steps of a user's loop on one rank, for `decentral compare`, and ends the loop at a limit.
 
-A rank writes a line of JSON when its clock starts, for each `decentral.report`, for each pause and at the end. The
-clock starts after the first step, in which torch loads modules and ranks connect, and stands still while the averaged
-model is evaluated.
+A rank writes a line of JSON when its clock starts, for each `decentral.report` or printed value, for each pause and at
+the end. The clock starts after the first step, in which torch loads modules and ranks connect, and stands still while
+the averaged model is evaluated.
 """
 
 import json
+import re
 import sys
 from array import array
 from collections.abc import Iterator, Mapping
@@ -19,6 +20,7 @@ from typing import Any, TypeVar
 
 from decentral.launch.process_settings import count_cores
 from decentral.launch.world import World
+from decentral.wrapping.printed_values import watch_output
 
 T = TypeVar("T")
 
@@ -39,12 +41,14 @@ class Measurement:
         steps: the run ends after so many.
         seconds: the run ends after so many seconds of training.
         has_target: the run ends when `STOP_FILE` appears in the folder.
+        pattern: finds the target's value in a line that a rank prints.
     """
 
     folder: str
     steps: int | None = None
     seconds: float | None = None
     has_target: bool = False
+    pattern: str | None = None
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
@@ -69,7 +73,8 @@ class StepLog:
         self._rank, self._size = world.rank, world.size
         self._store, self._measurement = world.open_store("compare"), measurement
         self._folder = Path(measurement.folder)
-        self._file = _locate_log(world, measurement).open("w", encoding="utf-8")
+        self._path = _locate_log(world, measurement)
+        self._file = self._path.open("a", encoding="utf-8")
         self._began: float | None = None
         self._paused_s, self._pauses = 0.0, 0
         self._pause_began = 0.0
@@ -77,6 +82,8 @@ class StepLog:
         self._limit = measurement.steps or inf
         is_watched = measurement.seconds is not None or measurement.has_target
         self._next_look = 1 if is_watched else inf
+        if measurement.pattern is not None:
+            watch_output(re.compile(measurement.pattern), self._record_printed)
 
     @classmethod
     def open(cls, world: World, measurement: Measurement) -> "StepLog | None":
@@ -115,6 +122,10 @@ class StepLog:
     def report(self, values: Mapping[str, float]) -> None:
         """Record numbers of the user's own."""
         self._write(event="report", seconds=self.seconds, step=len(self._ends), values=values)
+
+    def _record_printed(self, value: float) -> None:
+        with self._path.open("a", encoding="utf-8") as file:  # a script may print after `decentral.shutdown`
+            file.write(json.dumps({"event": "print", "time": time(), "step": len(self._ends), "value": value}) + "\n")
 
     def end_step(self, waited_s: float, bytes_sent: int) -> None:
         """Record the end of a step.

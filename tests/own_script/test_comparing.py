@@ -1,6 +1,7 @@
 """`decentral compare`: which runs it makes, what it concludes from them, and what it says of mistakes."""
 
 import json
+import logging
 import os
 import re
 import subprocess
@@ -19,6 +20,7 @@ from decentral.own_script.statistics import build_notes
 from decentral.own_script.table import build_headline
 from decentral.own_script.target import Target
 from decentral.own_script.variants import Variant, parse_variant
+from decentral.wrapping.printed_values import watch_stream
 from tests.cli.conftest import Command, decentral  # noqa: F401
 
 STAND_IN = [sys.executable, str(Path(__file__).with_name("stand_in.py"))]
@@ -27,7 +29,7 @@ STAND_IN = [sys.executable, str(Path(__file__).with_name("stand_in.py"))]
 def compare(folder: Path, **options: Any) -> tuple[Any, list[str]]:
     """Run the stand-in, and return the document and the order of the runs."""
     lines: list[str] = []
-    comparer = ScriptComparer(Plan(STAND_IN, **options), folder, lines.append)
+    comparer = ScriptComparer(Plan(**{"command": STAND_IN} | options), folder, lines.append)
     comparer.run()
     return comparer.write(), [line.partition(":")[0].partition(" failed")[0] for line in lines]
 
@@ -110,6 +112,57 @@ def test_seconds_of_printed_values_leave_out_evaluations() -> None:
     target = Target.parse("acc=0.9", "acc: ([0-9.]+)")
     printed = [(105.0, 0.1), (130.0, 0.2), (142.0, 0.95)]
     assert RunLogs({0: events}).list_values(target, printed) == [[(5.0, 0.1), (10.0, 0.2), (12.0, 0.95)]]
+
+
+def print_events(*values: tuple[int, float]) -> list[dict[str, object]]:
+    """Return the events of a rank that has printed these values after these steps, of one second each."""
+    prints = [{"event": "print", "time": float(step), "step": step, "value": value} for step, value in values]
+    return [{"event": "start", "time": 0.0}, *prints]
+
+
+def test_the_last_rank_that_prints_decides() -> None:
+    """A run was timed by its best rank: the lines of all ranks were read as those of one."""
+    target, mixed = Target.parse("loss=0.3", "loss: (.*)"), [(1.0, 0.1)]
+    fast, slow, never = print_events((1, 0.1)), print_events((1, 0.9), (5, 0.2)), print_events((1, 0.9))
+    for_all = print_events((1, 0.1), (1, 0.9), (2, 0.1), (2, float("nan")), (3, 0.2), (3, 0.1))
+    for ranks, arrival in [([fast, slow], 5.0), ([fast, never], None), ([fast, []], 1.0), ([for_all, []], 3.0)]:
+        assert find_arrival(RunLogs(dict(enumerate(ranks))).list_values(target, mixed), target) == arrival
+
+
+def test_a_rank_finds_what_it_prints_and_logs(tmp_path: Path) -> None:
+    values: list[float] = []
+    with (tmp_path / "output").open("w") as stream:
+        handler = logging.StreamHandler(stream)
+        watch_stream(stream, re.compile("acc: ([0-9.]+)"), values.append)
+        print("acc:", 0.5, file=stream)
+        handler.emit(logging.makeLogRecord({"msg": "acc: 0.75."}))
+        stream.write("acc: 0.8\racc: 0.9")
+        stream.write("5\n")
+    assert values == [0.5, 0.75, 0.8, 0.95]
+    assert (tmp_path / "output").read_text() == "acc: 0.5\nacc: 0.75.\nacc: 0.8\nacc: 0.95\n"
+
+
+PRINTING_SCRIPT = """
+import torch, decentral
+decentral.init()
+model = torch.nn.Linear(1, 1)
+model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), lr=0.01))
+for step in range(20):
+    model(torch.ones(4, 1)).sum().backward()
+    optimizer.step()
+    print("acc:", 0.95 if decentral.rank() == 0 else 0.5)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_a_printed_value_that_one_rank_never_reaches_is_not_reached(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(PRINTING_SCRIPT)
+    command = ["torchrun", "--standalone", "--nproc-per-node", "2", str(tmp_path / "train.py")]
+    target, variants = Target.parse("acc=0.9", "acc: ([0-9.]+)"), [parse_variant("script")]
+    found, _ = compare(tmp_path / "run", command=command, target=target, variants=variants, repetitions=1)
+    (run,) = found.variants[0].runs
+    assert (run.arrived_s, run.last_value) == (None, 0.5)
 
 
 def test_the_last_rank_decides_when_the_target_is_reached() -> None:
