@@ -1,12 +1,14 @@
 """Errors that a user can fix, each with an exit code and one line: what was found, what is required, what to do."""
 
-from collections.abc import Iterable
-from difflib import SequenceMatcher, get_close_matches
+from collections.abc import Collection, Iterable
+from difflib import SequenceMatcher
 
-from decentral.synonyms import SYNONYMS, simplify_name
+from decentral.synonyms import MISSING, SHORT_OPTIMIZERS, SYNONYMS, simplify_name
 
 MIN_SIMILAR = 3
 """Least length of a synonym for which a similar name is taken."""
+MIN_TWO_TYPOS = 9
+"""Least length of a name that is recognized with two typos."""
 INTERRUPTED = 130
 """Exit code of a command that was interrupted by Ctrl-C."""
 
@@ -104,10 +106,14 @@ class Notice(UserWarning):
     """Information about how an input was read: issued by `warnings.warn` and printed as a plain line, not an error."""
 
 
-def suggest_name(name: str, known: Iterable[str]) -> str:
-    """Return `; did you mean 'degree'?` if a known name is similar or its synonym, else the list of known names.
+def suggest_name(name: str, known: Iterable[str], *, loosely: bool = False) -> str:
+    """Return `; did you mean 'ring'?` for a synonym or a typo of a known name, else the list of known names.
 
-    Names that differ only in case, punctuation or accents are the same.
+    Names that differ only in case, punctuation or accents are the same. A well-known name of something that this
+    package lacks is said to be missing.
+
+    Args:
+        loosely: take any similar name, as for keys. Similar names of methods mean other things: `median` and `mean`.
     """
     known = sorted(known)
     own = {simplify_name(each): each for each in reversed(known)}
@@ -117,12 +123,51 @@ def suggest_name(name: str, known: Iterable[str]) -> str:
             meanings = {simplify_name(synonym): meaning for synonym in synonyms} | meanings
             if name.casefold() in map(str.casefold, synonyms):  # only a dash tells D-PSGD from DP-SGD
                 meanings[simplify_name(name)] = meaning
+    missing = _list_missing(known)
     plain = simplify_name(name)
-    # Short synonyms are similar to many words.
-    candidates = [each for each in meanings if len(each) >= MIN_SIMILAR or each in own]
-    close = [plain] if plain in meanings else get_close_matches(plain, candidates, n=len(meanings) or 1, cutoff=0.6)
-    if close:
-        closest = max(close, key=lambda each: (SequenceMatcher(None, each, plain).ratio(), each in own))
-        meant, _, option = meanings[closest].partition(" ")
+    if plain not in meanings and plain not in missing:
+        # Short synonyms are similar to many words.
+        candidates = [each for each in (*meanings, *missing) if len(each) >= MIN_SIMILAR or each in own]
+        ratios = {each: SequenceMatcher(None, each, plain).ratio() for each in candidates}
+        close = [each for each in candidates if (ratios[each] >= 0.6 if loosely else _is_typo(plain, each))]
+        plain = max(_complete(plain, own) or close, key=lambda each: (ratios[each], each in own, each), default=plain)
+    if plain in meanings:
+        meant, _, option = meanings[plain].partition(" ")
         return f"; did you mean {meant!r}{option and ' '}{option}?"
+    if plain in missing:
+        return "; decentral does not have {}, and the nearest of its kind is {!r}".format(*missing[plain])
     return f"; known: {', '.join(known)}" if known else ""
+
+
+def _list_missing(known: Collection[str]) -> dict[str, tuple[str, str]]:
+    """Return, by simplified name, each missing thing of the kind of the known names, and the nearest of these."""
+    short_names = {path: name for name, path in SHORT_OPTIMIZERS.items()}
+    return {
+        simplify_name(name): (name, spelling)
+        for nearest, names in MISSING.items()
+        for spelling in (nearest, short_names.get(nearest), nearest.rpartition(".")[2])
+        if spelling is not None and spelling in known
+        for name in names
+    }
+
+
+def _is_typo(typed: str, name: str) -> bool:
+    """Return whether one letter is wrong, extra, left out or swapped with the next; or two, in a long name."""
+    return _is_within_edits(typed, name, 2 if min(len(typed), len(name)) >= MIN_TWO_TYPOS else 1)
+
+
+def _is_within_edits(first: str, second: str, edits: int) -> bool:
+    while first and first[:1] == second[:1]:
+        first, second = first[1:], second[1:]
+    if first == second or not edits:
+        return first == second
+    rests = [(first[1:], second[1:]), (first[1:], second), (first, second[1:])]
+    if first[:2] == second[:2][::-1]:
+        rests.append((first[2:], second[2:]))
+    return any(_is_within_edits(*rest, edits - 1) for rest in rests)
+
+
+def _complete(beginning: str, names: Iterable[str]) -> list[str]:
+    """Return the name that begins so, if there is only one."""
+    completions = [name for name in names if len(beginning) > MIN_SIMILAR and name.startswith(beginning)]
+    return completions if len(completions) == 1 else []

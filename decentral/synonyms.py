@@ -46,10 +46,18 @@ SYNONYMS: dict[str, tuple[str, ...]] = {
     "trust-distillation": ("Prediction consensus", "Trust-weighted distillation"),
     "feddf": ("Ensemble distillation",),
     "robust with of: dsgd and aggregation: clipping": ("ClippedGossip", "SCClip"),
+    "robust with of: dsgd and aggregation: median": ("Median", "Coordinate-wise median"),
+    "robust with of: dsgd and aggregation: trimmed-mean": ("Trimmed mean",),
+    "robust with of: dsgd and aggregation: geometric-median": ("Geometric median", "RFA"),
+    "robust with of: dsgd and aggregation: krum": ("Krum",),
+    "robust with of: dsgd and aggregation: multi-krum": ("Multi-Krum",),
     "nearest-neighbors": ("NNA",),
-    "trimmed-mean": ("CWTM",),
+    "clipping": ("ClippedGossip", "SCClip", "Self-centered clipping"),
+    "median": ("CWMed", "CM", "CoMed", "Coordinate-wise median", "Coordinate median"),
+    "trimmed-mean": ("CWTM", "TrMean", "Coordinate-wise trimmed mean"),
+    "mean": ("Average", "FedAvg"),
     "trimmed-mean and bucket_size: 2": ("Bucketing",),
-    "geometric-median": ("RFA",),
+    "geometric-median": ("RFA", "GM", "GeoMed"),
     "foe": ("IPM",),
     "fedavg": ("Local SGD", "Federated averaging", "PR-SGD"),
     "diff2 with restart_every: 1": ("DP-GD",),
@@ -117,7 +125,6 @@ SYNONYMS: dict[str, tuple[str, ...]] = {
     "linear": ("Logistic regression", "Softmax regression"),
     "mlp": ("Multilayer perceptron", "Fully connected"),
     "cnn": ("ConvNet", "Convolutional"),
-    "gru": ("RNN", "LSTM"),
     "gpt": ("Transformer",),
     # optimizers
     "torch.optim.SGD": ("SGD", "Momentum", "Nesterov", "Heavy ball"),
@@ -143,6 +150,45 @@ SYNONYMS: dict[str, tuple[str, ...]] = {
     "decentral.optim.AdaGradNorm": ("AdaGrad-Norm",),
 }
 """The literature's names by those of this package. A method, a graph and a compressor may share one."""
+
+MISSING: dict[str, tuple[str, ...]] = {
+    # methods
+    "fedavg": ("FedProx", "FedNova", "FedBN", "FedPer", "FedRep", "FedSGD", "FedMix", "FedLC", "MOON", "Ditto"),
+    "diloco": ("FedAvgM", "FedOpt", "Streaming DiLoCo"),
+    "mime-lite": ("FedAdam", "FedYogi", "FedAdagrad", "FedAMS", "FedCM"),
+    "fedspeed": ("FedDyn", "FedADMM", "FedPD", "FedSAM"),
+    "scaffold": ("FedDANE", "FedLin", "FedDC", "ProxSkip", "Scaffnew"),
+    "feddf": ("FedMD", "FedKD", "FedGen", "FedProto"),
+    "dp-sgd": ("DP-FedAvg", "DP-Adam", "DP-FTRL"),
+    "exact-diffusion": ("EXTRA",),
+    "gradient-tracking": ("Push-Pull", "Push-DIGing", "K-GT", "GT-SAGA", "GT-SVRG"),
+    "qg-dadam": ("DAdam",),
+    "async-sgd": ("Hogwild", "Downpour", "EASGD", "SSP"),
+    "diana": ("ADIANA", "MARINA", "DASHA"),
+    "ef21": ("EF21-P",),
+    "ef14": ("DGC", "1-bit Adam", "DoubleSqueeze"),
+    "sparseloco": ("DeMo",),
+    "robust": ("Bulyan", "BRIDGE", "ByRDiE", "FLTrust"),
+    # aggregation rules and attacks
+    "multi-krum": ("Bulyan", "MDA", "Minimum diameter averaging", "Brute"),
+    "clipping": ("Centered clipping", "CClip", "Norm clipping", "ARC"),
+    "trimmed-mean": ("MeaMed", "Phocas", "Winsorized mean"),
+    "geometric-median": ("Medoid", "Median of means"),
+    "nearest-neighbors": ("NNM", "Nearest-neighbor mixing", "IOS", "FABA", "CGE", "FLTrust", "Zeno"),
+    "alie": ("Min-Max", "Min-Sum"),
+    # compressors, models and data
+    "qsgd": ("int4", "int2", "fp8", "fp4", "NF4"),
+    "gru": ("RNN", "LSTM"),
+    "cnn": ("LeNet", "AlexNet", "VGG", "ResNet", "ResNet-18", "ResNet-20", "ResNet-50", "MobileNet"),
+    "gpt": ("GPT-2", "BERT", "Llama"),
+    "mnist": ("KMNIST", "QMNIST"),
+    # optimizers
+    "torch.optim.AdamW": ("LAMB", "AdamP", "Adan", "Yogi", "AdaBound"),
+    "torch.optim.SGD": ("LARS", "SGDW", "SGDP", "SAM"),
+    "decentral.optim.RotationalLion": ("Lion",),
+    "decentral.optim.Muon": ("Shampoo", "SOAP", "Dion"),
+}
+"""Well-known names of what this package lacks, by the nearest thing of their kind that it has."""
 
 OPTIMIZERS = [name for name in SYNONYMS if "." in name.partition(" ")[0]]
 """The optimizers above, by their import paths."""

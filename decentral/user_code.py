@@ -111,7 +111,9 @@ def get_function(module: ModuleType, name: str, at: KeyPath) -> Callable[..., An
         own = [key for key, value in public.items() if getattr(value, "__module__", None) == module.__name__]
         if function is not None:
             raise ConfigError(f"{module.__name__}:{name} is {_describe_type(function)}; a function is required", at)
-        raise ConfigError(f"{module.__name__} has no function {name!r}{suggest_name(name, own or public)}", at)
+        raise ConfigError(
+            f"{module.__name__} has no function {name!r}{suggest_name(name, own or public, loosely=True)}", at
+        )
     return function  # type: ignore[no-any-return]
 
 
@@ -137,7 +139,8 @@ def validate_options(
         fields[f"option_{number}"] = (Any if unannotated else parameter.annotation, Field(default, alias=key))
     for key in options:
         if key not in parameters:
-            raise ConfigError(f"unknown key{suggest_name(key, parameters) or '; it takes no options'}", (*at, key))
+            hint = suggest_name(key, parameters, loosely=True) or "; it takes no options"
+            raise ConfigError(f"unknown key{hint}", (*at, key))
     model = create_model("Options", __config__=ConfigDict(arbitrary_types_allowed=True), **fields)
     try:
         checked = model.model_validate(dict(options))

@@ -8,7 +8,7 @@ from decentral.config import Experiment
 from decentral.config.faults import _SchemaEntry
 from decentral.errors import suggest_name
 from decentral.registry import METHODS
-from decentral.synonyms import OPTIMIZERS, SYNONYMS, simplify_name
+from decentral.synonyms import MISSING, OPTIMIZERS, SHORT_OPTIMIZERS, SYNONYMS, simplify_name
 from decentral.topology.gallery import list_names
 
 METHOD_NAMES = [name for name in METHODS if name != "consensus-control"]
@@ -90,3 +90,33 @@ def test_case_and_punctuation_never_lead_to_another_name(known: list[str]) -> No
 def test_a_name_unlike_all_gets_the_list() -> None:
     assert suggest_name("zzz", ["b", "a"]) == "; known: a, b"
     assert suggest_name("zzz", []) == ""
+
+
+RULES = ["mean", "median", "trimmed-mean", "geometric-median", "krum", "multi-krum", "clipping", "nearest-neighbors"]
+
+
+def test_what_is_missing_is_missing_and_its_nearest_exists() -> None:
+    known = {*collect_names(_SchemaEntry.of(Experiment)), *OPTIMIZERS}
+    assert MISSING.keys() <= known
+    for nearest, names in MISSING.items():
+        kind = next((kind for kind in (METHODS, OPTIMIZERS, RULES) if nearest in kind), [nearest])
+        for name in names:
+            expected = f"; decentral does not have {name}, and the nearest of its kind is {nearest!r}"
+            assert suggest_name(name.lower(), kind) == expected
+
+
+def test_a_hint_does_not_lead_to_a_similar_name_of_another_meaning() -> None:
+    """`median` was pointed to `mean`, which has no defense, and `fedprox` to `fedfix`: similar letters sufficed."""
+    for name in ("fedprox", "fedadam", "fedyogi", "fednova", "feddyn", "fedavgm", "fedprx"):
+        assert "decentral does not have Fed" in suggest_name(name, METHODS)
+    for name in ("fedfa", "fedbabu", "fedexp", "d-admm", "dp-dsgd", "gossipgrad", "swarm-sgd"):
+        assert suggest_name(name, METHODS).startswith("; known: "), name
+    assert suggest_name("median", ["mean", "krum"]) == "; known: krum, mean"
+    assert suggest_name("lion", SHORT_OPTIMIZERS).endswith("the nearest of its kind is 'rotational-lion'")
+    assert suggest_name("median", METHODS) == "; did you mean 'robust' with of: dsgd and aggregation: median?"
+
+
+def test_typos_and_beginnings_are_recognized() -> None:
+    for typed, meant in {"medain": "median", "trimed-maen": "trimmed-mean", "clip": "clipping"}.items():
+        assert suggest_name(typed, RULES) == f"; did you mean {meant!r}?"
+    assert suggest_name("eval_every", ["evaluate_every"], loosely=True) == "; did you mean 'evaluate_every'?"

@@ -168,7 +168,7 @@ def _to_fault(details: ErrorDetails, folder: Path) -> Fault:
     if details["type"] == "extra_forbidden":
         *above, key = details["loc"]
         path, entry = _resolve_location(tuple(above))
-        return Fault((*path, key), f"unknown key{suggest_name(str(key), entry.fields)}", unknown_key=True)
+        return Fault((*path, key), f"unknown key{suggest_name(str(key), entry.fields, loosely=True)}", unknown_key=True)
     path, entry = _resolve_location(details["loc"])
     if isinstance(found, dict) and (fault := _find_misspelled_name(found, path)):
         return fault
@@ -193,7 +193,7 @@ def _suggest_text(found: str, path: KeyPath, pattern: str | None) -> str:
     if re.search(pattern, found.lower()):
         return f"; did you mean {found.lower()!r}?"
     hint = suggest_name(found, OPTIMIZERS) if path[-2:] == ("optimizer", "name") else ""
-    return hint if hint.endswith("?") else ""
+    return "" if hint.startswith("; known") else hint
 
 
 def _to_own_code(name: str) -> str:
@@ -217,7 +217,7 @@ def _find_misspelled_name(section: dict[str, Any], path: KeyPath) -> Fault | Non
     if "name" in section or path == ():
         return None
     for key in section:
-        if (hint := suggest_name(key, ["name"])).endswith("?"):
+        if (hint := suggest_name(key, ["name"], loosely=True)).endswith("?"):
             above = path[:-1] if path[-1] == "name" else path
             return Fault((*above, key), f"unknown key{hint}", unknown_key=True)
     return None
@@ -235,4 +235,4 @@ def _describe_name_problem(section: dict[str, Any], entry: _SchemaEntry, folder:
     if DATA_FOLDER in entry.members and (folder / name).is_dir():
         return f"unknown name {format_value(name)}; to read the folder, write ./{name}"
     hint = suggest_name(name, entry.choices)
-    return f"unknown name {format_value(name)}{hint}{'' if hint.endswith('?') else entry.own_code_hint}"
+    return f"unknown name {format_value(name)}{hint}{entry.own_code_hint if hint.startswith('; known') else ''}"

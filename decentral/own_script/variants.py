@@ -66,7 +66,7 @@ def _to_variables(value: Any) -> dict[str, str]:
         raise ConfigError("found nothing; required: an algorithm, or a mapping with algorithm, topology or lr")
     for key, each in value.items():
         if key not in KEYS:
-            raise ConfigError(f"{key}: unknown key{suggest_name(key, KEYS)}")
+            raise ConfigError(f"{key}: unknown key{suggest_name(key, KEYS, loosely=True)}")
         _CHECKS[key](each)
     return {KEYS[key]: _format(each) for key, each in value.items()}
 

@@ -27,6 +27,8 @@ def aggregate(rule: Mapping[str, Any], V: Matrix, x: Matrix, w: Matrix, random: 
         squares = ((V[:, None] - V) ** 2).sum(axis=2)
         scores = [np.sort(np.delete(squares[j], j))[: len(V) - f - 2].sum() for j in range(len(V))]
         return V[np.argsort(scores, kind="stable")[: 1 if name == "krum" else len(V) - f]].mean(axis=0)
+    if name == "median":
+        return np.asarray(np.median(V, axis=0))
     z = np.sort(V, axis=0)[f : len(V) - f].mean(axis=0)
     for _ in range(4 if name == "geometric-median" else 0):
         z = np.average(V, axis=0, weights=1 / np.maximum(np.linalg.norm(V - z, axis=1), 1e-12))

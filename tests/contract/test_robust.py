@@ -1,5 +1,6 @@
 """The battery of robust aggregation: rules and attacks against their equations, identities, and equal bits on ranks."""
 
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,7 @@ from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.runs import Run, play, same, sgd, simulate
 from tests.contract.test_algorithms import dry
 
-NAMES = ("nearest-neighbors", "clipping", "trimmed-mean", "geometric-median", "krum", "multi-krum")
+NAMES = ("nearest-neighbors", "clipping", "trimmed-mean", "geometric-median", "krum", "multi-krum", "median")
 RULES: list[dict[str, Any]] = [{"name": name} for name in NAMES]
 BUCKETED = [{"name": name, "bucket_size": 2} for name in NAMES[2:]]
 ATTACKS = ("sign-flip", "alie", "foe", "mimic", "dissensus", "nan", "noise")
@@ -184,7 +185,7 @@ def test_ranks_give_the_same_bits(wire: str) -> None:
     starts = torch.from_numpy(problem.starts()).float()
     algorithms = [
         robust(rule, {"name": name, "nodes": [1]}, OVERLAPPED if index % 2 else "qg-dsgdm")
-        for index, (rule, name) in enumerate(zip([*RULES, BUCKETED[0]], ATTACKS, strict=True))
+        for index, (rule, name) in enumerate(zip([*RULES, BUCKETED[0]], cycle(ATTACKS)))
     ]
 
     def work(world: World) -> list[Run]:

@@ -5,16 +5,17 @@ Node i has m vectors, its own x_i among them. Each rule computes the change x_i+
     nearest-neighbors   the mean of the m - f shortest d_j
     clipping            sum_j w_ij d_j min(1, tau / ||d_j||)
     trimmed-mean        in each coordinate, the mean without the f smallest and the f largest numbers
+    median              in each coordinate, the middle number, or the mean of the two middle ones
     geometric-median    argmin_z sum_j ||z - d_j||, by Weiszfeld's iteration
     krum                the d_j of least score: the sum of squared distances to its m - f - 2 nearest others
     multi-krum          the mean of the m - f of least score
 
-With bucketing, the last four see the means of random groups of vectors. A d_j without a finite length is a lie for
+With bucketing, the last five see the means of random groups of vectors. A d_j without a finite length is a lie for
 sure: it is left out first, and m and f are smaller by one. Of equal candidates, the lower node is taken.
 
 References: Farhadkhani et al. 2023 (nearest neighbors) and He, Karimireddy and Jaggi 2022 (clipping), as in the
-authors' code. From memory, not compared with the papers: Yin et al. 2018 (trimmed mean), Pillutla, Kakade and Harchaoui
-2022 (geometric median), Blanchard et al. 2017 (Krum), Karimireddy, He and Jaggi 2022 (bucketing).
+authors' code. From memory, not compared with the papers: Yin et al. 2018 (trimmed mean, median), Pillutla, Kakade and
+Harchaoui 2022 (geometric median), Blanchard et al. 2017 (Krum), Karimireddy, He and Jaggi 2022 (bucketing).
 """
 
 import math
@@ -167,6 +168,15 @@ class TrimmedMean(SymmetricRule):
         return _trim(rows, f)
 
 
+class CoordinateMedian(SymmetricRule):
+    """Coordinate-wise median: the middle value of each parameter, or the mean of the two middle ones."""
+
+    name: Literal["median"]
+
+    def _find_center(self, rows: Tensor, f: int) -> Tensor:  # noqa: ARG002
+        return _trim(rows, (len(rows) - 1) // 2)  # torch.median would take the lower of two, and drift downwards
+
+
 class GeometricMedian(SymmetricRule):
     """Geometric median: the point with the least sum of distances to the models."""
 
@@ -232,6 +242,7 @@ RuleSection = Annotated[
     Annotated[NearestNeighbors, Tag("nearest-neighbors")]
     | Annotated[SelfCenteredClipping, Tag("clipping")]
     | Annotated[TrimmedMean, Tag("trimmed-mean")]
+    | Annotated[CoordinateMedian, Tag("median")]
     | Annotated[GeometricMedian, Tag("geometric-median")]
     | Annotated[Krum, Tag("krum")]
     | Annotated[MultiKrum, Tag("multi-krum")]
