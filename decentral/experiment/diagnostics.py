@@ -21,7 +21,6 @@ from statistics import fmean, median, pstdev
 
 import torch
 from torch import Tensor, nn
-from torch.nn.utils import parameters_to_vector
 
 from decentral.interface.local_problem import LossFunction
 from decentral.results.comparison import NodeSpread
@@ -54,7 +53,7 @@ def compute_gradient(module: nn.Module, loss: LossFunction, inputs: Tensor, targ
     with torch.backends.cudnn.flags(enabled=False) if inputs.is_cuda else nullcontext():
         found = torch.autograd.grad(loss(module(inputs), targets), parameters, materialize_grads=True)
     module.train(was_training)
-    return parameters_to_vector(found)
+    return torch.cat([part.reshape(-1) for part in found])
 
 
 def squared_norm(x: Tensor) -> float:

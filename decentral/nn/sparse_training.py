@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from decentral.nn.sparsity import Sparsity, Weights
+from decentral.optim.state import match_strides
 
 
 class SparseTraining:
@@ -91,6 +92,7 @@ class SparseTraining:
     def _use(self, values: Weights) -> Iterator[None]:
         """Point the parameters at other memory: neighbors may be reading that of the dense weights."""
         dense = {name: self._weights[name].data for name in values}
+        values = {name: match_strides(value, dense[name]) for name, value in values.items()}
         self._point_at(values)
         self._is_substituted = True
         try:

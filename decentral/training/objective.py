@@ -32,7 +32,7 @@ def build_layout(module: nn.Module) -> Layout:
 
 def flat_parameters(module: nn.Module) -> Tensor:
     """Copy the trainable parameters to a vector `(d,)`, in the layout's order."""
-    return nn.utils.parameters_to_vector(p for p in module.parameters() if p.requires_grad).detach()
+    return torch.cat([parameter.detach().reshape(-1) for parameter in module.parameters() if parameter.requires_grad])
 
 
 class Objective:
@@ -130,7 +130,7 @@ class Objective:
         gradient, blocks = self._allocate_gradient(at) if is_extra else self._next_gradient(at)
         gradient.zero_()
         for parameter, block in zip(self._parameters, blocks, strict=True):
-            parameter.grad = block
+            parameter.grad = block if parameter.is_contiguous() else None  # autograd makes one with the same strides
         # Dropout draws from torch's global generator, which other nodes use too: seed it by this node and batch.
         with GLOBAL_GENERATOR_LOCK:  # another node may initialize its model
             seed_generators(at.device, batch.seed)
@@ -140,6 +140,9 @@ class Objective:
             self._precision.run_backward(value if penalty is None else value + penalty)
         except Exception as error:
             raise ConfigError(f"the model failed in training: {describe_error(error)}") from error
+        for parameter, block in zip(self._parameters, blocks, strict=True):
+            if parameter.grad is not None and not parameter.is_contiguous():
+                block.add_(parameter.grad)
         self._precision.unscale_([gradient])
         for name, buffer in module.named_buffers() if statistics else ():  # the forward pass may have replaced one
             if name in statistics and buffer.shape == statistics[name].shape:  # not a cache that has grown

@@ -1,6 +1,6 @@
-"""Module parameters that hold the values of a flat vector: as views of it, or as copies where views would be slow."""
+"""Module parameters that hold the values of a flat vector: as views of it, or as copies where views will not do."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -32,7 +32,9 @@ class ParameterCopies:
 class ParameterViews:
     """Parameters that hold the values of `vector: (d,)`; it is None while they have values of their own.
 
-    On an accelerator, a parameter whose block does not begin at a multiple of `ALIGNMENT` is a copy of it.
+    Parameters keep their strides, and a block always has its numbers in row-major order. So a parameter with another
+    order, such as `channels_last`, is a copy of its block. On an accelerator, so is one whose block does not begin at a
+    multiple of `ALIGNMENT`.
 
     Args:
         separate: give each parameter a storage of its own, which ends with it. torch saves whole storages, and
@@ -44,18 +46,18 @@ class ParameterViews:
         self._build_view = _build_separate_view if separate else _build_view
         self.vector: Tensor | None = None
         self._address = 0
+        self._strides = [_find_dense_strides(parameter) for parameter in parameters]
         self._copied: dict[int, Tensor] = {}  # by the parameter's position in the layout
         self._copies: ParameterCopies | None = None
 
     def point_at(self, vector: Tensor) -> None:
         """Make the parameters hold the values of `vector: (d,)`. Call it again once the vector has changed."""
         if self.vector is None:
-            self._choose_copies(vector)
+            self._choose_copies(vector, range(len(self._layout)))
         # Compare the address too: mixing moves a vector to other memory.
         if vector is not self.vector or vector.data_ptr() != self._address:
-            for position, (parameter, block) in enumerate(zip(self._parameters, self._layout, strict=True)):
-                copy = self._copied.get(position)
-                parameter.data = self._build_view(vector, block) if copy is None else copy
+            for position, parameter in enumerate(self._parameters):
+                parameter.data = self._find_memory(vector, position)
             self.vector, self._address = vector, vector.data_ptr()
         if self._copies is not None:
             self._copies.write(vector)
@@ -63,11 +65,13 @@ class ParameterViews:
     def read(self) -> None:
         """Bring the vector up to date after a change of the parameters."""
         if self._copies is not None and self.vector is not None:
-            self._copies.read(self.vector)
+            self._copies.read(self.vector.data)  # which keeps the vector's version, as a write to a view does
 
     @torch.no_grad()
     def adopt_moved(self) -> str | None:
         """Copy the values of parameters that were given other memory since the last `point_at`, and point them back.
+
+        They keep the strides that they were given.
 
         Returns:
             The name of one that cannot be copied, as it has another dtype, device or shape; None if there is none.
@@ -82,30 +86,43 @@ class ParameterViews:
             kind = parameter.dtype, parameter.device.type, tuple(parameter.shape)
             if kind != (vector.dtype, vector.device.type, block.shape):
                 return block.name
-            own = self._build_view(vector, block) if copy is None else copy
-            parameter.data = own.copy_(parameter.data)
+            if (strides := _find_dense_strides(parameter)) != self._strides[position]:
+                self._strides[position] = strides
+                self._choose_copies(vector, [position])
+            parameter.data = self._find_memory(vector, position).copy_(parameter.data)
         return None
 
-    def _choose_copies(self, vector: Tensor) -> None:
-        if not needs_alignment(vector.device):
-            return
-        chosen = {
-            position: block
-            for position, block in enumerate(self._layout)
-            if block.start * vector.element_size() % ALIGNMENT
-        }
-        if chosen:
-            self._copied = {position: block.of(vector).clone() for position, block in chosen.items()}
-            self._copies = ParameterCopies(list(self._copied.values()), list(chosen.values()))
+    def _find_memory(self, vector: Tensor, position: int) -> Tensor:
+        copy = self._copied.get(position)
+        return self._build_view(vector, self._layout[position], self._strides[position]) if copy is None else copy
+
+    def _choose_copies(self, vector: Tensor, positions: Iterable[int]) -> None:
+        """Give memory of their own to those of these parameters that cannot be views."""
+        for position in positions:
+            block, strides = self._layout[position], self._strides[position]
+            is_misaligned = needs_alignment(vector.device) and block.start * vector.element_size() % ALIGNMENT
+            if is_misaligned or not _build_view(vector, block, strides).is_contiguous():
+                self._copied[position] = vector.new_empty_strided(block.shape, strides)
+            else:
+                self._copied.pop(position, None)
+        blocks = [self._layout[position] for position in self._copied]
+        self._copies = ParameterCopies(list(self._copied.values()), blocks) if blocks else None
 
 
-def _build_view(vector: Tensor, block: Block) -> Tensor:
-    return block.of(vector)
+def _find_dense_strides(parameter: Tensor) -> tuple[int, ...]:
+    """Return the parameter's strides, without gaps or overlaps."""
+    return torch.empty_like(parameter).stride()
 
 
-def _build_separate_view(vector: Tensor, block: Block) -> Tensor:
+def _build_view(vector: Tensor, block: Block, strides: tuple[int, ...]) -> Tensor:
+    # Strides count even where the order is the same: by those of a 1x1 kernel, torch chooses the format of the output.
+    view = block.of(vector)
+    return view.as_strided(block.shape, strides) if view.is_contiguous() else view
+
+
+def _build_separate_view(vector: Tensor, block: Block, strides: tuple[int, ...]) -> Tensor:
     """Return the block's memory as a tensor with a storage that has only this memory, and keeps the vector's alive."""
     size, numbers = vector.element_size(), torch.Size(block.shape).numel()
     start = (vector.storage_offset() + block.start) * size
     storage = vector.untyped_storage()[start : start + numbers * size]
-    return vector.new_empty(0).set_(storage, 0, block.shape)  # type: ignore[call-overload, no-any-return]
+    return vector.new_empty(0).set_(storage, 0, block.shape, strides)  # type: ignore[call-overload, no-any-return]

@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from decentral.errors import ConfigError
 from decentral.interface.peer import Block
+from decentral.optim.state import match_state_strides, match_strides
 from decentral.training.parameter_views import ParameterViews
 from decentral.training.shards import get_shard, is_sharded, wrap_shard
 from decentral.wrapping.sharded_model import ShardCopies
@@ -55,6 +56,10 @@ class FlatModel:
             else ParameterViews(self.parameters, self.layout, separate=True)
         )
         self.point_at(self.x)
+        self._strides: list[tuple[int, ...]] = []
+        self._follow_strides()
+        # A saved state has the strides of the run that saved it.
+        optimizer.register_load_state_dict_post_hook(match_state_strides)
         self._owned_parameters = [
             (owner, name, parameter)
             for owner in module.modules()
@@ -109,7 +114,7 @@ class FlatModel:
 
     @contextmanager
     def use_gradient(self, gradient: Tensor, absent: bool, whole: bool = False) -> Iterator[None]:
-        """Make the parameters' gradients views of `gradient: (d,)` within the context.
+        """Make the parameters' gradients hold the values of `gradient: (d,)` within the context.
 
         A parameter without a gradient in the user's loss gets none either, unless its block of `gradient` is nonzero.
 
@@ -121,7 +126,7 @@ class FlatModel:
         for parameter, block, used in zip(self.parameters, self.layout, own, strict=True):
             given = block.of(gradient)
             unused = not whole and (absent or used is None) and not given.any()
-            parameter.grad = None if unused else wrap_shard(given, parameter)
+            parameter.grad = None if unused else wrap_shard(match_strides(given, get_shard(parameter)), parameter)
         try:
             yield
         finally:
@@ -149,6 +154,13 @@ class FlatModel:
                 f"parameter {moved} has another dtype, device or shape since decentral.wrap, by model.to() or .half(); "
                 "convert and move the model before it is wrapped, and the optimizer made"
             )
+        self._follow_strides()
+
+    def _follow_strides(self) -> None:
+        """Give the optimizer's state the parameters' strides, if these have changed, as by `to(memory_format=...)`."""
+        if (strides := [parameter.stride() for parameter in self.parameters]) != self._strides:
+            self._strides = strides
+            match_state_strides(self._optimizer)
 
     def _check_layers(self) -> None:
         """Raise ConfigError if a layer was replaced, unless the new one holds the same parameters."""

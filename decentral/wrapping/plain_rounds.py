@@ -12,6 +12,7 @@ from decentral.drivers.rank import RankDriver
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import State
 from decentral.launch.step_counts import StepCounts
+from decentral.optim.state import match_strides
 from decentral.training.ddp_communication import WARM_UP, DDPCommunication
 from decentral.wrapping.ddp_reducer import DDPReducer
 from decentral.wrapping.first_gradient import NO_GRADIENT
@@ -106,6 +107,7 @@ class PlainRounds(RoundProgress):
             if self.round & (self.round - 1) == 0:
                 self._model.check_unchanged()
             self._is_running = True
+            self.state.gradients = list(map(match_strides, self.state.gradients, self._model.parameters))  # if loaded
             for parameter, gradient in zip(self._model.parameters, self.state.gradients, strict=False):
                 parameter.grad = gradient
         self.see_forward()

@@ -154,6 +154,7 @@ class RoundRunner(RoundProgress):
             skip: True if the gradients overflowed under GradScaler: the node communicates, but ignores its gradient.
         """
         assert self._pending_gradient is not None
+        self._model.read_parameters()  # the forward pass may have changed them, as by a limit on their norm
         gradient = self._next_gradient()
         if skip:
             gradient.zero_()
@@ -185,6 +186,8 @@ class RoundRunner(RoundProgress):
 
     def end(self, why: str) -> None:
         """Refuse all further rounds, for the reason `why`."""
+        if self._step is None or self._pending_gradient is not None:  # the user's loop had the model last
+            self._model.read_parameters()
         if self._step is not None:
             self._step.close()
         self._step = self._pending_gradient = None

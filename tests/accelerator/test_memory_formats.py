@@ -1,0 +1,160 @@
+"""Parameters keep their strides, such as those of `channels_last`, and learn what contiguous ones learn.
+
+They were made contiguous views of the flat vector: convolutions lost their format, a fused optimizer paired loaded
+moments with other weights, and experiments failed to flatten such a model.
+"""
+
+import warnings
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import Tensor, nn
+
+from decentral.experiment.export import load_run_models, select_model
+from decentral.launch.world import World
+from decentral.registry import class_of
+from decentral.training.objective import flat_parameters
+from decentral.wrapping.session import Session
+from tests.contract.ranks import on_ranks
+from tests.experiment.test_resume import VARIATIONS, Place
+from tests.local_training import cases
+from tests.wrapping.conftest import session  # noqa: F401
+from tests.wrapping.test_against_simulator import GROUPED, MORE
+
+IMAGES = torch.randn(4, 64, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+
+
+class Convolutions(nn.Module):
+    """With `permuted`, has kernels in channels_last and channels_last_3d, and a transposed matrix."""
+
+    def __init__(self, permuted: bool) -> None:
+        super().__init__()
+        self.plane, self.points, self.volume = nn.Conv2d(4, 6, 2), nn.Conv2d(6, 4, 1), nn.Conv3d(2, 3, 2)
+        self.hidden, self.head, self.permuted = nn.Linear(12, 8), nn.Linear(8, 10), permuted
+        if permuted:
+            self.permute()
+
+    def permute(self) -> None:
+        self.plane.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        self.points.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        self.volume.to(memory_format=torch.channels_last_3d)  # type: ignore[call-overload]
+        self.head.weight.data = self.head.weight.data.T.contiguous().T
+        self.permuted = True
+
+    def forward(self, images: Tensor) -> Any:
+        strides = [layer.weight.stride() for layer in self.children()]
+        assert not self.permuted or strides == [(16, 1, 8, 4), (6, 1, 6, 6), (16, 1, 8, 4, 2), (12, 1), (1, 10)]
+        hidden = self.points(self.plane(images.reshape(-1, 4, 4, 4)).relu()).relu()
+        return self.head(self.hidden(self.volume(hidden.reshape(-1, 2, 2, 3, 3)).flatten(1)).relu())
+
+
+def build_model(permuted: bool) -> Convolutions:
+    torch.manual_seed(0)
+    return Convolutions(permuted).double()
+
+
+def build_adam(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.AdamW(model.parameters(), lr=0.01, fused=True)
+
+
+def train(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int, shift: float = 0.0) -> Tensor:
+    for _ in range(steps):
+        optimizer.zero_grad()
+        model(IMAGES + shift).square().mean().backward()
+        optimizer.step()
+    return flat_parameters(model)
+
+
+def mark_long_except(names: Any, quick: tuple[str, ...]) -> list[Any]:
+    return [pytest.param(name, marks=[] if name in quick else [pytest.mark.long]) for name in names]
+
+
+WRAPPED = GROUPED | MORE
+
+
+@pytest.mark.parametrize("name", mark_long_except(WRAPPED, ("tracking adapt-while-communicate", "power-gossip")))
+def test_a_wrapped_loop_learns_the_same(name: str) -> None:
+    algorithm = WRAPPED[name]
+
+    def run(initial: nn.Module) -> list[Tensor]:
+        def work(world: World) -> Tensor:
+            node, module = Session(world), deepcopy(initial)
+            is_sgd = class_of(algorithm["name"]).replaces_optimizer
+            inner = torch.optim.SGD(module.parameters(), lr=0.05) if is_sgd else build_adam(module)
+            topology = "tree" if algorithm["name"] == "relay-sgd" else "ring"
+            model, optimizer = node.wrap(module, inner, algorithm=algorithm, topology=topology)
+            trained = train(model, optimizer, 5, world.rank)
+            with node.find_wrapped(model).use_average(patience_s=30), torch.no_grad():
+                outputs = model(IMAGES).flatten()
+            node.close()
+            return torch.cat([trained, outputs])
+
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            return on_ranks(4, work)
+
+    torch.testing.assert_close(run(build_model(permuted=True)), run(build_model(permuted=False)))
+
+
+@pytest.mark.parametrize("when", ["before wrap", "after wrap", "before the format is set"])
+@pytest.mark.parametrize("was_permuted", [False, True])
+def test_loaded_moments_stay_with_their_weights(session: Session, when: str, was_permuted: bool) -> None:  # noqa: F811
+    """Release 4489214 saved contiguous moments for any model."""
+    plain = build_model(was_permuted)
+    plain_optimizer = build_adam(plain)
+    train(plain, plain_optimizer, 3)
+    model, saved = build_model(when != "before the format is set"), deepcopy(plain_optimizer.state_dict())
+    model.load_state_dict(plain.state_dict())
+    inner = build_adam(model)
+    if when == "before wrap":
+        inner.load_state_dict(saved)
+    _, optimizer = session.wrap(model, inner)
+    if when != "before wrap":
+        optimizer.load_state_dict(saved)
+    if not model.permuted:
+        model.permute()
+    torch.testing.assert_close(train(model, optimizer, 2), train(plain, plain_optimizer, 2))
+
+
+def test_changes_by_the_user_reach_the_vector(session: Session) -> None:  # noqa: F811
+    """A permuted parameter is a copy, over which the vector must not be written: within a round, or after the last."""
+
+    def clip(layer: nn.Module, _: Any) -> None:
+        layer.get_parameter("weight").data.clamp_(-0.1, 0.1)
+
+    plain, model = build_model(permuted=True), build_model(permuted=True)
+    for module in (plain, model):
+        module.plane.register_forward_pre_hook(clip)
+    _, optimizer = session.wrap(model, build_adam(model))
+    torch.testing.assert_close(train(model, optimizer, 2), train(plain, build_adam(plain), 2))
+    best = build_model(permuted=False)
+    model.load_state_dict(best.state_dict())
+    session.close()
+    assert torch.equal(flat_parameters(model), flat_parameters(best))
+
+
+EXPERIMENTS = {name: keys for name, keys in VARIATIONS.items() if "model" not in keys} | {
+    name: keys for name, keys in cases.CASES.items() if "data" not in keys and "ghost" not in name
+}
+"""Without those that have a model or data of their own, or need batch normalization."""
+
+
+@pytest.mark.parametrize("name", mark_long_except(EXPERIMENTS, ("together-dpf",)))
+def test_an_experiment_learns_resumes_and_exports_the_same(name: str, tmp_path: Path) -> None:
+    (tmp_path / "rates.txt").write_text("0.5\n1\n0\n")
+
+    def build_place(permuted: bool) -> Place:
+        model = {"name": f"{__name__}:Convolutions", "permuted": permuted}
+        nodes = 4 if name in cases.CASES else 3
+        return Place(tmp_path, **{"nodes": nodes} | EXPERIMENTS[name] | {"model": model, "dtype": "float64"})
+
+    expected = build_place(permuted=False).simulate("contiguous")
+    build_place(permuted=True).simulate("permuted", rounds=10)
+    resumed = build_place(permuted=True).simulate("permuted", resume="")
+    torch.testing.assert_close(*(load_file(run / "models" / "node-1.safetensors") for run in (resumed, expected)))
+    exported = [select_model(load_run_models(run, "round-10"), "average")[0] for run in (resumed, expected)]
+    torch.testing.assert_close(*exported)
