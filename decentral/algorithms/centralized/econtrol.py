@@ -9,7 +9,8 @@ i's minibatch gradient there, weight decay included:
     x+   = x - eta h+
 
 So x - (1/n) sum_i e_i follows uncompressed SGD, as in EF14, and h_i tracks the gradient, as in EF21 (kappa = 0). The
-paper's e is this one divided by eta: in units of parameters, e stays valid when eta changes.
+paper's e is this one divided by eta: in units of parameters, e stays valid when eta changes. h_i and h
+contain e / eta, so they are scaled down if eta rises (`rising_rate`).
 
 Reference: Gao, Islamov and Stich 2024 (arXiv:2311.05645), whose eta is kappa and whose gamma is eta.
 """
@@ -23,7 +24,7 @@ from torch import Tensor
 
 from decentral.algorithms.centralized.compressed_allreduce import CompressedAllReduce, CompressedMean
 from decentral.algorithms.centralized.ef21 import EF21State, build_state_fields, send_difference
-from decentral.algorithms.gossip.quasi_global_momentum import MIN_LR
+from decentral.algorithms.rising_rate import RescalingMethod
 from decentral.interface.algorithm import buffer
 from decentral.interface.peer import Peer
 
@@ -32,10 +33,11 @@ from decentral.interface.peer import Peer
 class EControlState(EF21State):
     residual: Tensor  # (d,) e; `estimate` and `mean` are h_i and h
     wanted: Tensor  # (d,) scratch: the target of h_i
+    lr: float = 0.0  # eta of the last round; 0 before the first
 
 
 @dataclass(frozen=True, kw_only=True)
-class EControl(CompressedAllReduce):
+class EControl(RescalingMethod, CompressedAllReduce):
     """EControl (Gao et al. 2024): EF21 with error feedback, weighted by `control`."""
 
     replaces_optimizer: ClassVar[bool] = True
@@ -57,7 +59,8 @@ class EControl(CompressedAllReduce):
         lr, kappa = state.local.lr, compressed_mean.compressor.contraction if self.control is None else self.control
         assert kappa is not None
         g = state.local.decay_(gradient)
-        torch.add(g, state.residual, alpha=kappa / max(lr, MIN_LR), out=state.wanted)
+        divisor = self.follow_rate_(state, state.estimate, state.mean)
+        torch.add(g, state.residual, alpha=kappa / divisor, out=state.wanted)
         await send_difference(state.wanted, state, compressed_mean)
         state.residual.add_(g, alpha=lr).sub_(state.estimate, alpha=lr)
         state.x.add_(state.mean, alpha=-lr)

@@ -10,8 +10,8 @@ unbiased compressor, stacked by nodes:
     X+ = X - eta G - eta D+
 
 D approaches minus each node's own gradient at the optimum, so Y - H tends to 0 and the compression error with it. D is
-in units of gradients: a change of eta leaves it valid. H starts from x^0, which all nodes have. Without compression and
-with gamma = alpha = 1, LEAD is Exact Diffusion.
+in units of gradients: it stays valid if eta falls, and is scaled down if eta rises (`rising_rate`). H starts from x^0,
+which all nodes have. Without compression and with gamma = alpha = 1, LEAD is Exact Diffusion.
 
 The State holds H_w - H, so Yhat_w - Yhat is that plus (W - I) Q. The larger C's variance, the smaller alpha and gamma
 must be. The paper's alpha = 0.5 and gamma = 1 are for five values a number (0, 1/2 and 1 with signs), which it calls 2
@@ -26,7 +26,7 @@ Reference: Liu, Li, Wang, Tang and Yan 2021 (arXiv:2007.00232), Algorithm 1.
 """
 
 from collections.abc import Awaitable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar
 
 import torch
@@ -36,11 +36,11 @@ from torch import Tensor
 from decentral.algorithms.compressed.payload_decoding import decode_messages
 from decentral.algorithms.compressed.public_copy import build_unbiased_compressor
 from decentral.algorithms.compressed.public_laplacian import EdgeLaplacian, PublicLaplacian
-from decentral.algorithms.gossip.quasi_global_momentum import MIN_LR
+from decentral.algorithms.rising_rate import RescalingMethod
 from decentral.algorithms.tracking.laplacian_update import correction_buffer
 from decentral.compression import CompressorSpec, Space, build_compressor
 from decentral.config.compression import QSGD
-from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.interface.algorithm import State, buffer
 from decentral.interface.peer import LossAndGradient, Payload, Peer
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.stochastic_matrices import MatrixKind
@@ -54,10 +54,11 @@ class LEADState(State):
     copy: PublicLaplacian | EdgeLaplacian  # `own` is H, `flow` is H_w - H; or H by edge
     dual: Tensor  # (d,) D, whose sum over all nodes is 0
     ahead: Tensor  # (d,) scratch: Y
+    lr: float = field(default=0.0, kw_only=True)  # eta of the last round; 0 before the first
 
 
 @dataclass(frozen=True, kw_only=True)
-class LEAD(Algorithm):
+class LEAD(RescalingMethod):
     """LEAD (Liu et al. 2021): primal-dual, exact with unequal data, over unbiased compression such as 4 bits a number.
 
     It uses the learning rate and the weight decay of the experiment's `optimizer:` section.
@@ -98,10 +99,11 @@ class LEAD(Algorithm):
     async def step(self, state: LEADState, peer: Peer) -> Tensor:
         compressor = build_compressor(self.compression, Space.of(state.x, peer.layout))
         loss, gradient = await self._estimate_gradient(state, peer)
-        lr = state.local.lr
-        state.x.add_(state.local.decay_(gradient), alpha=-lr)
+        flows = state.copy.flows.values() if isinstance(state.copy, EdgeLaplacian) else ()
+        lr = self.follow_rate_(state, state.dual, *flows)  # never 0, at which D would grow without moving x
+        state.x.add_(state.local.decay_(gradient), alpha=-state.local.lr)
         torch.add(state.x, state.dual, alpha=-lr, out=state.ahead)
-        share = -self.consensus_step / (2 * max(lr, MIN_LR))
+        share = -self.consensus_step / (2 * lr)
         if isinstance(state.copy, EdgeLaplacian):
             messages = state.copy.encode_messages(state.ahead, compressor, peer, self.copy_step)
             state.copy.correct_(state.dual, share, await peer.exchange_each(messages), compressor, peer, self.copy_step)

@@ -7,7 +7,8 @@ With W the mixing matrix, eta the learning rate and g_i node i's minibatch gradi
     x_i+ = x_i - eta m_i+
 
 computed as x+ = W (x - eta g) - eta beta m, which needs no division. Local momentum multiplies the bias of unequal data
-by 1/(1 - beta)^2; here the fixed point is that of D-SGD for every beta. m is in units of gradients.
+by 1/(1 - beta)^2; here the fixed point is that of D-SGD for every beta. m is in units of gradients, and
+scaled down if eta rises (`rising_rate`).
 
 Reference: Yuan, Chen, Huang, Zhang, Pan, Xu and Yin 2021 (arXiv:2104.11981), Algorithm 2.
 """
@@ -19,14 +20,15 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.gossip.quasi_global_momentum import MIN_LR, MomentumState
-from decentral.interface.algorithm import Algorithm, buffer
+from decentral.algorithms.gossip.quasi_global_momentum import MomentumState
+from decentral.algorithms.rising_rate import RescalingMethod
+from decentral.interface.algorithm import buffer
 from decentral.interface.peer import Peer
 from decentral.topology.stochastic_matrices import MatrixKind
 
 
 @dataclass(frozen=True, kw_only=True)
-class DecentLaM(Algorithm):
+class DecentLaM(RescalingMethod):
     """DecentLaM (Yuan et al. 2021): momentum that adds no bias, whatever its size; for large batches."""
 
     mixing: ClassVar[MatrixKind] = "symmetric"
@@ -50,11 +52,11 @@ class DecentLaM(Algorithm):
     async def step(self, state: MomentumState, peer: Peer) -> Tensor:
         x, m = state.x, state.momentum
         loss, gradient = await peer.gradient(x)
-        lr = state.local.lr
-        torch.add(x, state.local.decay_(gradient), alpha=-lr, out=state.half)
+        lr = self.follow_rate_(state, m)
+        torch.add(x, state.local.decay_(gradient), alpha=-state.local.lr, out=state.half)
         await peer.mix_(state.half)
         change = x.sub_(state.half)  # eta gt
         torch.add(state.half, m, alpha=-lr * self.momentum, out=state.half)
-        m.mul_(self.momentum).add_(change, alpha=1 / max(lr, MIN_LR))
+        m.mul_(self.momentum).add_(change, alpha=1 / lr)
         x.copy_(state.half)
         return loss

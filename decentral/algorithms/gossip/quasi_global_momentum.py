@@ -9,7 +9,8 @@ With W the mixing matrix, eta the learning rate, g_i node i's minibatch gradient
     mhat+ = mu mhat + (1 - mu) (x - x+) / eta                 mhat = 0 before the first round
 
 x - x+ contains the neighbors' steps, so mhat points where all nodes go. It is in units of gradients: the difference is
-divided by the learning rate of its round, so a change of eta leaves mhat valid. mu = 1 is D-SGD.
+divided by the learning rate of its round, so it stays valid if eta falls; if eta rises, it is scaled down
+(`rising_rate`). mu = 1 is D-SGD.
 
 Reference: Lin, Karimireddy, Stich and Jaggi 2021 (arXiv:2102.04761), Algorithm 1.
 """
@@ -21,21 +22,20 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.algorithms.rising_rate import RescalingMethod
+from decentral.interface.algorithm import State, buffer
 from decentral.interface.peer import Peer
-
-MIN_LR = 1e-8
-"""Smallest learning rate by which a difference of models is divided."""
 
 
 @dataclass(slots=True)
 class MomentumState(State):
     momentum: Tensor  # (d,) mhat
     half: Tensor  # (d,) scratch: x - eta d, which is sent, then x+
+    lr: float = 0.0  # eta of the last round; 0 before the first
 
 
 @dataclass(frozen=True, kw_only=True)
-class QuasiGlobalMomentum(Algorithm):
+class QuasiGlobalMomentum(RescalingMethod):
     """QG-DSGDm (Lin et al. 2021): momentum from the difference of mixed models, which points where all nodes go."""
 
     replaces_optimizer: ClassVar[bool] = True
@@ -62,14 +62,14 @@ class QuasiGlobalMomentum(Algorithm):
     async def step(self, state: MomentumState, peer: Peer) -> Tensor:
         x, mhat, beta = state.x, state.momentum, self.momentum
         loss, gradient = await peer.gradient(x)
-        lr = state.local.lr
+        lr = self.follow_rate_(state, mhat)
         direction = state.local.decay_(gradient)
         if self.nesterov:
             direction.mul_(1 + beta).add_(mhat, alpha=beta * beta)  # g + beta (beta mhat + g)
         else:
             direction.add_(mhat, alpha=beta)
-        torch.add(x, direction, alpha=-lr, out=state.half)
+        torch.add(x, direction, alpha=-state.local.lr, out=state.half)
         await peer.mix_(state.half)
-        mhat.mul_(self.mu).add_(x.sub_(state.half), alpha=(1 - self.mu) / max(lr, MIN_LR))
+        mhat.mul_(self.mu).add_(x.sub_(state.half), alpha=(1 - self.mu) / lr)
         x.copy_(state.half)
         return loss

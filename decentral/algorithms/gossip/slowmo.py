@@ -8,8 +8,9 @@ last slow step and J x the mean of all models:
                     z+ = z - alpha eta u+;   x = z+            u = 0 and z = x before the first round
 
 `- eta g` stands for the step of the local optimizer, which keeps its own momentum across slow steps. u is in units of
-gradients. beta = 0 with alpha = 1 averages all models every tau rounds. The mean J x is an all-reduce over all nodes,
-the one exception among gossip methods; `average: none` uses x instead, and only gossip is sent.
+gradients, and scaled down if eta has risen since the last slow step (`rising_rate`). beta = 0 with alpha = 1 averages
+all models every tau rounds. The mean J x is an all-reduce over all nodes, the one exception among gossip methods;
+`average: none` uses x instead, and only gossip is sent.
 
 Reference: Wang, Tantia, Ballas and Rabbat 2020 (arXiv:1910.00643), Algorithm 1, and SGP-SlowMo-noaverage of section 5.
 """
@@ -21,8 +22,8 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.gossip.quasi_global_momentum import MIN_LR
-from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.algorithms.rising_rate import RescalingMethod
+from decentral.interface.algorithm import State, buffer
 from decentral.interface.peer import Peer
 
 
@@ -30,10 +31,11 @@ from decentral.interface.peer import Peer
 class SlowMoState(State):
     momentum: Tensor  # (d,) u
     anchor: Tensor  # (d,) z
+    lr: float = 0.0  # eta of the last slow step; 0 before the first
 
 
 @dataclass(frozen=True, kw_only=True)
-class SlowMo(Algorithm):
+class SlowMo(RescalingMethod):
     """SlowMo (Wang et al. 2020): D-SGD or local SGD, with a momentum step along the change of every tau rounds."""
 
     every: Annotated[int, Field(ge=1)] = 48
@@ -74,7 +76,7 @@ class SlowMo(Algorithm):
         return loss
 
     def _slow_step(self, state: SlowMoState, mean: Tensor) -> None:
-        lr = max(state.local.lr, MIN_LR)
+        lr = self.follow_rate_(state, state.momentum)
         change = torch.sub(state.anchor, mean)
         state.momentum.mul_(self.slow_momentum).add_(change, alpha=1 / lr)
         state.anchor.add_(state.momentum, alpha=-self.slow_lr * lr)

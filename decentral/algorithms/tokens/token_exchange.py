@@ -10,7 +10,8 @@ All of z, x and t start from the same model, and all g from 0. Both kinds of eve
 
     sum_i [x_i + eta g_i - (1 + K / n) z_i] + sum_k t_k = 0,
 
-so the gradients sum to 0 once all agree. It converges linearly if each f_i is strongly convex with at least (1 + K / n)
+with the eta of each g_i's own round, so the gradients sum to 0 once all agree, also after a change of the rate.
+It converges linearly if each f_i is strongly convex with at least (1 + K / n)
 / eta, and rho is at most 1 / (2 + eta L) for smoothness L; the noise of minibatches is scaled by eta. In the first
 round every node computes once. In the paper one random event happens at a time, an exchange with probability p. Here
 each token makes all visits of a round, and exchanges at each, or at every gap-th. Before that, each node computes a
@@ -22,7 +23,7 @@ with sigma = 1 / eta; gap above 1 is its variant that mixes before it exchanges.
 gradients of chosen samples, which a minibatch method does not have.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Self
 
 import networkx as nx
@@ -46,6 +47,7 @@ class ExchangeState(TokenState):
     dual: Tensor  # (d,) x_i
     gradient: Tensor  # (d,) g_i
     loss: Tensor  # () of the last gradient
+    lr: float | None = field(default=None, kw_only=True)  # eta of the last gradient
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,7 +113,11 @@ class TokenExchange(TokenMethod):
         loss, gradient = await peer.gradient(state.x)
         new_gradient = state.local.decay_(gradient)
         state.dual.add_(change, alpha=1 + self.tokens / peer.nodes)
-        state.dual.sub_(new_gradient - state.gradient, alpha=state.local.lr)
+        lr = state.local.lr
+        state.dual.sub_(new_gradient - state.gradient, alpha=lr)
+        if state.lr is not None and state.lr != lr:  # the old gradient leaves with the rate with which it came
+            state.dual.sub_(state.gradient, alpha=lr - state.lr)
+        state.lr = lr
         state.gradient.copy_(new_gradient)
         state.loss = loss.clone()
 

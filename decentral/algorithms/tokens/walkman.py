@@ -14,7 +14,7 @@ that survives it, its last y_i - z_i stays in x.
 
 The proximal y+ is approximated by `inner_steps` steps, each with the next minibatch and s = `inner_lr`, from y = y_i:
 
-    y <- (y / s + (x + z) / alpha - grad f_i(y)) / (1 / s + 1 / alpha)
+    y <- (alpha (y - s grad f_i(y)) + s (x + z)) / (alpha + s)
 
 Reference: Mao, Yuan, Hu, Gu, Sayed and Yin 2020 (arXiv:1804.06568).
 """
@@ -85,5 +85,5 @@ class Walkman(TokenMethod):
         for _ in range(self.inner_steps):
             loss, gradient = await self._compute_gradient(state, y, peer)
             losses.append(loss)
-            y.div_(s).add_(center, alpha=1 / alpha).sub_(gradient).div_(1 / s + 1 / alpha)
+            y.sub_(gradient, alpha=s).lerp_(center, s / (s + alpha))
         return losses[0]

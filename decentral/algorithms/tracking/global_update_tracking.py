@@ -13,6 +13,7 @@ mixed models are enough. With z = W x and h = z - eta g, the step of plain D-SGD
 
 So one vector is kept, and D-SGD's message is the only one. The mean of y is the mean of g, so the mean of x moves as in
 D-SGD. At the fixed point x+ = z - (1 - mu) eta g, so the bias is that of combine-then-adapt D-SGD with (1 - mu) eta.
+If the rate rises, eta / eta' is taken as 1 (`rising_rate`).
 
 Without gradients, r^2 - l (1 + mu) r + l mu is the characteristic polynomial of the part of x along W's eigenvalue l.
 Its roots are within the unit circle if l is above -1 / (1 + 2 mu), -.36 at mu = 0.9. Below, differences between nodes
@@ -29,8 +30,8 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.gossip.quasi_global_momentum import MIN_LR
-from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.algorithms.rising_rate import RescalingMethod
+from decentral.interface.algorithm import State, buffer
 from decentral.interface.peer import Peer
 from decentral.topology.lazy_mixing import EIGENVALUE_TOLERANCE, check_static_mixing, least_eigenvalue, make_lazy
 from decentral.topology.topology import Topology
@@ -43,7 +44,7 @@ class UpdateTrackingState(State):
 
 
 @dataclass(frozen=True, kw_only=True)
-class GlobalUpdateTracking(Algorithm):
+class GlobalUpdateTracking(RescalingMethod):
     """Global update tracking, GUT (Aketi, Hashemi and Roy 2023): tracks the mean update from the models alone."""
 
     replaces_optimizer: ClassVar[bool] = True
@@ -62,12 +63,11 @@ class GlobalUpdateTracking(Algorithm):
         x = state.x
         await peer.mix_(x)
         loss, gradient = await peer.gradient(x)
-        lr = max(state.local.lr, MIN_LR)
         state.local.decay_(gradient)
         change = torch.sub(x, state.half) if state.lr else torch.zeros_like(state.half)
-        torch.add(x, gradient, alpha=-lr, out=state.half)
-        torch.add(state.half, change, alpha=self.mu * lr / (state.lr or lr), out=x)
-        state.lr = lr
+        last_lr, lr = state.lr, self.follow_rate_(state, change)
+        torch.add(x, gradient, alpha=-state.local.lr, out=state.half)
+        torch.add(state.half, change, alpha=self.mu * lr / (last_lr or lr), out=x)
         return loss
 
 

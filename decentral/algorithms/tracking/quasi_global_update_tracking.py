@@ -14,7 +14,7 @@ The authors send differences of models and keep copies of the neighbors' models,
     y     = delta - mu ((W (x - x') + (1 + beta) (W x' - x')) / eta' + delta')
 
 This is the same y. beta = 0 is GUT. With mu = 0, x+ = z - eta g + beta (x - x'): combine-then-adapt D-SGD with
-heavy-ball momentum of the total change.
+heavy-ball momentum of the total change. If the rate rises, m' and (z - r') / eta' are scaled down (`rising_rate`).
 
 The mean of all models moves with momentum beta + mu, which must be below 1. Without gradients,
 r^2 - (beta + l (1 + mu)) r + beta + mu l + mu beta (1 - l) is the characteristic polynomial of the part of x along W's
@@ -31,10 +31,10 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.gossip.quasi_global_momentum import MIN_LR
+from decentral.algorithms.rising_rate import RescalingMethod
 from decentral.algorithms.tracking.global_update_tracking import keep_eigenvalues_above
 from decentral.errors import ConfigError
-from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.interface.algorithm import State, buffer
 from decentral.interface.peer import Peer
 from decentral.topology.topology import Topology
 
@@ -48,7 +48,7 @@ class QuasiGlobalTrackingState(State):
 
 
 @dataclass(frozen=True, kw_only=True)
-class QuasiGlobalUpdateTracking(Algorithm):
+class QuasiGlobalUpdateTracking(RescalingMethod):
     """QG-GUTm (Aketi, Hashemi and Roy 2023): global update tracking with quasi-global momentum."""
 
     replaces_optimizer: ClassVar[bool] = True
@@ -81,13 +81,13 @@ class QuasiGlobalUpdateTracking(Algorithm):
         x, m, change = state.x, state.momentum, state.change.copy_(state.x)
         await peer.mix_(x)
         loss, gradient = await peer.gradient(x)
-        lr = max(state.local.lr, MIN_LR)
+        correction = state.reference.sub_(x)
+        last_lr, lr = state.lr, self.follow_rate_(state, m, correction)
         state.local.decay_(gradient)
         torch.sub(x, change, out=change)
         m.mul_(self.momentum).add_(gradient).add_(change, alpha=-1 / lr)
-        if state.lr:
-            m.add_(state.reference.sub_(x), alpha=self.mu / state.lr)
+        if last_lr:
+            m.add_(correction, alpha=self.mu / last_lr)
         torch.add(x, gradient, alpha=-lr, out=state.reference).add_(change, alpha=-self.momentum)
         x.sub_(change).add_(m, alpha=-lr)
-        state.lr = lr
         return loss
