@@ -132,7 +132,7 @@ class Clock(Section):
     retransmit_s: float = Field(0.05, gt=0)
     """Seconds after which a lost message is sent again; must exceed the time of a message and its acknowledgment."""
     starving: int = Field(1000, ge=1)
-    """Steps of the mean node after which the run fails if a node that is not down made none."""
+    """Steps of the mean node after which the run fails if a node that waits for others, or for ever, made none."""
     log: bool = False
     """Whether to write each gradient, message and step with its time to `events.jsonl` in the run folder."""
     replay: Path | None = None

@@ -25,7 +25,7 @@ class AsynchronousSimulator(Simulator):
     """Simulator of all nodes of a method whose nodes step at their own pace.
 
     Args:
-        starving: a node that makes no step while the others make so many on average is an error.
+        starving: a node that waits while the others make so many steps on average is an error.
     """
 
     def __init__(self, gradients: Sequence[GradientFunction], time: VirtualTime, starving: int = 1000) -> None:

@@ -1,4 +1,4 @@
-"""Watchdog for nodes that can never go on, or that make no step while others make many."""
+"""Watchdog for nodes that can never go on, or that wait while others make many steps."""
 
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -42,9 +42,10 @@ class StarvationWatchdog:
             return
         for other in excused:
             self._then[other] = self._made
-        behind = min(range(nodes), key=self._then.__getitem__)
+        # A node in a gradient that will end only pauses, for however long.
+        behind = min(sorted(waiting), key=self._then.__getitem__, default=node)
         if (others := self._made - self._then[behind]) > self._starving * max(nodes - 1, 1):
-            why = describe_waiting([behind], waiting, ()) if behind in waiting else f"node {behind} computes a gradient"
+            why = describe_waiting([behind], waiting, ())
             raise DeadlockError(
                 f"node {behind} is starving: by {at_s:g} s it made no step while the others made {others}: {why}; "
                 "raise clock.starving if that is intended"

@@ -235,7 +235,8 @@ def test_none_of_many_orders_stops_it_or_leads_out_of_what_all_began_with(schedu
 
 def test_pairs_that_average_agree_and_keep_the_sum() -> None:
     starts = np.random.default_rng(3).standard_normal((8, DIMENSION))
-    run, _ = play_freely(method("ad-psgd"), graph("complete-8"), flat(8), starts, uneven(5, 8, loss=0.3), rounds=40)
+    algorithm = method("ad-psgd", max_slowdown=None)
+    run, _ = play_freely(algorithm, graph("complete-8"), flat(8), starts, uneven(5, 8, loss=0.3), rounds=40)
     assert np.linalg.norm(run.final - starts.mean(0)) < 0.05 * np.linalg.norm(starts - starts.mean(0))
     np.testing.assert_allclose(run.final.sum(0), starts.sum(0), rtol=0, atol=1e-12)
 
@@ -337,13 +338,12 @@ def test_weight_that_is_given_away_and_not_got_back_does_not_run_out() -> None:
     topology, problem = graph("path-4"), Quadratics.draw(4)
     time = VirtualTime([1e5, 1.0, 1e5, 1e5], lambda i, j: SimulatedLink())
     run, _ = play_freely(
-        method("async-gradient-push", lr=0.01),
+        method("async-gradient-push", lr=0.01, max_slowdown=None),
         topology,
         problem.answers(),
         common_start(4),
         time,
         duration_s=2000.0,
-        starving=10**6,
     )
     assert run.made == [1, 2000, 1, 1]
     assert np.isfinite(run.final).all()

@@ -222,13 +222,12 @@ def test_one_gradient_that_comes_very_late_undoes_all_but_where_the_rule_heeds_i
     starts = np.full((3, DIMENSION), np.sqrt(40 / DIMENSION))
     time = VirtualTime([1.0, 1.0, T - 0.5], lambda i, j: SimulatedLink())
     run, _ = play_freely(
-        method("async-sgd", 0.1, rule=rule),
+        method("async-sgd", 0.1, rule=rule, max_slowdown=None),
         star(2),
         problem.answers(),
         starts,
         time,
         duration_s=T - 1.0,
-        starving=T,
     )
     assert len(delays(run)) == 128, "the last place counts what is older"
     assert delays(run)[-1] == 1

@@ -24,13 +24,18 @@ D-SGD over these matchings in the order adapt-while-communicate, to the bit.
 Staleness is that of requests: the number of the node's own steps until the reply. With `max_delay`, the node waits for
 the reply after that many steps, and answers others meanwhile.
 
+In time all neighbors of a node that stands still would wait for its reply, and stop averaging. So a request that takes
+more than `max_slowdown` times the node's quickest one is given up, and the node asks others until the answer has come.
+It drops that answer if it is a reply, and moves halfway to x~_j if it is a request that crossed; only then does the sum
+of all models change.
+
 If a neighbor fails, a request to it is given up, which has changed nothing yet; replies under way are lost with it.
 
 References: Lian, Zhang, Zhang and Liu 2018 (arXiv:1710.06952), Algorithm 1; Assran et al. 2019's code of it
 (facebookresearch/stochastic_gradient_push) for the split into nodes that request and nodes that reply.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 import torch
@@ -53,6 +58,8 @@ class PairState(AsynchronousState):
     since: int  # the step in which the request was sent
     change: Tensor  # (d,) scratch
     mark: Tensor  # (1,) a byte that distinguishes a reply from a request
+    overdue: dict[int, int] = field(default_factory=dict)  # by neighbor, `since` of a request that was given up
+    quickest: int = 0  # fewest steps that a request has taken, its first included; 0 before any answer
 
     def kinds(self) -> tuple[Payload, ...]:
         """Return a payload of each kind, for its shapes and dtypes."""
@@ -86,7 +93,9 @@ class ADPSGD(AsynchronousMethod):
 
     async def step(self, state: PairState, peer: Peer) -> Tensor:
         kinds = state.kinds()
-        if state.asked == NOBODY and (neighbors := peer.row().to):
+        if state.asked != NOBODY and peer.round - state.since > self.slowdown_limit * max(state.quickest, 1):
+            state.overdue[state.asked], state.asked = state.since, NOBODY
+        if state.asked == NOBODY and (neighbors := [j for j in peer.row().to if j not in state.overdue]):
             # The text seeds the draw: another wording would change all runs.
             chosen = build_turn_generator(peer.seed, peer.round, f"whom node {peer.node} asks").integers(len(neighbors))
             state.asked, state.since = neighbors[int(chosen)], peer.round
@@ -96,7 +105,7 @@ class ADPSGD(AsynchronousMethod):
         state.local.step(gradient)
         while (message := await peer.receive_if_any(kinds)) is not None:
             await self._handle_message(state, message, peer)
-        while self._is_overdue(state, peer):
+        while self._must_wait(state, peer):
             await self._handle_message(state, await peer.receive(kinds), peer)
         return loss
 
@@ -105,16 +114,22 @@ class ADPSGD(AsynchronousMethod):
             await self._handle_message(state, await peer.receive(state.kinds()), peer)
 
     def forget(self, state: PairState, neighbor: int) -> None:
+        state.overdue.pop(neighbor, None)
         if state.asked == neighbor:
             state.asked = NOBODY
 
-    def _is_overdue(self, state: PairState, peer: Peer) -> bool:
+    def _must_wait(self, state: PairState, peer: Peer) -> bool:
         return self.max_delay is not None and state.asked != NOBODY and peer.round - state.since >= self.max_delay
 
     async def _handle_message(self, state: PairState, message: Message, peer: Peer) -> None:
         sender, own = message.sender, peer.node
         if message.kind == SENDER_DIED:
             self.forget(state, sender)
+            return
+        if sender in state.overdue:
+            if message.kind == REQUEST:
+                state.x.lerp_(message.payload[0], 0.5)
+            self._record_answer(state, peer.round - state.overdue.pop(sender))
             return
         if message.kind == REPLY:
             state.x.sub_(message.payload[0])
@@ -130,5 +145,9 @@ class ADPSGD(AsynchronousMethod):
             await peer.send(sender, (state.change, state.mark), state.kinds())
 
     def _finish_request(self, state: PairState, peer: Peer) -> None:
-        state.record_staleness(peer.round - state.since)
+        self._record_answer(state, peer.round - state.since)
         state.asked = NOBODY
+
+    def _record_answer(self, state: PairState, age: int) -> None:
+        state.record_staleness(age)
+        state.quickest = min(age + 1, state.quickest or age + 1)

@@ -15,7 +15,15 @@ its steps counts less, exactly as much as it makes more of them. Without that (`
 SGP), a node with little weight would move its model by eta g / w at once. If all nodes are equally fast and messages
 take no time, this is SGP to the bit: with `weigh` if rows sum to 1, and without on any graph.
 
-A node whose weight is below MIN_WEIGHT sends nothing until something arrives; otherwise its weight would reach 0.
+Nearly all weight soon waits at a node that stands still, with the models of that time, and would replace all others
+once the node goes on. So weight is kept, but not its old model. If node i or j has made s > `max_slowdown` times as
+many steps as the other since j's last push:
+
+    node i has      Y_j <- W_j (z + (Y_j / W_j - z) / s)
+    node j has      z <- Y_j / W_j; and again at j's next push, which is a recent one, before node i pushes any more
+
+Meanwhile weights would reach 0. A weight below MIN_WEIGHT is raised to it, so that the others go on mixing; without
+`max_slowdown`, the node sends nothing until something arrives. Below 1 / `max_slowdown`, steps are always weighed.
 
 A node that fails takes its u and w with it, and those under way to it; its neighbors then keep what they would have
 sent it. A node that comes back adds a neighbor's z with weight 1.
@@ -25,7 +33,8 @@ Ballas and Rabbat 2019 (arXiv:1811.10792) for SGP. Weighing steps by w is this p
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from math import inf
 from typing import ClassVar
 
 import torch
@@ -45,6 +54,7 @@ MIN_WEIGHT = 1e-6
 class AsyncPushState(AsynchronousState):
     weight: Tensor  # () w, float64
     half: Tensor  # (d,) scratch: y
+    leaders: list[int] = field(default_factory=list)  # that have left the node behind, until it has a recent model
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,20 +79,25 @@ class AsyncGradientPush(AsynchronousMethod):
 
     async def step(self, state: AsyncPushState, peer: Peer) -> Tensor:
         loss, gradient = await peer.gradient(state.x)
-        if self.weigh:
+        if state.leaders and not await self._catch_up(state, peer):
+            state.local.step(gradient)
+            return loss
+        if self.slowdown_limit < inf:
+            state.weight.clamp_(min=MIN_WEIGHT)
+        weight = 1.0 if state.weight.is_meta else state.weight.item()
+        if self.weigh or weight * self.slowdown_limit < 1:
             state.local.step(gradient)
             torch.mul(state.x, state.weight, out=state.half)
         else:  # y = w z + (z' - z): if w is 1, this is z' to the bit
             torch.mul(state.x, state.weight - 1, out=state.half)
             state.local.step(gradient)
             state.half.add_(state.x)
-        sends = state.weight.is_meta or state.weight.item() >= MIN_WEIGHT
+        sends = weight >= MIN_WEIGHT
         own: Payload = (state.half, state.weight)
         kept = peer.row().weights[peer.node] if sends else 1.0  # now, since a receiver may fail after the push
         if sends:
             await peer.push(own, adds=True)
-        received = self._record_payloads(state, await peer.poll(own), peer)
-        self._add_up(state, peer, kept, own, received)
+        self._add_or_follow(state, peer, kept, own, await peer.poll(own))
         while self.has_stale_neighbor(state, peer):
             await self._wait_and_add(state, peer)
         return loss
@@ -94,19 +109,47 @@ class AsyncGradientPush(AsynchronousMethod):
         while True:
             await self._wait_and_add(state, peer)
 
+    def forget(self, state: AsyncPushState, neighbor: int) -> None:
+        super().forget(state, neighbor)
+        state.leaders = [leader for leader in state.leaders if leader != neighbor]
+
     async def _wait_and_add(self, state: AsyncPushState, peer: Peer) -> None:
         """Wait for a push, and add it to the sums without a step."""
         own = torch.mul(state.x, state.weight, out=state.half), state.weight
         self._add_up(state, peer, 1.0, own, self._record_payloads(state, await peer.poll(own, wait=True), peer))
 
+    async def _catch_up(self, state: AsyncPushState, peer: Peer) -> bool:
+        """Add what has arrived without a step; return whether a leader's push was among it."""
+        own = torch.mul(state.x, state.weight, out=state.half), state.weight
+        arrivals = await peer.poll(own)
+        has_news = not arrivals.keys().isdisjoint(state.leaders)
+        self._add_or_follow(state, peer, 1.0, own, arrivals)
+        return has_news
+
+    def _add_or_follow(
+        self, state: AsyncPushState, peer: Peer, own_weight: float, own: Payload, arrivals: Mapping[int, Arrival]
+    ) -> None:
+        """Add what has arrived; then take a leader's model, if one has sent any."""
+        leaders = self.find_leaders(state, arrivals, peer)
+        followed = leaders or [sender for sender in state.leaders if sender in arrivals]
+        self._add_up(state, peer, own_weight, own, self._record_payloads(state, arrivals, peer))
+        if followed:
+            torch.div(*arrivals[followed[0]].payload, out=state.x)
+            state.leaders = leaders
+
     def _record_payloads(
         self, state: AsyncPushState, arrivals: Mapping[int, Arrival], peer: Peer
     ) -> dict[int, Payload]:
-        """Return what has arrived, and record for how many steps each sender had sent nothing."""
-        for sender in arrivals:
+        """Return what has arrived, discounted if late, and record for how many steps each sender had sent nothing."""
+        payloads = {sender: arrival.payload for sender, arrival in arrivals.items()}
+        for sender, arrival in arrivals.items():
             state.record_staleness(peer.round - state.came.get(sender, -1) - 1)
+            steps, sender_steps = state.count_steps(sender, arrival, peer)
+            if (discount := self.compute_discount(steps / sender_steps)) < 1:
+                total, weight = arrival.payload
+                payloads[sender] = torch.mul(state.x, weight).to(total).lerp_(total, discount), weight
         state.record_arrivals(arrivals, peer)
-        return {sender: arrival.payload for sender, arrival in arrivals.items()}
+        return payloads
 
     def _add_up(
         self, state: AsyncPushState, peer: Peer, own_weight: float, own: Payload, received: Mapping[int, Payload]

@@ -3,10 +3,15 @@
 Staleness is counted in the node's own steps: 0 if something arrived since its previous step. (The difference to the
 sender's step count grows without bound if speeds differ.) With `max_delay` a node waits rather than use something
 older. There is no deadlock: a node only waits for neighbors that began their step earlier.
+
+The papers assume that staleness is bounded. Without `max_delay` it is not: a node may stand still while the others make
+s steps, and its old model would then undo these. So if s exceeds `max_slowdown`, the others go on without the node, and
+what it sends late counts 1 / s, which costs them about one step. Each method says how.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from math import inf
 from typing import Annotated, Any, ClassVar
 
 from pydantic import Field
@@ -23,11 +28,20 @@ STALENESS_BINS = 128
 class AsynchronousState(State):
     staleness: list[int]  # histogram: number of uses at an age of 0, 1, 2, ... steps
     came: dict[int, int]  # by neighbor, the step at which its newest push arrived; ALWAYS_FRESH after its final push
+    sent: dict[int, int] = field(default_factory=dict, kw_only=True)  # by neighbor, its own step of that push
+
+    def count_steps(self, sender: int, arrival: Arrival, peer: Peer) -> tuple[int, int]:
+        """Return the steps of this node and of the sender since the push before a new one, each at least 1."""
+        steps = max(peer.round - self.came.get(sender, -1), 1)
+        if sender in self.came and sender not in self.sent:  # older checkpoints lack `sent`
+            return steps, steps
+        return steps, max(arrival.step - self.sent.get(sender, -1), 1)
 
     def record_arrivals(self, arrivals: Mapping[int, Arrival], peer: Peer) -> None:
         """Record the step at which pushes of neighbors have arrived."""
         for sender, arrival in arrivals.items():
             self.came[sender] = ALWAYS_FRESH if arrival.step == FINAL_PUSH else peer.round
+            self.sent[sender] = arrival.step
 
     def record_staleness(self, age: int) -> None:
         """Count the use of something that is `age` steps old."""
@@ -46,6 +60,23 @@ class AsynchronousMethod(Algorithm):
 
     max_delay: Annotated[int | None, Field(ge=0)] = None
     """Maximum staleness, in a node's own steps, above which the node waits for something newer; null for no bound."""
+    max_slowdown: Annotated[int | None, Field(ge=1)] = 12
+    """A node that is more than this many times slower than the others, or pauses for as many of their steps, is left
+    behind, and what it sends late is discounted. null, or any max_delay: the paper's recursion."""
+
+    @property
+    def slowdown_limit(self) -> float:
+        """`max_slowdown`; infinite if there is none, or if nodes wait for slow ones."""
+        return inf if self.max_slowdown is None or self.max_delay is not None else self.max_slowdown
+
+    def compute_discount(self, slowdown: float) -> float:
+        """Return the factor on what a node sends that was `slowdown` times slower than the others."""
+        return 1 / slowdown if slowdown > self.slowdown_limit else 1.0
+
+    def find_leaders(self, state: AsynchronousState, arrivals: Mapping[int, Arrival], peer: Peer) -> list[int]:
+        """Return the senders that have left this node behind; call it before `record_arrivals`."""
+        counts = {sender: state.count_steps(sender, arrival, peer) for sender, arrival in arrivals.items()}
+        return [sender for sender, (steps, theirs) in counts.items() if theirs > self.slowdown_limit * steps]
 
     def has_stale_neighbor(self, state: AsynchronousState, peer: Peer) -> bool:
         """Return whether a neighbor's newest push is older than `max_delay`, or none has arrived yet."""
@@ -55,6 +86,7 @@ class AsynchronousMethod(Algorithm):
 
     def forget(self, state: Any, neighbor: int) -> None:
         state.came.pop(neighbor, None)
+        state.sent.pop(neighbor, None)
 
     def resume(self, state: Any, peer: Peer) -> None:
         """Count final pushes of the last segment as arrived now: their senders step again."""

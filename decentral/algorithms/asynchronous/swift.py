@@ -1,4 +1,4 @@
-"""SWIFT, wait-free gossip: a node averages with the last models that its neighbors have sent, however old they are.
+"""SWIFT, wait-free gossip: a node averages with the last models that its neighbors have sent.
 
 With W the mixing matrix, eta the learning rate, g_i(.) node i's minibatch gradient and x_j' the newest model that node
 i has received from its neighbor j, node i repeats without waiting:
@@ -14,10 +14,17 @@ the order adapt-while-communicate, to the bit.
 With `memory`, x_j' is used until a newer one arrives; without, only once: slow neighbors pull less, and no copies are
 kept. The model of a neighbor that has failed is used no longer.
 
+A model that is used for ever holds its neighbors where it is. So with S = `max_slowdown`, x_j' expires after S steps of
+node i, or S times the steps that both made between j's last two pushes, which slow links and tau make more than 1. If
+one of them made s > S times as many of those steps as the other:
+
+    node i did      x_j' <- x_i + (x_j' - x_i) / s, which is used once
+    node j did      x_i <- x_j', and node i drops the models of neighbors that are not as far ahead
+
 A node that steps twice as often also averages twice as often, so each of its steps lasts half as long: with `memory`
-and a symmetric W, all losses count equally in the long run, however fast their nodes are. With `weights: ccs`, W is
-built so that node i's loss counts as p_i, its influence. If p_i are the nodes' shares of all steps, the mean of all
-models is kept in expectation too (`topology.influence_weights`).
+and a symmetric W, all losses count equally in the long run, if none is more than S times slower. With
+`weights: ccs`, W is built so that node i's loss counts as p_i, its influence. If p_i are the nodes' shares of all
+steps, the mean of all models is kept in expectation too (`topology.influence_weights`).
 
 Reference: Bornstein, Rabbani, Wang, Bedi and Huang 2023 (ICLR, arXiv:2210.14026), Algorithms 1 and 2.
 """
@@ -43,11 +50,12 @@ from decentral.topology.topology import Topology
 class SwiftState(AsynchronousState):
     drift: Tensor  # (d,) scratch: the change by averaging, until the local step is taken
     known: dict[int, Tensor]  # (d,) x_j' by neighbor
+    expires: dict[int, float] = field(default_factory=dict)  # by neighbor, the last step in which x_j' is used
 
 
 @dataclass(frozen=True, kw_only=True)
 class Swift(AsynchronousMethod):
-    """SWIFT (Bornstein et al. 2023): wait-free gossip with the last models that neighbors have sent, however old."""
+    """SWIFT (Bornstein et al. 2023): wait-free gossip with the last models that neighbors have sent."""
 
     survives: ClassVar[bool] = True
 
@@ -109,25 +117,41 @@ class Swift(AsynchronousMethod):
     def forget(self, state: SwiftState, neighbor: int) -> None:
         super().forget(state, neighbor)
         state.known.pop(neighbor, None)
+        state.expires.pop(neighbor, None)
 
     async def _receive_models(self, state: SwiftState, peer: Peer) -> None:
         """Read the models that have arrived; wait if one neighbor's is older than allowed."""
         if not self.memory:
             state.known.clear()
-        self._record_models(state, await peer.poll((state.x,)), peer)
+        arrivals = await peer.poll((state.x,))
+        leaders = self.find_leaders(state, arrivals, peer)
+        self._record_models(state, arrivals, peer)
+        if leaders:
+            state.known = {leader: state.known[leader] for leader in leaders}
+            state.x.copy_(state.known[leaders[0]])
         while self.has_stale_neighbor(state, peer):
             self._record_models(state, await peer.poll((state.x,), wait=True), peer)
 
     def _record_models(self, state: SwiftState, arrivals: Mapping[int, Arrival], peer: Peer) -> None:
+        for sender, arrival in arrivals.items():
+            steps, sender_steps = state.count_steps(sender, arrival, peer)
+            state.known[sender] = arrival.payload[0]
+            state.expires[sender] = peer.round + self.slowdown_limit * min(steps, sender_steps)
+            if (discount := self.compute_discount(steps / sender_steps)) < 1:
+                state.known[sender] = torch.lerp(state.x, arrival.payload[0], discount)
+                state.expires[sender] = peer.round
         state.record_arrivals(arrivals, peer)
-        state.known |= {sender: arrival.payload[0] for sender, arrival in arrivals.items()}
 
     def _average(self, state: SwiftState, peer: Peer) -> None:
         weights = dict(peer.row().weights if self.weights == "topology" else self.coefficients[peer.node])
         for neighbor in sorted(weights.keys() - {peer.node}):
-            if neighbor in state.known and neighbor not in peer.lost:
+            if neighbor in state.known and neighbor not in peer.lost and not self._has_expired(state, neighbor, peer):
                 state.record_staleness(peer.round - state.came[neighbor])
             else:
                 weights[peer.node] += weights.pop(neighbor)
         weights[peer.node] -= 1
         weighted_sum(weights, {peer.node: state.x} | state.known, out=state.drift)
+
+    def _has_expired(self, state: SwiftState, neighbor: int, peer: Peer) -> bool:
+        # Older checkpoints lack `expires`.
+        return peer.round > state.expires.get(neighbor, state.came[neighbor] + self.slowdown_limit)

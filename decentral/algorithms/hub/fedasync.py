@@ -53,6 +53,9 @@ class FedAsync(FederatedMethod):
     def compute_result(self, state: HubState) -> Tensor:
         return state.x
 
+    def discount_result(self, state: HubState, vector: Tensor, discount: float) -> Tensor:
+        return state.x.lerp(vector, discount)
+
     def apply_results(self, state: HubState, results: list[Result], peer: Peer) -> None:  # noqa: ARG002
         [result] = results
         delay = result.delay(state)

@@ -13,6 +13,9 @@ weights give it p_i per update on average: the fixed point is that of sum_i p_i 
 identical weights it is that of sum_i (p_i / ceil(tau_i / D)) f_i, biased towards fast nodes. Here tau_i is the time
 that each job took. Staleness is k - k_i - 1, the number of updates in between.
 
+After a pause of a node or of the hub, k - k_i would multiply one old change many times over. So if it is more than
+`max_slowdown` times the least k - k_i so far, that least one takes its place.
+
 Reference: Fraboni, Vidal, Kameni and Lorenzi 2023 (JMLR, arXiv:2206.10189).
 """
 
@@ -38,6 +41,7 @@ STEP_TOLERANCE = 1e-9
 class TimedState(HubState):
     next_step: int  # k of the update that will use the held results
     is_time: bool  # whether that update is due
+    quickest: int = 0  # least k - k_i so far; 0 before the first update
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,4 +96,7 @@ class FedFix(FederatedMethod):
             weight = importance[result.node - 1] / sum(importance)
             steps = result.delay(state)
             state.record_staleness(steps - 1)
+            state.quickest = min(steps, state.quickest or steps)
+            if self.assign == "ready" and steps > self.slowdown_limit * state.quickest:
+                steps = state.quickest
             state.x.add_(result.vector, alpha=weight * (steps if self.weights == "unbiased" else 1))

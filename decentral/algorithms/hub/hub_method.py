@@ -14,7 +14,8 @@ was handed out. C jobs are outstanding at any time, M unless `concurrency` is gi
     shuffled   each node once, in random order, and so on    the same, and all get equally many (AsGrad)
 
 With `wait_for` = b the hub hands out b jobs once b have returned (AsGrad's waiting); with b = C and random jobs that is
-minibatch SGD. With `max_delay` it holds back results that would make another job exceed it.
+minibatch SGD. With `max_delay` it holds back results that would make another job exceed it. With `ready`, if the
+other nodes got s > `max_slowdown` jobs each on average while one node did its job, that result counts 1 / s.
 
 A step of the hub ends with every M gradients that have been computed for it, used or not. So R rounds take as many
 gradients as R steps of all nodes, and learning rate schedules follow these rounds.
@@ -224,11 +225,23 @@ class HubMethod(AsynchronousMethod):
             return
         job = jobs.pop(0)
         vector, loss = message.payload
-        state.held.append(Result(message.sender, job, vector.clone()))
+        discount = self.compute_discount(self._measure_slowdown(state, message.sender, peer))
+        vector = self.discount_result(state, vector, discount) if discount < 1 else vector.clone()
+        state.held.append(Result(message.sender, job, vector))
         state.free += [message.sender] if self.batches_results else []
         state.loss.copy_(loss)
         state.local.begin_round(state.computed // (peer.nodes - 1))
         state.computed += self.every
+
+    def _measure_slowdown(self, state: HubState, node: int, peer: Peer) -> float:
+        """Return the mean number of jobs that the other nodes got during a node's job; 1 if jobs wait at busy nodes."""
+        if self.assign != "ready":
+            return 1.0
+        return (state.handed_out - state.handed_at.get(node, state.handed_out)) / max(peer.nodes - 2, 1)
+
+    def discount_result(self, state: HubState, vector: Tensor, discount: float) -> Tensor:  # noqa: ARG002
+        """Return a new vector `(d,)` that changes the model `discount` times as much as a job's result."""
+        return vector * discount
 
     async def _hand_out_all(self, state: HubState, peer: Peer) -> None:
         if len(state.free) < self.wait_for and state.outstanding_versions():
@@ -242,6 +255,7 @@ class HubMethod(AsynchronousMethod):
     async def _hand_out(self, state: HubState, peer: Peer, to: int) -> None:
         state.jobs[to].append(Job(state.changes, state.x.clone() if self.keeps_start_models else None))
         state.handed_out += 1
+        state.handed_at[to] = state.handed_out
         await peer.send(to, (state.x, state.loss), state.kinds())
 
     def _choose_node(self, state: HubState, peer: Peer, node: int) -> int | None:

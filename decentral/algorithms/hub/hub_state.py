@@ -1,6 +1,6 @@
 """The State of hub methods; the symbols are those of `hub_method`."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from torch import Tensor
 
@@ -34,6 +34,7 @@ class HubState(AsynchronousState):
     changes: int  # k
     computed: int  # gradients computed for the hub so far
     handed_out: int  # jobs so far
+    handed_at: dict[int, int] = field(default_factory=dict, kw_only=True)  # by node, that number after its last job
     jobs: dict[int, list[Job]]  # outstanding ones by node, in the order in which it does them
     held: list[Result]  # results that no update has used yet
     free: list[int]  # nodes of returned jobs, for each of which another job is due
