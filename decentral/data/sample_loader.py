@@ -53,6 +53,8 @@ class SampleLoader:
             ConfigError: by that function, if the data set fails or its samples do not fit together.
             MissingEnvironmentError: by that function, if a worker was killed.
         """
+        if self.workers and self._pool is None and sys.platform != "linux":
+            self._try_spawning()
         if not self.workers:
             return lambda: _to_tensors(_load(self._datasets[part], indices.tolist(), seed), self._name)
         with warnings.catch_warnings():  # newer versions of Python warn of any fork beside threads
@@ -69,10 +71,24 @@ class SampleLoader:
 
         return wait
 
+    def _try_spawning(self) -> None:
+        """Start a worker that is not forked. If it cannot be sent the data sets, do without workers."""
+        pool = self._start()
+        try:
+            pool.submit(int)
+        except Exception as error:  # noqa: BLE001  whatever the user's objects raise when they are pickled
+            pool.shutdown()
+            self._pool, self.workers = None, 0
+            warnings.warn(
+                f"{self._name} cannot be pickled for workers, which only Linux forks ({error}); each rank loads it "
+                "itself",
+                stacklevel=2,
+            )
+
     def _start(self) -> ProcessPoolExecutor:
         if self._pool is None:
             # A fork has the data set already, and needs no pickle of it, which lambdas in transforms do not have.
-            context = multiprocessing.get_context("fork" if sys.platform == "linux" else None)
+            context = multiprocessing.get_context("fork" if sys.platform == "linux" else "spawn")
             arguments = (self._datasets, os.getpid())
             self._pool = ProcessPoolExecutor(self.workers, context, _begin_worker, arguments)
         return self._pool

@@ -16,6 +16,7 @@ from decentral.launch.mpi_library import is_in_python_environment, list_mpi_laun
 from decentral.launch.process_settings import count_cores
 from decentral.launch.rank_count import describe_separate_jobs, rank_variables
 from decentral.launch.subprocess_probe import ProbeResult, run_command, run_probe
+from decentral.missing_packages import USE_LAUNCHERS_MPI
 from decentral.transport.memory_files import find_sharing_obstacle
 
 Verdict = Literal["ok", "missing", "broken"]
@@ -148,10 +149,8 @@ def mpirun_finding(path: str, timeout_s: float = 60.0) -> Finding:
     answer = run_command([path, "-n", "2", *rank], timeout_s, AS_TWO_RANKS)
     if answer.facts.get("sum") == 3:
         return Finding("mpirun", "ok", f"{path} starts two ranks", facts={"path": path})
-    error = answer.error or (
-        f"two processes found {answer.facts}: mpirun and mpi4py belong to two different MPIs; set MPI4PY_LIBMPI to "
-        "mpirun's library, or build mpi4py for it (`pip install --force-reinstall --no-binary mpi4py mpi4py`)"
-    )
+    mismatch = f"two processes found {answer.facts}: mpirun and mpi4py belong to two different MPIs"
+    error = answer.error or f"{mismatch}; {USE_LAUNCHERS_MPI}"
     return Finding("mpirun", "broken", f"{path}: {error}", facts={"path": path})
 
 

@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 
 _SET_PARENT_DEATH_SIGNAL = 1
 _FILES_OF_A_RANK, _FILES_OF_A_LINK = 30, 5
+_FILES_ON_MACOS = 10_240  # OPEN_MAX; its hard limit is infinite, which it may refuse, and its soft one is 256
 _LIBC = ctypes.CDLL(None) if sys.platform == "linux" else None  # loaded here: a fresh child must not load libraries
 
 
@@ -21,9 +22,11 @@ def count_cores() -> int:
 
 def raise_file_limit() -> None:
     """Let this process open as many files as its hard limit allows: a rank has several connections to each other."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(ValueError, OSError):  # macOS refuses more than its own maximum
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for limit in (most, max(allowed, _FILES_ON_MACOS)):
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, most))
+            return
 
 
 def warn_of_file_limit(ranks: int, tcp_links: int) -> None:

@@ -5,6 +5,7 @@ import logging
 import os
 import signal
 import sys
+import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -87,8 +88,14 @@ def combine_outcomes(ranks: Mapping[int, RankOutcome]) -> JobOutcome:
 def forward_signal(number: int, frame: FrameType | None) -> None:  # noqa: ARG001
     """Forward a signal to the ranks that already have a handler; it would end the others."""
     pid = os.getpid()
-    with suppress(OSError):  # only Linux has /proc
-        for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+    try:
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    except OSError:  # only Linux has /proc
+        name = signal.Signals(number).name
+        warnings.warn(f"{name} cannot be forwarded on this system; send it to the ranks themselves", stacklevel=1)
+        return
+    for child in children:
+        with suppress(OSError):  # it may have ended
             status = Path(f"/proc/{child}/status").read_text()
             caught = next(int(line.split()[1], 16) for line in status.splitlines() if line.startswith("SigCgt:"))
             if caught >> (number - 1) & 1:

@@ -14,6 +14,7 @@ from time import monotonic, sleep
 from typing import Any
 
 from decentral.errors import MissingEnvironmentError
+from decentral.missing_packages import USE_LAUNCHERS_MPI
 from decentral.transport.interfaces import list_local_bridges
 from decentral.transport.links import CLOSED, NO_ANSWER, BrokenLinkError
 from decentral.transport.mpi_windows import HostGroup
@@ -26,10 +27,7 @@ _TEXT_BYTES = 1024
 _INTERFACE_SETTINGS = ("OMPI_MCA_btl_tcp_if_include", "OMPI_MCA_btl_tcp_if_exclude")
 _NEVER_USED = ("127.0.0.1/8", "sppp")
 """Open MPI's own default."""
-_USE_LAUNCHERS_LIBRARY = (
-    "set MPI4PY_LIBMPI to the launcher's libmpi.so.12 or libmpi.so.40, or if it has neither, build mpi4py for it "
-    "(`pip install --force-reinstall --no-binary mpi4py mpi4py`); without MPI, set MASTER_ADDR and MASTER_PORT"
-)
+_WITHOUT_MPI = "to do without MPI, set MASTER_ADDR and MASTER_PORT"
 
 
 def load_mpi() -> Any:
@@ -44,9 +42,9 @@ def load_mpi() -> Any:
         from mpi4py import MPI
     except (ImportError, RuntimeError) as error:
         is_absent = isinstance(error, ModuleNotFoundError) and error.name == "mpi4py"
-        remedy = "`pip install mpi4py` uses the launcher's MPI" if is_absent else _USE_LAUNCHERS_LIBRARY
+        remedy = "`pip install mpi4py` uses the launcher's MPI" if is_absent else USE_LAUNCHERS_MPI
         reason = ": ".join(str(error).splitlines()[:2])[:200]
-        raise MissingEnvironmentError(f"MPI cannot be loaded ({reason}); {remedy}") from error
+        raise MissingEnvironmentError(f"MPI cannot be loaded ({reason}); {remedy}; {_WITHOUT_MPI}") from error
     return MPI
 
 
@@ -84,7 +82,7 @@ class MPIContext:
             raise MissingEnvironmentError(
                 f"the launcher started rank {rank} of {size}, and MPI reports rank {world.rank} of {world.size}: "
                 f"mpi4py has loaded {self._mpi.get_vendor()[0]}, another MPI than the launcher's; "
-                f"{_USE_LAUNCHERS_LIBRARY}"
+                f"{USE_LAUNCHERS_MPI}; {_WITHOUT_MPI}"
             )
         self.comm = world.Dup()
         self.comm.Set_errhandler(self._mpi.ERRORS_RETURN)  # a lost rank raises an exception instead of ending the job
