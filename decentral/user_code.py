@@ -21,6 +21,7 @@ from decentral.config import KeyPath
 from decentral.config.strict_yaml import Unquoted, format_value
 from decentral.errors import ConfigError, suggest_name
 from decentral.missing_packages import describe_missing_package
+from decentral.signatures import read_signature
 from decentral.user_errors import describe_error as describe_error
 from decentral.user_errors import is_installed
 
@@ -192,7 +193,7 @@ def _optional_parameters(function: Callable[..., Any], positional: int, at: KeyP
     try:
         signature = inspect.signature(function, eval_str=True)
     except (NameError, AttributeError, TypeError, SyntaxError):  # annotations that cannot be resolved are not checked
-        signature = inspect.signature(function)
+        signature = read_signature(function)
     except ValueError as error:
         raise ConfigError(f"{error}: options cannot be checked; call it from a function of your own", at) from error
     named = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)

@@ -26,6 +26,7 @@ LAYERS = {
         "decentral.registry",
         "decentral.seeding",
         "decentral.shipped",
+        "decentral.signatures",
         "decentral.synonyms",
         "decentral.text_encoding",
         "decentral.text_files",

@@ -28,6 +28,7 @@ from decentral import config
 from decentral.config import KeyPath
 from decentral.errors import ConfigError, suggest_name
 from decentral.shipped import find_shipped_folder
+from decentral.signatures import read_signature
 from decentral.topology.builder import RawTopology, build_topology
 from decentral.topology.file_graph import FileGraph
 from decentral.topology.graph_files import PARSERS, PARSERS_WITH_DIRECTED, find_parser, read_file, read_graph
@@ -143,7 +144,7 @@ def read_options(path: Path) -> dict[str, inspect.Parameter]:
 
 
 def _read_parameters(path: Path) -> Mapping[str, inspect.Parameter]:
-    return inspect.signature(get_function(_execute_file(path, ()), "build", ())).parameters
+    return read_signature(get_function(_execute_file(path, ()), "build", ())).parameters
 
 
 def _list_shipped_files() -> dict[str, Path]:

@@ -12,6 +12,7 @@ from types import FunctionType
 from decentral.config.options import PARSER_LOCK
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
+from decentral.signatures import list_annotated_names, read_signature
 from decentral.topology.stochastic_matrices import MATRIX_KINDS
 
 RETURNING_METHODS = ("mix", "all_reduce", "exchange", "exchange_each", "collect", "gather", "combine")
@@ -54,7 +55,7 @@ def _check_functions(method: type[Algorithm]) -> None:
         similar = get_close_matches(missing, [each for each in vars(method) if not each.startswith("_")], n=1)
         hint = f"; rename {similar[0]!r}?" if similar else ""
         raise ConfigError(f"{name} has no {missing}; required: `{_format_signature(missing)}`{hint}")
-    parameters = inspect.signature(method.__init__).parameters.values()
+    parameters = read_signature(method.__init__).parameters.values()
     if not any(each.name == "local" or each.kind is each.VAR_KEYWORD for each in parameters):
         raise ConfigError(
             f"{name} has an __init__ without `local`; leave it out, and declare options as fields: `beta: float = 0.9`"
@@ -62,18 +63,18 @@ def _check_functions(method: type[Algorithm]) -> None:
     for function, own in inspect.getmembers(method, inspect.isfunction):
         expected = vars(Algorithm).get(function)
         if inspect.isfunction(expected) and not function.startswith("_") and not _takes_arguments_of(own, expected):
-            found = f"{function}({', '.join(inspect.signature(own).parameters)})"
+            found = f"{function}({', '.join(read_signature(own).parameters)})"
             raise ConfigError(f"{name} defines {found}; required: `{_format_signature(function)}`")
 
 
 def _takes_arguments_of(own: FunctionType, expected: FunctionType) -> bool:
     """Return whether a function takes as many arguments as another, and none with the name of one at another place."""
-    arguments = [*inspect.signature(expected).parameters]
+    arguments = [*read_signature(expected).parameters]
     try:
-        inspect.signature(own).bind(*arguments)
+        read_signature(own).bind(*arguments)
     except TypeError:
         return False
-    pairs = zip(inspect.signature(own).parameters, arguments, strict=False)
+    pairs = zip(read_signature(own).parameters, arguments, strict=False)
     return all(given == argument or given not in arguments for given, argument in pairs)
 
 
@@ -81,7 +82,7 @@ def _format_signature(name: str) -> str:
     """Format a method of `Algorithm` as its author writes it, such as `async def step(self, state, peer)`."""
     function = vars(Algorithm)[name]
     keyword = "async def" if inspect.iscoroutinefunction(function) else "def"
-    return f"{keyword} {name}({', '.join(inspect.signature(function).parameters)})"
+    return f"{keyword} {name}({', '.join(read_signature(function).parameters)})"
 
 
 def find_undeclared_options(method: type[Algorithm]) -> dict[str, str]:
@@ -90,7 +91,7 @@ def find_undeclared_options(method: type[Algorithm]) -> dict[str, str]:
     for each in method.__mro__:
         if each.__module__.startswith("decentral.") or not issubclass(each, Algorithm):
             continue
-        annotated = inspect.get_annotations(each)
+        annotated = list_annotated_names(each)
         for name in [*annotated, *vars(each)]:
             value = vars(each).get(name)
             if name.startswith("_") or hasattr(Algorithm, name) or not isinstance(value, int | float | str | None):

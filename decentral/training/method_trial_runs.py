@@ -24,6 +24,7 @@ from decentral.errors import ConfigError, DecentralError
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, LossAndGradient, Payload, Peer, Ticket
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
+from decentral.signatures import list_annotated_names
 from decentral.simulator import AsynchronousSimulator, SimulatedLink, VirtualTime
 from decentral.training.state_serialization import pack, unpack
 from decentral.training.step_checks import check_averaging_weight, check_step
@@ -186,7 +187,7 @@ def _check_state(name: str, state: object) -> None:
         found = "None" if state is None else f"a {type(state).__name__}"
         raise ConfigError(f"{name}.init returned {found}; it must return a State, or a dataclass that extends it")
     kind = type(state)
-    if inspect.get_annotations(kind) and "__dataclass_fields__" not in vars(kind):
+    if list_annotated_names(kind) and "__dataclass_fields__" not in vars(kind):
         raise ConfigError(f"{kind.__name__}, which {name}.init returns, is no dataclass; write @dataclass above it")
 
 

@@ -1,6 +1,5 @@
 """Builds the local optimizer that an experiment names, any torch.optim class, and checks its options before the run."""
 
-import inspect
 import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -18,6 +17,7 @@ from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.optim.lookahead import MultilayerLookahead
 from decentral.optim.options import OptionError
 from decentral.optim.state import iterate_state_tensors
+from decentral.signatures import read_signature
 from decentral.synonyms import OPTIMIZERS, SHORT_OPTIMIZERS
 from decentral.user_code import describe_error, validate_options
 
@@ -53,7 +53,7 @@ def build_optimizer_factory(section: config.Optimizer, rounds: int) -> TorchOpti
 def warn_of_default_learning_rate(section: config.Optimizer) -> None:
     """Warn if another optimizer than SGD gets this package's default learning rate, which suits SGD."""
     name, factory = find_stepping_class(section)
-    own = inspect.signature(factory).parameters.get("lr")
+    own = read_signature(factory).parameters.get("lr")
     if "lr" in section.model_fields_set or factory is torch.optim.SGD or own is None:
         return
     if isinstance(own.default, float) and own.default < section.lr:
@@ -105,7 +105,7 @@ def _load(
     inner_name, given = _read_inner(options, (*at, "of"))
     inner, inner_options = _load(inner_name, lr, given, (*at, "of"))
     for key in options:
-        if key in inspect.signature(inner).parameters and key not in inspect.signature(kind).parameters:
+        if key in read_signature(inner).parameters and key not in read_signature(kind).parameters:
             raise ConfigError(f"is an option of {inner_name}; write it under `of:`", (*at, key))
     if "optimizer" in options:
         raise ConfigError("unknown key; did you mean 'of'?", (*at, "optimizer"))

@@ -13,6 +13,7 @@ from decentral.errors import ConfigError
 from decentral.interface.optimizer import describe_beyond_sgd
 from decentral.interface.peer import Layout
 from decentral.optim.lookahead import unwrap_lookahead
+from decentral.signatures import read_signature
 from decentral.wrapping.flat_model import FlatModel
 
 Closure = Callable[[], Tensor]
@@ -46,7 +47,7 @@ class UserOptimizer:
 
     def __init__(self, optimizer: Optimizer, model: FlatModel, rate_factor: float = 1.0) -> None:
         self._optimizer, self._model, self._rate_factor = optimizer, model, rate_factor
-        closure = inspect.signature(type(unwrap_lookahead(optimizer)).step).parameters.get("closure")
+        closure = read_signature(type(unwrap_lookahead(optimizer)).step).parameters.get("closure")
         self.needs_closure = closure is not None and closure.default is inspect.Parameter.empty
         self.answer: GradientAnswer | None = None
         self.is_stepping = False

@@ -3,7 +3,6 @@
 from collections import defaultdict
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
-from inspect import signature
 
 import numpy as np
 import torch
@@ -16,6 +15,7 @@ from decentral.experiment.run import simulate
 from decentral.experiment.tuning import Progress
 from decentral.optim.batch_scaling import find_scaling_rule
 from decentral.optim.schedules import POWERS, Norm
+from decentral.signatures import read_signature
 from decentral.training.objective import Objective
 from decentral.training.optimizer import find_stepping_class
 from decentral.training.task import Task
@@ -43,7 +43,7 @@ class _PilotTask(Task):
 def choose_norm(prepared: PreparedRun) -> Norm:
     """Return l1 if a method scales each coordinate of its steps as Adam does, else l2."""
     _, kind = find_stepping_class(prepared.method.optimizer)
-    is_adaptive = find_scaling_rule(kind) == "sqrt" or "betas" in signature(kind).parameters
+    is_adaptive = find_scaling_rule(kind) == "sqrt" or "betas" in read_signature(kind).parameters
     return "l1" if is_adaptive or prepared.method.has_own_adam else "l2"
 
 
