@@ -14,6 +14,7 @@ An option that is annotated as a Path is relative to the experiment. If each nod
 
 import ast
 import inspect
+import sys
 from collections.abc import Mapping
 from dataclasses import replace
 from difflib import get_close_matches
@@ -267,17 +268,21 @@ def _resolve_paths(options: Mapping[str, Any], folder: Path) -> dict[str, Any]:
 
 
 def _execute_file(path: Path, at: KeyPath) -> ModuleType:
-    """Execute a file as a module that is not entered in sys.modules, so that files of equal names do not conflict."""
+    """Execute a file as a module that does not stay in sys.modules, so that files of equal names do not conflict."""
     spec = spec_from_file_location(f"{path.resolve().parent.name}.{path.stem}", path)
     assert spec is not None
     assert spec.loader is not None
     module = module_from_spec(spec)
     if path.parent != find_shipped_folder("topologies"):
         allow_imports(path.parent)
+    sys.modules.setdefault(spec.name, module)  # where `dataclass` looks up annotations that are text
     try:
         spec.loader.exec_module(module)
     except (Exception, SystemExit) as error:
         raise ConfigError(f"{path} failed: {describe_error(error)}", at) from error
+    finally:
+        if sys.modules.get(spec.name) is module:
+            del sys.modules[spec.name]
     return module
 
 
