@@ -156,7 +156,7 @@ MISSING: dict[str, tuple[str, ...]] = {
     "fedavg": ("FedProx", "FedNova", "FedBN", "FedPer", "FedRep", "FedSGD", "FedMix", "FedLC", "MOON", "Ditto"),
     "diloco": ("FedAvgM", "FedOpt", "Streaming DiLoCo"),
     "mime-lite": ("FedAdam", "FedYogi", "FedAdagrad", "FedAMS", "FedCM"),
-    "fedspeed": ("FedDyn", "FedADMM", "FedPD", "FedSAM"),
+    "fedspeed": ("FedDyn", "FedADMM", "FedPD", "FedSAM", "FedFA"),
     "scaffold": ("FedDANE", "FedLin", "FedDC", "ProxSkip", "Scaffnew"),
     "feddf": ("FedMD", "FedKD", "FedGen", "FedProto"),
     "dp-sgd": ("DP-FedAvg", "DP-Adam", "DP-FTRL"),
