@@ -127,7 +127,7 @@ def suggest_name(name: str, known: Iterable[str], *, loosely: bool = False) -> s
     plain = simplify_name(name)
     if plain not in meanings and plain not in missing:
         # Short synonyms are similar to many words.
-        candidates = [each for each in (*meanings, *missing) if len(each) >= MIN_SIMILAR or each in own]
+        candidates = [each for each in meanings if len(each) >= MIN_SIMILAR or each in own]
         ratios = {each: SequenceMatcher(None, each, plain).ratio() for each in candidates}
         close = [each for each in candidates if (ratios[each] >= 0.6 if loosely else _is_typo(plain, each))]
         plain = max(_complete(plain, own) or close, key=lambda each: (ratios[each], each in own, each), default=plain)

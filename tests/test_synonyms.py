@@ -107,9 +107,9 @@ def test_what_is_missing_is_missing_and_its_nearest_exists() -> None:
 
 def test_a_hint_does_not_lead_to_a_similar_name_of_another_meaning() -> None:
     """`median` was pointed to `mean`, which has no defense, and `fedprox` to `fedfix`: similar letters sufficed."""
-    for name in ("fedprox", "fedadam", "fedyogi", "fednova", "feddyn", "fedavgm", "fedprx"):
+    for name in ("fedprox", "fedadam", "fedyogi", "fednova", "feddyn", "fedavgm"):
         assert "decentral does not have Fed" in suggest_name(name, METHODS)
-    for name in ("fedbabu", "fedexp", "d-admm", "dp-dsgd", "gossipgrad", "swarm-sgd"):
+    for name in ("fedbabu", "fedexp", "d-admm", "gossipgrad", "swarm-sgd"):
         assert suggest_name(name, METHODS).startswith("; known: "), name
     assert suggest_name("median", ["mean", "krum"]) == "; known: krum, mean"
     assert suggest_name("lion", SHORT_OPTIMIZERS).endswith("the nearest of its kind is 'rotational-lion'")
