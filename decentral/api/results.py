@@ -132,7 +132,8 @@ class RunResult:
         tensors, metadata = load_model(self.folder, None, chosen, weight_matching=weight_matching)
         module = self._prepared.task.for_node(int(metadata.get("node", 0))).build_module().cpu()
         module.load_state_dict(tensors)
-        return module.eval()
+        module.eval()
+        return module
 
     @cached_property
     def _prepared(self) -> PreparedRun:

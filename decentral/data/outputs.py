@@ -13,6 +13,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from decentral.interface.sample_weights import SampleWeights
+
 IGNORED = -100
 """Target that torch's own losses leave out."""
 
@@ -78,7 +80,7 @@ class PredictionFormat:
 
 @dataclass(frozen=True)
 class AdaptedLoss:
-    """A loss for models with several outputs, or for targets of which some are ignored.
+    """A loss for models with several outputs, or for targets of which some are ignored or weigh more.
 
     Attributes:
         loss: computes the mean loss.
@@ -86,6 +88,7 @@ class AdaptedLoss:
         takes_prediction: whether the loss receives the prediction alone, and not all that the model returns.
         ignored: class that marks targets to leave out; None if there are none.
         given: class by which the loss knows these.
+        class_weights: `(classes,)` with which the loss takes its mean, up to a factor; None if they are equal.
     """
 
     loss: LossFunction
@@ -93,6 +96,12 @@ class AdaptedLoss:
     takes_prediction: bool = False
     ignored: int | None = None
     given: int = IGNORED
+    class_weights: Tensor | None = None
+
+    @property
+    def sample_weights(self) -> SampleWeights:
+        """How much each sample counts in the loss."""
+        return SampleWeights(self.class_weights, self.ignored)
 
     def __call__(self, outputs: Any, targets: Tensor) -> Tensor:
         if self.takes_prediction and (found := self.format.find(outputs, targets)) is not None:

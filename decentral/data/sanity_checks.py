@@ -1,7 +1,6 @@
 """Warn of data, models and losses that train without an error but give misleading results."""
 
 import warnings
-from copy import deepcopy
 
 import torch
 from torch import Tensor, nn
@@ -9,6 +8,7 @@ from torch.nn.functional import cross_entropy
 
 from decentral.data.dataset import Data
 from decentral.data.outputs import get_original_loss
+from decentral.interface.local_problem import copy_for_evaluation
 
 LARGE_FEATURE_RMS = 50.0
 """Root mean square above which a feature counts as unscaled, such as the levels 0 to 255 of images."""
@@ -68,9 +68,11 @@ def warn_of_loss(module: nn.Module, data: Data, name: str) -> None:
     indices = torch.linspace(0, len(data.train_inputs) - 1, count).long()
     targets = data.train_targets[indices]
     with torch.no_grad():
-        outputs = deepcopy(module).eval()(data.train_inputs[indices])
-        if not isinstance(outputs, Tensor):
+        module = copy_for_evaluation(module)
+        pairs = [module(data.train_inputs[pair]) for pair in indices.view(-1, 2)]  # more might not fit in memory
+        if not isinstance(pairs[0], Tensor):
             return
+        outputs = torch.cat(pairs)
         if _takes_logits(get_original_loss(data.loss)) and _are_probabilities(outputs):
             _warn("the model ends in a softmax, and cross-entropy applies another: let the model return logits")
         if data.classes is not None and bool((targets == data.ignored).any()):

@@ -155,7 +155,8 @@ def compute_initial_heterogeneity(task: Task) -> tuple[float, float | None]:
     """Compute heterogeneity zeta^2 and gradient diversity of the nodes at the common initial model."""
     module = task.build_module()
     gradients = [
-        compute_gradient(module, task.data.loss, *draw_fixed_sample(task, node)) for node in range(len(task.shards))
+        compute_gradient(module, task.data.loss, *draw_fixed_sample(task, node), task.pass_size)
+        for node in range(len(task.shards))
     ]
     mean = torch.stack(gradients).mean(dim=0)
     heterogeneity = sum(squared_norm(gradient - mean) for gradient in gradients) / len(gradients)

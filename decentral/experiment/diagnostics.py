@@ -22,7 +22,8 @@ from statistics import fmean, median, pstdev
 import torch
 from torch import Tensor, nn
 
-from decentral.interface.local_problem import LossFunction
+from decentral.interface.local_problem import LossFunction, use_evaluation_mode
+from decentral.interface.sample_weights import MAX_PASS_SIZE, split_batch
 from decentral.results.comparison import NodeSpread
 from decentral.seeding import build_generator
 from decentral.topology.analysis.summary import mean_matrix_and_gap, spectrum
@@ -44,16 +45,18 @@ def draw_fixed_sample(task: Task, node: int) -> tuple[Tensor, Tensor]:
     return inputs.to(task.device), targets.to(task.device)
 
 
-def compute_gradient(module: nn.Module, loss: LossFunction, inputs: Tensor, targets: Tensor) -> Tensor:
+def compute_gradient(
+    module: nn.Module, loss: LossFunction, inputs: Tensor, targets: Tensor, pass_size: int = MAX_PASS_SIZE
+) -> Tensor:
     """Compute the flat gradient `(d,)` of the mean loss on samples, in evaluation mode; the module stays as it is."""
-    was_training = module.training
-    module.eval()
     parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
+    total = parameters[0].new_zeros(sum(parameter.numel() for parameter in parameters))
     # cuDNN's recurrent layers have no gradient in evaluation mode.
-    with torch.backends.cudnn.flags(enabled=False) if inputs.is_cuda else nullcontext():
-        found = torch.autograd.grad(loss(module(inputs), targets), parameters, materialize_grads=True)
-    module.train(was_training)
-    return torch.cat([part.reshape(-1) for part in found])
+    with use_evaluation_mode(module), torch.backends.cudnn.flags(enabled=False) if inputs.is_cuda else nullcontext():
+        for some_inputs, some_targets, share in split_batch(loss, inputs, targets, pass_size):
+            blocks = torch.autograd.grad(loss(module(some_inputs), some_targets), parameters, materialize_grads=True)
+            total.add_(torch.cat([block.reshape(-1) for block in blocks]), alpha=share)
+    return total
 
 
 def squared_norm(x: Tensor) -> float:

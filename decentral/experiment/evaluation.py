@@ -173,27 +173,27 @@ class Evaluator:
         return (0 if self._liars else self._driver.living_nodes[0]) in models
 
     def _score_average(self, average: Tensor) -> Score:
-        return score(self._build_averaged_module(average), self._data, self._task.metric)
+        return score(self._build_averaged_module(average), self._data, self._task.metric, self._task.pass_size)
 
     def _evaluate_node(
         self, node: int, x: Tensor, offset: Tensor, average_score: Score | None, seconds: float, loss: Tensor | None
     ) -> list[float]:
         module, test_inputs = self._build_node_module(x, node), self._task.test_inputs(node)
-        own = score(module, self._data, self._task.metric if test_inputs is None else None)
+        metric, size = self._task.metric, self._task.pass_size
+        own = score(module, self._data, metric if test_inputs is None else None, size)
         disagreement = torch.nan
         if self._predictions and average_score is not None:
             disagreement = (own.predictions != average_score.predictions).double().mean().item()
         if test_inputs is not None:
-            own = score(module, replace(self._data, test_inputs=test_inputs.to(self._task.device)), self._task.metric)
+            own = score(module, replace(self._data, test_inputs=test_inputs.to(self._task.device)), metric, size)
         training_loss = read_loss(loss) if loss is not None else torch.nan
         sent = self._driver.bytes_sent[node]
         distance2 = squared_norm(offset)
         return [own.loss, own.accuracy, distance2, training_loss, seconds, float(sent), disagreement, own.metric]
 
     def _gradient(self, node: int, average: Tensor) -> Tensor:
-        return compute_gradient(
-            self._build_averaged_module(average), self._data.loss, *draw_fixed_sample(self._task, node)
-        )
+        module, sample = self._build_averaged_module(average), draw_fixed_sample(self._task, node)
+        return compute_gradient(module, self._data.loss, *sample, self._task.pass_size)
 
     def _compare_gradients(self, gradients: Mapping[int, Tensor], patience_s: float) -> dict[str, float | None]:
         """Compute heterogeneity and diversity from each hosted node's gradient `(d,)` at the averaged model."""

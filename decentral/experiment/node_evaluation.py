@@ -11,7 +11,6 @@ from torch import Tensor
 from decentral.drivers.driver import Driver
 from decentral.experiment.diagnostics import summarize_accuracies
 from decentral.experiment.evaluation import TIMEOUT_FACTOR, EvaluationCallback, finite_or_none
-from decentral.interface.local_problem import use_evaluation_mode
 from decentral.results.comparison import Evaluation
 from decentral.training.objective import Objective
 from decentral.training.scoring import Score, score
@@ -58,12 +57,12 @@ class NodeEvaluator:
     def _score(self, node: int, x: Tensor) -> Score:
         """Score a node's model on its own test inputs; the predictions are those for the common ones."""
         module, metric = self._objectives[node].deploy(x), self._task.metric
-        data = replace(self._data, loss=self._task.for_node(node).data.loss)
-        with use_evaluation_mode(module):
-            if (shifted := self._task.test_inputs(node)) is None:
-                return score(module, data, metric)
-            found = score(module, replace(data, test_inputs=shifted.to(self._task.device)), metric)
-            return found._replace(predictions=score(module, data).predictions) if self._votes else found
+        task = self._task.for_node(node)
+        data, size = replace(self._data, loss=task.data.loss), task.pass_size
+        if (shifted := self._task.test_inputs(node)) is None:
+            return score(module, data, metric, size)
+        found = score(module, replace(data, test_inputs=shifted.to(self._task.device)), metric, size)
+        return found._replace(predictions=score(module, data, None, size).predictions) if self._votes else found
 
     def _measure_disagreement(self, scores: Mapping[int, Score]) -> float:
         """Return the share of test predictions that are not the most frequent one for their sample."""

@@ -12,6 +12,7 @@ from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.evaluation import EvaluationCallback
 from decentral.interface.algorithm import Algorithm
+from decentral.training.loss_weights import is_weighted_mean
 from decentral.training.task import Task
 
 
@@ -33,7 +34,8 @@ def set_up_privacy(
     _check_task(task, section.name)
     is_given = section is experiment.algorithm and "batch_size" in experiment.model_fields_set
     if is_given and ready.batch_sizes != tuple(map(min, samples, task.batch_sizes)):
-        warnings.warn(f"batch_size changes nothing for {section.name}, which takes all samples", Notice, stacklevel=2)
+        text = f"batch_size changes nothing for {section.name}, which takes all samples, but the memory that it needs"
+        warnings.warn(text, Notice, stacklevel=2)
     return ready
 
 
@@ -52,6 +54,12 @@ def _check_task(task: Task, name: str) -> None:
     small = replace(task, device_name="cpu", batch_sizes=(2,) * len(task.shards))
     objective = small.build_objective(0)
     compute_sample_gradients(objective, small.initial_vector(), objective.next_batch())
+    if not is_weighted_mean(objective.module, task.data):
+        warnings.warn(
+            f"{name} trains on the losses of single samples, and the loss of a batch is no mean of these, not even one "
+            "weighted by class; so it minimizes another loss than other methods do: use a mean over samples",
+            stacklevel=2,
+        )
 
 
 def select_diagnostics(algorithm: Algorithm | None, experiment: Experiment) -> frozenset[str]:

@@ -26,13 +26,16 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from decentral.drivers.driver import Driver
 from decentral.errors import ConfigError
 from decentral.experiment.diagnostics import draw_fixed_sample
-from decentral.interface.local_problem import LossFunction
+from decentral.interface.local_problem import LossFunction, use_evaluation_mode
+from decentral.interface.sample_weights import split_batch
 from decentral.seeding import build_generator
 from decentral.training.task import Task
 from decentral.user_code import describe_error
 
 PROBES = 16
 """Products with its Hessian that a node computes for each of the two traces; a power of 2."""
+MEMORY_FACTOR = 4
+"""How many times the memory of a gradient is allowed for such a product, on the same samples."""
 
 _KERNEL_LOCK = Lock()  # torch's choice of kernels holds for the whole process, and nodes may be threads
 
@@ -58,14 +61,26 @@ def measure_sharpness(
     ]
     began, own = perf_counter(), {}
     for node in models:
-        directions = chain(_draw_directions(task.seed, node, average), deviations)
-        found = compute_curvatures(module, task.data.loss, *draw_fixed_sample(task, node), directions)
-        own[node] = [sum(found[:PROBES]) / PROBES, sum(found[PROBES:]) / PROBES]
+        own[node] = _estimate_traces(task, node, module, deviations)
     rows, living = driver.gather(own, patience * (perf_counter() - began)), driver.living_nodes
     trace, weighted = (sum(rows[node][column] for node in living) / len(living) for column in range(2))
     # If a node has failed meanwhile, the probes are of different sets of nodes.
     traces = {"hessian_trace": trace, "consensus_sharpness": weighted if living == before else nan}
     return {name: value if isfinite(value) else None for name, value in traces.items()}
+
+
+def _estimate_traces(task: Task, node: int, module: nn.Module, deviations: list[Tensor]) -> list[float]:
+    """Estimate tr H_i and tr(H_i Xi) of one node; `deviations` are the z `(d,)` of the second."""
+    size = task.pass_size
+    if size <= min(task.batch_sizes):  # no small model
+        size = max(size // MEMORY_FACTOR, 1)
+    trace = weighted = 0.0
+    for inputs, targets, share in split_batch(task.data.loss, *draw_fixed_sample(task, node), size):
+        directions = chain(_draw_directions(task.seed, node, deviations[0]), deviations)
+        curvatures = compute_curvatures(module, task.data.loss, inputs, targets, directions)
+        trace += share * sum(curvatures[:PROBES]) / PROBES
+        weighted += share * sum(curvatures[PROBES:]) / PROBES
+    return [trace, weighted]
 
 
 def compute_curvatures(
@@ -98,14 +113,9 @@ def compute_curvatures(
 @contextmanager
 def _allow_second_derivatives(module: nn.Module, device: torch.device) -> Iterator[None]:
     """Use evaluation mode, and neither fused attention nor cuDNN's recurrent layers, which have no such derivatives."""
-    was_training = module.training
     without_cudnn = torch.backends.cudnn.flags(enabled=False) if device.type == "cuda" else nullcontext()
-    with _KERNEL_LOCK, sdpa_kernel(SDPBackend.MATH), without_cudnn:
-        module.eval()
-        try:
-            yield
-        finally:
-            module.train(was_training)
+    with _KERNEL_LOCK, sdpa_kernel(SDPBackend.MATH), without_cudnn, use_evaluation_mode(module):
+        yield
 
 
 def _draw_node_signs(seed: int, node: int) -> list[int]:

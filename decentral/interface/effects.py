@@ -10,15 +10,13 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Generic, NamedTuple, TypeVar
 
-import torch
 from torch import Tensor
 
-from decentral.interface.local_problem import Batch, LocalProblem
+from decentral.interface.local_problem import LocalProblem, differentiate_in_parts
 from decentral.interface.local_problem import LossAndGradient as LossAndGradient
 from decentral.topology.mixing import Row
 
 T = TypeVar("T")
-_AT_ONCE = 512  # samples in one pass of a full gradient
 
 Payload = tuple[Tensor, ...]
 """The tensors of one message: their shapes and dtypes are known before the run and usually equal in all messages."""
@@ -106,13 +104,7 @@ class FullGradient(Computation[LossAndGradient]):
     """Compute the same for all of the node's samples."""
 
     def compute(self, problem: LocalProblem) -> LossAndGradient:
-        inputs, targets, seed = problem.load_samples()
-        total, count = LossAndGradient(self.at.new_zeros(()), torch.zeros_like(self.at)), -(-len(inputs) // _AT_ONCE)
-        for index, part in enumerate(zip(inputs.tensor_split(count), targets.tensor_split(count), strict=True)):
-            found = problem.differentiate(self.at, Batch(*part, seed + index), is_extra=True)
-            for summed, term in zip(total, found, strict=True):
-                summed.add_(term, alpha=len(part[0]) / len(inputs))
-        return total
+        return differentiate_in_parts(problem, self.at, problem.load_samples())
 
 
 class ExchangeMessages(NamedTuple):

@@ -2,9 +2,13 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from copy import deepcopy
 from typing import Any, NamedTuple, Protocol
 
+import torch
 from torch import Tensor, nn
+
+from decentral.interface.sample_weights import split_batch
 
 LossFunction = Callable[[Tensor, Tensor], Tensor]
 """Computes the mean loss `()` of some samples from outputs and targets."""
@@ -34,6 +38,8 @@ class LocalProblem(Protocol):
     """One node's model and samples."""
 
     loss: LossFunction
+    pass_size: int
+    """Largest number of samples that the model takes at once; split more by `sample_weights.split_batch`."""
 
     def next_batch(self) -> Batch:
         """Draw the next minibatch."""
@@ -64,6 +70,19 @@ class LocalProblem(Protocol):
         """Return the model with the parameters `at: (d,)`."""
 
 
+def differentiate_in_parts(
+    problem: LocalProblem, at: Tensor, batch: Batch, loss: LossFunction | None = None
+) -> LossAndGradient:
+    """Return what `problem.differentiate` does with `is_extra`, for any number of samples."""
+    total = LossAndGradient(at.new_zeros(()), torch.zeros_like(at))
+    parts = split_batch(loss or problem.loss, batch.inputs, batch.targets, problem.pass_size)
+    for index, (inputs, targets, share) in enumerate(parts):
+        part = problem.differentiate(at, Batch(inputs, targets, batch.seed + index), loss, is_extra=True)
+        for summed, term in zip(total, part, strict=True):
+            summed.add_(term, alpha=share)
+    return total
+
+
 @contextmanager
 def use_evaluation_mode(module: nn.Module) -> Iterator[None]:
     """Put a module into evaluation mode; afterwards each part has its own mode again, such as a frozen BatchNorm."""
@@ -72,5 +91,13 @@ def use_evaluation_mode(module: nn.Module) -> Iterator[None]:
     try:
         yield
     finally:
+        module.train(modes[0][1])  # an overridden `train` may have to undo something, such as merged weights
         for part, was_training in modes:
             part.training = was_training
+
+
+def copy_for_evaluation(module: nn.Module) -> nn.Module:
+    """Return a copy of a module in evaluation mode."""
+    module = deepcopy(module)
+    module.eval()  # which returns None if an overridden `train` does
+    return module

@@ -7,6 +7,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from decentral.errors import ConfigError
 from decentral.interface.local_problem import LossFunction, use_evaluation_mode
+from decentral.interface.sample_weights import SampleWeights, scale_samples
 from decentral.user_code import describe_error
 
 _MAX_NUMBERS = 1 << 24  # in all gradients of one pass
@@ -45,17 +46,22 @@ def sum_sample_gradients(
 ) -> tuple[Tensor, Tensor]:
     """Return `sum_k g_k`, `(d,)`, and `sum_k ||g_k||^2`, `()`, of the samples' gradients in evaluation mode.
 
-    In training mode, a sample has no gradient of its own if the model normalizes over the batch.
+    In training mode, a sample has no gradient of its own if the model normalizes over the batch. The g_k include
+    the samples' weights in the loss, so that their mean is the gradient of the batch.
     """
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     dtype = torch.promote_types(trained[0].dtype, torch.float32)
     total = torch.zeros(sum(each.numel() for each in trained), dtype=dtype, device=trained[0].device)
     squares, size = total.new_zeros(()), max(1, _MAX_NUMBERS // len(total))
+    weights = SampleWeights.of(loss)
+    columns = inputs, targets, weights.normalize(targets)
     with use_evaluation_mode(module):
-        for some_inputs, some_targets in zip(torch.split(inputs, size), torch.split(targets, size), strict=True):
+        for some_inputs, some_targets, factors in zip(*(torch.split(column, size) for column in columns), strict=True):
             blocks = [
                 each.detach().to(dtype) for each in differentiate_samples(module, loss, some_inputs, some_targets)
             ]
+            if weights.applies_to(targets):
+                blocks = [scale_samples(block, factors) for block in blocks]
             total += torch.cat([block.sum(0) for block in blocks])
             squares += torch.cat([torch.linalg.vector_norm(block, dim=1) for block in blocks]).square().sum()
     return total, squares

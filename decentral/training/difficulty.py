@@ -15,7 +15,12 @@ from decentral.training.objective import Objective, flat_parameters
 
 
 def score_difficulty(
-    section: PacedOrder, model: nn.Module, loss: LossFunction, batches: Batches | StoredBatches, device: torch.device
+    section: PacedOrder,
+    model: nn.Module,
+    loss: LossFunction,
+    batches: Batches | StoredBatches,
+    device: torch.device,
+    pass_size: int,
 ) -> Tensor:
     """Train a copy of the initial model on a node's minibatches, and return its losses `(N,)` on the node's samples.
 
@@ -33,4 +38,4 @@ def score_difficulty(
         problem = f"found {section.teacher_lr:g}, with which the teacher diverged; lower it"
         raise ConfigError(problem, (*section.path, "teacher_lr"))
     teacher = objective.module_at(x)
-    return torch.cat([compute_sample_losses(teacher, loss, *part).cpu() for part in batches.load_in_parts()])
+    return torch.cat([compute_sample_losses(teacher, loss, *part, pass_size).cpu() for part in batches.load_in_parts()])

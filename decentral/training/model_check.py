@@ -21,7 +21,9 @@ from decentral.data.outputs import (
 )
 from decentral.data.sanity_checks import warn_of_loss, warn_of_scale
 from decentral.errors import ConfigError, Notice
+from decentral.interface.local_problem import copy_for_evaluation
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
+from decentral.training.loss_weights import find_class_weights
 from decentral.user_code import describe_error
 
 
@@ -29,7 +31,7 @@ def check_model(module: nn.Module, section: Model, data: Data, experiment: Exper
     """Test the model and the loss on two samples, and warn of what would train poorly.
 
     Returns:
-        The data, whose loss takes what the model returns, and leaves out ignored targets.
+        The data, whose loss takes what the model returns, leaves out ignored targets, and knows its class weights.
 
     Raises:
         ConfigError: the model does not take the samples or returns no prediction for them, or the loss fails.
@@ -53,6 +55,9 @@ def check_model(module: nn.Module, section: Model, data: Data, experiment: Exper
     if takes_prediction or data.may_have_ignored:
         loss = AdaptedLoss(data.loss, prediction_format, takes_prediction)
         data = replace(data, loss=_leave_out_ignored(module, loss, data, experiment) if data.may_have_ignored else loss)
+    if (weights := find_class_weights(module, data)) is not None:
+        loss = data.loss if isinstance(data.loss, AdaptedLoss) else AdaptedLoss(data.loss, prediction_format)
+        data = replace(data, loss=replace(loss, class_weights=weights))
     if own_data or own_model:
         warn_of_loss(module, data, experiment.data.name)
     if own_data and not own_model:  # the user's own model may scale its inputs itself
@@ -64,11 +69,11 @@ def check_model(module: nn.Module, section: Model, data: Data, experiment: Exper
 def _run_model(module: nn.Module, inputs: Tensor, *, trains: bool) -> Iterator[Any]:
     """Yield the outputs in evaluation mode, and with `trains` in training mode, which may have more of them."""
     with torch.no_grad():
-        yield deepcopy(module).eval()(inputs)
+        yield copy_for_evaluation(module)(inputs)
         if trains:
             with GLOBAL_GENERATOR_LOCK, torch.random.fork_rng(devices=[]):  # dropout draws from it
                 try:
-                    outputs = deepcopy(module).train()(inputs)
+                    outputs = deepcopy(module)(inputs)
                 except Exception:  # BatchNorm needs more than one number per channel  # noqa: BLE001
                     return
             yield outputs
@@ -151,7 +156,7 @@ def _leave_out_ignored(module: nn.Module, loss: AdaptedLoss, data: Data, experim
     targets.view(-1)[0] = data.ignored
     for given in dict.fromkeys((data.ignored, IGNORED)):
         found = replace(loss, ignored=data.ignored, given=given)
-        outputs = deepcopy(module).eval()(inputs)
+        outputs = copy_for_evaluation(module)(inputs)
         prediction = loss.format.find(outputs, targets)
         assert prediction is not None
         try:

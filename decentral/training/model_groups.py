@@ -1,7 +1,7 @@
 """The models of an experiment, each with the nodes that have it."""
 
 import json
-from copy import deepcopy
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
@@ -10,9 +10,11 @@ from torch import nn
 from decentral.config import Experiment, Model
 from decentral.data.dataset import Data
 from decentral.errors import ConfigError
+from decentral.interface.local_problem import copy_for_evaluation
 from decentral.training import models
 from decentral.training.metric import Metric
 from decentral.training.model_check import check_model
+from decentral.training.pass_size import choose_pass_size
 from decentral.training.scoring import check_metric
 
 
@@ -23,9 +25,12 @@ class ModelGroup:
     nodes: tuple[int, ...]  # ascending
     initial_model: nn.Module
     data: Data  # with the loss that takes this model's outputs
+    pass_size: int  # samples in a forward pass outside training
 
 
-def build_model_groups(experiment: Experiment, data: Data, seed: int, metric: Metric | None) -> tuple[ModelGroup, ...]:
+def build_model_groups(
+    experiment: Experiment, data: Data, seed: int, metric: Metric | None, batch_sizes: Sequence[int]
+) -> tuple[ModelGroup, ...]:
     """Build each distinct model of an experiment, and test it on a few samples; the largest comes first.
 
     Raises:
@@ -35,9 +40,10 @@ def build_model_groups(experiment: Experiment, data: Data, seed: int, metric: Me
     for section, nodes in _deal_models(experiment):
         module = models.build_model(section, data.sample_shape, data.outputs, seed, dtype, experiment.folder)
         adapted = check_model(module, section, data, experiment)
+        pass_size = choose_pass_size(module, data.test_inputs[:1], min(batch_sizes[node] for node in nodes))
         if metric is not None:
-            check_metric(metric, deepcopy(module), adapted)
-        groups.append(ModelGroup(tuple(nodes), module, adapted))
+            check_metric(metric, copy_for_evaluation(module), adapted, pass_size)
+        groups.append(ModelGroup(tuple(nodes), module, adapted, pass_size))
     return tuple(sorted(groups, key=lambda group: -count_parameters(group.initial_model)))
 
 

@@ -1,7 +1,7 @@
 """Builds the built-in models and the user's own, with the same initial weights on every node."""
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import pairwise
 from math import prod
 from pathlib import Path
@@ -13,7 +13,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parameter import is_lazy
 
 from decentral import config
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, Notice
 from decentral.seeding import GLOBAL_GENERATOR_LOCK, derive_seed
 from decentral.training.language_models import RecurrentModel, Transformer
 from decentral.user_code import call_user_function, describe_error, import_function, validate_options
@@ -43,7 +43,7 @@ def build_model(
             model = make(section, sample_shape=sample_shape, outputs=outputs, folder=folder)
         except RuntimeError as error:
             raise ConfigError(f"cannot build model {section.name}: {describe_error(error)}", section.path) from error
-    if any(isinstance(module, _BatchNorm) for module in model.modules()):
+    if any(isinstance(module, _BatchNorm) and module.training for module in model.modules()):
         warnings.warn(
             f"model {section.name} has BatchNorm: its running statistics are not averaged in training, each node keeps "
             "its own, and only the averaged model has their mean; prefer GroupNorm",
@@ -125,6 +125,7 @@ def _build_user_model(section: config.OwnCode, *, folder: Path, **_: Any) -> nn.
         raise ConfigError(
             f"{section.name} returned {type(model).__name__}; it must return a torch.nn.Module", section.path
         )
+    _set_training_mode(model, section.name)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     if not trained or any(is_lazy(parameter) for parameter in trained):
         found = "lazy parameters, of no size yet" if trained else "no trainable parameter"
@@ -134,6 +135,39 @@ def _build_user_model(section: config.OwnCode, *, folder: Path, **_: Any) -> nn.
             section.path,
         )
     return model
+
+
+def _set_training_mode(model: nn.Module, name: str) -> None:
+    """Call `model.train()`, as a training loop does, but leave parts in evaluation mode that were put there to stay."""
+    frozen = dict(_find_frozen_parts(model))
+    modes = [(layer, layer.training) for part in frozen.values() for layer in part.modules()]
+    model.train()
+    for layer, was_training in modes:
+        layer.training = layer.training and was_training
+    for path, part in frozen.items():
+        if next(part.children(), None) is not None and _is_trained(part):
+            warnings.warn(
+                f"{name} returned a model whose part `{path}` is in evaluation mode, and it is trained so, without "
+                "dropout or new running statistics; if that is not meant, call `train()` on it",
+                Notice,
+                stacklevel=2,
+            )
+
+
+def _find_frozen_parts(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
+    """Yield names and parts that are in evaluation mode within a module in training mode."""
+    if not module.training:
+        return
+    for name, part in module.named_children():
+        if part.training:
+            yield from _find_frozen_parts(part, f"{prefix}{name}.")
+        elif not (hasattr(part, "from_pretrained") and _is_trained(part) and next(part.children(), None) is not None):
+            # `from_pretrained` returns evaluation mode unasked, also for the backbone of a model of one's own.
+            yield f"{prefix}{name}", part
+
+
+def _is_trained(module: nn.Module) -> bool:
+    return any(parameter.requires_grad for parameter in module.parameters())
 
 
 MODELS: dict[str, Callable[..., nn.Module]] = {

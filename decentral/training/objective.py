@@ -11,6 +11,7 @@ from decentral.data.minibatches import Minibatches
 from decentral.errors import ConfigError
 from decentral.interface.local_problem import Batch, LossFunction, UnlabeledSamples, use_evaluation_mode
 from decentral.interface.peer import Block, Computation, Layout, LossAndGradient
+from decentral.interface.sample_weights import MAX_PASS_SIZE
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
 from decentral.training.adaptive_batches import AdaptiveBatches
 from decentral.training.parameter_views import ParameterViews
@@ -75,6 +76,7 @@ class Objective:
         self.sparsity: NodeSparsity | None = None
         self.on_gradient: Callable[[Tensor], None] | None = None
         self.step = 0
+        self.pass_size = MAX_PASS_SIZE
 
     def begin_step(self, step: int = 0) -> None:
         """Begin the node's step of this number, and reuse the memory of the last step's gradients."""

@@ -1,6 +1,8 @@
 """Scores of a model on the test samples: loss, accuracy, and a metric of the user's own."""
 
 import math
+from collections.abc import Iterator
+from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
@@ -9,10 +11,14 @@ from torch import Tensor, nn
 from decentral.data.dataset import Data
 from decentral.data.outputs import PredictionFormat, get_original_loss, list_tensors
 from decentral.errors import ConfigError
+from decentral.interface.local_problem import use_evaluation_mode
+from decentral.interface.sample_weights import MAX_PASS_SIZE, SampleWeights, split_evenly
 from decentral.training.metric import Metric
 from decentral.user_code import describe_error
 
 EVALUATION_BATCH = 1024
+"""Test samples whose outputs are joined for one call of the loss, unless these have more than `MAX_JOINED_BYTES`."""
+MAX_JOINED_BYTES = 1 << 24
 PROBES = 32
 """Test samples of which a model's outputs are computed to try a metric."""
 
@@ -27,39 +33,56 @@ class Score(NamedTuple):
 
 
 @torch.no_grad()
-def score(module: nn.Module, data: Data, metric: Metric | None = None) -> Score:
+def score(module: nn.Module, data: Data, metric: Metric | None = None, pass_size: int = MAX_PASS_SIZE) -> Score:
     """Compute mean loss, accuracy, predictions and the user's metric on the test samples, in evaluation mode.
+
+    Args:
+        pass_size: number of samples that the model takes at once.
 
     Raises:
         ConfigError: the model or the loss fails, or all targets are ignored.
     """
-    was_training = module.training
-    module.eval()
     total, samples, right = 0.0, 0.0, 0
     predicted: list[Tensor] = []
     kept: list[tuple[Tensor, Tensor]] = []  # outputs and targets for the metric
-    for inputs, targets in data.iterate_test_samples(EVALUATION_BATCH):
-        try:
-            outputs = module(inputs)
-            loss = data.loss(outputs, targets).item()
-        except Exception as error:
-            raise ConfigError(f"the model failed in evaluation: {describe_error(error)}") from error
-        scores, counted = select_counted(outputs, targets, data)
-        weight = len(inputs) * counted.numel() / targets.numel()  # losses are means over the targets that count
-        total, samples = total + loss * weight, samples + weight
-        if data.classes is not None:
-            # argmax takes NaN for the largest: a model that has diverged would be right wherever the class is 0.
-            predicted.append(scores.argmax(-1).where(~scores.isnan().any(-1), -1))
-            right += int((predicted[-1] == counted).sum())
-        if metric is not None:
-            kept.append((scores.cpu(), counted.cpu()))
-    module.train(was_training)
+    with use_evaluation_mode(module):
+        for outputs, targets, loss in _run_test_samples(module, data, pass_size):
+            scores, counted = select_counted(outputs, targets, data)
+            if weight := float(SampleWeights.of(data.loss)(targets).sum()):
+                total, samples = total + loss * weight, samples + weight
+            if data.classes is not None:
+                # argmax takes NaN for the largest: a model that has diverged would be right wherever the class is 0.
+                predicted.append(scores.argmax(-1).where(~scores.isnan().any(-1), -1))
+                right += int((predicted[-1] == counted).sum())
+            if metric is not None:
+                kept.append((scores.cpu(), counted.cpu()))
     if not samples:
         raise ConfigError(f"all test targets are {data.ignored}, which is ignored; some must be classes", ("data",))
     predictions = torch.cat(predicted) if predicted else torch.empty(0, dtype=torch.int64)
     accuracy = math.nan if data.classes is None else right / len(predictions)
     own = math.nan if metric is None else metric.compute(*(torch.cat(parts) for parts in zip(*kept, strict=True)))
     return Score(total / samples, accuracy, predictions, own)
+
+
+def _run_test_samples(module: nn.Module, data: Data, pass_size: int) -> Iterator[tuple[Any, Tensor, float]]:
+    """Yield outputs, targets and loss of consecutive parts of the test samples."""
+    for inputs, targets in data.iterate_test_samples(max(EVALUATION_BATCH, pass_size)):
+        try:
+            for outputs, some_targets in _run_in_passes(module, inputs, targets, pass_size):
+                yield outputs, some_targets, data.loss(outputs, some_targets).item()
+        except Exception as error:
+            raise ConfigError(f"the model failed in evaluation: {describe_error(error)}") from error
+
+
+def _run_in_passes(module: nn.Module, inputs: Tensor, targets: Tensor, size: int) -> Iterator[tuple[Any, Tensor]]:
+    """Yield outputs and targets of each pass; or of all together if they are small, which scores them faster."""
+    first, *rest = split_evenly(inputs, size)
+    outputs = module(first)
+    has_rows = isinstance(outputs, Tensor) and outputs.shape[:1] == first.shape[:1]
+    if rest and has_rows and outputs.nbytes * len(rest) < MAX_JOINED_BYTES:
+        yield torch.cat([outputs, *map(module, rest)]), targets
+    else:
+        yield from zip(chain([outputs], map(module, rest)), split_evenly(targets, size), strict=True)
 
 
 def select_counted(outputs: Any, targets: Tensor, data: Data) -> tuple[Tensor, Tensor]:
@@ -82,15 +105,18 @@ def select_counted(outputs: Any, targets: Tensor, data: Data) -> tuple[Tensor, T
 
 
 @torch.no_grad()
-def check_metric(metric: Metric, module: nn.Module, data: Data) -> None:
+def check_metric(metric: Metric, module: nn.Module, data: Data, pass_size: int) -> None:
     """Call the metric with the test targets, and with outputs of the first test samples, repeated.
+
+    The module must be in evaluation mode.
 
     Raises:
         ConfigError: it fails, or does not return a number.
     """
     count = len(data.test_targets) if isinstance(data.test_targets, Tensor) else PROBES
     targets = data.test_targets[:count]
-    outputs = module.eval()(data.test_inputs[:PROBES])
-    scores = PredictionFormat.of(get_original_loss(data.loss), data.classes).find(outputs, targets[:PROBES])
-    repeated = (next(list_tensors(outputs)) if scores is None else scores)[torch.arange(len(targets)) % PROBES]
+    probes = min(PROBES, max(pass_size, 2))
+    outputs = module(data.test_inputs[:probes])
+    scores = PredictionFormat.of(get_original_loss(data.loss), data.classes).find(outputs, targets[:probes])
+    repeated = (next(list_tensors(outputs)) if scores is None else scores)[torch.arange(len(targets)) % probes]
     metric.call(*select_counted(repeated, targets, data))

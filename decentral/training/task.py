@@ -23,6 +23,7 @@ from decentral.data.validation_split import hold_out_validation
 from decentral.errors import ConfigError, Notice
 from decentral.interface.local_problem import UnlabeledSamples
 from decentral.interface.peer import Layout
+from decentral.interface.sample_weights import MAX_PASS_SIZE
 from decentral.launch.own_device import resolve_own_device
 from decentral.nn.sparsity import Sparsity
 from decentral.seeding import derive_seed
@@ -54,6 +55,7 @@ class Task:
     unlabeled: Tensor | None = None  # (M, ...) inputs that all nodes share
     local_training: LocalTraining = field(default_factory=LocalTraining)  # of one method
     batch_policy: BatchPolicy | None = None  # of the same method, if it has `adaptive_batch`
+    pass_size: int = MAX_PASS_SIZE  # samples in a forward pass outside training
 
     @cached_property
     def device(self) -> torch.device:
@@ -79,7 +81,9 @@ class Task:
         """Return the task with a node's own initial model and loss."""
         for group in self.groups:
             if node in group.nodes:
-                return replace(self, initial_model=group.initial_model, data=group.data, groups=())
+                return replace(
+                    self, initial_model=group.initial_model, data=group.data, groups=(), pass_size=group.pass_size
+                )
         return self
 
     @property
@@ -119,7 +123,9 @@ class Task:
             return self._build_indexed_batches(node)
         if isinstance(order, PacedOrder) and node not in self._difficulties:
             own, batches = self.for_node(node), self._build_indexed_batches(node)
-            self._difficulties[node] = score_difficulty(order, own.initial_model, own.data.loss, batches, self.device)
+            self._difficulties[node] = score_difficulty(
+                order, own.initial_model, own.data.loss, batches, self.device, own.pass_size
+            )
         samples, size = len(self.shards[node]), self.batch_sizes[node]
         device = CPU if isinstance(self.data.train_inputs, StoredColumn) else self.device
         named = NamedOrder(order, samples, size, self.seed, node, self._difficulties.get(node), device)
@@ -193,7 +199,7 @@ class Task:
         if (policy := self.batch_policy) is not None:
             batches = AdaptiveBatches(batches, policy, self.batch_sizes[node], self.count_samples(node), own.data.loss)
         objective = Objective(own.build_module(), own.data.loss, batches, self.precision, samples, unlabeled)
-        objective.penalty = own.regularize(objective.module)
+        objective.penalty, objective.pass_size = own.regularize(objective.module), own.pass_size
         if self.sparsity is not None:
             objective.sparsity = NodeSparsity(self.sparsity, own.initial_vector(), objective.layout)
         return objective
@@ -265,17 +271,17 @@ def build_task(experiment: Experiment, seed: int, validation: float | None = Non
         )
     shift = build_shift(experiment.shift, loaded.sample_shape, loaded.train_inputs.dtype, seed)
     metric = load_metric(experiment.metric, experiment.folder)
-    groups = build_model_groups(experiment, loaded, seed, metric)
+    sizes = _batch_sizes(experiment)
+    groups = build_model_groups(experiment, loaded, seed, metric, sizes)
     module, loaded = groups[0].initial_model, groups[0].data
     if loaded.classes is not None and experiment.target is not None and not 0 <= experiment.target <= 1:
         raise ConfigError(f"found {experiment.target:g}; required: an accuracy from 0 to 1, such as 0.95", ("target",))
-    sizes = _batch_sizes(experiment)
     if loaded.optimum is None and loaded.stream is None:
         _report_small_nodes(shards, sizes, len(loaded.train_inputs))
     precision = _choose_precision(experiment)
     nodes = tuple(range(experiment.nodes))
     task = Task(loaded, shards, module, sizes, seed, experiment.device, shift, precision, nodes, metric)
-    return replace(task, groups=groups if len(groups) > 1 else (), unlabeled=unlabeled)
+    return replace(task, groups=groups if len(groups) > 1 else (), unlabeled=unlabeled, pass_size=groups[0].pass_size)
 
 
 def _check_stream(experiment: Experiment) -> None:

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from decentral.interface.local_problem import LossFunction
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Computation
+from decentral.interface.sample_weights import SampleWeights
 from decentral.timeline import Timeline
 from decentral.training.task import Task
 
@@ -19,6 +20,7 @@ class TimedLoss:
 
     def __init__(self, loss: LossFunction) -> None:
         self._loss = loss
+        self.sample_weights = SampleWeights.of(loss)
         self.computed_ns = 0
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:

@@ -11,7 +11,6 @@ from torch import Tensor, nn
 
 from decentral import config
 from decentral.algorithms import PRIVATE_METHODS
-from decentral.algorithms.private import clipped_sum
 from decentral.algorithms.private.clipped_sum import ClippedSum, compute_sample_gradients
 from decentral.algorithms.private.random_source import RandomSource
 from decentral.data.dataset import half_mean_squared_error
@@ -35,7 +34,9 @@ SOURCE = RandomSource(b"test")
 def build_objective(inputs: Any, targets: Any, module: nn.Module | None = None) -> Objective:
     a, b = torch.as_tensor(inputs), torch.as_tensor(targets)
     module = module or nn.Linear(a.shape[1], 1, bias=False)
-    return Objective(module.double(), half_mean_squared_error, Batches(a, b, 2, 0, 0), samples=lambda: (a, b))
+    objective = Objective(module.double(), half_mean_squared_error, Batches(a, b, 2, 0, 0), samples=lambda: (a, b))
+    objective.pass_size = 8
+    return objective
 
 
 def train(name: str, rounds: int = ROUNDS, data: Any = DATA, batches: Any = BATCHES, **options: Any) -> Any:
@@ -102,8 +103,7 @@ def test_each_method_follows_its_oracle(name: str, trust: str) -> None:
     np.testing.assert_allclose(train(name, noise=0.7, clip=1.5, trust=trust, **options), oracle(trust), rtol=1e-10)
 
 
-def test_without_noise_and_clipping_both_are_gradient_descent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clipped_sum, "MAX_SAMPLES", 8)
+def test_without_noise_and_clipping_both_are_gradient_descent() -> None:
     x = np.zeros(D)
     for _ in range(ROUNDS):
         x = x - LR * sum(gradients(node, x).mean(0) for node in range(3)) / 3

@@ -9,11 +9,10 @@ from torch import Tensor
 
 from decentral.algorithms.distillation.separate_models_method import SeparateModelsMethod
 from decentral.config.options import Internal
-from decentral.interface.local_problem import Batch, LocalProblem
+from decentral.interface.local_problem import Batch, LocalProblem, differentiate_in_parts
 from decentral.interface.peer import Computation, LossAndGradient
+from decentral.interface.sample_weights import split_evenly
 from decentral.seeding import build_turn_generator
-
-_AT_ONCE = 512  # samples in one forward pass
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,7 +44,7 @@ class Predict(Computation[Tensor]):
 
     def compute(self, problem: LocalProblem) -> Tensor:
         inputs, read_logits = problem.load_unlabeled()
-        parts = inputs.tensor_split(-(-len(inputs) // _AT_ONCE))
+        parts = split_evenly(inputs, problem.pass_size)
         return torch.cat([read_logits(problem.predict(self.at, part), len(part)) for part in parts]).to(self.at.dtype)
 
     def imitate(self, gradient: LossAndGradient) -> Tensor:  # noqa: ARG002
@@ -75,7 +74,7 @@ class DistillationGradient(Computation[LossAndGradient]):
             return compute_divergence(targets, read_logits(outputs, len(targets)).to(targets.dtype) / self.temperature)
 
         batch = Batch(inputs[chosen], self.targets[chosen], int(random.integers(2**62)))
-        return problem.differentiate(self.at, batch, compute_loss, is_extra=True)
+        return differentiate_in_parts(problem, self.at, batch, compute_loss)
 
 
 def compute_divergence(targets: Tensor, logits: Tensor) -> Tensor:

@@ -13,6 +13,7 @@ from decentral.config.order import Pacing as Pacing
 from decentral.errors import ConfigError
 from decentral.interface.local_problem import Batch, LocalProblem, LossFunction, use_evaluation_mode
 from decentral.interface.peer import Computation, LossAndGradient
+from decentral.interface.sample_weights import MAX_PASS_SIZE, SampleWeights, scale_samples
 from decentral.user_code import describe_error
 
 Order = Literal["easy-first", "hard-first", "random", "all"]
@@ -26,8 +27,6 @@ PACINGS: dict[Pacing, Callable[[float], float]] = {
     "logarithmic": lambda u: 1 + 0.1 * math.log(u + math.exp(-10)),
 }
 """Functions p that rise from 0 to 1 as the progress u does."""
-
-_AT_ONCE = 512  # samples in one forward pass
 
 
 def count_admitted(items: int, pacing: Pacing, start: float, progress: float) -> int:
@@ -43,13 +42,15 @@ def rank(losses: Tensor, order: Order, random: np.random.Generator) -> list[int]
     return losses.cpu().argsort(descending=order == "hard-first", stable=True).tolist()
 
 
-def compute_sample_losses(module: nn.Module, loss: LossFunction, inputs: Tensor, targets: Tensor) -> Tensor:
-    """Compute the loss of each sample, `(N,)`, in evaluation mode."""
+def compute_sample_losses(
+    module: nn.Module, loss: LossFunction, inputs: Tensor, targets: Tensor, size: int = MAX_PASS_SIZE
+) -> Tensor:
+    """Compute the loss of each sample times its weight, `(N,)`, in evaluation mode and `size` samples at a time."""
     losses = []
     try:
         with use_evaluation_mode(module), torch.no_grad():
-            for first in range(0, len(inputs), _AT_ONCE):
-                some = inputs[first : first + _AT_ONCE]
+            for first in range(0, len(inputs), size):
+                some = inputs[first : first + size]
                 outputs = module(some)
                 has_rows = isinstance(outputs, Tensor) and outputs.shape[:1] == some.shape[:1]
                 for index in range(len(some)):
@@ -57,16 +58,18 @@ def compute_sample_losses(module: nn.Module, loss: LossFunction, inputs: Tensor,
                     losses.append(loss(output, targets[first + index, None]))
     except Exception as error:
         raise ConfigError(f"the model failed in scoring single samples: {describe_error(error)}") from error
-    return torch.stack(losses)
+    return scale_samples(torch.stack(losses), SampleWeights.of(loss)(targets))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SampleLosses(Computation[Tensor]):
-    """Compute the loss of each of the node's samples, `(N,)`, in evaluation mode."""
+    """Compute the loss of each of the node's samples, `(N,)`, in evaluation mode; their mean is the node's loss."""
 
     def compute(self, problem: LocalProblem) -> Tensor:
         inputs, targets, _ = problem.load_samples()
-        return compute_sample_losses(problem.module_at(self.at), problem.loss, inputs, targets).to(self.at.dtype)
+        losses = compute_sample_losses(problem.module_at(self.at), problem.loss, inputs, targets, problem.pass_size)
+        mean_weight = SampleWeights.of(problem.loss)(targets).mean()
+        return (losses / mean_weight.where(mean_weight > 0, 1.0)).to(self.at.dtype)
 
     def imitate(self, gradient: LossAndGradient) -> Tensor:
         return gradient.loss.reshape(1).to(self.at.dtype)

@@ -88,7 +88,7 @@ class PrivateMethod(Algorithm):
         key = secrets.token_bytes(32) if is_secret else f"{peer.seed} {peer.node} {peer.round} ".encode()
         source = RandomSource(key)
         # Divide by the expected number of samples: the number that was drawn is not private.
-        mean = await ClippedSum(at, radius, size / self.samples[peer.node], source, before) / size
+        mean = await ClippedSum(at, radius, size / self.samples[peer.node], source, before, self.multiplier != 0) / size
         if radius is not None and not at.is_meta:
             divisor = size if self.trust == "nobody" else min(self.batch_sizes) * math.sqrt(peer.nodes)
             deviation = self.describe_round(peer.round).noise * radius / divisor

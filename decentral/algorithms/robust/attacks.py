@@ -175,7 +175,7 @@ class FlippedGradient(Computation[LossAndGradient]):
     def compute(self, problem: LocalProblem) -> LossAndGradient:
         flipped = cast(LocalProblem, _FlippedProblem(problem, self.classes))
         if self.kind is Gradient:
-            return flipped.differentiate(self.at, problem.next_batch())
+            return flipped.differentiate(self.at, flipped.next_batch())
         return self.kind(self.at).compute(flipped)
 
 
@@ -184,10 +184,18 @@ class _FlippedProblem:
     problem: LocalProblem
     classes: int
 
-    def differentiate(self, at: Tensor, batch: Batch, **options: Any) -> LossAndGradient:
-        labels = batch.targets
-        flipped = torch.where(labels < 0, labels, self.classes - 1 - labels)  # a loss ignores negative labels
-        return self.problem.differentiate(at, batch._replace(targets=flipped), **options)
+    def next_batch(self) -> Batch:
+        return self._flip(self.problem.next_batch())
+
+    def get_last_batch(self) -> Batch:
+        return self._flip(self.problem.get_last_batch())
+
+    def load_samples(self) -> Batch:
+        return self._flip(self.problem.load_samples())
+
+    def _flip(self, batch: Batch) -> Batch:
+        labels = batch.targets  # a loss ignores negative ones
+        return batch._replace(targets=torch.where(labels < 0, labels, self.classes - 1 - labels))
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.problem, name)

@@ -19,7 +19,7 @@ def is_matched(task: Task) -> bool:
 
 def build_matching(task: Task) -> WeightMatching:
     """Find the permutable units of a task's model; raise ConfigError if there are none."""
-    return WeightMatching(task.initial_model, task.data.test_inputs[:EXAMPLES])
+    return WeightMatching(task.initial_model, task.data.test_inputs[: min(EXAMPLES, max(task.pass_size, 2))])
 
 
 def set_up_matching(algorithm: Algorithm | None, task: Task, name: str) -> Algorithm | None:

@@ -1,0 +1,84 @@
+"""Finds out how a loss weighs samples by calling it, so that it may be any function of the user's.
+
+If the loss of two samples is `(w_a l_a + w_b l_b) / (w_a + w_b)`, its gradient with respect to the prediction for b is
+that of l_b times `w_b / (w_a + w_b)`. That gives w_a / w_b for any two classes.
+"""
+
+import torch
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+
+from decentral.data.dataset import Data
+from decentral.data.outputs import PredictionFormat, get_original_loss
+from decentral.interface.local_problem import copy_for_evaluation
+from decentral.interface.sample_weights import SampleWeights, scale_samples
+
+MAX_NUMBERS = 1 << 26
+"""Numbers in the predictions of all calls. Of a large vocabulary only the ends are tried, where padding is."""
+TOLERANCE = 1e-3
+
+
+def find_class_weights(module: nn.Module, data: Data) -> Tensor | None:
+    """Return the weights `(classes,)` with which the loss takes its mean, up to a factor; None if they are equal."""
+    loss = get_original_loss(data.loss)
+    if data.classes is None or loss is cross_entropy:
+        return None
+    if type(loss) in (nn.CrossEntropyLoss, nn.NLLLoss):
+        known = SampleWeights.of(loss)
+        weights = torch.ones(data.classes) if known.classes is None else known.classes.detach().cpu().clone()
+        if known.ignored is not None and 0 <= known.ignored < data.classes:
+            weights[known.ignored] = 0
+    else:
+        try:
+            weights = _measure_class_weights(copy_for_evaluation(module), data, data.classes)
+        except Exception:  # of any kind: the user's loss need not take one sample, or one class  # noqa: BLE001
+            return None
+    is_valid = bool(weights.isfinite().all() and weights.max() > 0)
+    return weights if is_valid and weights.min() < (1 - TOLERANCE) * weights.max() else None
+
+
+def _measure_class_weights(module: nn.Module, data: Data, classes: int) -> Tensor:
+    """Return each class's weight over that of one class; all 1 if the loss is no such mean."""
+    inputs = data.test_inputs[:1]  # not a training sample, of which a private method must not tell
+    with torch.no_grad():
+        alone, pair = module(inputs), module(torch.cat([inputs, inputs]))
+    shape = data.train_targets.shape[1:]
+
+    def differentiate(outputs: Tensor, *labels: int) -> Tensor:
+        """Return the gradient with respect to the prediction for the last sample."""
+        targets = torch.stack([torch.full(shape, label) for label in labels])
+        prediction = PredictionFormat.of(get_original_loss(data.loss), classes).find(outputs, targets)
+        assert prediction is not None
+        prediction.requires_grad_()
+        return torch.autograd.grad(data.loss(outputs, targets), prediction)[0][-1].flatten().double()
+
+    numbers = 2 * classes * torch.Size(shape).numel()
+    count = max(MAX_NUMBERS // numbers // 2, 4)
+    tried = sorted({*range(classes)[:count], *range(classes)[-count:]})
+    # From the middle, and of several the steepest: the model may be sure of one class, and another may be ignored.
+    candidates = {label: differentiate(alone, label).nan_to_num() for label in (classes // 2, classes // 2 - 1, 0)}
+    reference = max(candidates, key=lambda label: float(candidates[label].norm()))
+    single, weights = candidates[reference], torch.ones(classes, dtype=torch.float64)
+    for label in tried:
+        paired = differentiate(pair, label, reference)
+        share = paired @ single / (single @ single)
+        if not (paired - share * single).norm() <= TOLERANCE * paired.norm():
+            return torch.ones(classes)
+        weights[label] = 1 / share - 1
+    if not (abs(weights[reference] - 1) < TOLERANCE and weights.min() > -TOLERANCE):
+        return torch.ones(classes)
+    return weights.where(weights > 1e-6, 0.0).float()
+
+
+@torch.no_grad()
+def is_weighted_mean(module: nn.Module, data: Data, pairs: int = 8) -> bool:
+    """Return whether the loss of some pairs of test samples is the mean of their own losses, by its `SampleWeights`."""
+    module = copy_for_evaluation(module)
+    for indices in torch.linspace(0, len(data.test_inputs) - 1, 2 * pairs).long().view(2, -1).T:
+        inputs, targets = data.test_inputs[indices], data.test_targets[indices]
+        factors = SampleWeights.of(data.loss).normalize(targets)
+        alone = torch.stack([data.loss(module(inputs[k, None]), targets[k, None]) for k in range(2)])
+        together = data.loss(module(inputs), targets)
+        if factors.any() and not torch.isclose(together, scale_samples(alone, factors).mean(), rtol=TOLERANCE / 10):
+            return False
+    return True
