@@ -6,6 +6,7 @@ expression is used until `warm_up` has loaded the compiled loops, which takes a 
 """
 
 from collections.abc import Sequence
+from math import fsum
 from typing import Any
 
 import numpy as np
@@ -13,6 +14,8 @@ import torch
 from torch import Tensor
 
 DTYPES = (torch.float32, torch.float64)
+WEIGHT_TOLERANCE = 1e-10
+"""More than the sum of a row of a doubly stochastic mixing matrix may differ from 1."""
 
 _loops: Any = None
 """The module `fused_loops`, once it is loaded."""
@@ -39,26 +42,60 @@ def is_fusible(tensors: Sequence[Tensor]) -> bool:
 
 
 def sum_into(out: Tensor, weights: Sequence[float], vectors: Sequence[Tensor]) -> None:
-    """Compute `out <- ((w_0 v_0 + w_1 v_1) + w_2 v_2) + ...`, each operation rounded to the vectors' dtype.
+    """Compute `out <- sum_j w_j v_j` as `s v_0 - ((w_1 (v_0 - v_1) + w_2 (v_0 - v_2)) + ...)`, where `s = sum_j w_j`.
+
+    Each operation is rounded to the vectors' dtype. Where the vectors are equal, the result is `s v_0` to the bit.
 
     Args:
         out: `(d,)`; may be one of the vectors.
-        weights: k numbers.
+        weights: k numbers; the error is smallest if the first has the largest magnitude.
         vectors: k vectors `(d,)`, k >= 1, that `is_fusible` accepts together with `out`.
     """
     flat = out.numpy()
     if flat.ndim != 1:
         flat = flat.reshape(-1)
-    numbers = np.array(weights, dtype=flat.dtype)
+    numbers = np.array([sum_weights(weights), *weights[1:]], dtype=flat.dtype)
     if _loops is not None:
         _loops.sum_into(flat, numbers, _addresses(vectors))
     else:
+        first, *others = map(_array, vectors)
         with np.errstate(all="ignore"):
-            total = numbers[0] * _array(vectors[0])
-            for number, vector in zip(numbers[1:], vectors[1:], strict=True):
-                total += number * _array(vector)
-        flat[:] = total
+            total = np.zeros_like(first)
+            for number, other in zip(numbers[1:], others, strict=True):
+                total += number * (first - other)
+            flat[:] = numbers[0] * first - total
     torch.autograd.graph.increment_version(out)  # torch did not see the write, and others detect writes by the version
+
+
+def sum_weights(weights: Sequence[float]) -> float:
+    """Return the sum of some weights; exactly 1 or 0 if it differs from that only as their rounding explains."""
+    total = fsum(weights)
+    if abs(total - 1) <= WEIGHT_TOLERANCE:
+        return 1.0
+    return 0.0 if abs(total) <= WEIGHT_TOLERANCE * abs(weights[0]) else total
+
+
+def discard_rounding(result: Tensor, before: Tensor, terms: int, *, out: Tensor) -> Tensor:
+    """Write a mean to `out`, but keep each number of `before` from which it differs by no more than its rounding error.
+
+    For means that are a sum divided by a count, as those of an all-reduce and of push-sum: in floating point,
+    `(x + x + x) / 3` is not x. A number that no node has changed would move in each round.
+
+    Args:
+        result: `(d,)`, the mean.
+        before: `(d,)`, what it is in exact arithmetic if no node has changed its model.
+        terms: number of the sum's terms.
+        out: `(d,)`; may be `result` or `before`.
+    """
+    if out.is_meta:
+        return out
+    tolerance = (terms + 4) * torch.finfo(result.dtype).eps / 2  # 4: for weighting the terms, and for the division
+    if _loops is None or not is_fusible([out, result, before]):
+        return torch.where((result - before).abs_() <= before.abs().mul_(tolerance), before, result, out=out)
+    flat = _array(out)
+    _loops.discard_rounding(flat, _array(result), _array(before), flat.dtype.type(tolerance))
+    torch.autograd.graph.increment_version(out)
+    return out
 
 
 def add_weighted_differences(total: Tensor, own: Tensor, weights: Sequence[float], vectors: Sequence[Tensor]) -> None:
@@ -81,17 +118,28 @@ def add_weighted_differences(total: Tensor, own: Tensor, weights: Sequence[float
     torch.autograd.graph.increment_version(total)
 
 
-def add_bfloat16(x: Tensor, weights: Sequence[float], vectors: Sequence[Tensor]) -> None:
-    """Compute `x <- ((x + w_0 v_0) + w_1 v_1) + ...` for bfloat16 vectors, each operation rounded to the dtype of x.
+def add_bfloat16(x: Tensor, weights: Sequence[float], vectors: Sequence[Tensor], own: Tensor | None = None) -> None:
+    """Compute `x <- ((x + w_0 (v_0 - own)) + w_1 (v_1 - own)) + ...`, each operation rounded to the dtype of x.
 
     Args:
         x: `(d,)`, which `is_fusible` accepts.
         weights: k numbers.
         vectors: k contiguous bfloat16 vectors `(d,)`.
+        own: one more; zeros by default.
     """
-    flat, loops = x.numpy().reshape(-1), _load_loops()
-    loops.add_bfloat16(flat, np.array(weights, dtype=flat.dtype), _addresses(vectors), loops.SIXTEEN_BITS)
+    flat = x.numpy().reshape(-1)
+    subtracted = np.zeros(flat.size, np.uint16) if own is None else own.view(torch.uint16).numpy()
+    _load_loops().add_bfloat16(flat, np.array(weights, dtype=flat.dtype), _addresses(vectors), subtracted)
     torch.autograd.graph.increment_version(x)
+
+
+def add_differences_(x: Tensor, weights: Sequence[float], vectors: Sequence[Tensor], own: Tensor) -> None:
+    """Compute the same as `add_bfloat16` for vectors of any dtype and device."""
+    if own.dtype is torch.bfloat16 and is_fusible([x]):
+        add_bfloat16(x, weights, vectors, own)
+        return
+    for weight, vector in zip(weights, vectors, strict=True):
+        x.add_(vector.to(x.dtype, copy=True).sub_(own).mul_(weight))
 
 
 def _array(vector: Tensor) -> Any:
@@ -107,6 +155,7 @@ def warm_up(dtype: torch.dtype) -> None:
     if dtype in DTYPES:
         _load_loops()
         sum_into(torch.zeros(1, dtype=dtype), [1.0], [torch.zeros(1, dtype=dtype)])
+        discard_rounding(torch.zeros(1, dtype=dtype), torch.zeros(1, dtype=dtype), 1, out=torch.zeros(1, dtype=dtype))
         for total in {dtype, torch.float64}:
             add_weighted_differences(
                 torch.zeros(1, dtype=total), torch.zeros(1, dtype=dtype), [1.0], [torch.zeros(1, dtype=dtype)]

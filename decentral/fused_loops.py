@@ -12,8 +12,6 @@ from decentral.compiled import jit
 CHUNK = 1 << 10
 """Numbers processed at a time: a chunk fits into the core's own cache."""
 
-SIXTEEN_BITS = np.zeros(0, dtype=np.uint16)
-
 
 @intrinsic  # type: ignore[untyped-decorator]
 def _pointer_at(typing_context: Any, address: Any, like: Any) -> Any:  # noqa: ARG001  numba's signature
@@ -28,33 +26,44 @@ def _pointer_at(typing_context: Any, address: Any, like: Any) -> Any:  # noqa: A
 
 @jit
 def sum_into(out: Any, weights: Any, addresses: Any) -> None:
-    count, scratch = addresses.size, np.empty(CHUNK, out.dtype)
-    u, v, w = weights[0], weights[min(1, count - 1)], weights[min(2, count - 1)]
+    count, partial_sums, staged = addresses.size, np.empty(CHUNK, out.dtype), np.empty(CHUNK, out.dtype)
+    is_in_place, s, zero = out.ctypes.data in addresses, weights[0], out.dtype.type(0)
     for start in range(0, out.size, CHUNK):
         stop = min(start + CHUNK, out.size)
-        target = out[start:stop]
-        # With more than three vectors, `out` may be one that has not been read yet.
-        total = target if count <= 3 else scratch[: stop - start]
+        # A loop that writes what it reads through another pointer is not vectorized.
+        target, total = staged[: stop - start] if is_in_place else out[start:stop], partial_sums[: stop - start]
         a = numba.carray(_pointer_at(addresses[0], out), out.size)[start:stop]
-        b = numba.carray(_pointer_at(addresses[min(1, count - 1)], out), out.size)[start:stop]
-        c = numba.carray(_pointer_at(addresses[min(2, count - 1)], out), out.size)[start:stop]
-        if count == 1:
-            for i in range(total.size):
-                total[i] = u * a[i]
-        elif count == 2:
-            for i in range(total.size):
-                total[i] = u * a[i] + v * b[i]
-        else:
-            for i in range(total.size):
-                total[i] = (u * a[i] + v * b[i]) + w * c[i]
-        for k in range(3, count):
-            part, weight = numba.carray(_pointer_at(addresses[k], out), out.size)[start:stop], weights[k]
-            if k + 1 < count:
+        for k in range(1, max(2, count), 2):  # two vectors at a time; a missing one is `a`, whose term is 0
+            b = numba.carray(_pointer_at(addresses[k if k < count else 0], out), out.size)[start:stop]
+            c = numba.carray(_pointer_at(addresses[k + 1 if k + 1 < count else 0], out), out.size)[start:stop]
+            v, w = weights[k] if k < count else zero, weights[k + 1] if k + 1 < count else zero
+            if count <= 3:
                 for i in range(total.size):
-                    total[i] += weight * part[i]
+                    target[i] = s * a[i] - (v * (a[i] - b[i]) + w * (a[i] - c[i]))
+            elif k == 1:
+                for i in range(total.size):
+                    total[i] = v * (a[i] - b[i]) + w * (a[i] - c[i])
+            elif k + 2 < count:
+                for i in range(total.size):
+                    total[i] = (total[i] + v * (a[i] - b[i])) + w * (a[i] - c[i])
             else:
                 for i in range(total.size):
-                    target[i] = total[i] + weight * part[i]
+                    target[i] = s * a[i] - ((total[i] + v * (a[i] - b[i])) + w * (a[i] - c[i]))
+        if is_in_place:
+            final = out[start:stop]
+            for i in range(final.size):
+                final[i] = target[i]
+
+
+@jit
+def discard_rounding(out: Any, result: Any, before: Any, tolerance: Any) -> None:
+    scratch = np.empty(CHUNK, out.dtype)
+    for start in range(0, out.size, CHUNK):
+        target, new, old = out[start : start + CHUNK], result[start : start + CHUNK], before[start : start + CHUNK]
+        for i in range(target.size):
+            scratch[i] = old[i] if abs(new[i] - old[i]) <= abs(old[i]) * tolerance else new[i]
+        for i in range(target.size):
+            target[i] = scratch[i]
 
 
 @jit
@@ -68,17 +77,22 @@ def add_weighted_differences(total: Any, own: Any, weights: Any, addresses: Any)
                 target[i] += weight * (part[i] - mine[i])
 
 
+@intrinsic  # type: ignore[untyped-decorator]
+def _widen(typing_context: Any, pattern: Any) -> Any:  # noqa: ARG001  numba's signature
+    """Convert the 16 bits of a bfloat16 to float32, whose upper half they are."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:  # noqa: ARG001
+        bits = builder.zext(arguments[0], context.get_value_type(types.uint32))
+        return builder.bitcast(builder.shl(bits, bits.type(16)), context.get_value_type(types.float32))
+
+    return types.float32(types.uint16), generate
+
+
 @jit
-def add_bfloat16(x: Any, weights: Any, addresses: Any, like: Any) -> None:
-    bits = np.empty(CHUNK, np.uint32)
+def add_bfloat16(x: Any, weights: Any, addresses: Any, own: Any) -> None:
     for start in range(0, x.size, CHUNK):
-        target = x[start : min(start + CHUNK, x.size)]
-        widened = bits[: target.size]
-        values = widened.view(np.float32)
+        target, mine = x[start : start + CHUNK], own[start : start + CHUNK]
         for k in range(addresses.size):
-            part = numba.carray(_pointer_at(addresses[k], like), x.size)[start : start + target.size]
-            weight = weights[k]
+            part, weight = numba.carray(_pointer_at(addresses[k], own), x.size)[start : start + CHUNK], weights[k]
             for i in range(target.size):
-                widened[i] = np.uint32(part[i]) << np.uint32(16)
-            for i in range(target.size):
-                target[i] += weight * values[i]
+                target[i] += weight * (x.dtype.type(_widen(part[i])) - x.dtype.type(_widen(mine[i])))

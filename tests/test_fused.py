@@ -1,11 +1,13 @@
 """Fused passes give the bits of the plain expression, whichever vector is the target."""
 
+from math import fsum
+
 import numpy as np
 import pytest
 import torch
 
 from decentral import fused
-from decentral.fused import add_weighted_differences, is_fusible, sum_into, warm_up
+from decentral.fused import add_weighted_differences, discard_rounding, is_fusible, sum_into, warm_up
 from decentral.fused_loops import CHUNK
 from decentral.interface.peer import weighted_sum
 from tests.combinations import for_each
@@ -27,9 +29,12 @@ def test_a_sum_is_rounded_as_numpy_rounds_it(dtype: torch.dtype, size: int, coun
     vectors = [torch.from_numpy(random.standard_normal(size)).to(dtype) for _ in range(count)]
     weights = random.standard_normal(count).tolist()
     scalar = vectors[0].numpy().dtype.type
-    expected = scalar(weights[0]) * vectors[0].numpy()
+    first, differences = vectors[0].numpy(), np.zeros(size, dtype=scalar)
     for weight, vector in zip(weights[1:], vectors[1:], strict=True):
-        expected = expected + scalar(weight) * vector.numpy()
+        differences = differences + scalar(weight) * (first - vector.numpy())
+    expected = scalar(fsum(weights)) * first - differences
+    plain = sum(weight * vector.double().numpy() for weight, vector in zip(weights, vectors, strict=True))
+    np.testing.assert_allclose(expected, plain, atol=100 * np.finfo(scalar).eps)
     for target in (None, *range(count)):
         own = [vector.clone() for vector in vectors]
         out = torch.empty(size, dtype=dtype) if target is None else own[target]
@@ -38,12 +43,42 @@ def test_a_sum_is_rounded_as_numpy_rounds_it(dtype: torch.dtype, size: int, coun
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_weights_are_summed_in_ascending_order_of_nodes(dtype: torch.dtype) -> None:
+def test_a_sum_begins_with_the_largest_weight_and_goes_on_by_node(dtype: torch.dtype) -> None:
     vectors = {j: torch.randn(50, generator=torch.Generator().manual_seed(j), dtype=dtype) for j in (3, 0, 2)}
     weights = {3: 0.5, 0: 0.2, 2: 0.3}
     expected = torch.empty(50, dtype=dtype)
-    sum_into(expected, [0.2, 0.3, 0.5], [vectors[0], vectors[2], vectors[3]])
+    sum_into(expected, [0.5, 0.2, 0.3], [vectors[3], vectors[0], vectors[2]])
     assert torch.equal(weighted_sum(weights, vectors, out=vectors[2]), expected)
+
+
+@for_each(count=[1, 2, 3, 7], dtype=[*DTYPES, torch.bfloat16], step=[1, 2])
+def test_equal_vectors_keep_their_bits(dtype: torch.dtype, count: int, step: int) -> None:
+    x = torch.randn(200, generator=torch.Generator().manual_seed(0), dtype=dtype)[::step]
+    x[:2] = torch.tensor([-0.0, 0.0])
+    weights, vectors = dict.fromkeys(range(count), 1 / count), dict.fromkeys(range(count), x)
+    mean = weighted_sum(weights, vectors, out=torch.empty_like(x))
+    assert torch.equal(mean.view(torch.uint8), x.contiguous().view(torch.uint8))
+    assert not weighted_sum(weights | {0: 1 / count - 1}, vectors, out=mean).any()
+
+
+@for_each(count=[1, 2, 3, 7])
+def test_torchs_operations_give_the_bits_of_the_fused_sum(count: int) -> None:
+    """A GPU takes them."""
+    strided = dict(enumerate(torch.randn(100, count + 1, generator=torch.Generator().manual_seed(0)).T))
+    weights = {j: (j + 1) / 11 for j in range(count)}
+    fused_sum = weighted_sum(weights, {j: vector.contiguous() for j, vector in strided.items()}, torch.empty(100))
+    assert torch.equal(weighted_sum(weights, strided, out=strided[count]), fused_sum)
+
+
+@for_each(count=[3, 7, 100], dtype=DTYPES)
+def test_only_the_rounding_of_a_mean_is_discarded(dtype: torch.dtype, count: int) -> None:
+    x = torch.randn(CHUNK + 9, generator=torch.Generator().manual_seed(0), dtype=dtype)
+    mean = sum([x] * (count - 1), x) / count
+    assert not torch.equal(mean, x)
+    assert torch.equal(discard_rounding(mean, x, count, out=mean), x)
+    moved = x * (1 + (count + 4) * torch.finfo(dtype).eps)
+    moved[:2] = torch.tensor([torch.nan, torch.inf])
+    torch.testing.assert_close(discard_rounding(moved, x, count, out=x), moved, rtol=0, atol=0, equal_nan=True)
 
 
 def test_a_write_is_seen() -> None:

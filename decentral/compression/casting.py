@@ -18,7 +18,7 @@ from decentral.compression.compiled_passes import count_unfit, load_difference, 
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
 from decentral.compression.gpu_dispatch import GPUKernels, is_on_gpu
 from decentral.compression.random_key import RandomKey
-from decentral.fused import add_bfloat16, is_fusible
+from decentral.fused import add_bfloat16, add_differences_, is_fusible
 from decentral.fused_loops import CHUNK
 
 
@@ -97,6 +97,17 @@ class BFloat16(Cast):
         for j, _ in ordered:
             self.read(messages[j], key, j)
         add_bfloat16(x, [weight for _, weight in ordered], [messages[j].view(torch.bfloat16) for j, _ in ordered])
+
+    def add_differences(
+        self, x: Tensor, weights: Mapping[int, float], messages: Mapping[int, Tensor], key: RandomKey
+    ) -> None:
+        if x.is_meta:
+            return
+        for j in sorted(weights):
+            self.read(messages[j].to(x.device), key, j)
+        others = sorted(weights.keys() - {key.node})
+        own, *vectors = (messages[j].to(x.device).view(torch.bfloat16) for j in (key.node, *others))
+        add_differences_(x, [weights[j] for j in others], vectors, own)
 
     def _round(self, *arguments: Any) -> int:
         return int(_to_bfloat16(*arguments))

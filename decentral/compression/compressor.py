@@ -242,6 +242,19 @@ class Compressor(ABC):
                 self._decode(part, Sink(target, target.dtype.type(weight), True), key)
         torch.autograd.graph.increment_version(x)
 
+    def add_differences(
+        self, x: Tensor, weights: Mapping[int, float], messages: Mapping[int, Tensor], key: RandomKey
+    ) -> None:
+        """Compute `x <- x + sum_j weights[j] (C(x_j) - C(x_i))`, with i the key's node; the arguments are `add`'s.
+
+        Where all messages stand for the same number, x does not change by a bit.
+        """
+        change = torch.zeros_like(x)
+        for j, weight in sorted(weights.items()):
+            if j != key.node:
+                self.add(change, {j: weight, key.node: -weight}, messages, key)
+        x.add_(change)
+
     @abstractmethod
     def _encode(self, source: Source, out: Array, key: RandomKey, memory: Tensor | None) -> int:
         """Write the message, update the target, and return how many numbers cannot be sent."""

@@ -23,7 +23,7 @@ from decentral.experiment.sharpness import measure_sharpness
 from decentral.interface.absence import average_losses, read_loss
 from decentral.results.comparison import AsynchronousProgress, ControlStatistics, Evaluation, TokenLocation
 from decentral.topology.topology import Topology
-from decentral.training.averaged_model import StateDict, average_buffers, copy_state_dict, load_buffers
+from decentral.training.averaged_model import StateDict, average_buffers, average_vectors, copy_state_dict, load_buffers
 from decentral.training.deferred_evaluation import AsynchronousStatistics
 from decentral.training.loop import TrainingSchedule
 from decentral.training.matched_models import match_models
@@ -151,9 +151,10 @@ class Evaluator:
         self, models: Mapping[int, Tensor], shares: Mapping[int, tuple[Tensor, float]] | None
     ) -> Tensor:
         if not shares:
-            return self._driver.mean(models)
+            return average_vectors(self._driver, models)
         vectors = {node: vector for node, (vector, _) in shares.items()}
-        return self._driver.mean(vectors, {node: weight for node, (_, weight) in shares.items()})
+        average = average_vectors(self._driver, vectors, {node: weight for node, (_, weight) in shares.items()})
+        return average.to(next(iter(models.values())).dtype)
 
     def _is_last(self, round: int, seconds: float, free: AsynchronousStatistics | None) -> bool:
         """Whether the run ends here; in a run of `duration_s`, an evaluation just before the end may count, too."""

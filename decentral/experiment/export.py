@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
 from pydantic import ValidationError
 from safetensors import SafetensorError
 from safetensors.torch import load, save
@@ -191,14 +192,19 @@ def _build_hub_model(source: RunModels) -> StateDict:
 
 
 def _mean(model: Callable[[int], StateDict], nodes: Sequence[int]) -> StateDict:
-    first, *others = nodes
-    total = model(first)
-    averaged = {name: to_summation_dtype(tensor) for name, tensor in total.items() if tensor.is_floating_point()}
-    for node in others:
-        more = model(node)
-        for name, tensor in averaged.items():
-            tensor.add_(more[name])
-    return total | {name: tensor.div_(len(nodes)).to(total[name].dtype) for name, tensor in averaged.items()}
+    """Return the mean of some nodes' models, with the arithmetic of `average_vectors`; one is in memory at a time."""
+    first = model(nodes[0])
+    mean = {
+        name: to_summation_dtype(torch.zeros_like(part)) for name, part in first.items() if part.is_floating_point()
+    }
+    for is_correction in (False, True):
+        totals = {name: torch.zeros_like(part) for name, part in mean.items()}
+        for parts in map(model, nodes):
+            for name, total in totals.items():
+                total.add_(parts[name] - mean[name])
+        for name, total in totals.items():
+            mean[name] += (total.nan_to_num_(0, 0, 0) if is_correction else total).div_(len(nodes))
+    return first | {name: part.to(first[name].dtype) for name, part in mean.items()}
 
 
 def write_model(path: Path, model: StateDict, metadata: Mapping[str, str]) -> None:

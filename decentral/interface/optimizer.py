@@ -10,7 +10,7 @@ from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.interface.lazy_dynamo import defer_exclusion, take_step
-from decentral.interface.peer import Layout
+from decentral.interface.peer import Block, Layout
 
 defer_exclusion()
 
@@ -59,6 +59,7 @@ class TorchOptimizerFactory:
     constructor: Callable[..., torch.optim.Optimizer]
     options: Mapping[str, Any] = field(default_factory=dict)
     lr_factor: Callable[[int], float] | None = None  # factor of the learning rate by round
+    unused: frozenset[str] = frozenset()  # parameters that the loss may leave out; a gradient of zeros is then none
 
     @cached_property
     def is_bare_sgd(self) -> bool:
@@ -110,13 +111,24 @@ class FlatOptimizer:
 
     def decay_(self, gradient: Tensor) -> Tensor:
         decay = self.optimizer.param_groups[0]["weight_decay"]
-        return gradient.add_(self.x, alpha=decay) if decay else gradient
+        if decay:
+            without_gradient = self._list_without_gradient(gradient)
+            gradient.add_(self.x, alpha=decay)
+            for block in without_gradient:
+                block.of(gradient).zero_()
+        return gradient
 
-    def step(self, gradient: Tensor, *, alike: bool = False) -> None:  # noqa: ARG002  every step uses all parameters
+    def _list_without_gradient(self, gradient: Tensor) -> list[Block]:
+        """Return the parameters whose `grad` would be None in a PyTorch loop, where no optimizer touches them."""
+        if not self.factory.unused or gradient.is_meta:
+            return []
+        return [block for block in self.layout if block.name in self.factory.unused and not block.of(gradient).any()]
+
+    def step(self, gradient: Tensor, *, alike: bool = False) -> None:  # noqa: ARG002  it depends on the gradient alone
         """Take one step in place with the flat gradient `(d,)`, which some optimizers overwrite: clone it to keep."""
         if self.x.is_meta:  # a dry run has no values to update
             return
-        if self.x.data_ptr() != self._address or gradient is not self._gradient:
+        if self.x.data_ptr() != self._address or gradient is not self._gradient or self.factory.unused:
             self._point_at(gradient)
         if not self._blocks:
             take_step(self.optimizer)
@@ -132,8 +144,9 @@ class FlatOptimizer:
             for parameter, block in zip(self.parameters, self.layout, strict=True):
                 parameter.data = block.of(self.x)
             self._address = self.x.data_ptr()
+        without_gradient = self._list_without_gradient(gradient)
         for parameter, block in zip(self.parameters, self.layout, strict=True):
-            parameter.grad = block.of(gradient)
+            parameter.grad = None if block in without_gradient else block.of(gradient)
         self._gradient = gradient
         if self.factory.is_bare_sgd and self.x.device.type == "cpu":
             grads = [parameter.grad for parameter in self.parameters]

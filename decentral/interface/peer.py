@@ -11,12 +11,13 @@ returned; one that was posted, once it is collected.
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from decentral.fused import is_fusible, sum_into
+from decentral.fused import is_fusible, sum_into, sum_weights
 from decentral.interface.effects import (
     FINAL_PUSH,
     SENDER_DIED,
@@ -288,19 +289,33 @@ def first_tensors(node: int, own: Tensor, received: Mapping[int, Payload]) -> di
     return {node: own} | {sender: payload[0] for sender, payload in received.items()}
 
 
+@lru_cache(maxsize=1 << 12)
+def _order_terms(*weights: tuple[int, float]) -> tuple[tuple[int, ...], tuple[float, ...]]:
+    """Return nodes and weights: the first of the largest magnitude, then the others by node."""
+    ordered = sorted(weights)
+    ordered.insert(0, ordered.pop(max(range(len(ordered)), key=lambda position: abs(ordered[position][1]))))
+    return tuple(node for node, _ in ordered), tuple(weight for _, weight in ordered)
+
+
 def weighted_sum(weights: Mapping[int, float], vectors: Mapping[int, Tensor], out: Tensor) -> Tensor:
-    """Compute `out <- sum_j weights[j] vectors[j]` in ascending j, so that every driver gets the same bits.
+    """Compute `out <- sum_j weights[j] vectors[j]`, in one order, so that every driver gets the same bits.
+
+    The sum is taken over differences from the vector of the largest weight. Where all vectors are equal, weights that
+    sum to 1 therefore give that number to the bit, and weights that sum to 0 give 0.
 
     All vectors are `(d,)`; `out` may be one of them.
     """
     if out.is_meta:  # a dry run has no values to sum
         return out
-    ordered = sorted(weights.items())
-    tensors = [vectors[j] for j, _ in ordered]
+    nodes, factors = _order_terms(*weights.items())
+    tensors = [vectors[j] for j in nodes]
     if is_fusible([out, *tensors]):
-        sum_into(out, [weight for _, weight in ordered], tensors)
+        sum_into(out, factors, tensors)
         return out
-    total = tensors[0] * ordered[0][1]
-    for (_, weight), tensor in zip(ordered[1:], tensors[1:], strict=True):
-        total.add_(tensor * weight)
-    return out.copy_(total)
+    first = tensors[0].to(torch.promote_types(tensors[0].dtype, torch.float32))
+    terms = (torch.sub(first, tensor).mul_(factor) for factor, tensor in zip(factors[1:], tensors[1:], strict=True))
+    total = next(terms, 0.0)
+    for term in terms:
+        total += term
+    scale = sum_weights(factors)
+    return torch.sub(first if scale == 1 else first * scale, total, out=out)

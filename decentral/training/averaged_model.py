@@ -27,6 +27,15 @@ def copy_state_dict(module: nn.Module) -> StateDict:
     return {name: tensor.detach().cpu().clone().contiguous() for name, tensor in module.state_dict().items()}
 
 
+def average_vectors(
+    driver: Driver, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None = None
+) -> Tensor:
+    """Return `driver.mean`, plus the mean of the deviations from it: equal numbers then keep all their bits."""
+    mean = driver.mean(vectors, weights)
+    rests = {node: vector - (mean if weights is None else mean * weights[node]) for node, vector in vectors.items()}
+    return mean.add_(driver.mean(rests, weights).nan_to_num_(0, 0, 0))  # an attention mask has infinite numbers
+
+
 def average_buffers(
     driver: Driver, buffers: Mapping[int, Mapping[str, Tensor]], hub: int | None = None
 ) -> dict[str, Tensor]:
@@ -46,7 +55,7 @@ def average_buffers(
         if hub is not None:
             weights = {node: float(node != hub) for node in buffers}
             vectors = {node: vector * weights[node] for node, vector in vectors.items()}
-        mean = driver.mean(vectors, weights)
+        mean = average_vectors(driver, vectors, weights)
         parts = mean.split([floating[name].numel() for name in names])  # type: ignore[no-untyped-call]
         found |= {name: part.view_as(floating[name]).to(dtype) for name, part in zip(names, parts, strict=True)}
     return found

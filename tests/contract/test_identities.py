@@ -153,13 +153,14 @@ SIZES = [1, CHUNK - 1, CHUNK, CHUNK + 1, 2 * CHUNK + 3]
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=["float32", "float64"])
 @pytest.mark.parametrize("into", [None, 0, 4, 9], ids=["new", "first", "middle", "last"])
 @pytest.mark.parametrize("size", SIZES)
-def test_weighted_sum_is_the_plain_ascending_sum(size: int, into: int | None, dtype: torch.dtype) -> None:
+def test_weighted_sum_has_one_order(size: int, into: int | None, dtype: torch.dtype) -> None:
     """In chunks or in one go, into one of the vectors or elsewhere, whatever order the mappings have: the same bits."""
     generator = torch.Generator().manual_seed(0)
     weights = {9: 0.1, 0: 0.3, 7: 0.35, 4: 0.25}
     vectors = {node: torch.randn(size, generator=generator, dtype=dtype) for node in (4, 9, 0, 7)}
     before = {node: vector.clone() for node, vector in vectors.items()}
-    expected = plain_sum(weights, before)
+    expected = before[7] - plain_sum({j: weights[j] for j in (0, 4, 9)}, {j: before[7] - before[j] for j in before})
+    torch.testing.assert_close(expected, plain_sum(weights, before))
     out = torch.empty(size, dtype=dtype) if into is None else vectors[into]
     assert weighted_sum(weights, vectors, out) is out
     assert torch.equal(out, expected)

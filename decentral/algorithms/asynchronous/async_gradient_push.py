@@ -41,7 +41,8 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.asynchronous.asynchronous_method import AsynchronousMethod, AsynchronousState
-from decentral.interface.peer import Arrival, Payload, Peer, weighted_sum
+from decentral.algorithms.directed.push_sum import divide_sums_, weigh_step_
+from decentral.interface.peer import Arrival, Payload, Peer
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.sum_conditions import check_push_sum
@@ -88,10 +89,10 @@ class AsyncGradientPush(AsynchronousMethod):
         if self.weigh or weight * self.slowdown_limit < 1:
             state.local.step(gradient)
             torch.mul(state.x, state.weight, out=state.half)
-        else:  # y = w z + (z' - z): if w is 1, this is z' to the bit
-            torch.mul(state.x, state.weight - 1, out=state.half)
+        else:
+            state.half.copy_(state.x)
             state.local.step(gradient)
-            state.half.add_(state.x)
+            weigh_step_(state.half, state.x, state.weight)
         sends = weight >= MIN_WEIGHT
         own: Payload = (state.half, state.weight)
         kept = peer.row().weights[peer.node] if sends else 1.0  # now, since a receiver may fail after the push
@@ -116,7 +117,7 @@ class AsyncGradientPush(AsynchronousMethod):
     async def _wait_and_add(self, state: AsyncPushState, peer: Peer) -> None:
         """Wait for a push, and add it to the sums without a step."""
         own = torch.mul(state.x, state.weight, out=state.half), state.weight
-        self._add_up(state, peer, 1.0, own, self._record_payloads(state, await peer.poll(own, wait=True), peer))
+        self._add_up(state, peer, 1.0, own, await peer.poll(own, wait=True))
 
     async def _catch_up(self, state: AsyncPushState, peer: Peer) -> bool:
         """Add what has arrived without a step; return whether a leader's push was among it."""
@@ -132,9 +133,9 @@ class AsyncGradientPush(AsynchronousMethod):
         """Add what has arrived; then take a leader's model, if one has sent any."""
         leaders = self.find_leaders(state, arrivals, peer)
         followed = leaders or [sender for sender in state.leaders if sender in arrivals]
-        self._add_up(state, peer, own_weight, own, self._record_payloads(state, arrivals, peer))
+        pushes = self._add_up(state, peer, own_weight, own, arrivals)
         if followed:
-            torch.div(*arrivals[followed[0]].payload, out=state.x)
+            divide_sums_(state.x, {followed[0]: 1.0}, {followed[0]: arrivals[followed[0]].payload}, pushes)
             state.leaders = leaders
 
     def _record_payloads(
@@ -152,11 +153,16 @@ class AsyncGradientPush(AsynchronousMethod):
         return payloads
 
     def _add_up(
-        self, state: AsyncPushState, peer: Peer, own_weight: float, own: Payload, received: Mapping[int, Payload]
-    ) -> None:
-        """Set u and w to the sums of the node's own share and what has arrived, and x to z."""
+        self, state: AsyncPushState, peer: Peer, own_weight: float, own: Payload, arrivals: Mapping[int, Arrival]
+    ) -> int:
+        """Set u and w to the sums of the node's own share and what has arrived, and x to z.
+
+        Returns:
+            The largest number of pushes that may have been added up in one arrival.
+        """
+        pushes = max((max(state.count_steps(*arrival, peer)) for arrival in arrivals.items()), default=0)
         row = peer.rows(peer.round).weights  # with senders that have failed since
-        weights = {peer.node: own_weight} | {sender: row[sender] for sender in received}
-        sums, masses = ({j: payload[index] for j, payload in {peer.node: own, **received}.items()} for index in (0, 1))
-        state.weight = weighted_sum(weights, masses, out=torch.empty_like(state.weight))
-        weighted_sum(weights, sums, out=state.x).div_(state.weight)
+        shares = {peer.node: own_weight} | {sender: row[sender] for sender in arrivals}
+        payloads = {peer.node: own} | self._record_payloads(state, arrivals, peer)
+        state.weight = divide_sums_(state.x, shares, payloads, pushes)
+        return pushes

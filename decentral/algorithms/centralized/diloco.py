@@ -21,6 +21,7 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.centralized.averaging_method import AveragingMethod
+from decentral.fused import discard_rounding
 from decentral.interface.algorithm import State, buffer
 from decentral.interface.peer import Peer
 
@@ -50,7 +51,8 @@ class DiLoCo(AveragingMethod):
         state.local.step(gradient)
         if (peer.round + 1) % self.every == 0:
             if self.compression == "none":
-                change = torch.sub(state.anchor, await peer.all_reduce(state.x))
+                mean = discard_rounding(await peer.all_reduce(state.x), state.anchor, peer.nodes, out=state.x)
+                change = torch.sub(state.anchor, mean)
             else:
                 change = await self.average(state.anchor - state.x, peer)
             state.momentum.mul_(self.outer_momentum).add_(change)

@@ -20,13 +20,17 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.centralized.averaging_method import AveragingMethod
+from decentral.fused import discard_rounding
 from decentral.interface.algorithm import State, buffer
 from decentral.interface.peer import Peer
 
 
 @dataclass(slots=True)
-class CompressedFedAvgState(State):
+class FedAvgState(State):
     anchor: Tensor  # (d,) the last mean, the same at all nodes
+
+
+CompressedFedAvgState = FedAvgState  # the name in checkpoints of earlier releases
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,20 +46,20 @@ class FedAvg(AveragingMethod):
     def needs_common_init(self) -> bool:
         return self.compression != "none"
 
-    def init(self, x: Tensor, peer: Peer) -> State:
-        if self.compression == "none":
-            return super().init(x, peer)
-        return CompressedFedAvgState(x=x, local=self.local.bind(x, peer.layout), anchor=buffer(x).copy_(x))
+    def init(self, x: Tensor, peer: Peer) -> FedAvgState:
+        return FedAvgState(x=x, local=self.local.bind(x, peer.layout), anchor=buffer(x).copy_(x))
 
-    async def step(self, state: State, peer: Peer) -> Tensor:
+    async def step(self, state: FedAvgState, peer: Peer) -> Tensor:
         loss, gradient = await peer.gradient(state.x)
         state.local.step(gradient)
-        if (peer.round + 1) % self.every:
-            return loss
-        if isinstance(state, CompressedFedAvgState):
-            change = (state.x - state.anchor).mul_(peer.samples)
-            state.x.copy_(state.anchor.add_(await self.average(change, peer)))
-        else:
-            weighted = state.x if peer.samples == 1 else state.x * peer.samples
-            state.x.copy_(await peer.all_reduce(weighted))
+        if (peer.round + 1) % self.every == 0:
+            await self._average_models(state, peer)
         return loss
+
+    async def _average_models(self, state: FedAvgState, peer: Peer) -> None:
+        if self.compression == "none":
+            weighted = state.x if peer.samples == 1 else state.x * peer.samples
+            discard_rounding(await peer.all_reduce(weighted), state.anchor, peer.nodes, out=state.anchor)
+        else:
+            state.anchor.add_(await self.average((state.x - state.anchor).mul_(peer.samples), peer))
+        state.x.copy_(state.anchor)

@@ -64,7 +64,7 @@ class DeepSqueeze(Algorithm):
         state.local.step(gradient)
         compressor.encode_residual(state.error.add_(state.x), state.packed, key, state.memory)
         received = await peer.exchange((state.packed,))
-        weights = {j: self.consensus_step * (weight - (j == peer.node)) for j, weight in peer.row().weights.items()}
+        weights = {j: self.consensus_step * weight for j, weight in peer.row().weights.items()}
         packed = {peer.node: state.packed} | {sender: payload[0] for sender, payload in received.items()}
-        compressor.add(state.x, weights, packed, key)
+        compressor.add_differences(state.x, weights, packed, key)
         return loss

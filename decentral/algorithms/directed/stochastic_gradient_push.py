@@ -43,9 +43,10 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from decentral.algorithms.directed.push_sum import divide_sums_, weigh_step_
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State
-from decentral.interface.peer import Payload, Peer, weighted_sum
+from decentral.interface.peer import Payload, Peer
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.sum_conditions import check_push_sum
 from decentral.topology.topology import Topology
@@ -106,28 +107,26 @@ class StochasticGradientPush(Algorithm):
         return loss
 
     async def _adapt_while_communicating(self, state: PushState, peer: Peer) -> Tensor:
-        (sent, _), (mixed, _) = state.told
+        (sent, _), (before, _) = state.told
         weight = state.weight
         own = torch.mul(state.x, weight, out=sent), weight
         ticket = await peer.post(own)
         loss, gradient = await peer.gradient(state.x)
+        before.copy_(state.x)
         state.local.step(gradient)
         payloads = {peer.node: own, **await peer.collect(ticket)}
-        weights = peer.row().weights
-        state.weight = _sum_weights(weights, payloads, weight)
-        weighted_sum(weights, {j: payload[0] for j, payload in payloads.items()}, out=mixed)
-        # The local step is the change of z, and z was u / w.
-        state.x.add_(mixed.sub_(sent.div_(weight))).div_(state.weight)
+        local_step = state.x.sub_(before)
+        state.weight = divide_sums_(before, peer.row().weights, payloads)
+        local_step.div_(state.weight).add_(before)
         return loss
 
     async def _half_step(self, state: PushState, peer: Peer) -> Tensor:
         index = peer.round % len(state.told)
         half, _ = state.told[index]
         loss, gradient = await peer.gradient(state.x)
-        # y = w z + (z' - z), with z' the model after the local step: if w is 1, this is z' to the bit.
-        torch.mul(state.x, state.weight - 1, out=half)
+        half.copy_(state.x)
         state.local.step(gradient)
-        state.told[index] = half.add_(state.x), state.weight
+        state.told[index] = weigh_step_(half, state.x, state.weight), state.weight
         return loss
 
     async def _step_overlapped(self, state: PushState, peer: Peer) -> Tensor:
@@ -150,21 +149,15 @@ class StochasticGradientPush(Algorithm):
 
     def _take_back_messages(self, state: PushState, peer: Peer) -> None:
         """Add the messages that the node has kept to its own u and w, and leave zeros to be sent."""
-        state.x.mul_(state.weight)
+        weights: dict[int, float] = {_TAKEN_BACK: 1.0}
+        payloads: dict[int, Payload] = {_TAKEN_BACK: (state.x * state.weight, state.weight)}
         for round in range(max(0, state.next_round - self.delay), state.next_round):
-            half, weight = state.told[round % len(state.told)]
-            share = 1 - peer.rows(round).weights[peer.node]
-            state.x.add_(half, alpha=share)
-            state.weight = state.weight + share * weight
-        state.x.div_(state.weight)
+            weights[round] = 1 - peer.rows(round).weights[peer.node]
+            payloads[round] = state.told[round % len(state.told)]
+        _add_up(state, weights, payloads)
         state.told = [(half.zero_(), torch.zeros_like(weight)) for half, weight in state.told]
 
 
 def _add_up(state: PushState, weights: Mapping[int, float], payloads: Mapping[int, Payload]) -> None:
     """Set u and w to the weighted sums of y and w from the node and its neighbors, and x to z = u / w."""
-    state.weight = _sum_weights(weights, payloads, state.weight)
-    weighted_sum(weights, {j: payload[0] for j, payload in payloads.items()}, out=state.x).div_(state.weight)
-
-
-def _sum_weights(weights: Mapping[int, float], payloads: Mapping[int, Payload], like: Tensor) -> Tensor:
-    return weighted_sum(weights, {j: payload[1] for j, payload in payloads.items()}, out=torch.empty_like(like))
+    state.weight = divide_sums_(state.x, weights, payloads)

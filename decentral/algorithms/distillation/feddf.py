@@ -24,13 +24,14 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from decentral.algorithms.centralized.fedavg import FedAvgState
 from decentral.algorithms.distillation.distillation_method import (
     DistillationGradient,
     DistillationMethod,
     Predict,
     compute_divergence,
 )
-from decentral.interface.algorithm import State
+from decentral.fused import discard_rounding
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Peer
 
@@ -54,15 +55,19 @@ class FedDF(DistillationMethod):
     ensemble: Literal["logits", "probabilities"] = "logits"
     """What is averaged over the nodes."""
 
-    async def step(self, state: State, peer: Peer) -> Tensor:
+    def init(self, x: Tensor, peer: Peer) -> FedAvgState:
+        return FedAvgState(x=x, local=self.local.bind(x, peer.layout), anchor=x.clone())
+
+    async def step(self, state: FedAvgState, peer: Peer) -> Tensor:
         loss, gradient = await peer.gradient(state.x)
         state.local.step(gradient)
         if (peer.round + 1) % self.every:
             return loss
         targets = await self._ask_ensemble(state.x, peer) if self.steps else None
-        await self._average_in_group(state.x, peer)
+        await self._average_in_group(state.x, state.anchor, peer)
         if targets is not None:
             await self._distill(state.x, targets, peer)
+        state.anchor.copy_(state.x)
         return loss
 
     async def _predict(self, x: Tensor) -> Tensor:
@@ -75,12 +80,12 @@ class FedDF(DistillationMethod):
             return (await peer.all_reduce(logits.flatten())).view(self.shape).softmax(-1)
         return (await peer.all_reduce(logits.softmax(-1).flatten())).view(self.shape).clone()
 
-    async def _average_in_group(self, x: Tensor, peer: Peer) -> None:
+    async def _average_in_group(self, x: Tensor, anchor: Tensor, peer: Peer) -> None:
         group = next(group for group in self.groups if peer.node in group)
         if len(group) > 1:
             weighted = torch.cat([x, x.new_ones(1)]).mul_(peer.samples)
             mean = await peer.all_reduce(weighted, group if len(group) < peer.nodes else None)
-            x.copy_(mean[:-1] / mean[-1])
+            discard_rounding(mean[:-1] / mean[-1], anchor, 2 * len(group), out=x)
 
     async def _distill(self, x: Tensor, targets: Tensor, peer: Peer) -> None:
         student, first = x.clone(), peer.round // self.every * self.steps

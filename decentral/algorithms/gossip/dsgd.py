@@ -130,12 +130,10 @@ class DSGD(Algorithm):
     def _add_differences(self, state: DSGDState, peer: Peer, received: Mapping[int, Payload], turn: int) -> None:
         """Add sum_j w_ij (C(x_j) - C(x_i)) to x_i. Rounding errors stay at their node, which keeps the mean of all."""
         assert state.message is not None
-        weights = dict(peer.row(turn).weights)
-        weights[peer.node] -= 1
-        weights = {node: self._mixing_factor * weight for node, weight in weights.items()}
+        weights = {node: self._mixing_factor * weight for node, weight in peer.row(turn).weights.items()}
         messages = {peer.node: state.message} | {sender: payload[0] for sender, payload in received.items()}
         key = RandomKey(peer.seed, peer.round, peer.node)
-        self._compressor(state.x, peer).add(state.x, weights, messages, key)
+        self._compressor(state.x, peer).add_differences(state.x, weights, messages, key)
 
     async def _adapt_while_communicating(self, state: DSGDState, peer: Peer, turn: int) -> Tensor:
         if state.message is not None:

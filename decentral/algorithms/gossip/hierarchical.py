@@ -31,6 +31,7 @@ from torch import Tensor
 
 from decentral.algorithms.gossip.dsgd import Order
 from decentral.config.options import REQUIRED
+from decentral.fused import discard_rounding
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Peer
 
@@ -97,7 +98,7 @@ class Hierarchical(Algorithm):
         message = self._build_message(state, peer)
         await peer.mix_(message, turn)
         if state.whole is not None:
-            state.x.copy_(await self._spread(message, state.whole, peer))
+            discard_rounding(await self._spread(message, state.whole, peer), state.x, 0, out=state.x)
 
     def _build_message(self, state: HierarchicalState, peer: Peer) -> Tensor:
         """Return what this node exchanges: its model, or its part of the model."""

@@ -18,12 +18,13 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.centralized.allreduce import AllReduceSGD
-from decentral.algorithms.centralized.fedavg import FedAvg
+from decentral.algorithms.centralized.fedavg import FedAvg, FedAvgState
 from decentral.algorithms.federated.served_fedavg import ServedFedAvg
 from decentral.algorithms.gossip.dsgd import DSGD, DSGDState
 from decentral.compression import to_section
 from decentral.errors import ConfigError
-from decentral.interface.algorithm import Algorithm, State
+from decentral.fused import discard_rounding
+from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Payload, Peer
 from decentral.nn.permutation_search import invert
 from decentral.nn.weight_matching import WeightMatching
@@ -62,17 +63,13 @@ class MatchedFedAvg(FedAvg):
 
     matching: WeightMatching
 
-    async def step(self, state: State, peer: Peer) -> Tensor:
-        loss, gradient = await peer.gradient(state.x)
-        state.local.step(gradient)
-        if (peer.round + 1) % self.every:
-            return loss
+    async def _average_models(self, state: FedAvgState, peer: Peer) -> None:
         x, matching, layout = state.x, self.matching, peer.layout
         reference = await peer.all_reduce(x if peer.node == 0 else torch.zeros_like(x)) * peer.nodes
         permutation = matching.match_vector(x, reference, layout)
         mean = await peer.all_reduce(matching.permute_vector(x, permutation, layout) * peer.samples)
-        x.copy_(matching.permute_vector(mean, invert(permutation), layout))
-        return loss
+        own_order = matching.permute_vector(mean, invert(permutation), layout)
+        x.copy_(discard_rounding(own_order, state.anchor, peer.nodes, out=state.anchor))
 
 
 def add_matching(method: Algorithm, matching: WeightMatching, name: str, remedy: str) -> Algorithm:

@@ -74,9 +74,9 @@ class NoLoCo(Algorithm):
 
     async def _outer_step(self, state: NoLoCoState, peer: Peer) -> None:
         gamma = self.outer_lr if self.pull is None else self.pull
-        torch.mul(state.anchor, gamma - self.outer_lr, out=state.sent)
-        state.sent.add_(state.x, alpha=self.outer_lr)
+        scaled = state.anchor * gamma  # rounded once, so that it cancels to the bit where no model has changed
+        torch.sub(state.x, state.anchor, out=state.sent).mul_(self.outer_lr).add_(scaled)
         await peer.mix_(state.sent, peer.round // self.every)
-        state.momentum.mul_(self.outer_momentum).add_(state.sent).add_(state.anchor, alpha=-gamma)
+        state.momentum.mul_(self.outer_momentum).add_(state.sent.sub_(scaled))
         state.anchor.add_(state.momentum)
         state.x.copy_(state.anchor)

@@ -39,6 +39,7 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.errors import ConfigError
+from decentral.fused import discard_rounding
 from decentral.interface.algorithm import Algorithm, State, buffer
 from decentral.interface.peer import Payload, Peer, Ticket, first_tensors, weighted_sum
 from decentral.topology.stochastic_matrices import MatrixKind
@@ -168,7 +169,7 @@ class RelaySGD(Algorithm):
             assert state.before is not None
             torch.add(state.before[part], total, alpha=1 / peer.nodes, out=x)
         else:
-            torch.div(total, counted if self.form == "arrived" else peer.nodes, out=x)
+            discard_rounding(total.div_(counted if self.form == "arrived" else peer.nodes), x, 4 * peer.nodes, out=x)
 
     def _fill_missing(self, state: RelayState, part: slice, missing: Tensor | int) -> Tensor | None:
         if self.form == "own":

@@ -23,6 +23,7 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.rising_rate import RescalingMethod
+from decentral.fused import discard_rounding
 from decentral.interface.algorithm import State, buffer
 from decentral.interface.peer import Peer
 
@@ -71,13 +72,14 @@ class SlowMo(RescalingMethod):
         if self.gossip:
             await peer.mix_(state.x)
         if (peer.round + 1) % self.every == 0:
-            mean = await peer.all_reduce(state.x) if self.average == "exact" else state.x
-            self._slow_step(state, mean)
+            if self.average == "exact":
+                discard_rounding(await peer.all_reduce(state.x), state.anchor, peer.nodes, out=state.x)
+            self._slow_step(state)
         return loss
 
-    def _slow_step(self, state: SlowMoState, mean: Tensor) -> None:
+    def _slow_step(self, state: SlowMoState) -> None:
         lr = self.follow_rate_(state, state.momentum)
-        change = torch.sub(state.anchor, mean)
+        change = torch.sub(state.anchor, state.x)
         state.momentum.mul_(self.slow_momentum).add_(change, alpha=1 / lr)
         state.anchor.add_(state.momentum, alpha=-self.slow_lr * lr)
         state.x.copy_(state.anchor)

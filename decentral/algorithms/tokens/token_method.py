@@ -42,7 +42,7 @@ from decentral.algorithms.tokens.token_round import TokenRound, TokenState, buil
 from decentral.config.options import Internal
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.peer import Payload, Peer
+from decentral.interface.peer import Payload, Peer, weighted_sum
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.markov_chain import TOLERANCE, Chain, build_chain, build_walk_graph
 from decentral.topology.random_walk import KERNELS, Neighborhood, Walk, first_node
@@ -221,7 +221,7 @@ class TokenMethod(Algorithm):
         return self.tokens * self.visits if self.model_walks else nodes
 
     def weighted_model(self, state: TokenState, peer: Peer) -> tuple[Tensor, float] | None:  # noqa: ARG002
-        total = torch.zeros_like(state.x)
+        total = torch.zeros_like(state.x, dtype=torch.float64)  # in which a sum of equal models is exact
         for token in state.held.values():
             total.add_(token.x)
         return total, float(len(state.held))
@@ -276,8 +276,9 @@ class TokenMethod(Algorithm):
             return
         tokens = [token for _, token in sorted(tokens_by_number.items())]
         for index in range(self.vector_count):
-            mean = torch.stack([token.vectors[index] for token in tokens]).mean(0)
-            for token in tokens:
+            vectors = {token.number: token.vectors[index] for token in tokens}
+            mean = weighted_sum(dict.fromkeys(vectors, 1 / len(vectors)), vectors, out=tokens[0].vectors[index])
+            for token in tokens[1:]:
                 token.vectors[index].copy_(mean)
 
 

@@ -9,6 +9,7 @@ from decentral.experiment.local_training.optimizer_memory import warn_of_large_h
 from decentral.experiment.local_training.order import check_order
 from decentral.experiment.local_training.regularizers import check_regularizers
 from decentral.experiment.local_training.sparsity import add_sparse_steps, set_up_sparsity
+from decentral.experiment.local_training.unused_parameters import skip_unused_parameters
 from decentral.experiment.local_training.weight_matching import set_up_matching
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import TorchOptimizerFactory
@@ -48,4 +49,5 @@ def set_up_local_training(
     check_order(task, method, experiment)
     check_regularizers(task, algorithm, method.algorithm.name)
     algorithm = set_up_matching(set_up_sparsity(algorithm, task, method), task, method.algorithm.name)
+    algorithm = skip_unused_parameters(algorithm, task)
     return set_up_batches(task, algorithm, method), algorithm  # last, since it tries the model with all the rest

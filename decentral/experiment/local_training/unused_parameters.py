@@ -1,0 +1,35 @@
+"""Parameters that the loss leaves out. In the flat gradient they have zeros, on which weight decay would act."""
+
+from copy import deepcopy
+from dataclasses import replace
+
+import torch
+from torch import nn
+
+from decentral.data.loading import Data
+from decentral.interface.algorithm import Algorithm
+from decentral.interface.optimizer import TorchOptimizerFactory
+from decentral.seeding import GLOBAL_GENERATOR_LOCK
+from decentral.training.task import Task
+
+
+def skip_unused_parameters(algorithm: Algorithm | None, task: Task) -> Algorithm | None:
+    """Return the algorithm with a local optimizer that skips parameters without a gradient, as torch's do."""
+    if algorithm is None or not isinstance(algorithm.local, TorchOptimizerFactory):
+        return algorithm
+    models = [(group.initial_model, group.data) for group in task.groups] or [(task.initial_model, task.data)]
+    unused = frozenset(name for module, data in models for name in _list_unused_parameters(module, data))
+    return replace(algorithm, local=replace(algorithm.local, unused=unused)) if unused else algorithm
+
+
+def _list_unused_parameters(module: nn.Module, data: Data) -> list[str]:
+    """Return the names of the trained parameters that get no gradient from two samples."""
+    module = deepcopy(module)
+    module.zero_grad()
+    with GLOBAL_GENERATOR_LOCK, torch.random.fork_rng(devices=[]), torch.enable_grad():
+        torch.default_generator.manual_seed(0)  # a model may draw which layers it skips; all ranks must agree
+        try:
+            data.loss(module(data.train_inputs[:2]), data.train_targets[:2]).backward()
+        except Exception:  # noqa: BLE001  a model may need more samples; training reports any other failure
+            return []
+    return [name for name, parameter in module.named_parameters() if parameter.requires_grad and parameter.grad is None]
