@@ -1,8 +1,8 @@
 """A user's module as one flat vector of the parameters that the optimizer trains, in the module's order."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 
 import torch
 from torch import Tensor, nn
@@ -14,6 +14,7 @@ from decentral.interface.peer import Block
 from decentral.optim.state import match_state_strides, match_strides
 from decentral.training.parameter_views import ParameterViews
 from decentral.training.shards import get_shard, is_sharded, wrap_shard
+from decentral.wrapping.rounded_parameters import ParameterHolder, RoundedParameters, use_float32
 from decentral.wrapping.sharded_model import ShardCopies
 
 
@@ -49,8 +50,10 @@ class FlatModel:
             start += shard.numel()
         self.layout = tuple(blocks)
         self.x = torch.cat([get_shard(parameter).detach().reshape(-1) for parameter in self.parameters])
+        self._dtype = self.x.dtype
         self.is_sharded = is_sharded(self.parameters[0])
-        self._views = (
+        self._steps_in_float32 = False
+        self._views: ParameterHolder = (
             ShardCopies(module, self.parameters, self.layout)
             if self.is_sharded
             else ParameterViews(self.parameters, self.layout, separate=True)
@@ -71,7 +74,20 @@ class FlatModel:
 
     @property
     def dtype(self) -> torch.dtype:
-        return self.x.dtype
+        """Dtype of the parameters."""
+        return self._dtype
+
+    @property
+    def is_rounded(self) -> bool:
+        """Whether the parameters hold the rounding of a wider vector."""
+        return self.x.dtype != self.dtype
+
+    def widen(self, nodes: int) -> None:
+        """Replace a vector of 16 bits by one of float32, for an algorithm of so many nodes."""
+        if self.dtype.itemsize < torch.float32.itemsize:
+            self.x, self._views = self.x.float(), RoundedParameters(self._views)
+            self._steps_in_float32 = nodes > 1 and not self.is_sharded  # FSDP owns the memory of its shards
+            self.point_at(self.x)
 
     @property
     def owners(self) -> list[nn.Module]:
@@ -91,6 +107,18 @@ class FlatModel:
     def read_parameters(self) -> None:
         """Bring the vector up to date after a change of the parameters, if these have memory of their own."""
         self._views.read()
+
+    def load_unrounded(self, saved: Tensor | None) -> None:
+        """Restore the float32 vector `(d,)` of parameters of 16 bits; None if it has no remainders."""
+        if isinstance(self._views, RoundedParameters):
+            self._views.load(self.x.to(self.dtype) if saved is None else saved)
+
+    def read_step(self) -> None:
+        """Bring the vector up to date after a step of the optimizer."""
+        if isinstance(self._views, RoundedParameters):
+            self._views.read_step()
+        else:
+            self._views.read()
 
     @contextmanager
     def use_vector(self, vector: Tensor) -> Iterator[None]:
@@ -112,26 +140,25 @@ class FlatModel:
             parts.append((gradient.to_dense() if gradient.is_sparse else gradient).reshape(-1))
         torch.cat(parts, out=out)
 
-    @contextmanager
-    def use_gradient(self, gradient: Tensor, absent: bool, whole: bool = False) -> Iterator[None]:
-        """Make the parameters' gradients hold the values of `gradient: (d,)` within the context.
-
-        A parameter without a gradient in the user's loss gets none either, unless its block of `gradient` is nonzero.
+    def step_with(self, gradient: Tensor, may_lack: Sequence[bool]) -> None:
+        """Step the optimizer with `gradient: (d,)` in place of the parameters' gradients, and update the vector.
 
         Args:
-            absent: treat all parameters as if they had no gradient.
-            whole: treat all parameters as if they had a gradient.
+            may_lack: by parameter, whether a block of zeros stands for no gradient, so that the optimizer skips it.
         """
-        own = [parameter.grad for parameter in self.parameters]
-        for parameter, block, used in zip(self.parameters, self.layout, own, strict=True):
-            given = block.of(gradient)
-            unused = not whole and (absent or used is None) and not given.any()
-            parameter.grad = None if unused else wrap_shard(match_strides(given, get_shard(parameter)), parameter)
+        own_gradients = [parameter.grad for parameter in self.parameters]
+        blocks = [block.of(self.x) for block in self.layout] if self._steps_in_float32 else []
         try:
-            yield
+            with use_float32(self._optimizer, self.parameters, blocks) if blocks else nullcontext():
+                for parameter, block, is_optional in zip(self.parameters, self.layout, may_lack, strict=True):
+                    given = match_strides(block.of(gradient).to(parameter.dtype), get_shard(parameter))
+                    parameter.grad = None if is_optional and not given.any() else wrap_shard(given, parameter)
+                self._optimizer.step()
         finally:
-            for parameter, before in zip(self.parameters, own, strict=True):
-                parameter.grad = before
+            for parameter, own_gradient in zip(self.parameters, own_gradients, strict=True):
+                parameter.grad = own_gradient
+        if not blocks:
+            self.read_step()
 
     def check_unchanged(self) -> None:
         """Raise ConfigError if a parameter has left the vector for good, or a trained parameter is not in it."""

@@ -160,6 +160,7 @@ class Planner:
         if (plain := resolve_plain_method(algorithm, compression)) is not None:
             self._check_plain(plain, synchronize)
             return PlainPlan(plain, flat, local)
+        flat.widen(self._world.size)
         method = resolve_algorithm(algorithm, local, compression)
         with prefix_errors_with_key():
             vertices = count_vertices(method, self._world.size, ("algorithm",))

@@ -28,6 +28,7 @@ from decentral.wrapping.first_gradient import FirstGradientCheck
 from decentral.wrapping.flat_model import FlatModel
 from decentral.wrapping.needed_samples import refuse_samples
 from decentral.wrapping.round_progress import RoundProgress
+from decentral.wrapping.rounded_messages import RoundedMessages
 from decentral.wrapping.user_optimizer import Closure, GradientAnswer, UserOptimizer
 
 MAX_ROUNDS_WITHOUT_GRADIENT = 1_000_000
@@ -54,6 +55,10 @@ class RoundRunner(RoundProgress):
         self._algorithm, self._driver, self._peer, self._model, self._local = algorithm, driver, peer, model, local
         self._first_gradient, self._counts, self._explain_loss = first_gradient, counts, explain_loss
         self.replaces_optimizer = replaces_optimizer(algorithm)
+        self._answer = (
+            RoundedMessages(driver.answer, model.x, model.dtype).answer if model.is_rounded else driver.answer
+        )
+        local.gather = lambda numbers: driver.gather({peer.node: numbers})
         self._step: Step | None = None
         self._pending_gradient: Gradient | None = None
         self._gradients: list[Tensor] = []  # by Gradient effect of a step
@@ -225,7 +230,7 @@ class RoundRunner(RoundProgress):
             self._counts.publish()
         self.waits_since = monotonic()  # as by `wait_since`, which would cost more in each step
         try:
-            return self._driver.answer(effect)
+            return self._answer(effect)
         finally:
             self.waited_s += monotonic() - self.waits_since
             self.waits_since = None

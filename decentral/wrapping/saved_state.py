@@ -5,6 +5,7 @@
     layout                         checksum of the trained parameters' shapes
     algorithm, tree                tensors by name, and their structure (`state_serialization`), of the State's fields
                                    other than the model and the local optimizer, which have state dicts of their own
+    unrounded                      only for parameters of 16 bits: the float32 vector whose rounding they are
 
 Version 1 has no `layout` and no `tree`: its `algorithm` holds the fields themselves.
 """
@@ -13,6 +14,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any
 from zlib import crc32
+
+from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.launch.world import World
@@ -59,6 +62,7 @@ class StateSaver:
             "round": self.rounds.round,
             "algorithm": {name.removeprefix(f"{_ROOT}."): tensor.clone() for name, tensor in tensors.items()},
             "tree": tree,
+            **({"unrounded": self.model.x.clone()} if self.model.is_rounded else {}),
         }
 
     def load(self, saved: Mapping[str, Any]) -> set[str]:
@@ -72,6 +76,7 @@ class StateSaver:
         device, current = self.model.x.device, self._get_fields()
         if saved["version"] == 1:
             tree, tensors = pack(dict(saved["algorithm"]), _ROOT)
+            tensors = {name: self._widen(tensor, current.get(name.split(".")[1])) for name, tensor in tensors.items()}
         else:
             tree, tensors = saved["tree"], {f"{_ROOT}.{name}": tensor for name, tensor in saved["algorithm"].items()}
         loaded = unpack(tree, {name: tensor.clone() for name, tensor in tensors.items()}, current, device)
@@ -83,7 +88,13 @@ class StateSaver:
         for name, value in loaded.items():
             setattr(self.rounds.state, name, value)
         self.rounds.round = int(saved["round"])
+        self.model.load_unrounded(saved.get("unrounded"))
         return set(loaded)
+
+    def _widen(self, tensor: Tensor, field: object) -> Tensor:
+        """Convert a tensor of version 1, when algorithms worked in the dtype of the parameters, to that of today."""
+        is_kept = tensor.dtype != self.model.dtype or (isinstance(field, Tensor) and field.dtype == tensor.dtype)
+        return tensor if is_kept else tensor.to(self.model.x.dtype)
 
     def _get_fields(self) -> dict[str, Any]:
         state = self.rounds.state

@@ -84,7 +84,7 @@ class Session:
             plan.match_weights(matching)
         graph, layout = plan.graph, [tuple(block) for block in flat.layout]
         fingerprint = None if graph is None else graph.fingerprint
-        run = _digest(plan.description, fingerprint, layout, flat.x.dtype, buffers, seed)
+        run = _digest(plan.description, fingerprint, layout, flat.dtype, buffers, seed)
         epoch = next(self._run_numbers)
         with prefix_errors_with_key():
             world = self.world.with_device(flat.x.device)
@@ -153,6 +153,7 @@ class Session:
         """Copy node 0's model, and warn if this node's own was already trained."""
         before = fingerprint(flat.x) if optimizer.state else None
         broadcast_initial_model(driver, flat.module, patience_s=self.world.transport.connect_timeout_s)
+        flat.read_parameters()
         if before is not None and before != fingerprint(flat.x):
             warnings.warn(
                 f"node {self.world.rank} had trained its model before and now starts from node 0's; load checkpoints "

@@ -43,6 +43,7 @@ class UserOptimizer:
     Attributes:
         answer: the latest gradients of the user's loop, until the algorithm has finished its round.
         is_stepping: True while the user's optimizer steps for the algorithm.
+        gather: returns the numbers of all nodes, which call it together.
     """
 
     def __init__(self, optimizer: Optimizer, model: FlatModel, rate_factor: float = 1.0) -> None:
@@ -51,6 +52,8 @@ class UserOptimizer:
         self.needs_closure = closure is not None and closure.default is inspect.Parameter.empty
         self.answer: GradientAnswer | None = None
         self.is_stepping = False
+        self.gather: Callable[[list[float]], list[list[float]]] = lambda numbers: [numbers]
+        self._never_used: list[bool] | None = None
 
     def bind(self, x: Tensor, layout: Layout) -> "UserOptimizer":
         assert x is self._model.x
@@ -146,12 +149,26 @@ class UserOptimizer:
         if not alike and answer is not None and gradient is answer.gradient and gradient._version == answer.version:
             if not answer.has_overflowed:
                 self._step_optimizer(answer.loss, answer.closure)
-                model.read_parameters()
+                model.read_step()
             return
         self.check_no_closure("the algorithm")
-        with model.use_gradient(gradient, absent=answer is not None and answer.has_overflowed, whole=alike):
-            self._optimizer.step()
-        model.read_parameters()
+        has_overflowed = answer is not None and answer.has_overflowed
+        may_lack = [has_overflowed or parameter.grad is None for parameter in model.parameters]
+        model.step_with(gradient, self._list_never_used(gradient) if alike else may_lack)
+
+    def _list_never_used(self, gradient: Tensor) -> list[bool]:
+        """Return for each parameter whether no node has had a gradient of it; all nodes get the same answer."""
+        parameters, layout = self._model.parameters, self._model.layout
+        if self._never_used is None:
+            is_used = [parameter.grad is not None or parameter in self._optimizer.state for parameter in parameters]
+            self._never_used = [
+                not any(by_node) for by_node in zip(*self.gather(list(map(float, is_used))), strict=True)
+            ]
+        self._never_used = [
+            is_unused and not block.of(gradient).any()
+            for is_unused, block in zip(self._never_used, layout, strict=True)
+        ]
+        return self._never_used
 
     def _step_optimizer(self, loss: Tensor | None, closure: Closure | None) -> None:
         if not self.needs_closure:

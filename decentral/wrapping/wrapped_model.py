@@ -19,6 +19,7 @@ from decentral.launch.step_counts import SAME_NUMBER, StepCounts, poll
 from decentral.launch.world import World
 from decentral.nn.weight_matching import WeightMatching
 from decentral.optim.state import iterate_state_tensors
+from decentral.training.averaged_model import average_vectors, to_summation_dtype
 from decentral.transport.devices import is_capturing_graph
 from decentral.wrapping.data_parallel import check_not_within_ddp
 from decentral.wrapping.flat_model import FlatModel
@@ -156,9 +157,8 @@ class WrappedModel:
 
     def _compute_mean(self, x: Tensor, weight: float | None = None) -> Tensor:
         """Return the mean over all nodes, weighted if weights are given; the sum is computed in float32 at least."""
-        wide = x.float() if x.dtype in (torch.float16, torch.bfloat16) else x
-        node = self.world.rank
-        return self.driver.mean({node: wide.contiguous()}, None if weight is None else {node: weight}).to(x.dtype)
+        node, wide = self.world.rank, to_summation_dtype(x).contiguous()
+        return average_vectors(self.driver, {node: wide}, None if weight is None else {node: weight}).to(x.dtype)
 
     @torch.no_grad()
     def copy_from(self, source: int) -> None:
