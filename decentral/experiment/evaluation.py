@@ -28,6 +28,7 @@ from decentral.training.deferred_evaluation import AsynchronousStatistics
 from decentral.training.loop import TrainingSchedule
 from decentral.training.matched_models import match_models
 from decentral.training.objective import Objective
+from decentral.training.running_statistics import StatisticsEstimator
 from decentral.training.scoring import Score, score
 from decentral.training.task import Task
 
@@ -53,7 +54,8 @@ class Evaluator:
         diagnostics: additional measurements, from `config.Experiment.diagnostics`.
         topology: graph whose edges the diagnostic `edges` uses.
         schedule: schedule of the run; the final averaged model is kept only if given.
-        hub: hub node, which trains nothing; its running statistics are the others' mean.
+        hub: hub node, which trains nothing; its buffers are the others' mean.
+        estimator: computes the running statistics that the modules' buffers do not have right.
 
     Attributes:
         averaged_model: final averaged model, in the process that recorded it; None if the mean of the nodes' own models
@@ -70,6 +72,7 @@ class Evaluator:
         topology: Topology | None = None,
         schedule: TrainingSchedule | None = None,
         hub: int | None = None,
+        estimator: StatisticsEstimator | None = None,
     ) -> None:
         self._training_schedule, self._serving = schedule, hub
         self.averaged_model: StateDict | None = None
@@ -80,7 +83,9 @@ class Evaluator:
         self._gradients = "gradients" in diagnostics
         self._sharpness = "sharpness" in diagnostics
         self._consensus_bound = build_consensus_bound(topology) if "edges" in diagnostics else None
-        self._buffers: dict[str, Tensor] = {}
+        self._estimator = estimator
+        self._buffers: dict[str, Tensor] = {}  # of the averaged model
+        self._node_buffers: dict[int, dict[str, Tensor]] = {}
         self._liars: Collection[int] = ()
         self._matching = build_matching(task) if is_matched(task) else None
 
@@ -108,7 +113,7 @@ class Evaluator:
             free: progress of all nodes in an asynchronous run.
             tokens: tokens at the end of the run.
         """
-        buffers = {node: dict(module.named_buffers()) for node, module in self._modules.items()}
+        buffers = self._node_buffers = self._collect_buffers(models, round)
         unmatched, moved = models, None
         if (matching := self._matching) is not None:
             models, shares, orders, moved = match_models(
@@ -117,6 +122,7 @@ class Evaluator:
             buffers = {node: matching.permute(buffers[node], orders.get(node, {})) for node in buffers}
         average = self._compute_average(models, shares)
         self._buffers = average_buffers(self._driver, buffers, self._serving)
+        self._buffers |= self._estimator.estimate_for_average(average, round) if self._estimator else {}
         began = perf_counter()
         average_score = self._score_average(average) if self._predictions or self._is_recorder(models) else None
         own = {
@@ -146,6 +152,14 @@ class Evaluator:
                     self.averaged_model = copy_state_dict(self._build_averaged_module(average))
             # Here all nodes learn whether the recorder has failed.
             self._driver.gather({node: [0.0] for node in models}, patience_s)
+
+    def _collect_buffers(self, models: Mapping[int, Tensor], round: int) -> dict[int, dict[str, Tensor]]:
+        """Return the buffers of the hosted nodes' models, by node and name."""
+        buffers = {node: dict(module.named_buffers()) for node, module in self._modules.items()}
+        if self._estimator is not None:
+            for node in models.keys() - {self._serving}:
+                buffers[node] |= self._estimator.estimate_for_node(node, models[node], round)
+        return buffers
 
     def _compute_average(
         self, models: Mapping[int, Tensor], shares: Mapping[int, tuple[Tensor, float]] | None
@@ -268,7 +282,7 @@ class Evaluator:
         if node == self._serving:
             return self._build_averaged_module(x)
         module = self._probe.module_at(self._task.deploy(x))
-        load_buffers(module, dict(self._modules[node].named_buffers()))
+        load_buffers(module, self._node_buffers[node])
         return module
 
     def _build_averaged_module(self, average: Tensor) -> nn.Module:

@@ -72,6 +72,7 @@ def load_run_models(run: Path, wanted: str | None) -> RunModels:
         return {name: stored[own] for name, own in snapshot.names.items()} if snapshot.names else stored
 
     experiment = manifest.experiment
+    has_hub_statistics = _has_hub(experiment) and checkpoints.read_snapshot(manifest, HUB).statistics
     return RunModels(
         name,
         manifest.round,
@@ -80,6 +81,7 @@ def load_run_models(run: Path, wanted: str | None) -> RunModels:
         model,
         _model_walks(experiment),
         _has_hub(experiment),
+        partial(model, HUB) if has_hub_statistics else None,
         deploy=deploy,
     )
 

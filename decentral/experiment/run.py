@@ -46,7 +46,7 @@ from decentral.results.round_log import log_link
 from decentral.timeline import Timeline
 from decentral.tracing.recording import TraceSettings, record_timeline
 from decentral.training.asynchronous_loop import train_asynchronously
-from decentral.training.averaged_model import TrainedModules
+from decentral.training.averaged_model import TrainedModules, load_buffers
 from decentral.training.batch_agreement import is_size
 from decentral.training.cpu_share import limit_cpu
 from decentral.training.ddp import train_ddp
@@ -55,6 +55,7 @@ from decentral.training.ddp_communication import DDPCommunication
 from decentral.training.initial_model import broadcast_initial_model
 from decentral.training.loop import EvaluateFunction, HostedNodes, train
 from decentral.training.objective import Objective
+from decentral.training.running_statistics import StatisticsEstimator
 from decentral.training.segments import read_progress
 from decentral.training.traced_objective import TracedGradient, trace_ddp, trace_optimizer
 from decentral.user_code import describe_error
@@ -268,12 +269,15 @@ def _train_and_evaluate(
     meter = BatchMeter(driver, {node: own.adaptive_batches for node, own in objectives.items()}, observe)
     observe = omit_withheld_loss(algorithm, meter.observe)
     hub = HUB if isinstance(algorithm, HubMethod | ServerMethod) else None
+    estimator = StatisticsEstimator(prepared.training_task, algorithm, objectives, hub)
     evaluator = Evaluator(
-        prepared.task, driver, modules, observe, prepared.diagnostics, prepared.topology, schedule, hub
+        prepared.task, driver, modules, observe, prepared.diagnostics, prepared.topology, schedule, hub, estimator
     )
     evaluator.leave_out(algorithm.liars)
     evaluate: EvaluateFunction = evaluator
-    if not has_averaged_model(algorithm, prepared.task):
+    if has_averaged_model(algorithm, prepared.task):
+        estimator.attach()
+    else:
         evaluate = NodeEvaluator(prepared.task, driver, objectives, observe, prepared.diagnostics)
     evaluate = meter.gather_before(evaluate)
     if rank_run and rank_run.timeline is not None:
@@ -293,6 +297,8 @@ def _train_and_evaluate(
             models = train(hosted, start, schedule, evaluate, checkpointer, saved, token_recovery, starts)
     trained = TrainedModules({node: objectives[node].deploy(x) for node, x in models.items()})
     evaluator.load_hub_buffers(trained)
+    for node, x in models.items():
+        load_buffers(trained[node], objectives[node].estimate_statistics(x, schedule.rounds))
     trained.averaged_model = evaluator.averaged_model
     if rank_run and not rank_run.world.transport.survive:
         trained.transport = gather_transports(driver, driver.transports)

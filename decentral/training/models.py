@@ -45,8 +45,8 @@ def build_model(
             raise ConfigError(f"cannot build model {section.name}: {describe_error(error)}", section.path) from error
     if any(isinstance(module, _BatchNorm) and module.training for module in model.modules()):
         warnings.warn(
-            f"model {section.name} has BatchNorm: its running statistics are not averaged in training, each node keeps "
-            "its own, and only the averaged model has their mean; prefer GroupNorm",
+            f"model {section.name} has BatchNorm: its running statistics are not averaged in training, and each node "
+            "normalizes by its own samples, which harms if the nodes' data differ; prefer GroupNorm",
             stacklevel=2,
         )
     return model.to(dtype)

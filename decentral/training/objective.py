@@ -49,6 +49,7 @@ class Objective:
         penalty: its gradient is added to that of `loss`; its value is not part of the reported loss.
         sparsity: the rule and masks with which the module computes.
         on_gradient: called with each gradient that the method gets.
+        estimate_statistics: returns, for a vector and a round, the running statistics to save in place of the module's.
         step: the round, or in an asynchronous run the node's own step.
     """
 
@@ -75,6 +76,7 @@ class Objective:
         self.adaptive_batches = batches if isinstance(batches, AdaptiveBatches) else None
         self.sparsity: NodeSparsity | None = None
         self.on_gradient: Callable[[Tensor], None] | None = None
+        self.estimate_statistics: Callable[[Tensor, int], dict[str, Tensor]] = lambda _x, _round: {}
         self.step = 0
         self.pass_size = MAX_PASS_SIZE
 

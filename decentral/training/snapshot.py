@@ -26,8 +26,9 @@ class Snapshot:
         batches_taken: number of minibatches that the node has drawn.
         layout: position of each trained parameter in the flat vector `state.x`.
         tree: structure of the algorithm's State; its tensors are among `tensors`.
-        tensors: those of the State as `state.*`, the module's buffers and frozen parameters as `module.*`, and the
-            state of adaptive batch sizes as `batches.*`.
+        tensors: those of the State as `state.*`, the module's buffers and frozen parameters as `module.*`, the
+            state of adaptive batch sizes as `batches.*`, and running statistics that fit `state.x` better than the
+            module's as `statistics.*`.
         progress: `NodeProgress` of an asynchronous run, with tensors `course.*`; None in runs with rounds.
         names: for each name of the module's `state_dict`, the one under which it is stored; None if they are the same,
             as without tied weights and without buffers that are not persistent.
@@ -48,7 +49,13 @@ class Snapshot:
         x = self.tensors["state.x"]
         trained = {block.name: block.of(x).clone() for block in self.layout}
         others = {name.removeprefix("module."): t for name, t in self.tensors.items() if name.startswith("module.")}
-        return trained | others
+        return trained | others | self.statistics
+
+    @property
+    def statistics(self) -> dict[str, Tensor]:
+        """The running statistics that were computed for this snapshot, under the module's own names."""
+        prefix = "statistics."
+        return {name.removeprefix(prefix): t for name, t in self.tensors.items() if name.startswith(prefix)}
 
     def to_document(self) -> dict[str, Any]:
         """Return everything but the tensors, as a JSON document."""
@@ -118,6 +125,7 @@ def capture(
     if objective.sparsity is not None:
         tensors |= {f"sparsity.{name}": tensor for name, tensor in objective.sparsity.state.items()}
     tensors |= {f"module.{name}": tensor.detach().contiguous() for name, tensor in _untrained(objective.module).items()}
+    tensors |= {f"statistics.{name}": tensor for name, tensor in objective.estimate_statistics(state.x, round).items()}
     if objective.adaptive_batches is not None:
         tensors |= {f"batches.{name}": tensor for name, tensor in objective.adaptive_batches.state_dict().items()}
     taken, names = objective.batches.taken, _find_stored_names(objective.module)

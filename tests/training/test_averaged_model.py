@@ -49,6 +49,8 @@ CASES: dict[str, dict[str, Any]] = {
     "walks": {"algorithm": {"name": "mcgd", "tokens": 2, "visits": 4}},
     "tokens": {"algorithm": {"name": "token-gossip", "visits": 4}},
     "a hub": {"algorithm": "async-sgd", "topology": "star", "clock": {"gradient_s": 0.1}},
+    "a server": {"algorithm": {"name": "fedavg", "every": 2}, "topology": "star", "participation": 0.4},
+    "absences": {"algorithm": "dsgd", "participation": 0.4},
     "no waiting": {"algorithm": "ad-psgd", "clock": {"gradient_s": [0.1, 0.1, 0.1, 0.3]}},
 }
 
@@ -84,14 +86,15 @@ def test_every_exported_model_scores_what_was_recorded(case: str, tmp_path: Path
 
 
 @pytest.mark.filterwarnings("ignore:model running_statistics")
-def test_a_hub_s_model_is_the_averaged_one_in_folders_without_a_copy(tmp_path: Path) -> None:
+def test_a_hub_has_the_others_statistics_in_folders_without_a_copy(tmp_path: Path) -> None:
     ready, run = ready_in(tmp_path, CASES["a hub"]), tmp_path / "run"
     simulate_main_method(ready, load_experiment(tmp_path / "run.yaml").experiment, run, "", lambda *_: None)
     (run / AVERAGED_MODEL_FILE).unlink()
-    assert (
-        scored(ready, select_model(load_run_models(run, None), "average")[0])[0]
-        == read_evaluations(run / "metrics.jsonl")[-1].accuracy
-    )
+    source = load_run_models(run, None)
+    model, _ = select_model(source, "average")
+    assert torch.equal(model["1.weight"], source.read_model(0)["1.weight"])
+    others = torch.stack([source.read_model(node)["2.running_mean"] for node in (1, 2, 3)])
+    torch.testing.assert_close(model["2.running_mean"], others.mean(0))
 
 
 @pytest.mark.filterwarnings("ignore:model running_statistics")
