@@ -26,7 +26,7 @@ def show_progress(total: int) -> Iterator[Callable[[str, Evaluation | int], None
 
 def is_notebook() -> bool:
     """Whether this process is a notebook's kernel."""
-    if "IPython" not in sys.modules:
+    if sys.modules.get("IPython") is None:  # also if its import is blocked
         return False
     from IPython import get_ipython
 

@@ -48,7 +48,7 @@ def check_not_within_ddp(model: FlatModel) -> None:
 
 def _describe_accelerate() -> str:
     """Return the lines that work in a script that uses accelerate, whose `prepare` makes the model DDP."""
-    if "accelerate" not in sys.modules:
+    if sys.modules.get("accelerate") is None:
         return ""
     return (
         ". With accelerate, prepare the rest only: loader = accelerator.prepare(loader); "

@@ -7,6 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from decentral.api.progress import is_notebook
 from decentral.config import Transport
 from decentral.launch.default_group import DefaultGroup, _choose_backends
 from decentral.launch.world import World
@@ -42,5 +43,7 @@ def test_an_accelerator_gets_its_own_backend(
 def test_an_entry_of_sys_modules_need_not_be_a_module(monkeypatch: pytest.MonkeyPatch, entry: object) -> None:
     """None, which blocks an import, raised a TypeError in `vars`."""
     monkeypatch.setitem(sys.modules, "blocked_package", entry)
+    monkeypatch.setitem(sys.modules, "IPython", None)
+    assert not is_notebook()
     with closing(DefaultGroup(World.single_rank(Transport()))) as group:
         assert dist.init_process_group == group.init
