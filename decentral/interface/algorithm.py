@@ -90,6 +90,11 @@ class Algorithm(ABC):
         return False
 
     @property
+    def needs_equal_models(self) -> bool:
+        """True if nodes cannot follow one whose model is replaced, as when all take the same steps from one model."""
+        return self.centralized
+
+    @property
     def needs_samples(self) -> bool:
         """Whether a step awaits another `Computation` than `Gradient`, which the user's own loop cannot answer."""
         return False

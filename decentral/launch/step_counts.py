@@ -2,12 +2,13 @@
 
 A rank that has left its training loop, to evaluate or to join the others, does not answer its neighbors' rounds. It
 asks in the store how many rounds others have begun. A thread of each rank looks there for questions while a round waits
-for a neighbor; a rank that never waits long has no work with it.
+for a neighbor, and else every few seconds: the loop may wait in a collective of its own.
 """
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from itertools import cycle
 from threading import Event, Thread
 from time import monotonic, sleep
 from typing import Protocol
@@ -18,6 +19,8 @@ from decentral.errors import LostNeighborError
 
 LOOK_S = 0.25
 """Seconds that a round may wait before this rank looks for questions, and between two looks."""
+IDLE_LOOKS = 8
+"""While no round waits, only every so-manyth look goes to the store."""
 NOTICE_S = 60.0
 """Seconds that a round may wait before a line says so."""
 SAME_NUMBER = "take the same number on every rank, or call decentral.join(model) after the last one"
@@ -28,11 +31,14 @@ class Rounds(Protocol):
 
     Attributes:
         committed: number of rounds that neighbors take part in, or will.
+        step_count: number of steps that this process has begun, whatever state it has loaded.
         waits_since: `monotonic()` when the node began to communicate, if it does so now.
     """
 
     @property
     def committed(self) -> int: ...
+    @property
+    def step_count(self) -> int: ...
     @property
     def waits_since(self) -> float | None: ...
 
@@ -73,8 +79,12 @@ class StepCounts:
 
     def _watch(self) -> None:
         with suppress(RuntimeError):  # the store may have ended with its process
-            while not self._is_over.wait(LOOK_S):
+            for is_due in cycle([False] * (IDLE_LOOKS - 1) + [True]):
+                if self._is_over.wait(LOOK_S):
+                    return
                 self._look()
+                if is_due:
+                    self.publish()
 
     def _look(self) -> None:
         """Look for questions if a round waits."""  # Here, since a variable of `_watch` would keep models alive.
@@ -101,6 +111,19 @@ class StepCounts:
         if self.is_asked:
             for number, rounds in self._list_rounds().items():
                 raise_number(self._store, f"begun/{number}", rounds.committed)
+                raise_number(self._store, f"steps/{number}", rounds.step_count)
+
+    def read_steps(self, number: int) -> int:
+        """Return the largest `step_count` of a model that a rank has published; call it within `ask`."""
+        return read_number(self._store, f"steps/{number}")
+
+    def forget_rounds(self, number: int) -> None:
+        """Forget the published rounds of a model, which has gone back to an earlier state."""
+        self._store.set(f"begun/{number}", "0")
+
+    def has_ended(self, number: int) -> bool:
+        """Return whether a node has ended in peace."""
+        return self._store.check([f"ended/{number}"])
 
     def report_end(self, number: int, rounds: int) -> None:
         """Report that this node ends in peace, after so many rounds of a model."""

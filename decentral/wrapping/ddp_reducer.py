@@ -10,8 +10,11 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.distributed import Store, get_world_size  # type: ignore[attr-defined]
 
+from decentral.errors import ConfigError
 from decentral.training.ddp_communication import DDPCommunication
+from decentral.wrapping.gradient_watch import GradientWatch
 
 _queue_callback = torch.autograd.Variable._execution_engine.queue_callback  # called at the end of the backward pass
 
@@ -31,9 +34,11 @@ class DDPReducer:
     """Averages the gradients of a model over all nodes.
 
     A step may need the gradients of several forward and backward passes. Each is averaged in the first step, and then
-    only their sum in the last pass, as with DDP's `no_sync`.
+    only their sum in the last pass, as with DDP's `no_sync`. Which pass is the last is a guess from the step before. So
+    gradients that are not averaged yet are watched, and averaged as soon as the loop uses them, as by clipping.
 
     Args:
+        store: in which ranks count who has used such gradients.
         always: average after every pass, since their number changes from step to step.
         on_begin: called when this node begins to communicate.
 
@@ -44,7 +49,13 @@ class DDPReducer:
     """
 
     def __init__(
-        self, communication: DDPCommunication, module: nn.Module, *, always: bool, on_begin: Callable[[], None]
+        self,
+        communication: DDPCommunication,
+        module: nn.Module,
+        store: Store,
+        *,
+        always: bool,
+        on_begin: Callable[[], None],
     ) -> None:
         self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._has_buffers = next(module.buffers(), None) is not None
@@ -54,12 +65,21 @@ class DDPReducer:
         self.waited_s, self.has_begun = 0.0, False
         self._arrived: set[int] = set()  # ids of parameters with a gradient since `_prepare`
         self._is_prepared = self._is_averaged = self._is_in_backward = self._has_seen_forward = False
+        self._is_finishing = False
         self._passes, self._expected_passes = 0, 1
+        self._store, self._steps, self._watch = store, 0, GradientWatch(self._average_before_use)
+        self._zeroed: set[int] = set()  # ids of parameters that were given zeros in place of no gradient
+        self._others_are_done = False  # with the passes of this step
         register: Any = Tensor.register_post_accumulate_grad_hook
         self._handles = [register(each, self._on_gradient) for each in self._parameters]
 
     def see_forward(self) -> None:
         """Prepare for the next backward pass, if it is the last before the step."""
+        if self._others_are_done:
+            raise ConfigError(
+                "found gradients that only some ranks read between two backward passes of one step, where ddp must "
+                "average them first; read them on every rank, or after the last backward pass"
+            )
         if not self._has_seen_forward:
             self._has_seen_forward = True
             self._passes += 1
@@ -84,6 +104,8 @@ class DDPReducer:
     def _on_gradient(self, parameter: Tensor) -> None:
         self.waits_since = monotonic()
         self._arrived.add(id(parameter))
+        if not self._is_finishing:
+            self._zeroed.discard(id(parameter))
         if not self._is_in_backward:
             self._is_in_backward = True
             _queue_callback(self._await_end)
@@ -100,6 +122,27 @@ class DDPReducer:
             self._is_prepared, self._is_averaged = False, True
         elif not self._is_prepared:
             self._is_averaged = False
+        if self._is_averaged:
+            self._watch.stop()
+        elif self._passes and not self._is_finishing:
+            # Clipping lists the gradients before it uses one, and must not miss those that only other nodes have.
+            self._watch.start(self._fill_gradients())
+
+    def _fill_gradients(self) -> list[Tensor]:
+        """Return the gradients of all parameters; those without one get zeros."""
+        for parameter in self._parameters:
+            if parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+                self._zeroed.add(id(parameter))
+        return [parameter.grad for parameter in self._parameters if parameter.grad is not None]
+
+    def _average_before_use(self) -> None:
+        key = f"{self._steps}/{self._passes}"
+        is_early = not self._is_prepared  # otherwise all ranks average after this pass, whether they use it or not
+        if is_early:
+            self._store.add(key, 1)
+        self.finish()
+        self._others_are_done = is_early and self._store.add(key, 0) < get_world_size()
 
     def _end_wait(self) -> None:
         if self.waits_since is not None:
@@ -111,23 +154,29 @@ class DDPReducer:
 
         Parameters without a gradient on any node have none afterwards.
         """
+        self._watch.stop()
         if not self._is_averaged:
             if not self._is_prepared:
                 self._prepare()
             missing = [each for each in self._parameters if id(each) not in self._arrived]
-            without = [each for each in missing if each.grad is None]
-            with torch.enable_grad():
+            self._zeroed.update(id(each) for each in missing if each.grad is None)
+            self._is_finishing = True
+            with torch.inference_mode(False), torch.enable_grad():
                 torch.stack([(each * 0).sum() for each in missing]).sum().backward()  # type: ignore[no-untyped-call]
-            for parameter in without:
-                if parameter.grad is not None and not parameter.grad.any():
-                    parameter.grad = None
+            self._is_finishing = False
+        for parameter in self._parameters:
+            if id(parameter) in self._zeroed and parameter.grad is not None and not parameter.grad.any():
+                parameter.grad = None
+        self._zeroed.clear()
 
     def end_step(self) -> None:
         """Forget the passes of the step that has just been taken."""
         self._expected_passes, self._passes = max(self._passes, 1), 0
-        self._is_averaged = self.has_begun = False
+        self._is_averaged = self.has_begun = self._others_are_done = False
+        self._steps += 1
 
     def close(self) -> None:
         """Remove the hooks from the parameters."""
+        self._watch.stop()
         for handle in self._handles:
             handle.remove()

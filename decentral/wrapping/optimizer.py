@@ -9,6 +9,7 @@ from torch.optim import Optimizer
 
 from decentral.errors import ConfigError
 from decentral.transport.devices import is_capturing_graph
+from decentral.wrapping.distributed_checkpoint import is_creating_optimizer_state
 from decentral.wrapping.round_progress import RoundProgress
 from decentral.wrapping.user_optimizer import UserOptimizer
 
@@ -65,6 +66,9 @@ class GossipOptimizer(Optimizer):
                 "found optimizer.step() in the capture of a CUDA graph, which cannot contain communication; capture "
                 "the forward and backward pass, and step after each replay"
             )
+        if not self.inner.state and is_creating_optimizer_state():
+            self._local.step_plainly(None, None)
+            return None
         if closure is None and self._local.needs_closure:
             raise ConfigError(f"{type(self.inner).__name__} evaluates the loss itself; use optimizer.step(closure)")
         if self._rounds.accumulates and hasattr(self, "found_inf"):

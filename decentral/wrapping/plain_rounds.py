@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.drivers.rank import RankDriver
 from decentral.errors import ConfigError
@@ -33,12 +34,20 @@ class PlainRounds(RoundProgress):
     Args:
         options: the section of `ddp`; None if each node trains alone.
         nodes: their number.
+        store: for this model's DDP alone.
     """
 
     state: PlainState
 
     def __init__(
-        self, options: Any, nodes: int, driver: RankDriver, model: FlatModel, local: UserOptimizer, counts: StepCounts
+        self,
+        options: Any,
+        nodes: int,
+        driver: RankDriver,
+        model: FlatModel,
+        local: UserOptimizer,
+        counts: StepCounts,
+        store: Store,
     ) -> None:
         super().__init__()
         self.state = PlainState(x=model.x, local=local.bind(model.x, model.layout))
@@ -53,7 +62,10 @@ class PlainRounds(RoundProgress):
             self._every = communication.every
             totals = [communication.count_bytes(steps * self._every) for steps in range(WARM_UP + 2)]
             self._step_bytes = [after - before for before, after in pairwise(totals)]
-            self._reducer = DDPReducer(communication, model.module, always=local.needs_closure, on_begin=self._publish)
+            self._reducer = DDPReducer(
+                communication, model.module, store, always=local.needs_closure, on_begin=self._publish
+            )
+            self.needs_one_start = self.needs_equal_models = True
 
     def _publish(self) -> None:
         if self._counts.is_asked:
@@ -85,7 +97,7 @@ class PlainRounds(RoundProgress):
 
     @property
     def committed(self) -> int:
-        return self.round + (self._reducer is not None and self._reducer.has_begun)
+        return self.round + (self._is_committed or (self._reducer is not None and self._reducer.has_begun))
 
     @property
     def waits_since(self) -> float | None:
@@ -106,7 +118,9 @@ class PlainRounds(RoundProgress):
             # The other methods check this in each round. DDP does not, and is to be as fast as without this package.
             if self.round & (self.round - 1) == 0:
                 self._model.check_unchanged()
+            self.observer.before_round()
             self._is_running = True
+            self.observer.before_gradient()
             self.state.gradients = list(map(match_strides, self.state.gradients, self._model.parameters))  # if loaded
             for parameter, gradient in zip(self._model.parameters, self.state.gradients, strict=False):
                 parameter.grad = gradient
@@ -130,6 +144,8 @@ class PlainRounds(RoundProgress):
         if self.round == 0 and all(parameter.grad is None for parameter in self._model.parameters):
             warnings.warn(NO_GRADIENT, stacklevel=4)
         self._check_kept_gradients()
+        skip |= self.observer.before_step()
+        self.step_count += 1
         if self._takes_step:
             self._step(loss, closure, skip)
         else:
@@ -167,6 +183,7 @@ class PlainRounds(RoundProgress):
     def _end_round(self) -> None:
         self._is_running = False
         self.round += 1
+        self.observer.after_round()
         self.log_round(self._bytes_sent[self._node])
 
     def finish_without_gradient(self) -> None:

@@ -97,7 +97,8 @@ class PlainPlan(Plan):
 
     def build_rounds(self, context: RoundContext) -> PlainRounds:
         options, size = self._method.options, context.world.size
-        return PlainRounds(options, size, context.driver, self._flat, self._local, context.counts)
+        store = context.world.run_store(context.number, "ddp")
+        return PlainRounds(options, size, context.driver, self._flat, self._local, context.counts, store)
 
 
 class GossipPlan(Plan):

@@ -1,8 +1,10 @@
 """What all kinds of rounds in a user's loop have in common: their number, waits, suspension and end."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from dataclasses import fields
+from typing import Any
 
 from torch import Tensor
 
@@ -12,11 +14,35 @@ from decentral.wrapping.step_log import StepLog
 from decentral.wrapping.user_optimizer import Closure
 
 
+def get_own_fields(state: State) -> dict[str, Any]:
+    """Return the fields of a State other than the model and the local optimizer, which are the user's."""
+    return {field.name: getattr(state, field.name) for field in fields(state) if field.name not in ("x", "local")}
+
+
+class RoundObserver:
+    """Is told of the course of a model's rounds; this one does nothing."""
+
+    def before_round(self) -> None:
+        """Act before a round begins, or begins again."""
+
+    def before_gradient(self) -> None:
+        """Act when a round has begun, and awaits the loop's gradient."""
+
+    def before_step(self) -> bool:
+        """Act before the round is given a gradient; return True if it must leave the gradient out."""
+        return False
+
+    def after_round(self) -> None:
+        """Act when a round has ended."""
+
+
 class RoundProgress(ABC):
     """The rounds of one wrapped model on this node.
 
     Attributes:
         round: number of rounds completed.
+        origin: the round in which the algorithm last started anew; it counts its rounds from there.
+        step_count: number of steps that this process has begun, whatever state it has loaded.
         state: the algorithm's.
         is_suspended: True while the model holds the average of all nodes and must not be trained.
         waits_since: `monotonic()` when the node began to communicate, if it does so now.
@@ -27,9 +53,13 @@ class RoundProgress(ABC):
     state: State
     waits_since: float | None
     replaces_optimizer = False  # whether the algorithm takes the local step itself
+    needs_one_start = False  # whether all nodes must start from the same model
+    needs_equal_models = False  # see `Algorithm`
 
     def __init__(self) -> None:
         self.round, self.is_suspended = 0, False
+        self.origin = self.step_count = 0
+        self.observer, self._is_committed = RoundObserver(), False
         self.waits_since = None
         self.waited_s = 0.0
         self.log: StepLog | None = None
@@ -86,6 +116,17 @@ class RoundProgress(ABC):
     def see_forward(self) -> None:  # noqa: B027  most methods have nothing to do
         """Prepare for the gradients of a further forward pass in a round that has begun."""
 
+    @property
+    def can_withdraw(self) -> bool:
+        """True if a round that has begun can be begun again, as if it had not."""
+        return False
+
+    def restart(self, keep: Collection[str] | None = None) -> None:  # noqa: B027  plain loops have no such state
+        """Make the state that of a run that starts from the present model; or only the fields other than `keep`."""
+
+    def renew_own_model(self) -> None:  # noqa: B027
+        """Set the parts of the state that start as copies of the model to the present model."""
+
     @abstractmethod
     def withdraw(self) -> bool:
         """Return to the end of the last round if one has begun since; False if it has already changed or sent anything.
@@ -129,6 +170,15 @@ class RoundProgress(ABC):
         """Record the end of a round; raise SystemExit if the measurement ends with it."""
         if self.log is not None and not self.is_running:
             self.log.end_step(self.waited_s, bytes_sent)
+
+    @contextmanager
+    def commit(self) -> Iterator[None]:
+        """Count the round as committed within the context, so that ranks in `decentral.join` take part in it."""
+        self._is_committed = True
+        try:
+            yield
+        finally:
+            self._is_committed = False
 
     @contextmanager
     def suspend(self) -> Iterator[None]:

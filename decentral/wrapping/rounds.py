@@ -5,7 +5,7 @@ its gradient is done by then: combine-then-adapt mixes, adapt-while-communicate 
 Between rounds, the model is the state's x and no message is under way: evaluate, save and load the model there.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import fields
 from time import monotonic
 from typing import Any
@@ -22,12 +22,14 @@ from decentral.errors import ConfigError, LostNeighborError
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, Effect, Gradient, LossAndGradient, Peer
 from decentral.launch.step_counts import StepCounts
+from decentral.training.bitwise_equality import is_bitwise_equal
 from decentral.training.sparsity import replaces_optimizer
+from decentral.training.state_serialization import pack
 from decentral.training.step_checks import check_step
 from decentral.wrapping.first_gradient import FirstGradientCheck
 from decentral.wrapping.flat_model import FlatModel
 from decentral.wrapping.needed_samples import refuse_samples
-from decentral.wrapping.round_progress import RoundProgress
+from decentral.wrapping.round_progress import RoundProgress, get_own_fields
 from decentral.wrapping.rounded_messages import RoundedMessages
 from decentral.wrapping.user_optimizer import Closure, GradientAnswer, UserOptimizer
 
@@ -59,6 +61,8 @@ class RoundRunner(RoundProgress):
             RoundedMessages(driver.answer, model.x, model.dtype).answer if model.is_rounded else driver.answer
         )
         local.gather = lambda numbers: driver.gather({peer.node: numbers})
+        self.needs_equal_models = algorithm.needs_equal_models
+        self.needs_one_start = algorithm.needs_common_init or algorithm.needs_equal_models
         self._step: Step | None = None
         self._pending_gradient: Gradient | None = None
         self._gradients: list[Tensor] = []  # by Gradient effect of a step
@@ -78,7 +82,7 @@ class RoundRunner(RoundProgress):
     @property
     def committed(self) -> int:
         """Number of rounds that neighbors take part in, or will: those completed, and one with messages under way."""
-        return self.round + (self.is_running and self._effect_count > 0)
+        return self.round + (self.is_running and (self._effect_count > 0 or self._is_committed))
 
     def begin(self) -> None:
         """Begin a round, if none is under way, and run it up to its gradient.
@@ -117,6 +121,12 @@ class RoundRunner(RoundProgress):
         self.check_can_begin()
         self._model.check_unchanged()
         self._model.read_parameters()
+        self.observer.before_round()
+
+    @property
+    def can_withdraw(self) -> bool:
+        has_moved = self._pending_gradient is None or self._pending_gradient.at is not self._model.x
+        return not (has_moved or self._effect_count or self._answer_count) and self._observe_state() == self._before
 
     def withdraw(self) -> bool:
         """Return to the end of the last round if one has begun since; False if it has already changed or sent anything.
@@ -125,12 +135,36 @@ class RoundRunner(RoundProgress):
         """
         if self._step is None:
             return True
-        has_moved = self._pending_gradient is None or self._pending_gradient.at is not self._model.x
-        if has_moved or self._effect_count or self._observe_state() != self._before:
+        if not self.can_withdraw:
             return False
         self._step.close()
         self._step = self._pending_gradient = None
         return True
+
+    def restart(self, keep: Collection[str] | None = None) -> None:
+        kept = {name: getattr(self.state, name) for name in keep or ()}
+        self.state = self._create_state()
+        for name, value in kept.items():
+            setattr(self.state, name, value)
+        if keep is None:
+            self.origin = self.round
+
+    @torch.no_grad()
+    def renew_own_model(self) -> None:
+        x = self._model.x
+        weights = x.clone()
+        x.neg_()
+        others = _list_tensors(self._create_state())
+        x.copy_(weights)
+        fresh = _list_tensors(self._create_state())
+        for name, tensor in _list_tensors(self.state).items():
+            if name in fresh and not is_bitwise_equal(fresh[name], others[name]):
+                tensor.copy_(fresh[name])
+
+    @torch.no_grad()
+    def _create_state(self) -> State:
+        self._peer.round = 0
+        return self._algorithm.init(self._model.x, self._peer)
 
     def _observe_state(self) -> list[object]:
         """Return the versions of the state's tensors, and its other values: they differ once the state has changed."""
@@ -139,12 +173,13 @@ class RoundRunner(RoundProgress):
 
     def _start(self) -> None:
         for _ in range(MAX_ROUNDS_WITHOUT_GRADIENT):
-            self._peer.round = self.round
+            self._peer.round = self.round - self.origin
             self._driver.begin_round(self.round)
             self._before, self._effect_count = self._observe_state(), 0
             self._step, self._answer_count = self._algorithm.step(self.state, self._peer), 0
             self._advance(None)
             if self._pending_gradient is not None:
+                self.observer.before_gradient()
                 return
         raise RuntimeError(
             f"{type(self._algorithm).__name__} requested no gradient in {MAX_ROUNDS_WITHOUT_GRADIENT} rounds"
@@ -158,6 +193,8 @@ class RoundRunner(RoundProgress):
             closure: evaluates the loss again, if the user gave one.
             skip: True if the gradients overflowed under GradScaler: the node communicates, but ignores its gradient.
         """
+        skip |= self.observer.before_step()
+        self.step_count += 1
         assert self._pending_gradient is not None
         self._model.read_parameters()  # the forward pass may have changed them, as by a limit on their norm
         gradient = self._next_gradient()
@@ -182,8 +219,7 @@ class RoundRunner(RoundProgress):
     @property
     def has_memory(self) -> bool:
         """True if the algorithm carries more than the model from round to round."""
-        own = {field.name for field in fields(self.state)} - {"x", "local"}
-        return bool(own) and not isinstance(self._algorithm, MEMORYLESS_ALGORITHMS)
+        return bool(get_own_fields(self.state)) and not isinstance(self._algorithm, MEMORYLESS_ALGORITHMS)
 
     def averaging_weight(self) -> tuple[Tensor, float | None]:
         """Return the node's summand of the averaged model `(d,)` and its weight; None if all nodes weigh the same."""
@@ -223,6 +259,7 @@ class RoundRunner(RoundProgress):
         node = self._peer.node
         check_step(self._algorithm, {node: self.state}, {node: self._model.x}, {node: effect.loss})
         self._model.point_at(self.state.x)
+        self.observer.after_round()
 
     def _communicate(self, effect: Effect[Any]) -> object:
         self._effect_count += 1
@@ -240,6 +277,11 @@ class RoundRunner(RoundProgress):
             self._gradients.append(torch.empty_like(self._model.x))
         self._answer_count += 1
         return self._gradients[self._answer_count - 1]
+
+
+def _list_tensors(state: State) -> dict[str, Tensor]:
+    """Return the tensors of a state by name, without the model's and the local optimizer's."""
+    return pack(get_own_fields(state), "state", state.x.device)[1]
 
 
 def _observe(value: Any) -> object:

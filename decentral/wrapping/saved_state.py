@@ -1,17 +1,19 @@
 """The algorithm's state of a wrapped model, as `decentral.state_dict` returns it and `load_state_dict` takes it.
 
-    version, node, nodes, round    numbers
+    version, node, nodes           numbers
+    round, origin                  the rounds completed, and the one in which the algorithm last started anew
     method                         description of the algorithm and its topology (`method_description`)
     layout                         checksum of the trained parameters' shapes
+    weights                        checksums of the weights that the state belongs to (`load_detection`), or None
     algorithm, tree                tensors by name, and their structure (`state_serialization`), of the State's fields
                                    other than the model and the local optimizer, which have state dicts of their own
     unrounded                      only for parameters of 16 bits: the float32 vector whose rounding they are
 
-Version 1 has no `layout` and no `tree`: its `algorithm` holds the fields themselves.
+Version 1 has no `origin`, `layout`, `weights` and `tree`: its `algorithm` holds the fields themselves.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from typing import Any
 from zlib import crc32
 
@@ -22,8 +24,9 @@ from decentral.launch.world import World
 from decentral.training.state_serialization import pack, unpack
 from decentral.wrapping.flat_model import FlatModel
 from decentral.wrapping.method_description import find_difference
+from decentral.wrapping.new_start import NewStart
 from decentral.wrapping.plans import Plan
-from decentral.wrapping.round_progress import RoundProgress
+from decentral.wrapping.round_progress import RoundProgress, get_own_fields
 
 VERSION = 2
 _KEYS = {"version", "node", "nodes", "method", "round", "algorithm"}
@@ -37,12 +40,17 @@ def is_saved_state(value: object) -> bool:
 
 @dataclass(frozen=True)
 class StateSaver:
-    """Saves and loads the state of one wrapped model's algorithm on this node."""
+    """Saves and loads the state of one wrapped model's algorithm on this node.
+
+    Args:
+        new_start: None if the algorithm does not care which weights it has.
+    """
 
     world: World
     model: FlatModel
     rounds: RoundProgress
     plan: Plan
+    new_start: NewStart | None
 
     def save(self) -> dict[str, Any]:
         """Return a copy of the state, which `torch.load` reads with `weights_only=True`.
@@ -52,7 +60,7 @@ class StateSaver:
                 field that cannot be stored.
         """
         self._end_begun_round("saved")
-        tree, tensors = pack(self._get_fields(), _ROOT, self.model.x.device)
+        tree, tensors = pack(get_own_fields(self.rounds.state), _ROOT, self.model.x.device)
         return {
             "version": VERSION,
             "node": self.world.rank,
@@ -60,20 +68,22 @@ class StateSaver:
             "method": self.plan.description,
             "layout": self._compute_layout_checksum(),
             "round": self.rounds.round,
+            "origin": self.rounds.origin,
+            "weights": None if self.new_start is None else self.new_start.loads.list_checksums(),
             "algorithm": {name.removeprefix(f"{_ROOT}."): tensor.clone() for name, tensor in tensors.items()},
             "tree": tree,
             **({"unrounded": self.model.x.clone()} if self.model.is_rounded else {}),
         }
 
-    def load(self, saved: Mapping[str, Any]) -> set[str]:
-        """Load what `save` returned on this node, and return the names of the State's fields that it holds.
+    def load(self, saved: Mapping[str, Any]) -> None:
+        """Load what `save` returned on this node; fields of the State that it lacks get their initial values.
 
         Raises:
             ConfigError: the state is of another node, number of nodes, method or model, or a round is under way.
         """
         self._end_begun_round("loaded")
         self._check(saved)
-        device, current = self.model.x.device, self._get_fields()
+        device, current = self.model.x.device, get_own_fields(self.rounds.state)
         if saved["version"] == 1:
             tree, tensors = pack(dict(saved["algorithm"]), _ROOT)
             tensors = {name: self._widen(tensor, current.get(name.split(".")[1])) for name, tensor in tensors.items()}
@@ -87,18 +97,15 @@ class StateSaver:
             )
         for name, value in loaded.items():
             setattr(self.rounds.state, name, value)
-        self.rounds.round = int(saved["round"])
+        self.rounds.round, self.rounds.origin = int(saved["round"]), saved.get("origin", 0)
         self.model.load_unrounded(saved.get("unrounded"))
-        return set(loaded)
+        if self.new_start is not None:
+            self.new_start.see_state(saved.get("weights"), set(loaded) if len(loaded) < len(current) else None)
 
     def _widen(self, tensor: Tensor, field: object) -> Tensor:
         """Convert a tensor of version 1, when algorithms worked in the dtype of the parameters, to that of today."""
         is_kept = tensor.dtype != self.model.dtype or (isinstance(field, Tensor) and field.dtype == tensor.dtype)
         return tensor if is_kept else tensor.to(self.model.x.dtype)
-
-    def _get_fields(self) -> dict[str, Any]:
-        state = self.rounds.state
-        return {field.name: getattr(state, field.name) for field in fields(state) if field.name not in ("x", "local")}
 
     def _compute_layout_checksum(self) -> int:
         return crc32(repr([block.shape for block in self.model.layout]).encode())

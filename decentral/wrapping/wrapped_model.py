@@ -22,8 +22,16 @@ from decentral.optim.state import iterate_state_tensors
 from decentral.training.averaged_model import average_vectors, to_summation_dtype
 from decentral.transport.devices import is_capturing_graph
 from decentral.wrapping.data_parallel import check_not_within_ddp
+from decentral.wrapping.distributed_checkpoint import (
+    CHECKPOINTED,
+    PACKAGE,
+    add_algorithm_state,
+    extend_planners,
+    load_algorithm_state,
+)
 from decentral.wrapping.flat_model import FlatModel
-from decentral.wrapping.forward_hook import ForwardHook
+from decentral.wrapping.module_hooks import ModuleHooks
+from decentral.wrapping.new_start import NewStart
 from decentral.wrapping.optimizer import GossipOptimizer
 from decentral.wrapping.plans import Plan
 from decentral.wrapping.rank_agreement import compare_progress
@@ -59,15 +67,27 @@ class WrappedModel:
     run_number: int
     counts: StepCounts
     matching: WeightMatching | None = None  # that `wrap` was given
-    _handles: list[ForwardHook | RemovableHandle] = field(default_factory=list)
+    _handles: list[ModuleHooks | RemovableHandle] = field(default_factory=list)
     _average_count: int = 0  # number of calls of `use_average`
     join_count: int = 0  # number of calls of `decentral.join`
     _loaded: set[str] = field(default_factory=set)  # "optimizer" and "algorithm", if loaded since the last round
 
     def __post_init__(self) -> None:
-        self._handles = [ForwardHook(owner, self._on_forward) for owner in self.model.owners]
-        self._handles.append(self.optimizer.inner.register_load_state_dict_post_hook(self._on_optimizer_loaded))
-        self._saver = StateSaver(self.world, self.model, self.rounds, self.plan)
+        rounds, inner = self.rounds, self.optimizer.inner
+        self._new_start: NewStart | None = None
+        if rounds.has_memory or rounds.needs_one_start:
+            self._new_start = NewStart(self.world, self.model, rounds, self.counts, self.run_number, self._compute_mean)
+            rounds.observer = self._new_start
+        self._saver = StateSaver(self.world, self.model, rounds, self.plan, self._new_start)
+        self._handles = [
+            *(ModuleHooks(owner, self._on_forward, self._on_save, self.see_load) for owner in self.model.owners),
+            inner.register_state_dict_post_hook(partial(add_algorithm_state, self)),
+            inner.register_load_state_dict_pre_hook(partial(load_algorithm_state, self)),
+            inner.register_load_state_dict_post_hook(self._on_optimizer_loaded),
+        ]
+        CHECKPOINTED.add(self)
+        if PACKAGE in sys.modules:
+            extend_planners()
         self._guard = StepGuard(self.model, self.optimizer)
         found = None if self.rounds.is_plain else next(_running_statistics(self.model.module), None)
         if found is not None and self.buffers == "local" and self.world.size > 1 and self.world.rank == 0:
@@ -97,6 +117,15 @@ class WrappedModel:
             self.rounds.begin_late("backward pass")
         else:
             self.rounds.begin()
+
+    def _on_save(self) -> None:
+        if self.world.size > 1:  # the script may import torch.distributed.checkpoint only now
+            extend_planners()
+
+    def see_load(self, module: nn.Module | None) -> None:
+        """Note that weights are about to be loaded into a module, or into any; not while the model is the average."""
+        if self._new_start is not None and not self.rounds.is_suspended:
+            self._new_start.loads.see_load(module)
 
     def _on_optimizer_loaded(self, *_: Any) -> None:
         self._loaded.add("optimizer")
@@ -180,6 +209,7 @@ class WrappedModel:
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """See `decentral.load_state_dict`."""
         self._saver.load(saved)
+        self.counts.forget_rounds(self.run_number)
         self._loaded.add("algorithm")
 
     def close(self, why: str) -> None:
@@ -190,6 +220,7 @@ class WrappedModel:
         for handle in self._handles:
             handle.remove()
         self._guard.remove()
+        CHECKPOINTED.discard(self)
         self.rounds.end(why)
         self.driver.close()
 

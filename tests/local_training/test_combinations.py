@@ -13,7 +13,7 @@ from decentral.experiment.local_training.pilot import run_pilot
 from decentral.experiment.matched_export import load_model
 from decentral.experiment.preparation import prepare_main_method
 from decentral.results.run_folder import method_folder_name
-from decentral.wrapping.forward_hook import ForwardHook
+from decentral.wrapping.module_hooks import ModuleHooks
 from tests.experiment.test_resume import Place, assert_same, metrics, models
 from tests.local_training.cases import REGULARIZERS, SECTIONS, build_place
 from tests.local_training.test_sparsity import assert_deployed
@@ -83,5 +83,5 @@ def test_a_compiled_model_can_be_copied_with_the_hook_of_wrap() -> None:
     """Weight matching works on a copy."""
     model = torch.compile(nn.Linear(2, 2), backend="eager")
     assert isinstance(model, nn.Module)
-    ForwardHook(model, lambda: None)
+    ModuleHooks(model, lambda: None, lambda: None, lambda _: None)
     assert not deepcopy(model)._forward_pre_hooks

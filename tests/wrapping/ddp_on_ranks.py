@@ -62,6 +62,40 @@ def compare_with_ddp() -> None:
             assert torch.equal(ours, theirs) if passes == 1 else torch.allclose(ours, theirs, atol=1e-6)
 
 
+def compare_uneven_accumulation() -> None:
+    """A step with fewer passes than the one before was clipped, and only then averaged; so were unused parameters."""
+    for build in (make, Branches):
+        results = []
+        for is_wrapped in (False, True):
+            torch.manual_seed(0)
+            model: nn.Module = build()
+            optimizer: Any = SGD(model.parameters(), lr=1)
+            if is_wrapped:
+                model, optimizer = decentral.wrap(model, optimizer, algorithm="ddp")
+            else:
+                model = DistributedDataParallel(model, find_unused_parameters=build is Branches)
+            torch.manual_seed(1 + decentral.rank())
+            norms = []
+            for passes in (3, 3, 1, 2, 4, 2):
+                optimizer.zero_grad()
+                for _ in range(passes):
+                    model(torch.randn(2, 16)).square().mean().backward()
+                norms.append(nn.utils.clip_grad_norm_(model.parameters(), 0.1))
+                optimizer.step()
+            results.append([*norms, *model.parameters()])
+        torch.testing.assert_close(*results)
+
+
+def check_loading() -> None:
+    """Weights that one rank loads before the first step are those of all."""
+    model = make()
+    model, optimizer = decentral.wrap(model, SGD(model.parameters(), lr=0.0), algorithm="ddp")
+    if decentral.rank() == 1:
+        model.load_state_dict({name: torch.ones_like(value) for name, value in model.state_dict().items()})
+    train(model, optimizer)
+    assert all((parameter == 1).all() for parameter in model.parameters())
+
+
 def check_unused_parameters() -> None:
     torch.manual_seed(0)
     model = Branches()
@@ -93,6 +127,8 @@ def check_compression() -> None:
 
 decentral.init()
 compare_with_ddp()
+compare_uneven_accumulation()
+check_loading()
 check_unused_parameters()
 check_join()
 check_compression()

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, fields
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -20,8 +21,9 @@ NODES = 3
 EVERY = 3
 SPARSE = {"compression": {"name": "top-k", "fraction": 0.3}, "consensus_step": 0.3}
 OPTIONS: dict[str, dict[str, Any]] = {
-    **dict.fromkeys(("choco", "beer", "motef", "deepsqueeze", "sparseloco"), SPARSE),
+    **dict.fromkeys(("choco", "beer", "motef", "sparseloco"), SPARSE),
     **{name: {"compression": "int8"} for name in ("dcd", "ecd")},
+    "deepsqueeze": {"compression": "int8", "consensus_step": 0.3},
     "hierarchical": {"group": 1},
     "sparta": {"fraction": 0.3},
     "delayed-dsgd": {"delay": 2},
@@ -100,4 +102,5 @@ def in_sessions(work: Callable[[Session], Any], nodes: int = NODES) -> list[Any]
         finally:
             session.close()
 
-    return on_ranks(nodes, run)
+    with patch("decentral.wrapping.session.gc"):  # its collections would take most of the time
+        return on_ranks(nodes, run)

@@ -43,6 +43,10 @@ class FedAvg(AveragingMethod):
     """tau: rounds between averages; each is an all-reduce of the models, or with participation a mean at node 0."""
 
     @property
+    def needs_equal_models(self) -> bool:
+        return False  # it averages the models
+
+    @property
     def needs_common_init(self) -> bool:
         return self.compression != "none"
 

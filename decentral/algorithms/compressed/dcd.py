@@ -48,6 +48,10 @@ class DCD(Algorithm):
     """Compressor of a round's change of the model; the model itself takes the compressed change."""
 
     @property
+    def needs_equal_models(self) -> bool:
+        return True  # the public copies are the models
+
+    @property
     def needs_common_init(self) -> bool:
         return True
 

@@ -62,6 +62,10 @@ class ECD(Algorithm):
     """Compressor of an extrapolation of the model."""
 
     @property
+    def needs_equal_models(self) -> bool:
+        return True
+
+    @property
     def needs_common_init(self) -> bool:
         return True
 

@@ -23,6 +23,10 @@ class Alone(SeparateModelsMethod):
 
     centralized: ClassVar[bool] = True  # it has no topology
 
+    @property
+    def needs_equal_models(self) -> bool:
+        return False
+
     async def step(self, state: State, peer: Peer) -> Tensor:
         loss, gradient = await peer.gradient(state.x)
         state.local.step(gradient)

@@ -138,6 +138,10 @@ class ConsensusControl(Algorithm):
         return words + ([f"in {len(options.phases) + 1} phases"] if options.phases else [])
 
     @property
+    def needs_equal_models(self) -> bool:
+        return self.of.needs_equal_models
+
+    @property
     def needs_common_init(self) -> bool:
         return self.of.needs_common_init
 

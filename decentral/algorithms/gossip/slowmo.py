@@ -63,6 +63,10 @@ class SlowMo(RescalingMethod):
     def allows_robust_aggregation(self) -> bool:
         return self.gossip and self.average == "none"
 
+    @property
+    def needs_equal_models(self) -> bool:
+        return self.average == "exact"
+
     def init(self, x: Tensor, peer: Peer) -> SlowMoState:
         return SlowMoState(x=x, local=self.local.bind(x, peer.layout), momentum=buffer(x), anchor=buffer(x).copy_(x))
 

@@ -72,6 +72,10 @@ class SparseLoCo(Algorithm):
     consensus_step: ConsensusStep = "auto"
     """gamma: how far a model moves to its neighbors' copies. auto: by a search, as in choco."""
 
+    @property
+    def needs_equal_models(self) -> bool:
+        return True  # every anchor has public copies, which start from the same model
+
     def init(self, x: Tensor, peer: Peer) -> SparseLoCoState:
         anchor = buffer(x).copy_(x)
         compressor = build_contractive_compressor(self.compression, anchor, peer)

@@ -62,6 +62,10 @@ class RobustGossip(RobustMethod):
         return self.aggregation
 
     @property
+    def needs_equal_models(self) -> bool:
+        return self.of.needs_equal_models
+
+    @property
     def needs_common_init(self) -> bool:
         return self.of.needs_common_init
 
