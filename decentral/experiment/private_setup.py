@@ -34,7 +34,7 @@ def set_up_privacy(
     _check_task(task, section.name)
     is_given = section is experiment.algorithm and "batch_size" in experiment.model_fields_set
     if is_given and ready.batch_sizes != tuple(map(min, samples, task.batch_sizes)):
-        text = f"batch_size changes nothing for {section.name}, which takes all samples, but the memory that it needs"
+        text = f"batch_size changes nothing for {section.name}, which takes all samples; it only sets how many at once"
         warnings.warn(text, Notice, stacklevel=2)
     return ready
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-MAX_PASS_SIZE = 128
+MAX_PASS_SIZE = 512
 """Samples in a forward pass of a small model outside training, unless its minibatches are larger."""
 
 

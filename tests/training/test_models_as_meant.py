@@ -109,8 +109,8 @@ class Wide(nn.Linear):
 @for_each(
     case=[
         (nn.Linear, 1, 16),
-        (nn.Linear, 32, 128),
-        (nn.Linear, 500, 500),
+        (nn.Linear, 64, 512),
+        (nn.Linear, 600, 600),
         (Limited, 8, 8),
         (Wide, 2, 2),
     ]
