@@ -81,6 +81,8 @@ class DDPReducer:
                 "average them first; read them on every rank, or after the last backward pass"
             )
         if not self._has_seen_forward:
+            if self._is_prepared and self._arrived:  # DDP still awaits the parameters that the last pass did not use
+                self.finish()
             self._has_seen_forward = True
             self._passes += 1
         if not self._is_prepared and (self._always or self._passes >= self._expected_passes):

@@ -1,8 +1,10 @@
 """Saves and resumes wrapped loops by torch.distributed.checkpoint; started by torchrun, with a folder as argument."""
 
+import gc
 import sys
 import warnings
 from collections.abc import Callable
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +27,7 @@ FOLDER = Path(sys.argv[1])
 def build(arguments: dict[str, Any]) -> tuple[nn.Module, Any]:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Embedding(50, 8), nn.Linear(8, 4))
-    is_plain = class_of(arguments["algorithm"]["name"]).replaces_optimizer
+    is_plain = class_of(arguments["algorithm"].get("of", arguments["algorithm"]["name"])).replaces_optimizer
     optimizer = (torch.optim.SGD if is_plain else torch.optim.AdamW)(model.parameters(), lr=1e-2)
     return decentral.wrap(model, optimizer, **arguments)
 
@@ -78,6 +80,7 @@ def check_plain_state_dicts() -> None:
     other, other_optimizer = build(CASES["choco, copies by edge"])
     state = {"model": other.state_dict(), "algorithm": decentral.state_dict(other_optimizer)}
     dcp.load(state, checkpoint_id=FOLDER / "own")
+    other_optimizer.load_state_dict(deepcopy(optimizer.state_dict()))
     decentral.load_state_dict(other_optimizer, state["algorithm"])
     assert torch.equal(train(other, other_optimizer, range(0)), weights)
     assert torch.equal(train(other, other_optimizer, range(4, 8)), train(model, optimizer, range(4, 8)))
@@ -98,6 +101,7 @@ def check_other_checkpoints() -> None:
 
 
 decentral.init()
+gc.freeze()  # each `wrap` collects garbage, and would search all modules
 plain = nn.Sequential(nn.Embedding(50, 8), nn.Linear(8, 4))
 dcp.save(collect(plain, torch.optim.AdamW(plain.parameters())), checkpoint_id=FOLDER / "plain")
 warnings.filterwarnings("error", ".*(no gradient|starts anew)")
