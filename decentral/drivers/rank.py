@@ -49,6 +49,7 @@ from decentral.transport.membership import Membership
 from decentral.transport.messages import NodeMessages
 from decentral.transport.neighbors import Neighbors
 from decentral.transport.pushes import Pushes
+from decentral.transport.transfer_watch import TransferWatch
 
 
 class RankDriver(Driver):
@@ -60,6 +61,7 @@ class RankDriver(Driver):
         world_group: group of all ranks, for AllReduce and for measurement.
         build_group: returns the process group of some nodes, when they first need it; by default the group of all.
         membership: of the node's neighbors, if the run survives failures.
+        watch: keeps the deadlines of transfers on a GPU.
     """
 
     def __init__(
@@ -70,20 +72,22 @@ class RankDriver(Driver):
         world_group: WorldGroup,
         build_group: BuildGroup | None = None,
         membership: Membership | None = None,
+        watch: TransferWatch | None = None,
     ) -> None:
         self._run, self._node, self._gradient = run, run.node, gradient
         self.hosted_nodes, self.bytes_sent = (run.node,), {run.node: 0}
         self.membership, self._neighbors = membership, membership or Neighbors(run, links)
         if membership is not None:
             self.lost_neighbors = {run.node: membership.lost}
-        self._exchanges = Exchanges(self._neighbors, self.bytes_sent)
+        self.watch = watch or TransferWatch(run)
+        self._exchanges = Exchanges(self._neighbors, self.bytes_sent, self.watch)
         self._channel = Channel(self._neighbors)
         self._messages = NodeMessages(self._channel, self.bytes_sent)
         self._pushes = Pushes(self._channel, self.bytes_sent, self._now_s)
         self._receiver = MessageReceiver(self._channel, self._messages, self._pushes, run.timeout_s)
         self._world_group, build_group = world_group, build_group or (lambda _: world_group)
         on_excluded = partial(self._leave, "the others have measured without it")
-        self._collectives = RankCollectives(run, world_group, build_group, self.bytes_sent, on_excluded)
+        self._collectives = RankCollectives(run, world_group, build_group, self.bytes_sent, on_excluded, self.watch)
         self._began_s = perf_counter()
         self._failed = self._has_returned = False
 
@@ -307,6 +311,7 @@ class RankDriver(Driver):
             self._collectives.broadcast(x, patience_s)
 
     def close(self) -> None:
+        self.watch.close()
         if self.membership is not None and self.is_left_out:
             self.membership.drop_all()  # without close frames: to its neighbors it has failed
         if self._pushes.is_used:

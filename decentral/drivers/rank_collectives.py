@@ -17,6 +17,8 @@ from decentral.transport.fault_tolerant_group import ExcludedRankError, LostStor
 from decentral.transport.frames import RunInfo
 from decentral.transport.gather import Gathers
 from decentral.transport.links import BrokenLinkError
+from decentral.transport.process_group_links import StreamGroup
+from decentral.transport.transfer_watch import TransferWatch
 
 T = TypeVar("T")
 
@@ -43,10 +45,11 @@ class RankCollectives:
         build_group: BuildGroup,
         bytes_sent: dict[int, int],
         on_excluded: Callable[[], object],
+        watch: TransferWatch,
     ) -> None:
         self._run, self._node, self._all = run, run.node, tuple(range(run.nodes))
         self._world_group, self._build_group = world_group, build_group
-        self._bytes_sent, self._on_excluded = bytes_sent, on_excluded
+        self._bytes_sent, self._on_excluded, self._watch = bytes_sent, on_excluded, watch
         self._gathers = Gathers(run)
         self._groups: dict[tuple[int, ...], ProcessGroup] = {}
         self._sums: list[Tensor] = []  # one for each AllReduce of a round
@@ -67,6 +70,7 @@ class RankCollectives:
         out = self._next_sum(effect.x, group)
         self._bytes_sent[self._node] += all_reduce_bytes(effect.x, len(members))
         self.run("AllReduce", effect.x.nbytes, partial(group.average, effect.x, out, len(members)), members)
+        self._watch_transfer("AllReduce", effect.x.nbytes, members)
         return out.to(effect.x.device)
 
     def _get_group(self, members: tuple[int, ...]) -> ProcessGroup:
@@ -88,14 +92,18 @@ class RankCollectives:
         return self._sums[number]
 
     def gather_payloads(self, payload: Payload) -> dict[int, Payload]:
-        """Answer `Gather`: through main memory, over the group of all ranks that also measures."""
+        """Answer `Gather`: by NCCL if each rank has a GPU of its own, else over the group that also measures."""
+        members = None if self._run.survive else self._all
+        group = self._world_group if members is None else self._get_group(members)
+        assert isinstance(group, StreamGroup | WorldGroup)
 
         def perform(own: Tensor, out: Tensor) -> None:
-            self.run("Gather", own.nbytes, partial(self._world_group.all_gather, own, out=out))
+            self.run("Gather", own.nbytes, partial(group.all_gather, own, out=out), members)
+            self._watch_transfer("Gather", own.nbytes, members)
 
         self._bytes_sent[self._node] += gather_bytes(payload, self._run.nodes)
-        answer = self._gathers.perform(payload, perform)
-        self.transports.add(self._world_group.name)
+        answer = self._gathers.perform(payload, perform, group.stream if isinstance(group, StreamGroup) else None)
+        self.transports.add(group.name)
         return answer
 
     def sum(self, x: Tensor) -> Tensor:
@@ -105,6 +113,7 @@ class RankCollectives:
         group = self._world_group if members is None else self._get_group(members)
         out = torch.empty_like(x, device=_memory(x, group)).copy_(x)
         self.run("evaluation", x.nbytes, partial(group.all_reduce, out), members)
+        self._watch_transfer("evaluation", x.nbytes, members)
         return out
 
     def gather(self, own: Tensor, patience_s: float = 0.0, kind: str = "evaluation") -> Tensor:
@@ -119,9 +128,18 @@ class RankCollectives:
             x.copy_(own)
 
     def synchronize(self) -> None:
-        """Wait until all sums are complete."""
+        """Wait until all sums and gathers are complete and checked."""
         for members, group in self._groups.items():
             self.run("evaluation", 0, group.synchronize, members)
+        self._gathers.check_headers(self._run.timeout_s)
+
+    def _watch_transfer(self, kind: str, nbytes: int, members: tuple[int, ...] | None) -> None:
+        """Keep the deadline of the operation that has just begun, if it runs on a stream."""
+        if members is not None and (transfer := (group := self._groups[members]).last_transfer) is not None:
+            self._watch.add(transfer, self._describe(members), self._round, kind, 2 * nbytes, group.name)
+
+    def _describe(self, members: tuple[int, ...] | None) -> str:
+        return "all nodes" if members is None or members == self._all else f"nodes {', '.join(map(str, members))}"
 
     def run(self, kind: str, nbytes: int, perform: Callable[[float], T], members: tuple[int, ...] | None = None) -> T:
         """Perform an operation within the timeout, and name the nodes and the round if it fails.
@@ -142,7 +160,7 @@ class RankCollectives:
             raise ExcludedNodeError(f"{error} (node {self._node}, round {self._round})") from error
         except BrokenLinkError as error:
             group = self._world_group if members is None else self._groups[members]
-            whom = "all nodes" if members is None or members == self._all else f"nodes {', '.join(map(str, members))}"
+            whom = self._describe(members)
             raise LostNeighborError(
                 f"node {self._node} waited {monotonic() - began:.1f} s for {whom} in round {self._round}: {error} "
                 f"({kind}, {decimal(nbytes)}, {group.name})"

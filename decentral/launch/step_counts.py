@@ -2,12 +2,13 @@
 
 A rank that has left its training loop, to evaluate or to join the others, does not answer its neighbors' rounds. It
 asks in the store how many rounds others have begun. A thread of each rank looks there for questions while a round waits
-for a neighbor, and else every few seconds: the loop may wait in a collective of its own.
+for a neighbor, also on the GPU, and else every few seconds: the loop may wait in a collective of its own.
 """
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import cycle
 from threading import Event, Thread
 from time import monotonic, sleep
@@ -16,6 +17,7 @@ from typing import Protocol
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import LostNeighborError
+from decentral.transport.transfer_watch import TransferWatch
 
 LOOK_S = 0.25
 """Seconds that a round may wait before this rank looks for questions, and between two looks."""
@@ -64,6 +66,12 @@ class StepCounts:
         self._is_over = Event()
         self._thread: Thread | None = None
         self._reported: float | None = None  # when the last reported wait began
+        self._watches: dict[int, TransferWatch] = {}  # by the model's number
+
+    def follow(self, number: int, watch: TransferWatch, neighbors: Sequence[int]) -> None:
+        """Count a model's unfinished transfers on a GPU as waits of its rounds."""
+        self._watches[number] = watch
+        watch.explain = partial(self.explain_loss, number=number, neighbors=neighbors)
 
     def start(self) -> None:
         """Look for questions from now on, until `stop`."""
@@ -88,8 +96,12 @@ class StepCounts:
 
     def _look(self) -> None:
         """Look for questions if a round waits."""  # Here, since a variable of `_watch` would keep models alive.
-        rounds = self._list_rounds().values()
-        waits = {since: each.committed for each in rounds if (since := each.waits_since) is not None}
+        waits = {
+            since: each.committed
+            for number, each in self._list_rounds().items()
+            for since in (each.waits_since, self._watches[number].waits_since)
+            if since is not None
+        }
         if waits and monotonic() - min(waits) > LOOK_S:
             self.publish()
             self._report(min(waits), waits[min(waits)])

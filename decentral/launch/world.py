@@ -18,7 +18,7 @@ from decentral.drivers.traced_links import trace_links
 from decentral.errors import ConfigError, DecentralError, LostNeighborError
 from decentral.launch.admission import admit
 from decentral.launch.detection import SUPERVISED_ALONE, TORCHRUN, LaunchedRank
-from decentral.launch.first_fault import read_first_fault, report_fault
+from decentral.launch.first_fault import end_rank, read_first_fault, report_fault
 from decentral.launch.meeting import choose_interface, meet, open_lasting_store, select_nccl_interface
 from decentral.launch.process_settings import end_with_parent, raise_file_limit, use_environment, warn_of_file_limit
 from decentral.launch.survival import Survival
@@ -39,6 +39,7 @@ from decentral.transport.mpi import MPIGroup, MPILink
 from decentral.transport.mpi_context import MPIContext
 from decentral.transport.process_group_links import Backend, StreamGroup
 from decentral.transport.shared_memory_group import SeparateHostsError, SharedMemoryGroup, connect_host_group
+from decentral.transport.transfer_watch import TransferWatch
 
 
 @dataclass(frozen=True)
@@ -237,7 +238,9 @@ class World:
         info = RunInfo(run, epoch, self.rank, self.size, transport.timeout_s, transport.survive, transport.patience_s)
         if transport.survive and topology is not None:
             membership = self.build_survival(epoch).build_membership(info, topology, links, returns)
-        return RankDriver(info, links, gradient, world_group, build_group, membership)
+        stream = None if world.backend is None else world.backend.stream
+        watch = TransferWatch(info, stream, partial(end_rank, self.store, epoch, self.rank))
+        return RankDriver(info, links, gradient, world_group, build_group, membership, watch)
 
     def _describe_links(self, links: Links) -> str:
         """Describe this node's device and links, as `node 0 on host1 computes on cuda:0, linked by NCCL to 1, 3`."""

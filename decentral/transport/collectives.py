@@ -13,6 +13,7 @@ from torch.distributed.distributed_c10d import AllgatherOptions, AllreduceOption
 
 from decentral.transport.gloo import describe_error
 from decentral.transport.links import BrokenLinkError
+from decentral.transport.transfer_watch import Transfer
 
 
 class ProcessGroup(ABC):
@@ -24,6 +25,8 @@ class ProcessGroup(ABC):
     name: str
     device_type: str = "cpu"
     """Type of the device whose memory the group sums."""
+    last_transfer: Transfer | None = None
+    """That of the latest operation, if the group performs operations on a stream."""
 
     def connect(self) -> None:  # noqa: B027  some backends are connected from the start
         """Connect to the other ranks, which the first operation would do otherwise."""

@@ -1,5 +1,6 @@
 """Devices that processes compute on. What differs between accelerators is here, except for NCCL and streams."""
 
+import ctypes
 from contextlib import suppress
 
 import torch
@@ -13,6 +14,7 @@ NCCL_LINK_BYTES = 400_000_000
 MAX_NCCL_LINKS = 32
 """Most links of a node: with more, they would take the memory that the model needs."""
 _SELECTED_BY_AUTO = ("cuda", "xpu")
+_RELAXED_CAPTURE = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 
 
 def resolve_device(requested: str, local_rank: int | None = None) -> torch.device:
@@ -82,7 +84,8 @@ def seed_generators(device: torch.device, seed: int) -> None:
     """Seed torch's global generators of the CPU and of a device's kind, which are separate."""
     torch.default_generator.manual_seed(seed)
     if device.type != "cpu":
-        torch.get_device_module(device).manual_seed_all(seed)
+        module = torch.get_device_module(device)
+        (getattr(module, "manual_seed_all", None) or module.manual_seed)(seed)  # mps has one device, and only this
 
 
 def needs_alignment(device: torch.device) -> bool:
@@ -104,6 +107,13 @@ def clear_error(device: torch.device) -> None:
 def is_capturing_graph() -> bool:
     """Return True while work on the GPU is recorded into a CUDA graph instead of being done."""
     return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
+
+
+def allow_calls_during_capture() -> None:
+    """Let this thread query events while another one captures a CUDA graph, which would otherwise fail."""
+    if torch.cuda.is_initialized() and torch.version.cuda is not None:  # type: ignore[no-untyped-call]
+        with suppress(OSError):  # no driver of NVIDIA's
+            ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_RELAXED_CAPTURE)))
 
 
 def _describe_absence(kind: str) -> str:

@@ -22,6 +22,7 @@ from decentral.transport.neighbors import Neighbors, Operation
 from decentral.transport.payload_checks import check_alike, check_untouched, copy_views, versions
 from decentral.transport.pinned_memory import PinnedMemory
 from decentral.transport.shared_memory import SharedFramePool
+from decentral.transport.transfer_watch import TransferWatch
 
 
 class _Outgoing(NamedTuple):
@@ -52,10 +53,10 @@ class Exchanges:
         bytes_sent: the driver's count, by node.
     """
 
-    def __init__(self, neighbors: Neighbors, bytes_sent: dict[int, int]) -> None:
+    def __init__(self, neighbors: Neighbors, bytes_sent: dict[int, int], watch: TransferWatch) -> None:
         self._neighbors, self.links, self._lost = neighbors, neighbors.links, neighbors.lost
         self._node, self._run = neighbors.run.node, neighbors.run
-        self._bytes_sent = bytes_sent
+        self._bytes_sent, self._watch = bytes_sent, watch
         self._pinned_memory = PinnedMemory()
         self._sequence = 0  # exchanges begun in this round
         self._posted: dict[Ticket, _Posted] = {}
@@ -127,6 +128,8 @@ class Exchanges:
                 posted.finishers[neighbor] = link.start_exchange(frame, size if neighbor in sources else 0, overlapped)
             except BrokenLinkError as error:
                 self._neighbors.lose(neighbor, str(error), Operation("Post", began, size))
+            if link.last_transfer is not None:
+                self._watch.add(link.last_transfer, f"node {neighbor}", posted.stamp.round, "Post", size, link.name)
 
     def _write_frame(self, payload: Payload, frame_pool: FramePool, posted: _Posted) -> Tensor:
         frame = frame_pool.find_frame(payload[0]) if posted.sends_in_place else None

@@ -15,6 +15,7 @@ from decentral.interface.peer import Payload
 from decentral.transport.devices import allocate_frame
 from decentral.transport.frames import HEADER_BYTES, Header, check_header, write_frame
 from decentral.transport.mpi_windows import Window
+from decentral.transport.transfer_watch import Transfer
 
 NO_ANSWER = "no answer"
 CLOSED = "connection closed"
@@ -75,6 +76,8 @@ class Link(ABC):
     """Whether `Finish` may be called again after it has found no answer in time."""
     needs_polling: bool = False
     """Whether messages are polled for, since no thread can sleep until one arrives."""
+    last_transfer: Transfer | None = None
+    """That of the latest exchange, if the link performs exchanges on a stream."""
 
     @property
     def supports_pushes(self) -> bool:

@@ -47,7 +47,6 @@ def create_nccl_group(store: Store, rank: int, size: int, device: torch.device, 
     options.config.max_ctas = MAX_BLOCKS
     with _report_errors_ourselves():
         group = backend(store, rank, size, options)
-    group._set_sequence_number_for_group()
     group.eager_connect_single_device(device)
     return group
 

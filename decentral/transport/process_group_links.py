@@ -9,7 +9,7 @@ it, and it completes. The edges of one color run at once.
 The host does not wait: transfers run on a stream of their own, and the computation's stream waits for an event in it.
 Headers are copied to the host after the transfer and checked when they have arrived, an exchange or two later, so a
 refused frame may have been used by then. If the host would run more than two exchanges ahead, or needs a result, it
-waits with a deadline, which detects a lost neighbor.
+waits with a deadline, which detects a lost neighbor. While it waits elsewhere, a `TransferWatch` keeps that deadline.
 """
 
 from collections import deque
@@ -18,27 +18,26 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from threading import Thread
-from time import monotonic, sleep
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.distributed import Store  # type: ignore[attr-defined]
-from torch.distributed.distributed_c10d import AllreduceOptions
+from torch.distributed.distributed_c10d import AllgatherOptions, AllreduceOptions  # type: ignore[attr-defined]
 
 from decentral.interface.peer import Payload
 from decentral.transport.collectives import ProcessGroup, create_group
 from decentral.transport.frames import HEADER_BYTES, FrameError, Header, check_header, payload_views
 from decentral.transport.gloo import describe_error
 from decentral.transport.links import NO_ANSWER, BrokenLinkError, Finish, FramePool, Link
-from decentral.transport.streams import CommStream, StreamEvent
+from decentral.transport.streams import CommStream
+from decentral.transport.transfer_watch import Transfer
 
 MakeGroup = Callable[[Store, int, int, float], Any]
 """Creates a process group outside torch's registry from its store, own rank, size, and seconds to connect."""
 
 _AHEAD = 2
 """Exchanges by which the host may be ahead of an edge."""
-_NAP_S = 1e-4
 _CLOSING_S = 5.0
 
 
@@ -71,7 +70,7 @@ class StreamFramePool(FramePool):
 
 
 class _Unchecked(NamedTuple):
-    done: StreamEvent
+    transfer: Transfer
     header: tuple[Tensor, Header] | None  # received and expected header; None if no frame was received
 
 
@@ -93,32 +92,29 @@ class ProcessGroupLink(Link):
         self._stream, self._other, self._timeout_s = backend.stream, 1 - end, timeout_s
         self._group = backend.make_group(store, end, 2, connect_s)
         self._free: dict[int, list[Tensor]] = {}  # by size
-        self._headers: dict[int, tuple[StreamEvent, Tensor]] = {}  # of received frames, by address
+        self._headers: dict[int, tuple[Transfer, Tensor]] = {}  # of received frames, by address
         self._unchecked: deque[_Unchecked] = deque()
         self._broken = False
         self._shake_hands(connect_s)
 
     def _shake_hands(self, connect_s: float) -> None:
         """Create the communicator by its first operation now, in this edge's turn in the global order."""
-        self._swap(self._stream.allocate(1), self._stream.allocate(1), connect_s)
-        self._wait_for(self._stream.record_event(), connect_s)
+        self._wait_for(self._swap(self._stream.allocate(1), self._stream.allocate(1), connect_s), connect_s)
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  transfers always overlap
         self._limit_lead()
         if not incoming:
-            self._swap(outgoing, None, self._timeout_s)
-            return partial(self._finish, self._stream.record_event(), None)
+            return partial(self._finish, self._swap(outgoing, None, self._timeout_s), None)
         free = self._free.get(incoming)
         frame = free.pop() if free else self._stream.allocate(incoming)
         header = self._stream.allocate_host(min(HEADER_BYTES, incoming))
-        self._swap(outgoing, frame, self._timeout_s, header)
-        done = self._stream.record_event()
-        self._headers[frame.data_ptr()] = done, header
-        return partial(self._finish, done, frame)
+        transfer = self._swap(outgoing, frame, self._timeout_s, header)
+        self._headers[frame.data_ptr()] = transfer, header
+        return partial(self._finish, transfer, frame)
 
     def _swap(
         self, outgoing: Tensor | None, incoming: Tensor | None, timeout_s: float, header: Tensor | None = None
-    ) -> None:
+    ) -> Transfer:
         try:
             with self._stream.activate():
                 for work in _start_transfers(self._group, outgoing, incoming, self._other):
@@ -128,20 +124,22 @@ class ProcessGroupLink(Link):
         except RuntimeError as error:
             self._broken = True
             raise BrokenLinkError(describe_error(error)) from error
+        self.last_transfer = Transfer(self._stream.record_event())
+        return self.last_transfer
 
-    def _finish(self, done: StreamEvent, incoming: Tensor | None, timeout_s: float) -> Tensor | None:  # noqa: ARG002  the host does not wait here
-        self._stream.make_compute_wait(done)
+    def _finish(self, transfer: Transfer, incoming: Tensor | None, timeout_s: float) -> Tensor | None:  # noqa: ARG002  the host does not wait here
+        self._stream.make_compute_wait(transfer.done)
         if incoming is None:
-            self._unchecked.append(_Unchecked(done, None))
+            self._unchecked.append(_Unchecked(transfer, None))
         return incoming
 
     def check(self, frame: Tensor, expected: Header) -> None:
-        done, header = self._headers.pop(frame.data_ptr())
-        self._unchecked.append(_Unchecked(done, (header, expected)))
+        transfer, header = self._headers.pop(frame.data_ptr())
+        self._unchecked.append(_Unchecked(transfer, (header, expected)))
         self._check_arrived_headers()
 
     def _check_arrived_headers(self) -> None:
-        while self._unchecked and self._unchecked[0].done.query():
+        while self._unchecked and self._unchecked[0].transfer.done.query():
             _, headers = self._unchecked.popleft()
             if headers is None:
                 continue
@@ -153,19 +151,17 @@ class ProcessGroupLink(Link):
 
     def _limit_lead(self) -> None:
         if len(self._unchecked) > _AHEAD:
-            self._wait_for(self._unchecked[-1 - _AHEAD].done, self._timeout_s)
+            self._wait_for(self._unchecked[-1 - _AHEAD].transfer, self._timeout_s)
 
     def synchronize(self, timeout_s: float) -> None:
         if self._unchecked:
-            self._wait_for(self._unchecked[-1].done, timeout_s)
+            self._wait_for(self._unchecked[-1].transfer, timeout_s)
         self._check_arrived_headers()
 
-    def _wait_for(self, event: StreamEvent, timeout_s: float) -> None:
-        try:
-            wait_for_event(event, timeout_s)
-        except BrokenLinkError:
+    def _wait_for(self, transfer: Transfer, timeout_s: float) -> None:
+        if not transfer.wait(timeout_s):
             self._broken = True
-            raise
+            raise BrokenLinkError(NO_ANSWER)
 
     def release(self, frame: Tensor) -> None:
         self._free.setdefault(frame.numel(), []).append(frame)
@@ -179,44 +175,45 @@ class ProcessGroupLink(Link):
 
 
 class StreamGroup(ProcessGroup):
-    """Process group that sums on the backend's stream; created by its first operation."""
+    """Process group that sums and gathers on the backend's stream; created by its first operation."""
 
     def __init__(self, backend: Backend, make: Callable[[], Any]) -> None:
         self.name, self.device_type = backend.name, backend.stream.device_type
-        self._stream, self._make = backend.stream, make
+        self.stream, self._make = backend.stream, make
         self._group: Any = None
-        self._done: StreamEvent | None = None
         self._broken = False
 
     def connect(self) -> None:
         self._group = self._group or create_group(self._make)
 
     def all_reduce(self, x: Tensor, timeout_s: float) -> None:
-        options = AllreduceOptions()
+        self._perform(AllreduceOptions(), timeout_s, lambda options: self._group.allreduce([x], options))
+
+    def all_gather(self, own: Tensor, timeout_s: float, out: Tensor) -> None:
+        """Write the `(k,)` numbers of each of these ranks to `out: (ranks, k)`; both are in the stream's memory."""
+        self._perform(AllgatherOptions(), timeout_s, lambda options: self._group.allgather([[*out]], [own], options))
+
+    def _perform(self, options: Any, timeout_s: float, begin: Callable[[Any], Any]) -> None:
         options.timeout = timedelta(seconds=timeout_s)
         try:
             self.connect()
-            if self._done is not None:
-                wait_for_event(self._done, timeout_s)
-            with self._stream.activate():
-                self._stream.wait_for_work(self._group.allreduce([x], options), timeout_s)
+            self.synchronize(timeout_s)
+            with self.stream.activate():
+                self.stream.wait_for_work(begin(options), timeout_s)
         except (RuntimeError, BrokenLinkError) as error:
             self._broken = True
             raise BrokenLinkError(describe_error(error)) from error
-        self._done = self._stream.record_event()
-        self._stream.make_compute_wait(self._done)
+        self.last_transfer = Transfer(self.stream.record_event())
+        self.stream.make_compute_wait(self.last_transfer.done)
 
     def synchronize(self, timeout_s: float) -> None:
-        if self._done is not None:
-            try:
-                wait_for_event(self._done, timeout_s)
-            except BrokenLinkError:
-                self._broken = True
-                raise
+        if self.last_transfer is not None and not self.last_transfer.wait(timeout_s):
+            self._broken = True
+            raise BrokenLinkError(NO_ANSWER)
 
     def close(self) -> None:
         close_group(self._group, self._broken)
-        self._group = self._done = None
+        self._group = self.last_transfer = None
 
 
 def _start_transfers(group: Any, outgoing: Tensor | None, incoming: Tensor | None, other: int) -> list[Any]:
@@ -230,15 +227,6 @@ def _start_transfers(group: Any, outgoing: Tensor | None, incoming: Tensor | Non
     if outgoing is not None:
         works.append(group.send([outgoing], other, 0))
     return [group._end_coalescing()] if coalesces else works
-
-
-def wait_for_event(event: StreamEvent, timeout_s: float) -> None:
-    """Wait on the host until an event is reached; raises BrokenLinkError if it is not within `timeout_s` seconds."""
-    deadline = monotonic() + timeout_s
-    while not event.query():
-        if monotonic() > deadline:
-            raise BrokenLinkError(NO_ANSWER)
-        sleep(_NAP_S)
 
 
 def close_group(group: Any, broken: bool) -> None:

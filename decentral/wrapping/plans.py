@@ -98,6 +98,7 @@ class PlainPlan(Plan):
     def build_rounds(self, context: RoundContext) -> PlainRounds:
         options, size = self._method.options, context.world.size
         store = context.world.run_store(context.number, "ddp")
+        context.counts.follow(context.number, context.driver.watch, range(size))
         return PlainRounds(options, size, context.driver, self._flat, self._local, context.counts, store)
 
 
@@ -131,6 +132,7 @@ class GossipPlan(Plan):
             first = world.rank * shared_by
             add_up = build_sum_over_ranks(range(first, first + shared_by))
             peer.compute_norm = NormOverParts(self._flat.parameters, self._flat.layout, shared_by, add_up)
+        context.counts.follow(context.number, context.driver.watch, neighbors)
         explain_loss = partial(context.counts.explain_loss, number=context.number, neighbors=neighbors)
         first_gradient = FirstGradientCheck(world, context.number, neighbors)
         flat, local, counts = self._flat, self._local, context.counts

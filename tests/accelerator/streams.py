@@ -178,6 +178,8 @@ class Event:
         self.clock = dict(gpu().clock(stream.name))
 
     def query(self) -> bool:
+        if not hasattr(_current, "gpu"):  # the thread that keeps deadlines: what it sees orders nothing
+            return True
         if gpu().random.random() < LATE:
             return False
         gpu().wait(HOST, self.clock)
@@ -258,6 +260,13 @@ class WatchedGroup:
         gpu().wait(self._name, gpu().clock(gpu().stream))
         self._group.allreduce(tensors, options).wait()
         gpu().access("allreduce", [], spans_of(tensors), self._name)
+        return Work(dict(gpu().clock(self._name)))
+
+    def allgather(self, outputs: list[list[Tensor]], tensors: list[Tensor], options: Any) -> Work:
+        gpu().wait(self._name, gpu().clock(gpu().stream))
+        with _disable_current_modes():
+            self._group.allgather(outputs, tensors, options).wait()
+        gpu().access("allgather", spans_of(tensors), spans_of(outputs), self._name)
         return Work(dict(gpu().clock(self._name)))
 
     def abort(self) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import torch
 
+from decentral.interface.peer import Gather
 from decentral.launch.world import World
 from decentral.transport.streams import CudaCommStream
 from tests.accelerator.streams import WatchedGPU, build_backend, on_watched_gpu, pretend_gpu, use_stream, watch_gradient
@@ -15,6 +16,7 @@ from tests.contract.problems import LAYOUTS, Quadratics
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import play
 from tests.contract.test_algorithms import ALL, CASES, ROUNDS, Case, built, common_start, few
+from tests.drivers.test_driver import no_gradient
 
 QUICK = {"dsgd atc", "dsgd awc", "gradient-tracking awc", "choco atc top-k"}
 
@@ -61,6 +63,25 @@ def test_no_two_streams_touch_the_same_bytes_unordered(name: str, case: Case) ->
 def test_the_host_reads_nothing_in_a_step_of_gossip() -> None:
     case = CASES["dsgd"]["cta"]
     assert [gpu.host_reads for gpu in run_watched("dsgd", case)] == [0] * few(case).nodes
+
+
+def test_gathers_go_over_nccl_without_races() -> None:
+    """They went through main memory, whatever the ranks had."""
+
+    def work(world: World) -> tuple[frozenset[str], list[float], WatchedGPU]:
+        with on_watched_gpu(world.rank) as gpu:
+            driver = replace(world, backend=build_backend(world.device)).build_driver(None, no_gradient, run=7, epoch=1)
+            total = torch.zeros(3)
+            for round in range(4):
+                driver.begin_round(round)
+                gathered: Any = driver.answer(Gather((torch.full((1 + round // 2,), 10.0 * round + world.rank),)))
+                total += torch.stack([payload[0][0] for payload in gathered.values()])
+            driver.synchronize()
+            driver.close()
+        return driver.transports, total.tolist(), gpu
+
+    for transports, total, gpu in on_ranks(3, work, wire="colored"):
+        assert (transports, total, gpu.races, gpu.host_reads) == ({"NCCL"}, [60, 64, 68], [], 0)
 
 
 def _activate_without_waiting(stream: Any) -> AbstractContextManager[None]:

@@ -38,9 +38,6 @@ class Backend:
         self.options, self.error_handling = options, os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING")
         self.calls: list[Any] = []
 
-    def _set_sequence_number_for_group(self) -> None:
-        self.calls.append("numbered")
-
     def eager_connect_single_device(self, place: torch.device) -> None:
         self.calls.append(place)
 
@@ -49,7 +46,7 @@ def test_a_group_is_made_outside_the_registry_and_connected_at_once(monkeypatch:
     monkeypatch.setattr(dist, "ProcessGroupNCCL", Backend, raising=False)
     group = nccl.create_nccl_group(HashStore(), 1, 2, GPU, 7.0)
     assert group.made == (1, 2, timedelta(seconds=7))
-    assert group.calls == ["numbered", GPU]
+    assert group.calls == [GPU]
     assert (group.options.is_high_priority_stream, group.options.config.max_ctas) == (True, nccl.MAX_BLOCKS)
     assert group.error_handling == "0"
     assert "TORCH_NCCL_ASYNC_ERROR_HANDLING" not in os.environ
