@@ -22,6 +22,7 @@ from statistics import fmean, median, pstdev
 import torch
 from torch import Tensor, nn
 
+from decentral.double_precision import squared_norm
 from decentral.interface.local_problem import LossFunction, use_evaluation_mode
 from decentral.interface.sample_weights import MAX_PASS_SIZE, split_batch
 from decentral.results.comparison import NodeSpread
@@ -57,11 +58,6 @@ def compute_gradient(
             blocks = torch.autograd.grad(loss(module(some_inputs), some_targets), parameters, materialize_grads=True)
             total.add_(torch.cat([block.reshape(-1) for block in blocks]), alpha=share)
     return total
-
-
-def squared_norm(x: Tensor) -> float:
-    """Compute ||x||^2, summed in float64."""
-    return float(x.double().square().sum())
 
 
 def gradient_diversity(heterogeneity: float, mean_square: float) -> float | None:

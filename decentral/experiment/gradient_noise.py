@@ -20,7 +20,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from decentral.experiment.diagnostics import compute_gradient, draw_fixed_sample, squared_norm
+from decentral.double_precision import squared_norm
+from decentral.experiment.diagnostics import compute_gradient, draw_fixed_sample
 from decentral.interface.sample_weights import SampleWeights
 from decentral.seeding import build_generator
 from decentral.training.task import Task
@@ -51,14 +52,14 @@ def estimate_gradient_noise(task: Task) -> GradientNoise:
         random = build_generator(task.seed, -1, "noise")
         nodes = random.integers(len(sizes), size=MAX_SAMPLES).tolist()
         chosen = [(node, int(random.integers(sizes[node]))) for node in nodes]
-    total, squares = torch.zeros(task.parameter_count, dtype=torch.float64, device=task.device), 0.0
+    total, squares = torch.zeros(task.parameter_count, dtype=torch.float64), 0.0
     weights = SampleWeights.of(task.data.loss)
     mean_weights = {node: float(weights(draw_fixed_sample(task, node)[1]).mean()) for node in dict(chosen)}
     for node, index in chosen:
         inputs, targets = _sample(task, node, index)
         factor = float(weights(targets)) / (mean_weights[node] or 1.0)
         gradient = compute_gradient(module, task.data.loss, inputs, targets).mul_(factor)
-        total += gradient
+        total += gradient.cpu()
         squares += squared_norm(gradient)
     return GradientNoise(
         len(chosen), _ratio(squares / len(chosen), squared_norm(total / len(chosen)), len(chosen), is_all)

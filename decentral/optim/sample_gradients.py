@@ -1,5 +1,7 @@
 """Gradients of single samples, through `torch.func`."""
 
+from contextlib import nullcontext
+
 import torch
 from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
@@ -22,13 +24,15 @@ def differentiate_samples(module: nn.Module, loss: LossFunction, inputs: Tensor,
     trained = {name: parameter.detach() for name, parameter in module.named_parameters() if parameter.requires_grad}
     buffers = {name: buffer.clone() for name, buffer in module.named_buffers()}
     axis = None
-    if any(isinstance(layer, nn.RNNBase) for layer in module.modules()):  # under vmap they fail with common weights
+    is_recurrent = any(isinstance(layer, nn.RNNBase) for layer in module.modules())
+    if is_recurrent:  # under vmap they fail with common weights
         axis, trained = 0, {name: each.expand(len(inputs), *each.shape) for name, each in trained.items()}
 
     def compute_loss(parameters: dict[str, Tensor], sample: Tensor, target: Tensor) -> Tensor:
         return loss(functional_call(module, (parameters, buffers), (sample[None],)), target[None])
 
-    with sdpa_kernel(SDPBackend.MATH):  # fused attention has no rule for vmap
+    # Fused attention and cuDNN's recurrent layers have no rule for vmap.
+    with sdpa_kernel(SDPBackend.MATH), torch.backends.cudnn.flags(enabled=False) if is_recurrent else nullcontext():
         try:
             found = vmap(grad(compute_loss), (axis, 0, 0), randomness="different")(trained, inputs, targets)
         except Exception as error:

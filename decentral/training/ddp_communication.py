@@ -1,5 +1,6 @@
 """How the DDP baseline averages gradients: with torch's options and hooks for communication."""
 
+import os
 from math import prod
 from typing import Any
 
@@ -10,6 +11,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
+from decentral.errors import ConfigError
 from decentral.training.ddp_shared_memory import GradientAverager
 from decentral.training.stragglers import Straggler
 from decentral.training.task import Task
@@ -19,6 +21,7 @@ from decentral.transport.collectives import GlooGroup
 WARM_UP = 2
 """First steps of PowerSGD that send whole gradients: torch needs two for error feedback."""
 MIN_COMPRESSION_RATE = 2
+_MPS_FALLBACK = "PYTORCH_ENABLE_MPS_FALLBACK"
 _NEEDS_TORCH_GROUP = ("low-rank",)
 _BACKENDS = {"gloo": GlooGroup.name, "nccl": nccl.NAME}
 _SENT_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
@@ -49,6 +52,11 @@ class DDPCommunication:
             straggler: delays each bucket.
             averager: averages gradients in place of torch's process group, if the compression allows it.
         """
+        if next(module.parameters()).is_mps and os.environ.get(_MPS_FALLBACK) != "1":
+            raise ConfigError(
+                "found `ddp` with a model on mps, where torch has no all-reduce; use the method `allreduce`, or set "
+                f"{_MPS_FALLBACK}=1"
+            )
         model = DistributedDataParallel(module, bucket_cap_mb=self._options.bucket_mb)
         averager = None if self._options.compression in _NEEDS_TORCH_GROUP else averager
         self.transport = describe_torch_backend() if averager is None else averager.name

@@ -20,6 +20,7 @@ from decentral.data.stored_samples import CPU, StoredColumn
 from decentral.data.streams import StreamBatches
 from decentral.data.unlabeled_split import hold_out_unlabeled
 from decentral.data.validation_split import hold_out_validation
+from decentral.double_precision import find_widest_dtype
 from decentral.errors import ConfigError, Notice
 from decentral.interface.local_problem import UnlabeledSamples
 from decentral.interface.peer import Layout
@@ -63,8 +64,12 @@ class Task:
 
         Raises:
             MissingEnvironmentError: the device does not exist.
+            ConfigError: it does not have the model's dtype.
         """
-        return resolve_own_device(self.device_name)
+        device = resolve_own_device(self.device_name)
+        if self.dtype == torch.float64 != find_widest_dtype(device):
+            raise ConfigError(f"found `dtype: float64`, but {device} has no float64; use `dtype: float32`", ("dtype",))
+        return device
 
     @cached_property
     def fingerprint(self) -> int:

@@ -2,11 +2,11 @@
 
 import warnings
 from collections.abc import Sequence
-from math import isfinite
+from math import isfinite, sqrt
 
-import torch
 from torch import Tensor
 
+from decentral.double_precision import copy_to_host, squared_norm
 from decentral.launch.world import World
 
 NO_GRADIENT = "the first optimizer.step() found no gradient; call loss.backward() before it and zero_grad() after"
@@ -52,4 +52,4 @@ class FirstGradientCheck:
 
 def fingerprint(vector: Tensor) -> tuple[float, float]:
     """Return the sum and the norm of a vector `(d,)`, which identify the vector in practice."""
-    return vector.sum(dtype=torch.float64).item(), torch.linalg.vector_norm(vector, dtype=torch.float64).item()
+    return float(copy_to_host(vector).sum()), sqrt(squared_norm(vector))

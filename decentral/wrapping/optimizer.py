@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from decentral.double_precision import find_widest_dtype
 from decentral.errors import ConfigError
 from decentral.transport.devices import is_capturing_graph
 from decentral.wrapping.distributed_checkpoint import is_creating_optimizer_state
@@ -95,7 +96,7 @@ class GossipOptimizer(Optimizer):
             return True
         scale: Tensor | None = getattr(self, "grad_scale", None)
         if scale is not None:
-            inverse = scale.double().reciprocal().float()  # in GradScaler's own precision
+            inverse = scale.to(find_widest_dtype(scale.device)).reciprocal().float()  # in GradScaler's own precision
             for group in self.param_groups:
                 for parameter in group["params"]:
                     if parameter.grad is not None:

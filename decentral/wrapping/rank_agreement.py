@@ -2,6 +2,7 @@
 
 import json
 import warnings
+from math import ceil
 from socket import gethostname
 
 import torch
@@ -9,7 +10,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decentral.drivers.rank import RankDriver
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, LostNeighborError
+from decentral.launch.step_counts import poll
 from decentral.launch.world import World
 from decentral.transport.devices import count_devices, gpu_uuid
 
@@ -20,17 +22,24 @@ PROGRESS = (
 
 
 def check_own_device(world: World, epoch: int, device: torch.device) -> None:
-    """Raise ConfigError if another rank has its model on the same device, while this host has several.
+    """Raise ConfigError if a device has more than its share of the ranks of this host, which has several devices.
 
     That happens without `torch.cuda.set_device`: every rank then computes on the first GPU.
     """
+    store, host = world.run_store(epoch, "devices"), f"host {gethostname()}"
+    store.add(host, 1)
+    store.add("ranks", 1)
     if device.type == "cpu" or (count := count_devices(device.type)) < 2:
         return
-    identity = gpu_uuid(device) or f"{gethostname()} {device}"
-    if world.run_store(epoch, "devices").add(identity, 1) > 1:
+    if (sharing := store.add(gpu_uuid(device) or f"{host} {device}", 1)) == 1:
+        return
+    if not poll(lambda: store.add("ranks", 0) == world.size, world.transport.connect_timeout_s):
+        raise LostNeighborError(f"node {world.rank} waited in decentral.wrap for all others until the timeout")
+    if sharing > (share := ceil(store.add(host, 0) / count)):
+        number = "decentral.local_rank()" + (f" % {count}" if share > 1 else "")
         raise ConfigError(
             f"node {world.rank} has its model on {device}, like another node, and this host has {count} devices; call "
-            f"torch.{device.type}.set_device(decentral.local_rank()) after decentral.init(), before the model is moved"
+            f"torch.{device.type}.set_device({number}) after decentral.init(), before the model is moved"
         )
 
 

@@ -169,7 +169,7 @@ class RoundProgress(ABC):
     def log_round(self, bytes_sent: int) -> None:
         """Record the end of a round; raise SystemExit if the measurement ends with it."""
         if self.log is not None and not self.is_running:
-            self.log.end_step(self.waited_s, bytes_sent)
+            self.log.end_step(self.waited_s, bytes_sent, self.state.x.device)
 
     @contextmanager
     def commit(self) -> Iterator[None]:

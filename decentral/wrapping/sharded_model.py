@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor, nn
 
+from decentral.double_precision import find_widest_dtype
 from decentral.errors import ConfigError
 from decentral.interface.peer import Layout
 from decentral.training.parameter_views import ParameterCopies
@@ -93,7 +94,8 @@ class NormOverParts:
     ) -> None:
         self._layout, self._sum = layout, sum_over_ranks
         shares = [count_parts(parameter) / ranks for parameter in parameters]  # other ranks have copies
-        self._shares = torch.tensor(shares, dtype=torch.float64, device=get_shard(parameters[0]).device)
+        device = get_shard(parameters[0]).device
+        self._shares = torch.tensor(shares, dtype=find_widest_dtype(device), device=device)
 
     def __call__(self, x: Tensor, dtype: torch.dtype | None = None) -> Tensor:
         """Return `||x||` as `()`, of which `x: (d,)` is this rank's part."""

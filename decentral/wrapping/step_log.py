@@ -2,7 +2,8 @@
 
 A rank writes a line of JSON when its clock starts, for each `decentral.report` or printed value, for each pause and at
 the end. The clock starts after the first step, in which torch loads modules and ranks connect, and stands still while
-the averaged model is evaluated.
+the averaged model is evaluated. On a GPU the host runs ahead, so it waits for the GPU before each reading that is
+reported; not after every step, which would make the loop slower than it is.
 """
 
 import json
@@ -18,8 +19,11 @@ from socket import gethostname
 from time import perf_counter, time
 from typing import Any, TypeVar
 
+import torch
+
 from decentral.launch.process_settings import count_cores
 from decentral.launch.world import World
+from decentral.transport.devices import CPU, synchronize
 from decentral.wrapping.printed_values import watch_output
 
 T = TypeVar("T")
@@ -75,6 +79,7 @@ class StepLog:
         self._folder = Path(measurement.folder)
         self._path = _locate_log(world, measurement)
         self._file = self._path.open("a", encoding="utf-8")
+        self._device = CPU
         self._began: float | None = None
         self._paused_s, self._pauses = 0.0, 0
         self._pause_began = 0.0
@@ -108,11 +113,13 @@ class StepLog:
     def pause(self, within: AbstractContextManager[T]) -> Iterator[T]:
         """Enter another context, and stop the clock until it ends."""
         if not self._pauses:
+            self._catch_up()
             self._pause_began, began = perf_counter(), time()
         self._pauses += 1
         try:
             with within as value:
                 yield value
+            synchronize(self._device)
         finally:
             self._pauses -= 1
             if not self._pauses and self._began is not None:
@@ -121,29 +128,40 @@ class StepLog:
 
     def report(self, values: Mapping[str, float]) -> None:
         """Record numbers of the user's own."""
+        self._catch_up()
         self._write(event="report", seconds=self.seconds, step=len(self._ends), values=values)
 
     def _record_printed(self, value: float) -> None:
         with self._path.open("a", encoding="utf-8") as file:  # a script may print after `decentral.shutdown`
             file.write(json.dumps({"event": "print", "time": time(), "step": len(self._ends), "value": value}) + "\n")
 
-    def end_step(self, waited_s: float, bytes_sent: int) -> None:
+    def _catch_up(self) -> None:
+        """Wait for the GPU, and count that time as a part of the last step."""
+        if self._device != CPU:
+            before = self.seconds
+            synchronize(self._device)
+            self._ends[-1] += self.seconds - before
+
+    def end_step(self, waited_s: float, bytes_sent: int, device: torch.device = CPU) -> None:
         """Record the end of a step.
 
         Args:
             waited_s: seconds of communication since the first step.
             bytes_sent: since the first step.
+            device: of the model.
 
         Raises:
             SystemExit: the run has reached its limit.
         """
+        self._device, steps = device, len(self._ends) + 1
+        if steps <= MAX_WARM_UP or steps >= self._next_look:
+            synchronize(device)
         if self._began is None:
             self._began = perf_counter()
             self._write(event="start", time=time())
         self._ends.append(self.seconds)
         self._waits.append(waited_s)
         self._bytes.append(bytes_sent)
-        steps = len(self._ends)
         if steps >= self._limit or (steps >= self._next_look and self._is_over(steps)):
             self.close()
             if self._rank == 0:
@@ -173,6 +191,7 @@ class StepLog:
             return
         steps = len(self._ends)
         if steps:
+            self._catch_up()
             first = max(1, min(steps // WARM_UP_SHARE, MAX_WARM_UP))
             means = self._compute_means(first) if steps > first else {}
             self._write(event="end", steps=steps, seconds=self._ends[-1], **means)

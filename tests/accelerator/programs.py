@@ -1,10 +1,12 @@
 """Programs for a process whose torch has the second device: `python -m tests.accelerator.programs NAME`.
 
-Each prints one JSON mapping, from the name of a method to whether its models are the CPU's, bit for bit.
+Each prints one JSON mapping, from the name of a method to whether it has passed.
 """
 
 import json
+import os
 import sys
+import traceback
 import warnings
 from collections.abc import Callable
 from pathlib import Path
@@ -12,6 +14,8 @@ from tempfile import TemporaryDirectory
 
 import torch
 
+from decentral import double_precision
+from decentral.errors import ConfigError
 from tests.accelerator import device
 from tests.experiment import test_resume
 from tests.wrapping import test_against_simulator as wrapped
@@ -54,7 +58,28 @@ def resume_runs(folder: Path) -> dict[str, bool]:
     return found
 
 
-PROGRAMS: dict[str, Callable[[Path], dict[str, bool]]] = {"wrapped": run_wrapped_loops, "resumed": resume_runs}
+def run_without_float64(folder: Path) -> dict[str, bool]:
+    """Simulate every method on a device that refuses float64, as mps does; print what fails."""
+    os.environ["TEST_DEVICE_LACKS_FLOAT64"] = "1"
+    double_precision.WITHOUT_FLOAT64.add(device.NAME)
+    found = {}
+    for number, (name, variation) in enumerate(test_resume.VARIATIONS.items()):
+        (own := folder / str(number)).mkdir()
+        try:
+            test_resume.Place(own, **variation, device=device.NAME, rounds=6).simulate("run")
+            found[name] = "dtype" not in variation
+        except (ConfigError, TypeError) as error:
+            found[name] = "dtype" in variation and "has no float64; use `dtype: float32`" in str(error)
+            if not found[name]:
+                traceback.print_exc(limit=-2)
+    return found
+
+
+PROGRAMS: dict[str, Callable[[Path], dict[str, bool]]] = {
+    "wrapped": run_wrapped_loops,
+    "resumed": resume_runs,
+    "without float64": run_without_float64,
+}
 
 if __name__ == "__main__":
     warnings.simplefilter("ignore")

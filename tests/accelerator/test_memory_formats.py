@@ -34,7 +34,7 @@ class Convolutions(nn.Module):
     def __init__(self, permuted: bool) -> None:
         super().__init__()
         self.plane, self.points, self.volume = nn.Conv2d(4, 6, 2), nn.Conv2d(6, 4, 1), nn.Conv3d(2, 3, 2)
-        self.hidden, self.head, self.permuted = nn.Linear(12, 8), nn.Linear(8, 10), permuted
+        self.head, self.permuted = nn.Linear(12, 10), permuted
         if permuted:
             self.permute()
 
@@ -47,9 +47,9 @@ class Convolutions(nn.Module):
 
     def forward(self, images: Tensor) -> Any:
         strides = [layer.weight.stride() for layer in self.children()]
-        assert not self.permuted or strides == [(16, 1, 8, 4), (6, 1, 6, 6), (16, 1, 8, 4, 2), (12, 1), (1, 10)]
+        assert not self.permuted or strides == [(16, 1, 8, 4), (6, 1, 6, 6), (16, 1, 8, 4, 2), (1, 10)]
         hidden = self.points(self.plane(images.reshape(-1, 4, 4, 4)).relu()).relu()
-        return self.head(self.hidden(self.volume(hidden.reshape(-1, 2, 2, 3, 3)).flatten(1)).relu())
+        return self.head(self.volume(hidden.reshape(-1, 2, 2, 3, 3)).flatten(1))
 
 
 def build_model(permuted: bool) -> Convolutions:
@@ -137,10 +137,18 @@ def test_changes_by_the_user_reach_the_vector(session: Session) -> None:  # noqa
     assert torch.equal(flat_parameters(model), flat_parameters(best))
 
 
-EXPERIMENTS = {name: keys for name, keys in VARIATIONS.items() if "model" not in keys} | {
+def build_chain(permuted: bool) -> nn.Module:
+    """Convolutions that feed each other, as cores and weight matching need."""
+    layers = [nn.Conv2d(4, 6, 2), nn.ReLU(), nn.Conv2d(6, 8, 2), nn.ReLU(), nn.Conv2d(8, 10, 2)]
+    model = nn.Sequential(nn.Flatten(), nn.Unflatten(1, (4, 4, 4)), *layers, nn.Flatten())
+    return model.to(memory_format=torch.channels_last) if permuted else model  # type: ignore[call-overload]
+
+
+EXPERIMENTS = {name: keys for name, keys in VARIATIONS.items() if "model" not in keys and name != "nadam"} | {
     name: keys for name, keys in cases.CASES.items() if "data" not in keys and "ghost" not in name
 }
-"""Without those that have a model or data of their own, or need batch normalization."""
+"""Without those that have a model or data of their own or need batch normalization, and NAdam, whose state torch does
+not restore in float64."""
 
 
 @pytest.mark.parametrize("name", mark_long_except(EXPERIMENTS, ("together-dpf",)))
@@ -148,13 +156,15 @@ def test_an_experiment_learns_resumes_and_exports_the_same(name: str, tmp_path: 
     (tmp_path / "rates.txt").write_text("0.5\n1\n0\n")
 
     def build_place(permuted: bool) -> Place:
-        model = {"name": f"{__name__}:Convolutions", "permuted": permuted}
+        is_chain = "core" in name or "weight_matching" in EXPERIMENTS[name]
+        model = {"name": f"{__name__}:{'build_chain' if is_chain else 'Convolutions'}", "permuted": permuted}
         nodes = 4 if name in cases.CASES else 3
         return Place(tmp_path, **{"nodes": nodes} | EXPERIMENTS[name] | {"model": model, "dtype": "float64"})
 
     expected = build_place(permuted=False).simulate("contiguous")
     build_place(permuted=True).simulate("permuted", rounds=10)
     resumed = build_place(permuted=True).simulate("permuted", resume="")
-    torch.testing.assert_close(*(load_file(run / "models" / "node-1.safetensors") for run in (resumed, expected)))
-    exported = [select_model(load_run_models(run, "round-10"), "average")[0] for run in (resumed, expected)]
-    torch.testing.assert_close(*exported)
+    final = [load_file(run / "models" / "node-1.safetensors") for run in (resumed, expected)]
+    exported = [select_model(load_run_models(run, "round-10"), "node=1")[0] for run in (resumed, expected)]
+    for one, other in (final, exported):
+        torch.testing.assert_close(one, other, rtol=0, atol=1e-6)

@@ -42,6 +42,7 @@ from torch import Tensor
 
 from decentral.algorithms.asynchronous.asynchronous_method import AsynchronousMethod, AsynchronousState
 from decentral.algorithms.directed.push_sum import divide_sums_, weigh_step_
+from decentral.double_precision import find_widest_dtype
 from decentral.interface.peer import Arrival, Payload, Peer
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.stochastic_matrices import MatrixKind
@@ -75,7 +76,7 @@ class AsyncGradientPush(AsynchronousMethod):
         return graph, ""
 
     def init(self, x: Tensor, peer: Peer) -> AsyncPushState:
-        local, one = self.local.bind(x, peer.layout), x.new_ones((), dtype=torch.float64)
+        local, one = self.local.bind(x, peer.layout), x.new_ones((), dtype=find_widest_dtype(x.device))
         return AsyncPushState(x=x, local=local, staleness=[], came={}, weight=one, half=torch.zeros_like(x))
 
     async def step(self, state: AsyncPushState, peer: Peer) -> Tensor:

@@ -38,6 +38,7 @@ from decentral.algorithms.compressed.public_copy import (
 from decentral.algorithms.compressed.public_laplacian import EdgeLaplacian, PublicLaplacian
 from decentral.algorithms.tracking.laplacian_update import correction_buffer
 from decentral.compression import Compressor, CompressorSpec, Space, build_compressor
+from decentral.double_precision import find_widest_dtype
 from decentral.interface.algorithm import Algorithm, State, buffer
 from decentral.interface.peer import Payload, Peer, Ticket
 from decentral.topology.lazy_mixing import check_static_mixing
@@ -78,7 +79,10 @@ class BEER(Algorithm):
 
     def _build_state_fields(self, x: Tensor, peer: Peer) -> dict[str, Any]:
         """Return the fields of the initial State."""
-        compressor, tracked = build_contractive_compressor(self.compression, x, peer, torch.float64), buffer(x)
+        compressor, tracked = (
+            build_contractive_compressor(self.compression, x, peer, find_widest_dtype(x.device)),
+            buffer(x),
+        )
         return {
             "x": x,
             "local": self.local.bind(x, peer.layout),

@@ -40,6 +40,7 @@ from decentral.algorithms.rising_rate import RescalingMethod
 from decentral.algorithms.tracking.laplacian_update import correction_buffer
 from decentral.compression import CompressorSpec, Space, build_compressor
 from decentral.config.compression import QSGD
+from decentral.double_precision import find_widest_dtype
 from decentral.interface.algorithm import State, buffer
 from decentral.interface.peer import LossAndGradient, Payload, Peer
 from decentral.topology.lazy_mixing import check_static_mixing
@@ -85,7 +86,7 @@ class LEAD(RescalingMethod):
 
     def init(self, x: Tensor, peer: Peer) -> LEADState:
         kind = EdgeLaplacian if peer.survives else PublicLaplacian
-        copy = kind.of(x, build_unbiased_compressor(self.compression, x, peer, torch.float64), peer)
+        copy = kind.of(x, build_unbiased_compressor(self.compression, x, peer, find_widest_dtype(x.device)), peer)
         local = self.local.bind(x, peer.layout)
         return LEADState(x=x, local=local, copy=copy, dual=correction_buffer(x), ahead=buffer(x))
 

@@ -77,7 +77,7 @@ def orthonormalize(
     total = sum(rank * length for rank, length in sizes)
     if x.is_meta:
         return x.new_empty(total)
-    initial = _draw_normal(total, peer, j, turn) if factors is None else factors.double().cpu().numpy()
+    initial = _draw_normal(total, peer, j, turn) if factors is None else factors.cpu().double().numpy()
     result, start = np.array(initial), 0
     for rank, length in sizes:
         rows = result[start : start + rank * length].reshape(rank, length)

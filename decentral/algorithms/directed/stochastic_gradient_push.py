@@ -44,6 +44,7 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.directed.push_sum import divide_sums_, weigh_step_
+from decentral.double_precision import find_widest_dtype
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Payload, Peer
@@ -90,7 +91,7 @@ class StochasticGradientPush(Algorithm):
         return graph, ""
 
     def init(self, x: Tensor, peer: Peer) -> PushState:
-        one = x.new_ones((), dtype=torch.float64)
+        one = x.new_ones((), dtype=find_widest_dtype(x.device))
         buffers = 2 if self.order == "adapt-while-communicate" else self.delay + 1
         payloads: list[Payload] = [(torch.zeros_like(x), one.clone()) for _ in range(buffers)]
         return PushState(x=x, local=self.local.bind(x, peer.layout), weight=one, told=payloads)

@@ -46,6 +46,7 @@ from decentral.config.algorithms import Controllable
 from decentral.config.options import InFile, Internal
 from decentral.config.resolved_methods import label_words
 from decentral.config.section import Section
+from decentral.double_precision import find_widest_dtype
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.optimizer import NodeOptimizer
@@ -241,8 +242,8 @@ class ConsensusControl(Algorithm):
     async def _gather_by_flooding(self, own: tuple[float, float], gossip_peer: Peer, x: Tensor) -> Tensor:
         """Return all nodes' pairs of numbers, `(n, 2)` float64; NaN marks those not received yet."""
         assert self.gossip is not None
-        known = torch.full((gossip_peer.nodes, 2), math.nan, dtype=torch.float64, device=x.device)
-        known[gossip_peer.node] = torch.tensor(own, dtype=torch.float64, device=x.device)
+        known = torch.full((gossip_peer.nodes, 2), math.nan, dtype=find_widest_dtype(x.device), device=x.device)
+        known[gossip_peer.node] = known.new_tensor(own)
         for _ in range(self.gossip.hops):
             for (received,) in (await gossip_peer.exchange((known,))).values():
                 known = torch.where(known.isnan(), received, known)
@@ -267,7 +268,7 @@ def to_step_norm_peer(peer: Peer, local: NodeOptimizer) -> StepNormPeer:
 
 def norm(peer: Peer, x: Tensor) -> float:
     """Return ||x|| of `x: (d,)`, summed in float64."""
-    return float(peer.compute_norm(x, dtype=torch.float64))
+    return float(peer.compute_norm(x, dtype=find_widest_dtype(x.device)))
 
 
 def compute_disagreement(peer: Peer, row: Row, x: Tensor, received: Mapping[int, Payload]) -> float:

@@ -16,13 +16,14 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
+from decentral.double_precision import find_widest_dtype
 from decentral.fused import add_weighted_differences, is_fusible
 from decentral.interface.peer import Payload, Peer
 
 
 def correction_buffer(x: Tensor) -> Tensor:
-    """Return zeros `(d,)` in which to sum changes over all rounds: float64, whatever `x: (d,)` is."""
-    return torch.zeros(x.shape, dtype=torch.float64, device=x.device)
+    """Return zeros `(d,)` in which to sum changes over all rounds: the widest dtype on the device of `x: (d,)`."""
+    return torch.zeros(x.shape, dtype=find_widest_dtype(x.device), device=x.device)
 
 
 Flows = dict[int, Tensor]

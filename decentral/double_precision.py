@@ -1,0 +1,25 @@
+"""Sums in float64, which some accelerators do not have: Apple's, and some of Intel's."""
+
+import numpy as np
+import torch
+from torch import Tensor
+
+WITHOUT_FLOAT64 = {"mps"}
+
+
+def find_widest_dtype(device: torch.device) -> torch.dtype:
+    """Return float64, or float32 for a device without it."""
+    if device.type == "xpu":
+        return torch.float64 if torch.xpu.get_device_properties(device).has_fp64 else torch.float32
+    return torch.float32 if device.type in WITHOUT_FLOAT64 else torch.float64
+
+
+def copy_to_host(x: Tensor) -> np.ndarray:
+    """Return the numbers of a tensor on any device as a new float64 array."""
+    return x.detach().cpu().to(torch.promote_types(x.dtype, torch.float32)).numpy().astype(np.float64)
+
+
+def squared_norm(x: Tensor) -> float:
+    """Compute ||x||^2, summed in float64 on the host."""
+    numbers = copy_to_host(x).reshape(-1)
+    return float(np.einsum("i,i", numbers, numbers))
