@@ -41,6 +41,7 @@ class DDPReducer:
         store: in which ranks count who has used such gradients.
         always: average after every pass, since their number changes from step to step.
         on_begin: called when this node begins to communicate.
+        on_wait: called after DDP has waited for the others; with NCCL only the GPU has, and may still do so.
 
     Attributes:
         waits_since: `monotonic()` at the latest gradient, until the backward pass ends.
@@ -56,11 +57,12 @@ class DDPReducer:
         *,
         always: bool,
         on_begin: Callable[[], None],
+        on_wait: Callable[[], None],
     ) -> None:
         self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._has_buffers = next(module.buffers(), None) is not None
         self._ddp = communication.build(_Nothing(module), None)
-        self._always, self._on_begin = always, on_begin
+        self._always, self._on_begin, self._on_wait = always, on_begin, on_wait
         self.waits_since: float | None = None
         self.waited_s, self.has_begun = 0.0, False
         self._arrived: set[int] = set()  # ids of parameters with a gradient since `_prepare`
@@ -150,6 +152,8 @@ class DDPReducer:
         if self.waits_since is not None:
             self.waited_s += monotonic() - self.waits_since
             self.waits_since = None
+            if self.has_begun:
+                self._on_wait()
 
     def finish(self) -> None:
         """Average the gradients, if the backward passes have not done so for all of them.

@@ -62,8 +62,12 @@ class PlainRounds(RoundProgress):
             self._every = communication.every
             totals = [communication.count_bytes(steps * self._every) for steps in range(WARM_UP + 2)]
             self._step_bytes = [after - before for before, after in pairwise(totals)]
+
+            def watch() -> None:
+                driver.watch.add_computation(self.round, "DDP", model.x.nbytes, str(communication.transport))
+
             self._reducer = DDPReducer(
-                communication, model.module, store, always=local.needs_closure, on_begin=self._publish
+                communication, model.module, store, always=local.needs_closure, on_begin=self._publish, on_wait=watch
             )
             self.needs_one_start = self.needs_equal_models = True
 

@@ -14,17 +14,20 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
+from queue import Queue
 from threading import Event
 from typing import Any
 
 import pytest
 import torch
 
+import decentral
 from decentral.errors import LostNeighborError
 from decentral.launch import world as world_module
 from decentral.launch.world import World
 from decentral.transport import gather, process_group_links, transfer_watch
 from decentral.transport.frames import RunInfo
+from decentral.transport.process_group_links import Backend
 from decentral.transport.streams import BlockingStream
 from decentral.transport.transfer_watch import Transfer, TransferWatch
 from decentral.wrapping.session import Session
@@ -173,6 +176,24 @@ def test_each_transfer_has_the_whole_timeout_and_a_waiting_host_keeps_it_itself(
     assert not transfers[1].wait(-1.0)
     assert look_at(70) == "None"
     assert look_at(73) == "node 0 waited 40.0 s for node 1 in round 7 (Post, 8 bytes, NCCL)"
+
+
+def test_the_gradients_of_ddp_are_watched_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Torch averages them, and the GPU waits for that at the end of the backward pass."""
+    stream, errors = QueuedStream(), Queue[LostNeighborError]()
+    monkeypatch.setattr(stream, "record_event", Reached)  # which is never reached
+    monkeypatch.setattr(transfer_watch, "GRACE_S", 0.0)
+    monkeypatch.setattr(world_module, "choose_backend", lambda *_: Backend("NCCL", lambda *_: None, stream))
+    monkeypatch.setattr(world_module, "end_rank", lambda *given: errors.put(given[3]))
+    monkeypatch.delenv("RANK", raising=False)
+    decentral.init(timeout_s=0.1)
+    try:
+        module = torch.nn.Linear(4, 1)
+        model, _ = decentral.wrap(module, torch.optim.SGD(module.parameters(), lr=0.1), algorithm="ddp")
+        model(torch.ones(4)).sum().backward()
+        assert "for all nodes in round 0 (DDP, 20 bytes" in str(errors.get(timeout=PATIENCE_S))
+    finally:
+        decentral.shutdown()
 
 
 def freeze_a_neighbor() -> None:
