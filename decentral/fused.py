@@ -118,28 +118,28 @@ def add_weighted_differences(total: Tensor, own: Tensor, weights: Sequence[float
     torch.autograd.graph.increment_version(total)
 
 
-def add_bfloat16(x: Tensor, weights: Sequence[float], vectors: Sequence[Tensor], own: Tensor | None = None) -> None:
-    """Compute `x <- ((x + w_0 (v_0 - own)) + w_1 (v_1 - own)) + ...`, each operation rounded to the dtype of x.
-
-    Args:
-        x: `(d,)`, which `is_fusible` accepts.
-        weights: k numbers.
-        vectors: k contiguous bfloat16 vectors `(d,)`.
-        own: one more; zeros by default.
-    """
-    flat = x.numpy().reshape(-1)
-    subtracted = np.zeros(flat.size, np.uint16) if own is None else own.view(torch.uint16).numpy()
-    _load_loops().add_bfloat16(flat, np.array(weights, dtype=flat.dtype), _addresses(vectors), subtracted)
-    torch.autograd.graph.increment_version(x)
+def add_bfloat16(x: Tensor, weights: Sequence[float], vectors: Sequence[Tensor]) -> None:
+    """Compute `x <- ((x + w_0 v_0) + w_1 v_1) + ...` for bfloat16 vectors, each operation rounded to the dtype of x."""
+    add_differences_(x, weights, vectors, torch.from_numpy(np.zeros(x.numel(), np.int16)).view(torch.bfloat16))
 
 
 def add_differences_(x: Tensor, weights: Sequence[float], vectors: Sequence[Tensor], own: Tensor) -> None:
-    """Compute the same as `add_bfloat16` for vectors of any dtype and device."""
-    if own.dtype is torch.bfloat16 and is_fusible([x]):
-        add_bfloat16(x, weights, vectors, own)
+    """Compute `x <- ((x + w_0 (v_0 - own)) + w_1 (v_1 - own)) + ...`, each operation rounded to the dtype of x.
+
+    Args:
+        x: `(d,)`, on any device.
+        weights: k numbers.
+        vectors: k contiguous vectors `(d,)` of bfloat16 or float16.
+        own: one more.
+    """
+    if not is_fusible([x]):
+        for weight, vector in zip(weights, vectors, strict=True):
+            x.add_(vector.to(x.dtype, copy=True).sub_(own).mul_(weight))
         return
-    for weight, vector in zip(weights, vectors, strict=True):
-        x.add_(vector.to(x.dtype, copy=True).sub_(own).mul_(weight))
+    flat, patterns = x.numpy().reshape(-1), own.view(torch.int16).numpy().view(np.uint16)
+    numbers = np.array(weights, dtype=flat.dtype)
+    _load_loops().add_16_bit_differences(flat, numbers, _addresses(vectors), patterns, own.dtype is torch.bfloat16)
+    torch.autograd.graph.increment_version(x)
 
 
 def _array(vector: Tensor) -> Any:

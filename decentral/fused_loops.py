@@ -78,21 +78,39 @@ def add_weighted_differences(total: Any, own: Any, weights: Any, addresses: Any)
 
 
 @intrinsic  # type: ignore[untyped-decorator]
-def _widen(typing_context: Any, pattern: Any) -> Any:  # noqa: ARG001  numba's signature
-    """Convert the 16 bits of a bfloat16 to float32, whose upper half they are."""
+def _view_as_float32(typing_context: Any, bits: Any) -> Any:  # noqa: ARG001  numba's signature
+    """Return the float32 that has these 32 bits."""
 
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:  # noqa: ARG001
-        bits = builder.zext(arguments[0], context.get_value_type(types.uint32))
-        return builder.bitcast(builder.shl(bits, bits.type(16)), context.get_value_type(types.float32))
+        return builder.bitcast(arguments[0], context.get_value_type(types.float32))
 
-    return types.float32(types.uint16), generate
+    return types.float32(types.uint32), generate
 
 
 @jit
-def add_bfloat16(x: Any, weights: Any, addresses: Any, own: Any) -> None:
+def _widen_bfloat16(pattern: Any) -> Any:
+    return _view_as_float32(np.uint32(np.uint32(pattern) << np.uint32(16)))
+
+
+@jit
+def _widen_float16(pattern: Any) -> Any:
+    """Shift exponent and significand, then multiply by the difference of the biases; infinity and NaN stay such."""
+    magnitude = np.uint32(np.uint32(pattern & np.uint16(0x7FFF)) << np.uint32(13))
+    sign = np.uint32(np.uint32(pattern & np.uint16(0x8000)) << np.uint32(16))
+    magnitude = np.uint32(magnitude | np.uint32(0x7F800000)) if magnitude >= np.uint32(0x0F800000) else magnitude
+    return _view_as_float32(np.uint32(magnitude | sign)) * np.float32(2.0**112)
+
+
+@jit
+def add_16_bit_differences(x: Any, weights: Any, addresses: Any, own: Any, is_bfloat16: Any) -> None:
+    number = x.dtype.type
     for start in range(0, x.size, CHUNK):
         target, mine = x[start : start + CHUNK], own[start : start + CHUNK]
         for k in range(addresses.size):
             part, weight = numba.carray(_pointer_at(addresses[k], own), x.size)[start : start + CHUNK], weights[k]
-            for i in range(target.size):
-                target[i] += weight * (x.dtype.type(_widen(part[i])) - x.dtype.type(_widen(mine[i])))
+            if is_bfloat16:
+                for i in range(target.size):
+                    target[i] += weight * (number(_widen_bfloat16(part[i])) - number(_widen_bfloat16(mine[i])))
+            else:
+                for i in range(target.size):
+                    target[i] += weight * (number(_widen_float16(part[i])) - number(_widen_float16(mine[i])))

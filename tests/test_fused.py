@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from decentral import fused
-from decentral.fused import add_weighted_differences, discard_rounding, is_fusible, sum_into, warm_up
+from decentral.fused import add_differences_, add_weighted_differences, discard_rounding, is_fusible, sum_into, warm_up
 from decentral.fused_loops import CHUNK
 from decentral.interface.peer import weighted_sum
 from tests.combinations import for_each
@@ -79,6 +79,16 @@ def test_only_the_rounding_of_a_mean_is_discarded(dtype: torch.dtype, count: int
     moved = x * (1 + (count + 4) * torch.finfo(dtype).eps)
     moved[:2] = torch.tensor([torch.nan, torch.inf])
     torch.testing.assert_close(discard_rounding(moved, x, count, out=x), moved, rtol=0, atol=0, equal_nan=True)
+
+
+@for_each(narrow=[torch.bfloat16, torch.float16], dtype=DTYPES)
+def test_differences_of_16_bits_are_what_torch_computes(dtype: torch.dtype, narrow: torch.dtype) -> None:
+    every = torch.arange(-(2**15), 2**15, dtype=torch.int16).view(narrow)
+    vectors, own = [every, every.roll(77)], every.roll(-3)
+    x, strided = torch.ones(len(every), dtype=dtype), torch.ones(2 * len(every), dtype=dtype)[::2]
+    for target in (x, strided):
+        add_differences_(target, [0.3, 1 / 3], vectors, own)
+    torch.testing.assert_close(x, strided, rtol=0, atol=0, equal_nan=True)
 
 
 def test_a_write_is_seen() -> None:

@@ -68,6 +68,19 @@ class Cast(Compressor):
         for j, weight in sorted(weights.items()):
             x.add_(messages[j].view(self.format).to(x.dtype) * weight)
 
+    def add_differences(
+        self, x: Tensor, weights: Mapping[int, float], messages: Mapping[int, Tensor], key: RandomKey
+    ) -> None:
+        if x.is_meta:
+            return
+        others = sorted(weights.keys() - {key.node})
+        given = {j: messages[j].to(x.device) for j in (key.node, *others)}
+        if self._has_pass(x):
+            for j, message in given.items():
+                self.read(message, key, j)
+        own, *vectors = (message.view(self.format) for message in given.values())
+        add_differences_(x, [weights[j] for j in others], vectors, own)
+
     def _encode(self, source: Source, out: Array, key: RandomKey, memory: Tensor | None) -> int:  # noqa: ARG002
         limit = magnitude_key(np.float32(self.overflow_from))
         if self.space.number_type is np.float64:  # float64 is rounded to float32 first, so less suffices to overflow
@@ -97,17 +110,6 @@ class BFloat16(Cast):
         for j, _ in ordered:
             self.read(messages[j], key, j)
         add_bfloat16(x, [weight for _, weight in ordered], [messages[j].view(torch.bfloat16) for j, _ in ordered])
-
-    def add_differences(
-        self, x: Tensor, weights: Mapping[int, float], messages: Mapping[int, Tensor], key: RandomKey
-    ) -> None:
-        if x.is_meta:
-            return
-        for j in sorted(weights):
-            self.read(messages[j].to(x.device), key, j)
-        others = sorted(weights.keys() - {key.node})
-        own, *vectors = (messages[j].to(x.device).view(torch.bfloat16) for j in (key.node, *others))
-        add_differences_(x, [weights[j] for j in others], vectors, own)
 
     def _round(self, *arguments: Any) -> int:
         return int(_to_bfloat16(*arguments))
