@@ -204,5 +204,10 @@ class Forgetting(Invariant):
     def on_event(self, at_s: float) -> None:
         while self.stepped:
             state = self.view.states[node := self.stepped.pop()]
-            held = {*state.came, *getattr(state, "known", ()), getattr(state, "asked", None)}
+            held = {
+                *state.came,
+                *getattr(state, "known", ()),
+                *getattr(state, "overdue", ()),
+                getattr(state, "asked", None),
+            }
             require(held.isdisjoint(self.view.peers[node].lost), f"node {node} has not forgotten a lost neighbor")

@@ -217,9 +217,9 @@ def choose_ledgers(method: Method) -> list[type[Invariant]]:
             return [TokenCount]
         case MomentumTracking():
             return [CorrectionSum]
-        case ADPSGD():
+        case ADPSGD(max_slowdown=None):  # the models of nodes that are left behind are not kept
             return [PairLedger]
-        case AsyncGradientPush():
+        case AsyncGradientPush(max_slowdown=None):
             return [PushLedger]
         case StochasticGradientPush(delay=0):
             return [ExchangeLedger]

@@ -16,8 +16,9 @@ LR = 0.05
 STABLE_SETTINGS = {"lead random half": {"consensus_step": 0.2, "copy_step": 0.2}}
 """In place of those of the oracle's case, with which models diverge in the long run even without faults."""
 FURTHER_SETTINGS = {
-    "swift": [{"memory": False}, {"every": 2}],
-    "async-gradient-push": [{"weigh": False, "max_delay": 1}],
+    "ad-psgd": [{"max_slowdown": 2}],
+    "swift": [{"memory": False}, {"every": 2}, {"max_slowdown": 2}],
+    "async-gradient-push": [{"weigh": False, "max_delay": 1}, {"max_slowdown": 2}],
 }
 
 
@@ -54,7 +55,7 @@ def _list_asynchronous() -> Iterator[Method]:
     for name, kind in ASYNCHRONOUS_METHODS.items():
         for settings in [{}, {"max_delay": 0}, {"max_delay": 2}, *FURTHER_SETTINGS.get(name, ())] * kind.survives:
             label = " ".join([name, *(f"{key}={value}" for key, value in settings.items())])
-            method = Method(label, kind(local=sgd(LR), **settings))
+            method = Method(label, kind(local=sgd(LR), **{"max_slowdown": None, **settings}))
             yield (
                 replace(method, suit=lambda graph: pushing(graph)[0]) if kind.mixing == "column-stochastic" else method
             )

@@ -26,8 +26,9 @@ the reply after that many steps, and answers others meanwhile.
 
 In time all neighbors of a node that stands still would wait for its reply, and stop averaging. So a request that takes
 more than `max_slowdown` times the node's quickest one is given up, and the node asks others until the answer has come.
-It drops that answer if it is a reply, and moves halfway to x~_j if it is a request that crossed; only then does the sum
-of all models change.
+That late answer, and all of j's messages in the next `max_slowdown` steps, leave x_i as it is: node j alone moves, and
+so catches up without putting node i back. Only then does the sum of all models change. Over a slow link, requests cross
+late time and again; from the second time on, node i moves halfway to x~_j.
 
 If a neighbor fails, a request to it is given up, which has changed nothing yet; replies under way are lost with it.
 
@@ -59,6 +60,7 @@ class PairState(AsynchronousState):
     change: Tensor  # (d,) scratch
     mark: Tensor  # (1,) a byte that distinguishes a reply from a request
     overdue: dict[int, int] = field(default_factory=dict)  # by neighbor, `since` of a request that was given up
+    late: dict[int, int] = field(default_factory=dict)  # by neighbor, the step of its late answer, until it catches up
     quickest: int = 0  # fewest steps that a request has taken, its first included; 0 before any answer
 
     def kinds(self) -> tuple[Payload, ...]:
@@ -115,6 +117,7 @@ class ADPSGD(AsynchronousMethod):
 
     def forget(self, state: PairState, neighbor: int) -> None:
         state.overdue.pop(neighbor, None)
+        state.late.pop(neighbor, None)
         if state.asked == neighbor:
             state.asked = NOBODY
 
@@ -127,22 +130,31 @@ class ADPSGD(AsynchronousMethod):
             self.forget(state, sender)
             return
         if sender in state.overdue:
-            if message.kind == REQUEST:
-                state.x.lerp_(message.payload[0], 0.5)
-            self._record_answer(state, peer.round - state.overdue.pop(sender))
+            self._take_late_answer(state, message, peer)
             return
+        if peer.round - state.late.get(sender, peer.round) > self.slowdown_limit:
+            del state.late[sender]
+        moves = sender not in state.late
         if message.kind == REPLY:
-            state.x.sub_(message.payload[0])
+            if moves:
+                state.x.sub_(message.payload[0])
             self._finish_request(state, peer)
             return
         is_crossing = sender == state.asked
         mine = state.offered if is_crossing else state.x
         weighted_sum({own: -0.5, sender: 0.5}, {own: mine, sender: message.payload[0]}, out=state.change)
-        state.x.add_(state.change)
+        if moves:
+            state.x.add_(state.change)
         if is_crossing:
             self._finish_request(state, peer)
         else:
             await peer.send(sender, (state.change, state.mark), state.kinds())
+
+    def _take_late_answer(self, state: PairState, message: Message, peer: Peer) -> None:
+        if message.kind == REQUEST and message.sender in state.late:
+            state.x.lerp_(message.payload[0], 0.5)
+        state.late[message.sender] = peer.round
+        self._record_answer(state, peer.round - state.overdue.pop(message.sender))
 
     def _finish_request(self, state: PairState, peer: Peer) -> None:
         self._record_answer(state, peer.round - state.since)
