@@ -62,7 +62,7 @@ def ef21_sgdm(C: Compress, beta: float = 0.0, double: bool = False) -> Equations
     return equations
 
 
-def econtrol(C: Compress, kappa: float) -> Equations:
+def econtrol(C: Compress, kappa: float, by_peak_rate: bool = True) -> Equations:
     """As in the paper, with E in units of gradients: what is still to be applied, divided by the present rate."""
 
     def equations(X: Matrix, W: Matrix, grad: Gradients, sgd: Sgd, rounds: int, every: int = 1) -> Matrix:
@@ -70,7 +70,8 @@ def econtrol(C: Compress, kappa: float) -> Equations:
         for k in range(rounds):
             G, lr = grad(X) + sgd.weight_decay * X, sgd.rate(k)
             E = E * (sgd.rate(k - 1) / lr)
-            D = C(kappa * E + G - H, k)
+            weight = kappa * lr / max(map(sgd.rate, range(k + 1))) if by_peak_rate else kappa
+            D = C(weight * E + G - H, k)
             E, H = E + G - H - D, H + D
             X = X - lr * H.mean(axis=0)
         return X

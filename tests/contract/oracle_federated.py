@@ -91,13 +91,16 @@ def shortest(U: Matrix) -> Matrix:
     return w @ used / w.sum()
 
 
-def fedaware(s: Setting, x: Matrix, server_lr: float, alpha: float, project: bool) -> Iterator[Matrix]:
+def fedaware(
+    s: Setting, x: Matrix, server_lr: float, alpha: float, project: bool, scheduled: bool = True
+) -> Iterator[Matrix]:
     M = np.zeros((s.n, len(x)))
     for S, lr in s.jobs:
         G = x - s.descend(S, x, lr)
         M[S] = (1 - alpha) * M[S] + alpha * G
         d = shortest(np.array([m / np.linalg.norm(m) for m in M if m.any()]))
-        yield (x := x - server_lr * d * (G.mean(0) @ d / (d @ d) if project else 1))
+        length = lr / s.jobs[0][1] if scheduled else 1
+        yield (x := x - server_lr * d * (G.mean(0) @ d / (d @ d) if project else length))
 
 
 def fedga(s: Setting, x: Matrix, server_lr: float, displacement: float) -> Iterator[Matrix]:

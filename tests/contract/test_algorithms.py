@@ -575,7 +575,12 @@ CASES: dict[str, dict[str, Case]] = {
         "": central(oracle_central.ef21_sgdm(coded(TOP), 0.7), TOP, momentum=0.7),
         "double": central(oracle_central.ef21_sgdm(coded(TOP), 0.7, double=True), TOP, momentum=0.7, double=True),
     },
-    "econtrol": {"": central(oracle_central.econtrol(coded(TOP), 0.2), TOP, optimizer="decaying", control=0.2)},
+    "econtrol": {
+        label: central(
+            oracle_central.econtrol(coded(TOP), 0.2, peak), TOP, optimizer="decaying", control=0.2, by_peak_rate=peak
+        )
+        for label, peak in {"": True, "by the round's rate": False}.items()
+    },
     "dqsgd": {
         "": central(oracle_central.diana(coded(QUANTIZED), 0.0), QUANTIZED),
         "sketch by all-reduce": central(oracle_central.diana(coded(SKETCH), 0.0), SKETCH, through="all-reduce"),

@@ -35,6 +35,7 @@ CASES: dict[str, tuple[Any, dict[str, Any], int, int]] = {
     "mime-lite adam": (mime_lite, {"base": "adam", "momentum": 0.6}, THREE + 8, TWO),
     "fedspeed": (oracle.fedspeed, {"rho": 0.3, "alpha": 0.7, "proximal": 0.4}, ONE, ONE),
     "fedaware": (oracle.fedaware, {"alpha": 0.3, "project": False}, ONE, ONE),
+    "fedaware unscheduled": (oracle.fedaware, {"alpha": 0.3, "project": False, "scheduled": False}, ONE, ONE),
     "fedaware projected": (oracle.fedaware, {"alpha": 0.3, "project": True}, ONE, ONE),
     "fedga": (oracle.fedga, {"displacement": 0.1}, 2 * ONE, 2 * ONE),
     "gradalign": (oracle.fedga, {"displacement": 0.1}, 2 * ONE, 2 * ONE),

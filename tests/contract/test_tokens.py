@@ -259,6 +259,17 @@ def test_token_exchange_keeps_its_invariant_and_is_exact_with_heterogeneous_data
     np.testing.assert_allclose(run.final, np.repeat(problem.optimum[None], 8, 0), rtol=0, atol=1e-4)
 
 
+def test_token_exchange_keeps_its_invariant_over_a_change_of_the_rate() -> None:
+    """A gradient left the dual sum with another rate than it had come with, so the nodes agreed beside the optimum."""
+    problem = Quadratics.draw(8)
+    algorithm = TOKEN_METHODS["token-exchange"](local=sgd(LR, drop=10)).on(graph("ring-8"))
+    run = simulate(algorithm, graph("ring-8"), problem.answers(), start(problem), 30)
+    states = cast(list[ExchangeState], [*run.states.values()])
+    assert LR / 10 in [pytest.approx(state.lr) for state in states]
+    kept = sum(state.dual + state.lr * state.gradient - (1 + 1 / 8) * state.x for state in states)
+    np.testing.assert_allclose((kept + tokens_of(run)[0].x).numpy(), 0, atol=1e-11)
+
+
 def test_exchanges_that_would_leave_out_nodes_are_refused() -> None:
     """On a ring of 8 the walk is at an even node at every second visit: a gap of 2 never came to the others."""
     with pytest.raises(

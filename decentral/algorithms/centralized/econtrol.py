@@ -9,8 +9,8 @@ i's minibatch gradient there, weight decay included:
     x+   = x - eta h+
 
 So x - (1/n) sum_i e_i follows uncompressed SGD, as in EF14, and h_i tracks the gradient, as in EF21 (kappa = 0). The
-paper's e is this one divided by eta: in units of parameters, e stays valid when eta changes. h_i and h
-contain e / eta, so they are scaled down if eta rises (`rising_rate`).
+paper's e is this one divided by eta: in units of parameters, e stays valid when eta changes. But e / eta would grow
+without bound as eta nears 0, and stay in h for a later, larger eta. So c_i takes the largest eta so far.
 
 Reference: Gao, Islamov and Stich 2024 (arXiv:2311.05645), whose eta is kappa and whose gamma is eta.
 """
@@ -24,7 +24,7 @@ from torch import Tensor
 
 from decentral.algorithms.centralized.compressed_allreduce import CompressedAllReduce, CompressedMean
 from decentral.algorithms.centralized.ef21 import EF21State, build_state_fields, send_difference
-from decentral.algorithms.rising_rate import RescalingMethod
+from decentral.algorithms.rising_rate import MIN_LR
 from decentral.interface.algorithm import buffer
 from decentral.interface.peer import Peer
 
@@ -33,17 +33,20 @@ from decentral.interface.peer import Peer
 class EControlState(EF21State):
     residual: Tensor  # (d,) e; `estimate` and `mean` are h_i and h
     wanted: Tensor  # (d,) scratch: the target of h_i
-    lr: float = 0.0  # eta of the last round; 0 before the first
+    peak_lr: float = MIN_LR  # largest eta so far
 
 
 @dataclass(frozen=True, kw_only=True)
-class EControl(RescalingMethod, CompressedAllReduce):
+class EControl(CompressedAllReduce):
     """EControl (Gao et al. 2024): EF21 with error feedback, weighted by `control`."""
 
     replaces_optimizer: ClassVar[bool] = True
 
     control: Annotated[float | None, Field(ge=0, le=1)] = None
     """kappa: weight of the error in a message; the compressor's delta unless given; 0 is EF21."""
+    by_peak_rate: bool = True
+    """Whether the error is divided by the largest learning rate so far. false: by that of the round, which can diverge
+    if the rate comes back from near 0."""
 
     def init(self, x: Tensor, peer: Peer) -> EControlState:
         return EControlState(
@@ -59,7 +62,8 @@ class EControl(RescalingMethod, CompressedAllReduce):
         lr, kappa = state.local.lr, compressed_mean.compressor.contraction if self.control is None else self.control
         assert kappa is not None
         g = state.local.decay_(gradient)
-        divisor = self.follow_rate_(state, state.estimate, state.mean)
+        state.peak_lr = max(state.peak_lr, lr)
+        divisor = state.peak_lr if self.by_peak_rate else max(lr, MIN_LR)
         torch.add(g, state.residual, alpha=kappa / divisor, out=state.wanted)
         await send_difference(state.wanted, state, compressed_mean)
         state.residual.add_(g, alpha=lr).sub_(state.estimate, alpha=lr)

@@ -6,7 +6,9 @@ With the symbols of `server_method`, and m_i = 0 at first:
     d = the shortest vector in the convex hull of all u_i = m_i+ / ||m_i+||,     so that <d, u_i> >= ||d||^2
     x+ = x - gamma d,     or with `project`     x+ = x - gamma d <d, mean_S (x - y_i)> / ||d||^2
 
-The length of d does not follow the learning rate. The server keeps one vector for each client.
+The length of d does not follow the learning rate: at a rate near 0 the server would go on along old directions. So
+without `project`, gamma is multiplied by the job's mean of eta / eta_0, where eta_0 is the rate without its schedule
+and no quotient is above 1. The server keeps one vector for each client.
 
 Reference: Zeng et al. 2023 (arXiv:2310.02702), as the authors' program has it, with two differences. That program
 begins with a job for all clients; here the hull is of those that have taken part so far. And it approximates d by
@@ -14,7 +16,7 @@ Frank-Wolfe steps; here nonnegative least squares find it exactly.
 """
 
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, Any
 
 import numpy as np
 import torch
@@ -30,6 +32,8 @@ from decentral.topology.stochastic_matrices import Floats
 @dataclass(slots=True)
 class FedAwareState(ClientState):
     momenta: Tensor  # (n, d) m_i at the server; empty elsewhere
+    base_lr: float  # eta_0
+    shortfall: float = 0.0  # sum of 1 - eta / eta_0 over the job's rounds so far
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,10 +44,20 @@ class FedAware(ServerMethod):
     """Weight of a client's newest change in its direction."""
     project: bool = False
     """Whether the step is the clients' mean change, projected on the shortest mean, and not that mean itself."""
+    scheduled: bool = True
+    """Whether the step follows the schedule of the learning rate, as it does with project; false: the paper's."""
 
     def init(self, x: Tensor, peer: Peer) -> FedAwareState:
         y, momenta = x.clone(), x.new_zeros(peer.nodes if peer.node == SERVER else 0, len(x))
-        return FedAwareState(x, self.local.bind(y, peer.layout), y, momenta)
+        local = self.local.bind(y, peer.layout)
+        return FedAwareState(x, local, y, momenta, local.lr)
+
+    async def step(self, state: Any, peer: Peer) -> Tensor:
+        if peer.round % self.every == 0:
+            state.shortfall = 0.0
+        if state.local.lr < state.base_lr:
+            state.shortfall += 1 - state.local.lr / state.base_lr
+        return await super().step(state, peer)
 
     async def end_job(self, state: FedAwareState, peer: Peer, cohort: Cohort) -> None:  # noqa: ARG002
         changes = await cohort.gather((state.x - state.y,))
@@ -57,6 +71,8 @@ class FedAware(ServerMethod):
             # If the hull contains 0, d consists of rounding errors, which must not become a step.
             length2 = direction.dot(direction).clamp_min(torch.finfo(direction.dtype).eps)
             direction.mul_(direction.dot(cohort.average(changes)[0]) / length2)
+        elif self.scheduled:
+            direction.mul_(1 - state.shortfall / self.every)
         state.x.add_(direction, alpha=-self.server_lr)
 
 
