@@ -125,4 +125,4 @@ def _build_separate_view(vector: Tensor, block: Block, strides: tuple[int, ...])
     size, numbers = vector.element_size(), torch.Size(block.shape).numel()
     start = (vector.storage_offset() + block.start) * size
     storage = vector.untyped_storage()[start : start + numbers * size]
-    return vector.new_empty(0).set_(storage, 0, block.shape, strides)  # type: ignore[call-overload, no-any-return]
+    return vector.new_empty(0).set_(storage, 0, block.shape, strides)
