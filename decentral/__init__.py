@@ -20,6 +20,7 @@ _MODULES = {
         "MissingEnvironmentError",
         "PreemptedError",
     ),
+    "decentral.experiment.recorded_encoding": ("load_encoding",),
     "decentral.interface": ("Algorithm", "Peer", "State"),
     "decentral.wrapping.api": (
         "agree_on_batch_size",

@@ -11,6 +11,7 @@ from decentral.errors import DivergedError as DivergedError
 from decentral.errors import LostNeighborError as LostNeighborError
 from decentral.errors import MissingEnvironmentError as MissingEnvironmentError
 from decentral.errors import PreemptedError as PreemptedError
+from decentral.experiment.recorded_encoding import load_encoding as load_encoding
 from decentral.interface.algorithm import Algorithm as Algorithm
 from decentral.interface.algorithm import State as State
 from decentral.interface.peer import Peer as Peer

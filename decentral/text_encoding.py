@@ -31,7 +31,8 @@ def find_encoding(content: bytes) -> str:
     if b"\0" in content[:4]:  # UTF-16, whose first letters are plain ones
         return "utf-16-le" if content[1:2] == b"\0" else "utf-16-be"
     try:
-        content.decode()
+        if not content.isascii():  # which needs no copy of a large file
+            content.decode()
     except UnicodeDecodeError:
         return LEGACY
     return "utf-8"

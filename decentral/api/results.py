@@ -12,17 +12,20 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
+from numpy.typing import NDArray
 from torch import nn
 
 from decentral.api.graph import Graph
 from decentral.checkpoint.store import METRICS_FILE
 from decentral.cli.console import format_evaluation
 from decentral.cli.speedup import print_captioned
-from decentral.config import Metric
+from decentral.config import Experiment, Metric
 from decentral.errors import ConfigError
 from decentral.experiment.consensus_steps import load_consensus_steps
 from decentral.experiment.matched_export import load_model
 from decentral.experiment.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.recorded_encoding import ENCODING_FILE, RecordedEncoding, load_encoding
 from decentral.experiment.recorded_experiment import restore_experiment
 from decentral.report import tables
 from decentral.report.figures import TITLES, Floats, Series, draw_curves
@@ -34,6 +37,8 @@ from decentral.results.comparison import COMPARISON_FILE
 from decentral.results.reading import read_comparison, read_evaluations
 from decentral.results.summary import describe_metric
 from decentral.topology.drawing.picture import Picture
+from decentral.training.models import build_model
+from decentral.training.scoring import EVALUATION_BATCH
 
 NODE_CURVES = ("node_accuracy", "node_test_loss", "node_metric", "bytes_sent", "batch_sizes", "samples")
 """Curves with one number for each node."""
@@ -119,7 +124,7 @@ class RunResult:
         return None if topology is None else Graph(topology)
 
     def model(self, which: int | str = "average", *, weight_matching: bool = False) -> nn.Module:
-        """Return a trained model, in evaluation mode on the CPU.
+        """Return a trained model, in evaluation mode on the CPU; that of a table takes `encoding.encode(rows)`.
 
         Args:
             which: "average" for the mean of all nodes' models, "best" for the best node's, or a node's number.
@@ -130,19 +135,62 @@ class RunResult:
         """
         chosen = which if isinstance(which, str) else f"node={which}"
         tensors, metadata = load_model(self.folder, None, chosen, weight_matching=weight_matching)
-        module = self._prepared.task.for_node(int(metadata.get("node", 0))).build_module().cpu()
+        module = self._build_module(int(metadata.get("node", 0)))
         module.load_state_dict(tensors)
         module.eval()
         return module
 
     @cached_property
-    def _prepared(self) -> PreparedRun:
-        """The run as it was prepared: its data, initial model and graph."""
-        optimizer = self.settings["optimizer"] | {"schedule": "constant"}  # a schedule's file may have moved
-        experiment = restore_experiment(self.settings | {"optimizer": optimizer})
+    def encoding(self) -> RecordedEncoding:
+        """How the rows of the run's table become the model's inputs, and its outputs classes or numbers.
+
+        Raises:
+            ConfigError: the run was not trained on a table.
+        """
+        return load_encoding(self.folder)
+
+    def predict(self, rows: Any, which: int | str = "average") -> NDArray[Any]:
+        """Return a model's classes for raw rows of a table, or its numbers in the units of the targets.
+
+        Args:
+            rows: the path of a table, a DataFrame, or dicts; see `RecordedEncoding.encode`.
+            which: as in `model`.
+
+        Raises:
+            ConfigError: the run was not trained on a table, or the rows lack one of its inputs.
+
+        Example:
+            >>> run.predict([{"age": 61, "town": "north"}])
+            array(['ill'], dtype=object)
+        """
+        inputs, module = self.encoding.encode(rows), self.model(which)
+        with torch.no_grad():
+            return np.concatenate(
+                [self.encoding.decode(module(part)) for part in torch.split(inputs, EVALUATION_BATCH)]
+            )
+
+    def _build_module(self, node: int) -> nn.Module:
+        """Build a node's module; a recorded encoding gives its sizes, so that the table may be gone or changed."""
+        if not (self.folder / ENCODING_FILE).exists():
+            return self._prepared.task.for_node(node).build_module().cpu()
+        experiment, encoding = self._experiment, self.encoding
+        sections = experiment.model if isinstance(experiment.model, list) else [experiment.model]
+        section, dtype = sections[node * len(sections) // experiment.nodes], getattr(torch, experiment.dtype)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the run gave the same warnings
-            return prepare_main_method(experiment, load_consensus_steps(self.folder))
+            return build_model(section, encoding.sample_shape, encoding.outputs, self.seed, dtype, experiment.folder)
+
+    @cached_property
+    def _experiment(self) -> Experiment:
+        optimizer = self.settings["optimizer"] | {"schedule": "constant"}  # a schedule's file may have moved
+        return restore_experiment(self.settings | {"optimizer": optimizer})
+
+    @cached_property
+    def _prepared(self) -> PreparedRun:
+        """The run as it was prepared: its data, initial model and graph."""
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # the run gave the same warnings
+            return prepare_main_method(self._experiment, load_consensus_steps(self.folder))
 
     def __repr__(self) -> str:
         last = format_evaluation(self.evaluations[-1]) if self.evaluations else "not evaluated yet"

@@ -17,16 +17,18 @@ if TYPE_CHECKING:
 def check(file: File, set_: Overrides = None, json: AsJson = False) -> None:
     """Check an experiment: the file, the data, the graphs, the model and every method."""
     from decentral.config.loading import load_experiment
+    from decentral.data.encoding import ColumnNotice
     from decentral.training.consensus_step import ConsensusSteps
 
     messages: list[str] = []
     steps = ConsensusSteps(log=messages.append)
     loaded = load_experiment(file, set_ or ())
     experiment = loaded.experiment
-    with loaded.document.locate_errors():
+    with loaded.document.locate_errors(), warnings.catch_warnings():
+        warnings.simplefilter("ignore", ColumnNotice)  # part of the result below
         first = _prepare_for_train(experiment, steps)
         prepared = [first, *_prepare_for_speedup(experiment, first, steps)]
-    read_as = prepared[0].task.data.read_as
+    read_as, encoding = first.task.data.read_as, first.task.data.encoding
     labels = [method.label for method in prepared]
     if json:
         print_json(
@@ -36,6 +38,7 @@ def check(file: File, set_: Overrides = None, json: AsJson = False) -> None:
                 "nodes": experiment.nodes,
                 "parameters": prepared[0].task.parameter_count,
                 "targets": read_as and read_as.description,
+                "table": encoding and encoding.summarize(),
                 "methods": labels,
                 "consensus_steps": [found.model_dump(mode="json") for found in steps.known.values()],
             }
@@ -47,7 +50,7 @@ def check(file: File, set_: Overrides = None, json: AsJson = False) -> None:
     )
     for label in labels:
         stdout().print(f"  {label}")
-    for line in messages:
+    for line in [*(encoding.describe() if encoding else ()), *messages]:
         stdout().print(line)
     privacy.print_statements(privacy.predict_statements(prepared, experiment))
 

@@ -19,6 +19,8 @@ from safetensors.torch import load_file
 model = my_module.build()  # the module that was trained
 model.load_state_dict(load_file("model.safetensors"))
 ```
+
+The model of a table comes with its encoding, which `decentral.load_encoding("model.safetensors")` applies to raw rows.
 """
 
 
@@ -43,9 +45,11 @@ def export(
 ) -> None:
     from decentral.experiment.export import write_model
     from decentral.experiment.matched_export import load_model
+    from decentral.experiment.recorded_encoding import describe_encoding
 
     tensors, metadata = load_model(run, from_, model, weight_matching=weight_matching)
-    write_model(output, tensors, metadata)
+    encoding = describe_encoding(run)
+    write_model(output, tensors, {**metadata, **encoding})
     document = {"file": str(output), **metadata, "numbers": sum(tensor.numel() for tensor in tensors.values())}
     if json:
         print_json(document)
@@ -53,4 +57,5 @@ def export(
         which = f"node {metadata['node']}" if "node" in metadata else f"the average of {metadata['nodes']} nodes"
         if "moved_units" in metadata:
             which += f"; weight matching moved {float(metadata['moved_units']):.1%} of the units"
+        which += "; with the encoding of its table" if encoding else ""
         stdout().print(f"{output}: {metadata['experiment']} after round {metadata['round']}, {which}")

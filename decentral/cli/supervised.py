@@ -18,6 +18,7 @@ from decentral.errors import ConfigError, LostNeighborError
 from decentral.experiment.consensus_steps import load_consensus_steps
 from decentral.experiment.main_method import write_missing_comparison
 from decentral.experiment.preparation import prepare_main_method
+from decentral.experiment.recorded_experiment import keep_table_rules
 from decentral.experiment.resume import ResumePoint, select_checkpoint
 from decentral.experiment.run import experiment_digest
 from decentral.launch.admission import admit, check_experiment, check_secret
@@ -70,7 +71,7 @@ def supervise_launched_rank(
     with lock_run_folder(folder), announce_job(job, folder, file, overrides, options, made_secret):
         _run_launched(this, job, node, replace(invocation, more=options), experiment, folder)
         if not (folder / COMPARISON_FILE).exists():
-            prepared = prepare_main_method(experiment, load_consensus_steps(folder))
+            prepared = prepare_main_method(keep_table_rules(experiment, folder), load_consensus_steps(folder))
             write_missing_comparison(folder, experiment, ranks.format_command("train", file, overrides), prepared)
     return folder
 

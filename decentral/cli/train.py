@@ -53,6 +53,7 @@ def train(
     from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
     from decentral.experiment.main_method import run_main_method, write_missing_comparison
     from decentral.experiment.preparation import check_cpu_limits, check_transport_support, prepare_main_method
+    from decentral.experiment.recorded_experiment import keep_table_rules
     from decentral.experiment.resume import build_checkpoint_policy, select_checkpoint, validate_checkpoint
     from decentral.experiment.run import experiment_digest
     from decentral.experiment.unused_settings import warn_unused_settings
@@ -76,6 +77,7 @@ def train(
         if this is None:
             if resume_point is None and (resume_point := resuming.find_begun_run(out, continue_)) is not None:
                 resume = out
+            experiment = keep_table_rules(experiment, resume)
             with ranks.check_before_launch(nproc, experiment, lab):
                 steps = load_consensus_steps(resume, log=print_stderr)
                 prepared = prepare_main_method(experiment, steps)

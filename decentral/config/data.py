@@ -1,10 +1,11 @@
 """The sections `data:`, `partition:` (distribution of samples over nodes), `shift:` and `model:`."""
 
 import re
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import Discriminator, Field, Tag
+from pydantic import Discriminator, Field, PrivateAttr, SerializerFunctionWrapHandler, Tag, model_serializer
 
 from decentral.config.section import (
     DATA_FOLDER,
@@ -17,7 +18,7 @@ from decentral.config.section import (
     get_tag,
 )
 
-TABLE_SUFFIXES = (".csv", ".tsv", ".tab", ".txt", ".data", ".npz", ".parquet")
+TABLE_SUFFIXES = (".csv", ".tsv", ".tab", ".txt", ".data", ".test", ".npz", ".parquet")
 """Suffixes of files with a table or arrays, in any letter case; those of text may have a further `.gz`."""
 
 
@@ -85,15 +86,43 @@ class CIFAR100(Images):
     """fine: 100 classes. coarse: 20 groups of five."""
 
 
-class TableFile(Section):
+class Columns(Section):
+    """Data that may have columns.
+
+    A run that records no key `missing` here was begun before that key, and keeps the rules by which its table was
+    read. It goes on recording none.
+    """
+
+    _is_earlier: bool = PrivateAttr(default=False)
+
+    @property
+    def is_earlier(self) -> bool:
+        """Whether the table is read by the rules of `data.earlier_tables`."""
+        return self._is_earlier
+
+    def follow_record(self, recorded: Mapping[str, Any]) -> Self:
+        """Return a copy with the rules of the run that recorded its section `data` so."""
+        section = self.model_copy()
+        section._is_earlier = "missing" not in recorded
+        return section
+
+    @model_serializer(mode="wrap")
+    def _record(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        return {key: value for key, value in serialize(self).items() if key != "missing" or not self._is_earlier}
+
+
+class TableFile(Columns):
     """A table with a sample in each row, or NumPy arrays."""
 
     name: str
-    """Path of a .csv, .tsv, .txt, .data, .npz or .parquet file, relative to the experiment file."""
+    """Path of a .csv, .tsv, .txt, .data, .test, .npz or .parquet file, relative to the experiment file."""
     label: str | int | None = None
     """Column or array with the targets; by default the one called label, target, class or y."""
     exclude: list[str | int] = Field([])
     """Columns that are no inputs."""
+    missing: Literal["drop", "fill"] | None = None
+    """What becomes of missing values, which are refused by default. drop: their rows are left out. fill: they get the
+    mean of the training rows, or the most frequent text; rows without a target are left out."""
     encoding: str | None = None
     """Encoding of a text that is no Unicode, such as cp1251 or gbk; by default that of Western Europe."""
     size: int | None = Field(None, ge=1, le=4096)
@@ -104,8 +133,8 @@ class TableFile(Section):
     """Share of the rows held out for testing without a test set, stratified by class, the same for every seed."""
 
 
-class DataFolder(Section):
-    """Pictures in a folder for each class, or a data set that Hugging Face's `save_to_disk` wrote."""
+class DataFolder(Columns):
+    """Pictures in a folder for each class, parts of a Parquet table, or what Hugging Face's `save_to_disk` wrote."""
 
     name: str
     """Path of the folder, with a slash, such as ./flowers; relative to the experiment file."""
@@ -115,6 +144,8 @@ class DataFolder(Section):
     """Column with the targets, in data sets that have columns."""
     exclude: list[str | int] = Field([])
     """Columns that are no inputs, in data sets that have columns."""
+    missing: Literal["drop", "fill"] | None = None
+    """What becomes of missing values, as for a table, in data sets that have columns."""
     test_fraction: float = Field(0.2, gt=0, lt=1)
     """Share of the samples held out for testing without a test set, stratified by class, the same for every seed."""
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.lib import format as npy
 
-from decentral.data.data_files import MAX_BYTES, read_up_to, unreadable_error
+from decentral.data.data_files import check_size, read_up_to, unreadable_error
 from decentral.data.table import Array, Table
 from decentral.errors import ConfigError
 
@@ -50,7 +50,7 @@ def read_array_archive(path: Path, label: str | int | None = None) -> ArrayTable
     notes = tuple(name for name in names if name not in used)
     tested = None if test is None else _read_pair(path, *test)
     if tested is not None:  # under the names of the training samples
-        tested = Table(dict(zip(train, tested.columns.values(), strict=True)))
+        tested = Table(dict(zip(train, tested.columns.values(), strict=True)), len(tested))
     return ArrayTables(_read_pair(path, *train, notes), tested, train[1])
 
 
@@ -60,8 +60,7 @@ def _list_arrays(path: Path) -> list[str]:
             members = [member for member in archive.infolist() if member.filename.endswith(".npy")]
     except (zipfile.BadZipFile, OSError) as error:
         raise unreadable_error(path, error) from error
-    if sum(member.file_size for member in members) > MAX_BYTES:
-        raise ConfigError(f"{path}: holds more than {MAX_BYTES >> 30} GiB; all samples are held in memory: use a part")
+    check_size(path, sum(member.file_size for member in members))
     return [member.filename.removesuffix(".npy") for member in members]
 
 
@@ -85,7 +84,7 @@ def _read_pair(path: Path, inputs: str, targets: str, notes: tuple[str, ...] = (
             f"{path}: {inputs} has {len(columns[inputs])} samples and {targets} {len(columns[targets])}; "
             "they must be equally many"
         )
-    return Table(columns, notes=notes)
+    return Table(columns, len(columns[inputs]), notes=notes)
 
 
 def _read_array(path: Path, name: str) -> Array:

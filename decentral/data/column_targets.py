@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.data.table import Array, is_text
+from decentral.data.table import Array, convert_to_text, index_texts, is_text
 from decentral.data.targets import TargetKind, TargetReading, Targets, read_targets
 from decentral.errors import ConfigError
 
@@ -29,7 +29,7 @@ def read_column_targets(
     if is_text(train) or is_text(test):
         if kind == "numbers":
             raise ConfigError("found numbers, but the targets are text; remove targets", ("targets",))
-        return _number_classes(train.astype(str), test.astype(str), None)
+        return _number_classes(convert_to_text(train), convert_to_text(test), None)
     train, test = (part[:, 0] if part.ndim == 2 and part.shape[1] == 1 else part for part in (train, test))
     if names is not None and kind != "numbers":
         return _read_named(train, test, names), names
@@ -46,15 +46,20 @@ def read_column_targets(
 
 def _number_classes(train: Array, test: Array, reading: TargetReading | None) -> tuple[Targets, list[str]]:
     """Replace each distinct value by its number."""
-    values, numbers = np.unique(np.concatenate([train, test]), return_inverse=True)
-    both = torch.from_numpy(numbers.astype(np.int64))
-    description = f"{len(values)} classes"
+    values = np.concatenate([train, test])
+    if is_text(values):  # sorting all rows, as np.unique does, takes seconds for a million
+        names = sorted(set(values.tolist()))
+        numbers = index_texts(values, {name: number for number, name in enumerate(names)})
+    else:
+        distinct, numbers = np.unique(values, return_inverse=True)
+        names = [str(int(value)) for value in distinct]
+    both = torch.from_numpy(numbers.astype(np.int64, copy=False))
+    description = f"{len(names)} classes"
     if reading is None:
         reading = TargetReading(description, is_given=False)
     elif reading.doubt is None:
         reading = replace(reading, description=description)
-    names = [str(int(value) if value.dtype.kind == "f" else value) for value in values]
-    return Targets(both[: len(train)], both[len(train) :], len(values), reading), names
+    return Targets(both[: len(train)], both[len(train) :], len(names), reading), names
 
 
 def _read_named(train: Array, test: Array, names: list[str]) -> Targets:

@@ -59,15 +59,21 @@ def read_whole(path: Path) -> bytes:
         ConfigError: the file cannot be read, is damaged or is too large.
     """
     try:
+        check_size(path, path.stat().st_size)
         with open_unpacked(path) as file:
-            content = read_up_to(file, MAX_BYTES + 1)
+            content = read_up_to(file, MAX_BYTES + 1) if isinstance(file, gzip.GzipFile) else file.read()
     except (OSError, EOFError, zlib.error) as error:
         raise unreadable_error(path, error) from error
-    if len(content) > MAX_BYTES:
+    check_size(path, len(content))
+    return bytes(content)
+
+
+def check_size(path: Path, size_bytes: int) -> None:
+    """Raise ConfigError if a file holds too much for the memory."""
+    if size_bytes > MAX_BYTES:
         raise ConfigError(
             f"{path}: holds more than {MAX_BYTES >> 30} GiB; all samples are held in memory: use a part of them"
         )
-    return bytes(content)
 
 
 def open_unpacked(path: Path) -> IO[bytes]:

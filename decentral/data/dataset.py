@@ -9,6 +9,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from decentral.data.encoding import Encoding
 from decentral.data.outputs import IGNORED, PredictionFormat, get_original_loss
 from decentral.data.stored_samples import Column, StoredColumn
 from decentral.data.streams import SampleStream
@@ -38,6 +39,7 @@ class Data:
         stream: the training samples, if they can only be read in order; the tensors then hold the first ones.
         ignored: class that marks targets to leave out of loss and scores, such as 255 for pixels without a label; by
             default that of torch's losses.
+        encoding: how the rows of a table became these samples; None for other data.
     """
 
     train_inputs: Column
@@ -55,6 +57,16 @@ class Data:
     read_as: TargetReading | None = None
     stream: SampleStream | None = None
     ignored: int = IGNORED
+    encoding: Encoding | None = None
+
+    @property
+    def loss_scale(self) -> float:
+        """Factor that brings a loss to the units of the user's targets, if these are scaled for training."""
+        return 1.0 if self.encoding is None else self.encoding.target_deviation**2
+
+    def unscale(self, targets: Tensor) -> Tensor:
+        """Return targets or predictions in the user's units."""
+        return targets if self.encoding is None else self.encoding.unscale(targets)
 
     @cached_property
     def may_have_ignored(self) -> bool:

@@ -25,7 +25,6 @@ from decentral.data.cifar import CIFAR10, CIFAR100, read_cifar
 from decentral.data.data_files import resolve_path
 from decentral.data.dataset import Data, half_mean_squared_error
 from decentral.data.digits import read_digits, read_mnist_5k
-from decentral.data.file_data import load_folder, load_table_file
 from decentral.data.mnist import read_mnist
 from decentral.data.raw_images import standardize_images
 from decentral.data.targets import TargetKind
@@ -170,6 +169,14 @@ def _pydoc_topics(section: config.PydocTopics, **_: Any) -> Data:
     )
 
 
+def _load_path(section: config.TableFile | config.DataFolder, **options: Any) -> Data:
+    from decentral.data.file_data import load_folder, load_table_file  # only these need pyarrow
+
+    if isinstance(section, config.TableFile):
+        return load_table_file(section, **options)
+    return load_folder(section, **options)
+
+
 def _load_user_data(
     section: config.OwnCode,
     *,
@@ -198,7 +205,7 @@ LOADERS: dict[str, Callable[..., Data]] = {
     "cifar100": _cifar100,
     "quadratics": _quadratics,
     "pydoc-topics": _pydoc_topics,
-    config.TABLE_FILE: load_table_file,
-    config.DATA_FOLDER: load_folder,
+    config.TABLE_FILE: _load_path,
+    config.DATA_FOLDER: _load_path,
     config.OWN_CODE: _load_user_data,
 }

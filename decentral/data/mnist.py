@@ -19,7 +19,6 @@ from torch import Tensor
 from decentral.data.data_files import describe_content, digest_files, list_files
 from decentral.data.idx_files import read_idx
 from decentral.data.raw_images import RawImages, draw_test_samples
-from decentral.data.text_tables import read_text_table
 from decentral.errors import ConfigError, Notice
 
 _IDX_NAME = re.compile(
@@ -197,6 +196,8 @@ def _read_tables(found: _ImageSet) -> list[tuple[Tensor, Tensor]]:
 
 def _read_table(path: Path) -> tuple[Tensor, Tensor | None]:
     """Return images `(N, H, W)`, and labels `(N,)` if there is one column more than pixels of a square."""
+    from decentral.data.text_tables import read_text_table  # only tables need pyarrow
+
     columns = read_text_table(path).columns
     width = len(columns)
     label = next((name for name in columns if name.lower() == "label"), None)

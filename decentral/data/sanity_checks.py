@@ -2,6 +2,7 @@
 
 import warnings
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
@@ -28,12 +29,19 @@ def warn_of_split(data: Data, name: str) -> None:
     train_targets, test_targets = (part[part != data.ignored] for part in (train_targets, test_targets))
     train, test = torch.unique(train_targets), torch.unique(test_targets)
     unseen = ~torch.isin(test_targets, train)
+
+    def name_class(number: Tensor) -> str:
+        return repr(data.encoding.classes[int(number)] if data.encoding and data.encoding.classes else int(number))
+
     if len(train) == 1 < len(train_targets):
-        _warn(f"all training samples of {name} have class {int(train[0])}; shuffle before you split off the test set")
+        _warn(
+            f"all training samples of {name} have class {name_class(train[0])}; shuffle before you split off the "
+            "test set"
+        )
     elif unseen.double().mean() > 0.01:
         _warn(
             f"{int(unseen.sum())} of {len(unseen)} test samples of {name} have a class that no training sample has, "
-            f"such as {int(test_targets[unseen][0])}; shuffle before you split off the test set"
+            f"such as {name_class(test_targets[unseen][0])}; shuffle before you split off the test set"
         )
     elif 2 * len(test) <= len(train) and len(test_targets) >= 5 * len(train):
         _warn(
@@ -46,10 +54,13 @@ def _repeated_share(train: Tensor, test: Tensor) -> float:
     """Estimate the share of test samples that occur once among the training samples, from up to PROBES of them."""
     train, test = train.reshape(len(train), -1), test.reshape(len(test), -1)
     columns = train[:1000].double().var(dim=0, correction=0).topk(min(8, train.shape[1])).indices
-    narrow, found = train[:, columns], 0
+    widest, found = train[:, columns[0]].detach().double().cpu().contiguous().numpy(), 0
     probes = torch.linspace(0, len(test) - 1, min(PROBES, len(test))).long()
     for sample in test[probes]:
-        alike = train[(narrow == sample[columns]).all(dim=1)]
+        rows = torch.from_numpy(np.flatnonzero(widest == float(sample[columns[0]])))
+        for column in columns[1:]:
+            rows = rows[train[rows, column] == sample[column]]
+        alike = train[rows]
         found += int((alike == sample).all(dim=1).sum()) == 1  # more are normal in tables with few categories
     return found / len(probes)
 

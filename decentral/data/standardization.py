@@ -11,19 +11,6 @@ from torch import Tensor
 
 from decentral.data.table import Array
 
-PIXEL_COLUMNS = 64
-"""Tables with so many columns of levels from 0 to 255 are images, whose pixels have one scale."""
-
-
-def standardize_inputs(train: Array, test: Array, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
-    """Standardize inputs by those for training: features `(N, F)` or images `(N, C, H, W)`."""
-    if train.ndim == 4 and train.dtype == np.uint8 and test.dtype == np.uint8:
-        mean, deviation = compute_channel_statistics(torch.from_numpy(train))
-    else:
-        mean, deviation = _compute_statistics(train)
-    first, second = (apply_standardization(torch.from_numpy(part), mean, deviation, dtype) for part in (train, test))
-    return first, second
-
 
 def apply_standardization(inputs: Tensor, mean: Tensor, deviation: Tensor, dtype: torch.dtype) -> Tensor:
     """Compute `(inputs - mean) / deviation`."""
@@ -44,20 +31,14 @@ def compute_channel_statistics(images: Tensor) -> tuple[Tensor, Tensor]:
     return mean.view(-1, 1, 1), deviation.view(-1, 1, 1)
 
 
-def _compute_statistics(inputs: Array) -> tuple[Tensor, Tensor]:
-    """Compute the same for other numbers, per column or per channel; for pixels in columns, for all together."""
-    if inputs.ndim == 2 and not _are_pixels(inputs):
-        mean = inputs.mean(axis=0, dtype=np.float64)
-        deviation = np.sqrt(np.square(inputs - mean).mean(axis=0))
-    else:
-        channels = inputs.reshape(len(inputs), inputs.shape[1] if inputs.ndim > 2 else 1, -1)
-        mean = _mean_per_channel(channels)
-        deviation = np.sqrt(_mean_per_channel(np.square(channels - mean[:, None])))
-        shape = (-1, *[1] * (inputs.ndim - 2))
-        mean, deviation = mean.reshape(shape), deviation.reshape(shape)
-    # A constant column may have a tiny deviation, from rounding.
-    deviation = np.where(deviation <= 1e-12 * np.abs(mean), 1, deviation)
-    return torch.from_numpy(mean), torch.from_numpy(deviation)
+def compute_image_statistics(images: Array) -> tuple[Array, Array]:
+    """Compute the same for images `(N, C, ...)` of any type: `(C,)` float64."""
+    if images.ndim == 4 and images.dtype == np.uint8:
+        means, deviations = compute_channel_statistics(torch.from_numpy(images))
+        return means.flatten().numpy(), deviations.flatten().numpy()
+    channels = images.reshape(len(images), images.shape[1], -1)
+    mean = _mean_per_channel(channels)
+    return mean, to_deviation(_mean_per_channel(np.square(channels - mean[:, None])), mean)
 
 
 def _mean_per_channel(channels: Array) -> Array:
@@ -66,7 +47,18 @@ def _mean_per_channel(channels: Array) -> Array:
     return np.array([fsum(channel) / len(channel) for channel in sums])
 
 
-def _are_pixels(inputs: Array) -> bool:
-    if inputs.shape[1] < PIXEL_COLUMNS or inputs.min() < 0 or not 1 < inputs.max() <= 255:
-        return False
-    return inputs.dtype.kind in "iu" or bool((inputs == np.round(inputs)).all())
+def average_rows(numbers: Array, *, is_alone: bool = False) -> Array:
+    """Compute the means `(k,)` of `numbers: (N, k)` as NumPy does in a matrix with all other inputs, to the bit.
+
+    Args:
+        is_alone: whether there are no others. NumPy then adds a single column in pairs, and else row by row.
+    """
+    if is_alone or numbers.shape[1] > 1:
+        return np.asarray(numbers.mean(axis=0, dtype=np.float64))
+    return np.cumsum(numbers[:, 0], dtype=np.float64)[-1:] / len(numbers)
+
+
+def to_deviation(variance: Array, mean: Array) -> Array:
+    """Return the standard deviation, or 1 for a constant, which may have a tiny one from rounding."""
+    deviation = np.sqrt(variance)
+    return np.where(deviation <= 1e-12 * np.abs(mean), 1, deviation)

@@ -1,267 +1,267 @@
 """Read tables in text files, as spreadsheets, pandas, R and other programs save them.
 
-The separator, the header, and the form of numbers are found from the text: titles above the header, a header that
-begins with `#` or lacks the name of the row names, decimal commas, and separators of thousands.
+Arrow splits every file into cells of text, whatever its size; `text_numbers` then converts each column.
 """
 
+import codecs
 import csv
 import re
 import warnings
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from io import StringIO
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyarrow import csv as arrow_csv
 
+from decentral.data import earlier_tables
+from decentral.data.arrow_tables import limit_memory
 from decentral.data.data_files import read_whole
-from decentral.data.table import Array, Table
+from decentral.data.table import Array, Dialect, Table
+from decentral.data.text_layout import (
+    SAMPLE_ROWS,
+    Layout,
+    Row,
+    find_layout,
+    find_separator,
+    include_sparse_rows,
+    read_lines,
+    split_rows,
+)
+from decentral.data.text_numbers import TextColumn
 from decentral.errors import ConfigError, Notice
 from decentral.text_encoding import LEGACY, find_encoding
-from decentral.text_files import parse_decimal
 
-SEPARATORS = ("\t", ";", "|", ",")
-MISSING = frozenset(("", "na", "n/a", "#n/a", "nan", "null", "none", "nil", "?", "-", "."))
-"""Signs of a missing value among numbers, in lower case; in columns of text only those of `MISSING_TEXT` are."""
-
-MISSING_TEXT = frozenset(("", "na", "n/a", "#n/a", "nan", "null", "?"))
-
-SAMPLE_ROWS = 200
-"""Number of rows from which the form of a table is found."""
-
-LARGE_TEXT = 4_000_000
-"""Characters from which a text is first tried as plain numbers, which takes a tenth of the time and memory."""
-
-_WHOLE = re.compile(r"[+-]?\d{1,18}")
-_GROUPS = {  # numbers with separators of thousands, by their decimal sign
-    ".": re.compile(r"[+-]?\d{1,3}([,'’ \u00a0\u202f]\d{3})+(\.\d*)?"),
-    ",": re.compile(r"[+-]?\d{1,3}([.'’ \u00a0\u202f]\d{3})+(,\d*)?"),
-}
+BLOCK_BYTES = 4 << 20
+"""Bytes that Arrow splits at a time; no row may be longer."""
 
 
-class _Row(NamedTuple):
-    line: int
-    fields: list[str]
+class Expected(NamedTuple):
+    """What the training table tells of a file with further rows, which may be too few to show it."""
+
+    names: Collection[str]  # of the columns; none if it has no header
+    texts: Collection[str]  # names of the columns of text, in which 007 is no number
+    dialect: Dialect | None
 
 
-class _Form(NamedTuple):
-    """The form of a table."""
-
-    separator: str | None  # None for spaces
-    names: list[str] | None  # None without a header
-    width: int
-    first: int  # number of rows above the first sample
-
-
-def read_text_table(path: Path, encoding: str | None = None) -> Table:
+def read_text_table(
+    path: Path, encoding: str | None = None, expected: Expected | None = None, *, is_earlier: bool = False
+) -> Table:
     """Read the table in a text file, gzipped or not.
 
     Args:
         path: the file.
         encoding: encoding of the text; found from it if None.
+        expected: what is known of the file; None for a training table.
+        is_earlier: whether to read it by the rules of `earlier_tables`.
 
     Raises:
         ConfigError: the file cannot be read, is no table, or has a row of another length.
+        MissingEnvironmentError: it does not fit in memory.
     """
-    text = _decode(read_whole(path), path, encoding)
-    declared = re.match(r'"?sep=(.)"?\r?\n', text)  # written for Excel
-    if declared:
-        text = text[declared.end() :]
-    try:
-        return _parse_table(text, declared[1] if declared else None, int(bool(declared)))
-    except (ValueError, csv.Error) as error:
-        raise ConfigError(f"{path}: {error}") from error
-
-
-def _decode(content: bytes, path: Path, encoding: str | None) -> str:
-    found = encoding or find_encoding(content)
-    try:
-        text = content.decode(found)
-    except LookupError as error:
-        raise ConfigError(f"found the encoding {found!r}; required: a name of Python's, such as cp1251") from error
-    except UnicodeDecodeError as error:
-        remedy = "set encoding, such as cp1251 or gbk" if encoding is None else "set another encoding"
-        raise ConfigError(f"{path}: is no text in {found} ({error.reason}); {remedy}") from error
-    if encoding is None and found == LEGACY:
-        text_of = f"{path.name} is no Unicode, and read as text of Western Europe ({found})"
-        warnings.warn(f"{text_of}; if letters are wrong, set encoding, such as cp1251", Notice, stacklevel=2)
-    return text.removeprefix("\ufeff")
-
-
-def _parse_table(text: str, separator: str | None, skipped: int) -> Table:
-    separator = separator or _find_separator(text)
-    form = _find_form(list(islice(_split_rows(text, separator), SAMPLE_ROWS)), separator)
-    matrix = _read_numbers(text, form) if len(text) > LARGE_TEXT else None
-    if matrix is not None:
-        columns, lines = list(matrix.T), []
-    else:
-        rows = [_fit(row, form.width, skipped) for row in islice(_split_rows(text, separator), form.first, None)]
-        columns = _parse_columns(list(zip(*(row.fields for row in rows), strict=True)), separator)
-        lines = [row.line + skipped for row in rows]
-    names = _name_columns(form.names or [str(number) for number in range(form.width)], columns)
-    found = {name: values for name, values in zip(names, columns, strict=True) if name is not None}
-    return Table(
-        found,
-        lambda row: f"line {lines[row]}" if lines else f"row {row + 1}",
-        has_names=form.names is not None,
-    )
-
-
-def _find_separator(text: str) -> str | None:
-    """Return the separator that splits most rows into equally many fields; None for spaces."""
-    shares = {}
-    for mark in SEPARATORS:
-        lengths = [len(row.fields) for row in islice(_split_rows(text, mark), SAMPLE_ROWS)]
-        if not lengths:
-            raise ValueError("is empty; expected a table with a sample in each row")
-        length, count = Counter(lengths).most_common(1)[0]
-        shares[mark] = count / len(lengths) if length > 1 else 0.0
-    best = max(shares, key=lambda mark: shares[mark])
-    return best if shares[best] >= 0.5 else None
-
-
-def _split_rows(text: str, separator: str | None) -> Iterator[_Row]:
-    """Yield the rows that are not empty, with their lines."""
-    lines = StringIO(text, newline="")
-    if separator is None:
-        for number, line in enumerate(lines, start=1):
-            if fields := line.split():
-                quoted = '"' in line  # as R writes text
-                yield _Row(number, next(csv.reader([" ".join(fields)], delimiter=" ")) if quoted else fields)
-        return
-    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True)
-    for fields in reader:
-        stripped = [field.strip() for field in fields]
-        if any(stripped):
-            yield _Row(reader.line_num, stripped)
-
-
-def _find_form(rows: Sequence[_Row], separator: str | None) -> _Form:
-    """Find the header and the first sample among the first rows: titles have fewer fields, or empty ones."""
-    width = Counter(len(row.fields) for row in rows).most_common(1)[0][0]
-    while width > 1 and not any(row.fields[width - 1] for row in rows if len(row.fields) >= width):
-        width -= 1  # each line ends in a separator
-    rows = [row._replace(fields=row.fields[:width]) if not any(row.fields[width:]) else row for row in rows]
-    if width < 2:
-        raise ValueError("has one column; expected a table with a sample in each row, its fields separated by commas")
-    filled = Counter(_count_filled(row) for row in rows if len(row.fields) == width).most_common(1)[0][0]
-    start = next(
-        index
-        for index, row in enumerate(rows)
-        if len(row.fields) == width and _count_filled(row) >= min(filled, max(2, filled - 1))
-    )
-    body = [row.fields for row in rows[start + 1 :] if len(row.fields) == width]
-    if _is_header(rows[start].fields, body):
-        if not body:
-            raise ValueError("has a header, but no rows; expected a sample in each row")
-        return _Form(separator, _clean_header(rows[start].fields), width, start + 1)
-    above = rows[start - 1].fields if start else []
-    if len(above) == width - 1 and not any(map(_is_number, above)):  # R leaves out the name of the row names
-        return _Form(separator, ["", *_clean_header(above)], width, start)
-    return _Form(separator, None, width, start)
-
-
-def _count_filled(row: _Row) -> int:
-    return sum(map(bool, row.fields))
-
-
-def _is_header(first: Sequence[str], body: Sequence[Sequence[str]]) -> bool:
-    """Return whether a row names the columns below it, in which such a text does not occur."""
-    names = [name for name in first if name]
-    if names in ([str(number) for number in range(start, start + len(names))] for start in (0, 1)):
-        return True  # as pandas names columns without names
-    columns = list(zip(*body, strict=True))
-    numeric = [index for index, column in enumerate(columns) if _is_mostly_numeric(column)]
-    if numeric:
-        return any(first[index].lower() not in MISSING and not _is_number(first[index]) for index in numeric)
-    return all(name not in column for name, column in zip(first, columns, strict=False) if name)
-
-
-def _is_mostly_numeric(column: Sequence[str]) -> bool:
-    present = [field for field in column if field.lower() not in MISSING]
-    return bool(present) and sum(map(_is_number, present)) > 0.5 * len(present)
-
-
-def _is_number(field: str) -> bool:
-    field = _remove_unit(field)
-    try:
-        parse_decimal(field)
-    except ValueError:
-        return any(pattern.fullmatch(field) for pattern in _GROUPS.values())
-    return True
-
-
-def _remove_unit(field: str) -> str:
-    """Return a number without a sign of percent or of a currency."""
-    return field.strip("%$€£¥ ").replace("\u2212", "-")
-
-
-def _clean_header(fields: Sequence[str]) -> list[str]:
-    return [fields[0].lstrip("#% "), *fields[1:]]
-
-
-def _fit(row: _Row, width: int, skipped: int) -> _Row:
-    """Return a row of `width` fields; further ones may be empty."""
-    count = len(row.fields)
-    if count < width or any(row.fields[width:]):
-        found = f"{count} of {width} fields" if count < width else f"{count} fields instead of {width}"
-        shown = " ".join(row.fields)[:40]
-        raise ValueError(f"line {row.line + skipped} ({shown!r}) has {found}; correct or remove it")
-    return row._replace(fields=row.fields[:width])
-
-
-def _read_numbers(text: str, form: _Form) -> Array | None:
-    """Read a table of plain numbers, `(N, width)`; None if there is anything else in it."""
-    for dtype in (np.uint8, np.float64):
-        lines = (line for line in StringIO(text, newline="") if line.strip())
+    with limit_memory(path):
         try:
-            matrix = np.loadtxt(
-                islice(lines, form.first, None), dtype, comments=None, delimiter=form.separator, quotechar='"', ndmin=2
-            )
-        except ValueError:
-            continue
-        return matrix if matrix.shape[1] == form.width else None
-    return None
+            return _read_table(path, encoding, expected, is_earlier)
+        except (ValueError, csv.Error) as error:
+            raise ConfigError(f"{path}: {str(error).splitlines()[0][:300]}") from error
 
 
-def _name_columns(names: Sequence[str], columns: Sequence[Array]) -> list[str | None]:
-    """Return a name for each column, or None if it is empty; repeated names get a number, as in pandas."""
-    seen: Counter[str] = Counter()
-    found: list[str | None] = []
-    for name, values in zip(names, columns, strict=True):
-        is_empty = values.dtype.kind == "f" and bool(np.isnan(values).all())
-        found.append(None if is_empty and not name else f"{name}.{seen[name]}" if seen[name] else name)
-        seen[name] += 1
-    return found
+def _read_table(path: Path, encoding: str | None, expected: Expected | None, is_earlier: bool) -> Table:
+    content, encoding = _read_utf8(path, encoding, expected)
+    content, separator = _choose_separator(content, expected)
+    rows = list(islice(split_rows(content, separator), SAMPLE_ROWS))
+    if not rows:
+        raise ValueError("is empty; expected a table with a sample in each row")
+    layout = find_layout(rows, separator, None if expected is None else expected.names)
+    layout = layout if is_earlier else include_sparse_rows(layout, rows)
+    cells, is_regular = _split_cells(content, layout, rows)
+    plain = earlier_tables.parse_large_table(cells, len(content)) if is_earlier and is_regular else None
+    del content
+    names = _name_columns(layout)
+    columns = dict(zip(names, map(TextColumn, _drop_empty_rows(cells[: layout.width])), strict=True))
+    del cells  # the text of each column is freed once it is converted
+    converted, decimal = _convert_columns(columns, path, separator, expected, is_earlier)
+    converted = converted if plain is None else dict(zip(names, plain, strict=True))
+    titles = rows[: layout.first - (layout.names is not None)]
+    return Table(
+        {name: values for name, values in converted.items() if not _is_margin(name, values)},
+        len(converted[names[0]]),
+        _build_line_finder(path, encoding, expected, layout),
+        has_names=layout.names is not None,
+        notes=tuple(f"line {title.line}, a title" for title in titles),
+        dialect=Dialect(encoding, separator, decimal),
+    )
 
 
-def _parse_columns(columns: Sequence[Sequence[str]], separator: str | None) -> list[Array]:
-    """Convert columns to whole numbers, numbers or text; the decimal sign is the same in all of them."""
-    decimal = "." if separator == "," or not any(map(_has_decimal_comma, columns)) else ","
-    return [_parse_column(column, decimal) for column in columns]
-
-
-def _has_decimal_comma(column: Sequence[str]) -> bool:
-    """Return whether a column holds numbers of which some have a comma, unless it separates thousands."""
-    with_comma = [field for field in column if "," in field]
-    return bool(with_comma) and all(map(_is_number, with_comma)) and not all(map(_GROUPS["."].fullmatch, with_comma))
-
-
-def _parse_column(column: Sequence[str], decimal: str) -> Array:
-    if all(map(_WHOLE.fullmatch, column)):
-        return np.array(list(map(int, column)), np.int64)
+def _read_utf8(path: Path, encoding: str | None, expected: Expected | None) -> tuple[bytes, str]:
+    """Return the text of a file in UTF-8, and the encoding that it had."""
+    content = read_whole(path)
+    used = encoding or find_encoding(content)
+    if encoding is None and used == LEGACY and expected and expected.dialect:
+        used = LEGACY if expected.dialect.encoding.lower().startswith("utf") else expected.dialect.encoding
     try:
-        return np.array([_parse_number(field, decimal) for field in column])
-    except ValueError:
-        return np.array(["" if field.lower() in MISSING_TEXT else field for field in column], object)
+        if encoding is not None or used != "utf-8":
+            content = content.decode(used).encode()
+    except LookupError as error:
+        raise ConfigError(f"found the encoding {used!r}; required: a name of Python's, such as cp1251") from error
+    except UnicodeError as error:
+        remedy = "set encoding, such as cp1251 or gbk" if encoding is None else "set another encoding"
+        raise ConfigError(f"{path}: is no text in {used} ({getattr(error, 'reason', error)}); {remedy}") from error
+    if encoding is None and used == LEGACY:
+        text_of = f"{path.name} is no Unicode, and read as text of Western Europe ({used})"
+        warnings.warn(f"{text_of}; if letters are wrong, set encoding, such as cp1251", Notice, stacklevel=2)
+    return content.removeprefix(codecs.BOM_UTF8), used
 
 
-def _parse_number(field: str, decimal: str) -> float:
-    if field.lower() in MISSING:
-        return np.nan
-    field = _remove_unit(field)
-    if _GROUPS[decimal].fullmatch(field):
-        field = re.sub(r"[^\d,+-]" if decimal == "," else r"[^\d.+-]", "", field)
-    return parse_decimal(field)
+def _choose_separator(content: bytes, expected: Expected | None) -> tuple[bytes, str | None]:
+    """Return the text, in which a line that declares the separator for Excel is emptied, and the separator."""
+    if declared := re.match(rb'"?sep=([\x00-\x7f])"?(?=\r?\n)', content):
+        return content[declared.end() :], declared[1].decode()
+    if expected is not None and next(read_lines(content), "").strip().strip('"') in expected.names:
+        return content, "\t"  # one column, whose commas and spaces separate nothing
+    return content, find_separator(content)
+
+
+def _split_cells(content: bytes, layout: Layout, rows: Sequence[Row]) -> tuple[list[Any], bool]:
+    """Return the columns below the header as text, and whether Arrow could split the lines as they are."""
+    lines_above = rows[layout.first - 1].line if layout.first else 0
+    start = sum(len(line.encode()) for line in islice(read_lines(content), lines_above))
+    text = _collapse_spaces(content[start:]) if layout.separator is None else memoryview(content)[start:]
+    separator, has_quotes = layout.separator or " ", b'"' in content
+    width = max(len(rows[layout.first].fields), layout.width)
+    # Arrow takes a quotation mark after a space for part of the text.
+    if not (has_quotes and re.search(rb' "(?<![^ \r\n%b] ")' % re.escape(separator.encode()), text)):
+        with suppress(pa.ArrowInvalid):  # rows of different lengths
+            columns = _split_by_arrow(text, separator, width, has_quotes)
+            last = columns[-1][-1].as_py()
+            if ("\n" in last or "\r" in last) and not bytes(text[-99:]).rstrip().endswith(b'"'):
+                raise csv.Error(f"the quotation mark before {last[:20]!r} is never closed; remove it")
+            if all(pc.all(_is_empty(column)).as_py() for column in columns[layout.width :]):
+                return columns, True
+    return _split_by_arrow(_even_rows(content, layout), ",", layout.width, has_quotes=True), False
+
+
+def _collapse_spaces(text: bytes) -> bytes:
+    """Return a text with one space between its fields, and none around its lines."""
+    text = text.replace(b"\t", b" ").replace(b"\r", b"\n")
+    while b"  " in text:
+        text = text.replace(b"  ", b" ")
+    return text.replace(b" \n", b"\n").replace(b"\n ", b"\n").strip()
+
+
+def _split_by_arrow(text: bytes | memoryview, separator: str, width: int, has_quotes: bool) -> list[Any]:
+    names = [str(number) for number in range(width)]
+    table = arrow_csv.read_csv(
+        pa.BufferReader(text),
+        arrow_csv.ReadOptions(use_threads=False, block_size=BLOCK_BYTES, column_names=names),
+        arrow_csv.ParseOptions(delimiter=separator, newlines_in_values=has_quotes),
+        arrow_csv.ConvertOptions(check_utf8=False, column_types=dict.fromkeys(names, pa.string())),
+    )
+    return list(table.columns)
+
+
+def _even_rows(content: bytes, layout: Layout) -> bytes:
+    """Write the rows of samples again, with commas and equally many fields; further ones may be empty."""
+    text, width = StringIO(), layout.width
+    writer = csv.writer(text)
+    for line, fields in islice(split_rows(content, layout.separator), layout.first, None):
+        if (count := len(fields)) < width or any(fields[width:]):
+            problem = f"{count} of {width} fields" if count < width else f"{count} fields instead of {width}"
+            raise ValueError(f"line {line} ({' '.join(fields)[:40]!r}) has {problem}; correct or remove it")
+        writer.writerow(fields[:width])
+    return text.getvalue().encode()
+
+
+def _is_empty(cells: Any) -> Any:
+    return pc.invert(pc.binary_length(pc.utf8_trim_whitespace(cells)).cast(pa.bool_()))
+
+
+def _drop_empty_rows(columns: Sequence[Any]) -> Sequence[Any]:
+    is_empty = _is_empty(columns[0])
+    for column in columns[1:]:
+        if not pc.any(is_empty).as_py():
+            return columns
+        is_empty = pc.and_(is_empty, _is_empty(column))
+    return [column.filter(pc.invert(is_empty)) for column in columns]
+
+
+def _name_columns(layout: Layout) -> list[str]:
+    """Return a name for each column; repeated names get a number, as in pandas."""
+    repeats: Counter[str] = Counter()
+    names: dict[str, None] = {}
+    for given in layout.names or map(str, range(layout.width)):
+        name = given
+        while name in names:
+            repeats[given] += 1
+            name = f"{given}.{repeats[given]}"
+        names[name] = None
+    return list(names)
+
+
+def _is_margin(name: str, values: Array) -> bool:
+    """Return whether a column has neither a name nor values."""
+    return re.fullmatch(r"(\.\d+)?", name) is not None and values.dtype.kind == "f" and bool(np.isnan(values).all())
+
+
+def _convert_columns(
+    columns: dict[str, TextColumn], path: Path, separator: str | None, expected: Expected | None, is_earlier: bool
+) -> tuple[dict[str, Array], str | None]:
+    """Convert and empty `columns`; return also the decimal sign of the table."""
+    texts = expected.texts if expected else ()
+    numeric = [name for name, column in columns.items() if name not in texts and column.may_be_numbers]
+    known = (
+        expected.dialect.decimal if expected and expected.dialect and expected.dialect.separator == separator else None
+    )
+    if is_earlier:
+        decimal: str | None = known or earlier_tables.find_decimal([columns[name] for name in numeric], separator)
+        decimals = dict.fromkeys(numeric, decimal or ".")
+    else:
+        decimal, decimals = _find_decimals({name: columns[name] for name in numeric}, path, separator, known)
+    converted = {}
+    for name in list(columns):
+        column = columns.pop(name)
+        numbers = column.parse_numbers(decimals[name], groups_zero=is_earlier) if name in decimals else None
+        converted[name] = column.parse_text() if numbers is None else numbers
+    return converted, decimal
+
+
+def _find_decimals(
+    columns: dict[str, TextColumn], path: Path, separator: str | None, known: str | None
+) -> tuple[str | None, dict[str, str]]:
+    """Return the decimal sign of a table and of each column: what its numbers show, else what the others' do."""
+    has_point, has_comma = (any(column.contains(sign) for column in columns.values()) for sign in ".,")
+    if not has_comma and (not has_point or (separator != ";" and known != ",")):
+        return "." if has_point else None, dict.fromkeys(columns, ".")
+    shown = {name: column.find_decimal_signs() for name, column in columns.items()}
+    everywhere = set().union(*shown.values())
+    usual = known or ("," if separator == ";" and has_comma else ".")
+    decimal = min(everywhere) if len(everywhere) == 1 else usual
+    if len(everywhere) != 1 and known is None:
+        for name in (name for name in columns if len(shown[name]) != 1):
+            if (cell := columns[name].find_ambiguous()) and ("," in cell or separator == ";"):
+                number = cell.replace(",", ".") if decimal in cell else re.sub("[.,]", "", cell)
+                reading = f"{path.name}: {cell} in column {name!r} is read as {number}"
+                warnings.warn(f"{reading}; if that is wrong, save it without separators of thousands", Notice, 2)
+                break
+    return decimal, {name: min(shown[name]) if len(shown[name]) == 1 else decimal for name in columns}
+
+
+def _build_line_finder(path: Path, encoding: str, expected: Expected | None, layout: Layout) -> Callable[[int], str]:
+    """Return `describe_row`, which reads the file again as far as it must: only errors need lines."""
+    lines: list[int] = []
+
+    def describe_row(row: int) -> str:
+        if row >= len(lines):
+            content = _choose_separator(_read_utf8(path, encoding, expected)[0], expected)[0]
+            rows = islice(split_rows(content, layout.separator), layout.first, layout.first + 2 * row + SAMPLE_ROWS)
+            with suppress(csv.Error):  # a field that is too long for Python
+                lines[:] = [sample.line for sample in rows]
+        return f"line {lines[row]}" if row < len(lines) else f"row {row + 1}"
+
+    return describe_row

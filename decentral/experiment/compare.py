@@ -17,6 +17,7 @@ from decentral.experiment.data_distribution import compute_data_distribution
 from decentral.experiment.evaluation import EvaluationCallback
 from decentral.experiment.preparation import PreparedRun, prepare_all
 from decentral.experiment.privacy_claims import account_privacy, is_private, keep_ledger
+from decentral.experiment.recorded_encoding import save_encoding
 from decentral.experiment.run import experiment_digest, run_rank, simulate
 from decentral.experiment.simulator_setup import clock_kind
 from decentral.experiment.tuning import Progress, TunedMethods, tune
@@ -206,6 +207,7 @@ def run_and_record(
             write_json(
                 folder / "data.json", compute_data_distribution(prepared.task, experiment).model_dump(mode="json")
             )
+        save_encoding(folder, prepared.task.data.encoding)
         metrics(row)
         recording.progress(prepared.run_name, row)
 

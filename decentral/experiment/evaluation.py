@@ -263,7 +263,7 @@ class Evaluator:
         return Evaluation(
             round=round,
             seconds=max(seconds),
-            loss=finite_or_none(average_losses(losses)),
+            loss=finite_or_none(self._data.loss_scale * average_losses(losses)),
             test_loss=finite_or_none(average_score.loss),
             accuracy=average_score.accuracy if classes else None,
             node_accuracy=of_all(accuracies) if classes else None,

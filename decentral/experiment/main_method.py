@@ -11,6 +11,7 @@ from decentral.config import Experiment
 from decentral.experiment.compare import LogCallback, Recording, Runner, run_and_record, write_comparison
 from decentral.experiment.consensus_steps import load_consensus_steps
 from decentral.experiment.preparation import PreparedRun, check_simulatable, prepare_main_method
+from decentral.experiment.recorded_experiment import keep_table_rules
 from decentral.experiment.resume import ResumePoint, build_checkpoint_policy, restore_run_folder, validate_checkpoint
 from decentral.experiment.run import experiment_digest, run_rank, simulate
 from decentral.experiment.same_inputs import check_all_can_resume
@@ -50,6 +51,7 @@ def run_main_method(
         LostNeighborError: a rank failed.
         PreemptedError: SIGTERM ended the run.
     """
+    recording = replace(recording, experiment=keep_table_rules(recording.experiment, recording.folder))
     experiment, folder, command = recording.experiment, recording.folder, recording.command
     prepared = prepare_main_method(experiment, load_consensus_steps(folder, world, log))
     policy = build_checkpoint_policy(folder, experiment, prepared, "wall", command, origin)

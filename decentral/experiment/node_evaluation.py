@@ -43,7 +43,7 @@ class NodeEvaluator:
         scores = {node: self._score(node, x) for node, x in models.items()}
         own = {}
         for node, found in scores.items():
-            loss = losses[node].item() if node in losses else math.nan
+            loss = self._data.loss_scale * losses[node].item() if node in losses else math.nan
             own[node] = [found.loss, found.accuracy, found.metric, loss, seconds, float(self._driver.bytes_sent[node])]
         # A node with a small model waits for the one with the largest.
         ratio = self._task.parameter_count / max(len(x) for x in models.values())

@@ -14,6 +14,7 @@ from decentral.experiment.compare import compare_simulated, select_simulatable
 from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
 from decentral.experiment.main_method import simulate_main_method
 from decentral.experiment.preparation import check_simulatable, prepare_all, prepare_main_method
+from decentral.experiment.recorded_experiment import keep_table_rules
 from decentral.experiment.resume import ResumePoint, select_checkpoint
 from decentral.experiment.tuning import Progress
 from decentral.experiment.unused_settings import warn_unused_settings
@@ -50,7 +51,7 @@ def simulate_experiment(loaded: LoadedExperiment, output: Output, origin: Resume
         DivergedError: a loss is not finite; the evaluations until then are kept.
         PreemptedError: SIGTERM ended the run.
     """
-    experiment = loaded.experiment
+    experiment = keep_table_rules(loaded.experiment, origin.run_folder if origin else None)
     with configure_torch(experiment), loaded.document.locate_errors():
         resolve_own_device(experiment.device)
         steps = load_consensus_steps(origin.run_folder if origin else None, log=output.log)

@@ -36,6 +36,8 @@ class Score(NamedTuple):
 def score(module: nn.Module, data: Data, metric: Metric | None = None, pass_size: int = MAX_PASS_SIZE) -> Score:
     """Compute mean loss, accuracy, predictions and the user's metric on the test samples, in evaluation mode.
 
+    Loss and metric are in the units of the user's targets, also if these are scaled for training.
+
     Args:
         pass_size: number of samples that the model takes at once.
 
@@ -55,13 +57,13 @@ def score(module: nn.Module, data: Data, metric: Metric | None = None, pass_size
                 predicted.append(scores.argmax(-1).where(~scores.isnan().any(-1), -1))
                 right += int((predicted[-1] == counted).sum())
             if metric is not None:
-                kept.append((scores.cpu(), counted.cpu()))
+                kept.append((data.unscale(scores.cpu()), data.unscale(counted.cpu())))
     if not samples:
         raise ConfigError(f"all test targets are {data.ignored}, which is ignored; some must be classes", ("data",))
     predictions = torch.cat(predicted) if predicted else torch.empty(0, dtype=torch.int64)
     accuracy = math.nan if data.classes is None else right / len(predictions)
     own = math.nan if metric is None else metric.compute(*(torch.cat(parts) for parts in zip(*kept, strict=True)))
-    return Score(total / samples, accuracy, predictions, own)
+    return Score(data.loss_scale * total / samples, accuracy, predictions, own)
 
 
 def _run_test_samples(module: nn.Module, data: Data, pass_size: int) -> Iterator[tuple[Any, Tensor, float]]:
@@ -119,4 +121,4 @@ def check_metric(metric: Metric, module: nn.Module, data: Data, pass_size: int) 
     outputs = module(data.test_inputs[:probes])
     scores = PredictionFormat.of(get_original_loss(data.loss), data.classes).find(outputs, targets[:probes])
     repeated = (next(list_tensors(outputs)) if scores is None else scores)[torch.arange(len(targets)) % probes]
-    metric.call(*select_counted(repeated, targets, data))
+    metric.call(*map(data.unscale, select_counted(repeated, targets, data)))

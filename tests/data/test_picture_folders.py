@@ -9,7 +9,6 @@ import pytest
 import torch
 from PIL import Image
 
-from decentral.data.arrow_tables import read_parquet
 from decentral.data.pictures import Picture, load_pictures
 from decentral.errors import MissingEnvironmentError, Notice
 from tests.data.files import fault, load
@@ -126,14 +125,7 @@ def test_pictures_in_a_parquet_file_are_decoded(tmp_path):
     assert load(tmp_path, "train.parquet").sample_shape == (1, 5, 5)
 
 
-@pytest.mark.parametrize(
-    ("package", "read"),
-    [
-        ("PIL", lambda path: load_pictures([Picture("a picture", path)], 1, None)),
-        ("pyarrow", read_parquet),
-    ],
-)
-def test_a_missing_package_is_named(tmp_path, monkeypatch, package, read):
-    monkeypatch.setitem(sys.modules, package, None)
+def test_a_missing_package_is_named(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "PIL", None)
     with pytest.raises(MissingEnvironmentError, match=r"pip install 'decentral\[data\]'"):
-        read(tmp_path / "file")
+        load_pictures([Picture("a picture", tmp_path / "file")], 1, None)

@@ -55,7 +55,7 @@ def test_the_test_part_has_the_same_share_of_each_class(tmp_path):
 @pytest.mark.parametrize("name", ["label", "Target", "class", "Y"])
 def test_the_usual_names_of_targets_are_taken_and_told(tmp_path, name):
     table = build_table().rename(columns={"kind": name})
-    assert load_table(tmp_path, table, f"table.csv: the targets are {name!r}").classes == 2
+    assert load_table(tmp_path, table, f"table.csv: {name}: the targets, 2 classes (u, v)").classes == 2
 
 
 def test_columns_that_number_the_rows_are_no_inputs(tmp_path):
@@ -67,10 +67,14 @@ def test_columns_that_number_the_rows_are_no_inputs(tmp_path):
         ("", range(ROWS)),
         ("Unnamed: 0", range(ROWS)),
         ("id", numbers),
+        ("patient_id", [f"p{number}" for number in numbers]),
+        ("Nummer", range(1, ROWS + 1)),
+        ("shuffled", numbers.argsort()),
+        ("saved by NumPy", np.arange(ROWS, dtype=float)),
     ):
         numbered = table.copy()
         numbered.insert(0, name, values)
-        notice = f"table.csv: not used: {name or 'the row names'}"
+        notice = f"table.csv: {name or 'the unnamed column'}: not used (it numbers or names the rows)"
         assert load_table(tmp_path, numbered, notice, label="kind").sample_shape == (5,)
 
 
@@ -115,7 +119,7 @@ def test_missing_and_wrong_values_are_named_by_row_and_column(tmp_path):
     table = build_table()
     table.loc[[3, 5], "height"] = np.nan
     text = refuse(tmp_path, table, label="kind")
-    assert "column 'height' has no value in line 5 (2 rows lack it); fill it in" in text
+    assert "column 'height' has no value in line 5 (2 rows lack it); set `missing: drop`" in text
     assert load_table(tmp_path, table, label="kind", exclude=["height"]).sample_shape == (4,)
     table["height"] = [np.inf, *range(1, ROWS)]
     assert "column 'height' has infinity in line 2" in refuse(tmp_path, table, label="kind")
@@ -123,7 +127,7 @@ def test_missing_and_wrong_values_are_named_by_row_and_column(tmp_path):
     assert "column 'height' has 'tall' in line 2, not a number" in refuse(tmp_path, table, label="kind")
     table["height"] = [f"person {number}" for number in range(ROWS)]
     text = refuse(tmp_path, table, label="kind")
-    assert "60 different texts in 60 rows, such as 'person 0', too many for inputs: exclude: [height]" in text
+    assert "60 different texts in 60 rows, such as 'person 0', too many for inputs; set `exclude: [height]`" in text
 
 
 @pytest.mark.parametrize(
@@ -163,7 +167,9 @@ def test_pixels_in_columns_have_one_scale(tmp_path):
 
 def test_an_empty_column_is_not_used(tmp_path):
     table = build_table().assign(**{"Unnamed: 9": np.nan})
-    assert load_table(tmp_path, table, "table.csv: not used: Unnamed: 9", label="kind").sample_shape == (5,)
+    assert load_table(tmp_path, table, "table.csv: Unnamed: 9: not used (it is empty)", label="kind").sample_shape == (
+        5,
+    )
 
 
 def test_parquet_is_read_like_text(tmp_path):
@@ -272,7 +278,7 @@ KINDS = {"label": {"names": ["cat", "dog"], "_type": "ClassLabel"}}
 
 
 def test_saved_data_sets_of_hugging_face_are_read(tmp_path):
-    columns = {"x": [[1.0, number] for number in range(20)], "z": list(range(20)), "label": [0, 1] * 10}
+    columns = {"x": [[1.0, number] for number in range(20)], "z": [3, 7, 4, 4] * 5, "label": [0, 1] * 10}
     save_dataset(tmp_path / "saved", columns, KINDS)
     data = load(tmp_path, "./saved")
     assert (data.sample_shape, data.class_names) == ((3,), ["cat", "dog"])

@@ -91,6 +91,13 @@ def test_a_header_is_told_from_a_sample(tmp_path, content, names):
         ("a;b\n1.234,5;0\n2;0\n", [1234.5, 2]),
         ("a;b\n1.234;0,5\n2.000;1,5\n", [1234, 2000]),
         ("a;b\n1 234,5;0\n2;0\n", [1234.5, 2]),
+        ("a;b\n1,002;0,401\n0,948;0,379\n", [1.002, 0.948]),  # once taken for thousands
+        ("a\tb\n1,002\t0,401\n2,948\t1,379\n", [1.002, 2.948]),
+        ('a,b\n"1,002",0\n"0,948",0\n', [1.002, 0.948]),
+        ("a;b\n0.948;0,5\n1.002;1,5\n", [0.948, 1.002]),
+        ("a;b\n1.234.567;0\n2.000;1\n", [1234567, 2000]),
+        ("a,b\n+1,0\n0x1F,0\n3,0\n", ["+1", "0x1F", "3"]),
+        ('b, a\n0, "u, v"\n1, "w"\n', ["u, v", "w"]),
         ("a,b\n5%,0\n10 %,0\n", [5, 10]),
         ('a,b\n"$1,200",0\n€5,0\n\u22122,0\n', [1200, 5, -2]),
         ("a,b\n1e3,0\n-.5,0\n", [1000, -0.5]),
@@ -104,15 +111,26 @@ def test_numbers_and_text_of_a_column(tmp_path, content, expected):
     np.testing.assert_equal(read(tmp_path, content)["a"], expected)
 
 
-@pytest.mark.parametrize("decimals", [0, 2])
-def test_large_tables_of_numbers_are_read_alike(tmp_path, monkeypatch, decimals):
-    rows = np.random.default_rng(0).integers(256, size=(50, 7)) / 10**decimals
-    np.savetxt(tmp_path / "table.csv", rows, f"%.{decimals}f", ",", header="a,b,c,d,e,f,g", comments="")
-    plain = read_text_table(tmp_path / "table.csv").columns
-    monkeypatch.setattr(text_tables, "LARGE_TEXT", 0)
-    large = read_text_table(tmp_path / "table.csv")
-    assert large.describe_row(0) == "row 1"
-    np.testing.assert_equal(dict(large.columns), dict(plain))
+def test_a_table_of_many_blocks_is_read_alike(tmp_path, monkeypatch):
+    """What only a late row shows decides the type of the whole column."""
+    content = "a;b;c;d;e\n" + "1;2;3;u;1,234\n" * 400 + ';;;;\n5;2,5;x;"v\nw";NA\n'
+    whole = read(tmp_path, content)
+    monkeypatch.setattr(text_tables, "BLOCK_BYTES", 256)
+    np.testing.assert_equal(read(tmp_path, content), whole)
+    np.testing.assert_equal([values[-1] for values in whole.values()], [5, 2.5, "x", "v\nw", np.nan])
+    assert [values[0] for values in whole.values()] == [1, 2, "3", "u", 1.234]
+    assert read_text_table(tmp_path / "table.csv").describe_row(400) == "line 404"
+
+
+def test_numbers_that_can_be_read_in_two_ways_are_reported(tmp_path):
+    with pytest.warns(Notice, match="1,002 in column 'a' is read as 1.002"):
+        assert read(tmp_path, "a;b\n1,002;1\n2,459;2\n")["a"] == [1.002, 2.459]
+    with pytest.warns(Notice, match="1,002 in column 'a' is read as 1002"):
+        assert read(tmp_path, "a\tb\n1,002\t1\n2,459\t2\n")["a"] == [1002, 2459]
+
+
+def test_a_first_sample_with_empty_fields_is_no_title(tmp_path):
+    assert read(tmp_path, "7,,,0\n" + "1,5,3,4\n" * 3)["0"] == [7, 1, 1, 1]
 
 
 @pytest.mark.parametrize(
@@ -123,6 +141,7 @@ def test_large_tables_of_numbers_are_read_alike(tmp_path, monkeypatch, decimals)
         ("a,b\n", "has a header, but no rows"),
         ("a,b\n1,2\n3\n4,5\n", r"line 3 ('3') has 1 of 2 fields"),
         ("sep=,\na,b\n1,2\n3,4,5\n4,5\n", r"line 4 ('3 4 5') has 3 fields instead of 2"),
+        ('a,b\n1,u\n2,v\n3,"u\n4,v\n', "is never closed"),
         (b"\x89PNG\r\n\x1a\n" + bytes(range(256)), "is no text"),
         (gzip.compress(PLAIN.encode(), mtime=0)[:-9], "it is damaged: fetch it again"),
     ],

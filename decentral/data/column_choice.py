@@ -1,0 +1,161 @@
+"""Choose the columns of a table: the targets, the inputs, and those that are not used."""
+
+import re
+import warnings
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from decentral import config
+from decentral.data import earlier_tables
+from decentral.data.table import Array, Table, find_missing, is_text, is_whole, list_names
+from decentral.errors import ConfigError, suggest_name
+
+LABEL_NAMES = ("label", "target", "class", "y")
+ROW_NAMES = (*earlier_tables.ROW_NAMES, "idx", "row", "rownumber", "no", "nr")
+"""Names of columns that name the rows if no value repeats, as do those whose last word is `id`."""
+
+LONG_COUNT = 200
+"""Rows from which a column that counts from any number is taken for their numbers; shorter ones may be years."""
+
+MAX_LISTED = 12
+NUMBERS_ROWS = "it numbers or names the rows"
+
+
+class ColumnChoice(NamedTuple):
+    """What the columns of a table are used for."""
+
+    label: str
+    inputs: list[str]
+    unused: dict[str, str]  # the reason for each other column
+
+
+def choose_columns(
+    train: Table, test: Table | None, label: str | int | None, section: config.TableFile | config.DataFolder
+) -> ColumnChoice:
+    """Choose the targets and inputs of a table.
+
+    Args:
+        train: table with the training samples.
+        test: table with the test samples; None if there is none.
+        label: column with the targets; found by its name if None.
+        section: the experiment's section `data`.
+
+    Raises:
+        ConfigError: a column does not exist, or there is no input.
+    """
+    source = section.name
+    target = _find_label(train, label, source)
+    unused = {_find_column(train, name, source, "exclude"): "excluded" for name in section.exclude}
+    unused.pop(target, None)
+    left = [name for name in train.columns if name != target and name not in unused]
+    if not left:
+        raise ConfigError(f"{source}: found no column beside {target!r}; expected at least one input")
+    readable = [name for name in left if _is_readable(train, name)]
+    useless = {name: reason for name in readable if (reason := _find_no_use(train, test, name, section.is_earlier))}
+    if pictures := [name for name in readable if train.columns[name].ndim > 2]:
+        useless = {name: "pictures are the only input" for name in left if name != pictures[0]}
+    if len(useless) < len(left):
+        unused |= useless
+    elif numbering := [name for name in left if useless[name] == NUMBERS_ROWS]:
+        warnings.warn(
+            f"{source}: {numbering[0]!r} numbers the rows, but is used: there is no other input", stacklevel=2
+        )
+    inputs = [name for name in left if name not in unused]
+    for name in (*inputs, target):
+        if test is not None and name not in test.columns:
+            raise ConfigError(f"the test samples of {source} have no column {name!r}; found {list_columns(test)}")
+    if len(inputs) > 1 and (rising := [name for name in inputs if name in readable and _rises(train.columns[name])]):
+        problem = f"{source}: {list_names(rising)} rises from each row to the next, as numbers of rows do"
+        warnings.warn(f"{problem}; if it measures nothing, add it to `exclude`", stacklevel=2)
+    return ColumnChoice(target, inputs, unused)
+
+
+def _find_label(table: Table, label: str | int | None, source: str) -> str:
+    if label is not None:
+        return _find_column(table, label, source, "label")
+    found = [name for name in table.columns if simplify(name) in LABEL_NAMES] or list(table.class_names)
+    if len(found) == 1:
+        return found[0]
+    columns = list_columns(table)
+    if found:
+        raise ConfigError(f"{source}: {', '.join(found)} may be the targets; set label to one, and exclude the others")
+    if not table.has_names:
+        raise ConfigError(f"{source}: its columns have no names; set label to the number of one: {columns}")
+    raise ConfigError(f"{source}: no column is called {', '.join(LABEL_NAMES)}; set label to one of {columns}")
+
+
+def _find_column(table: Table, wanted: str | int, source: str, key: str) -> str:
+    names = list(table.columns)
+    if str(wanted) in names:
+        return str(wanted)
+    if isinstance(wanted, int) and -len(names) <= wanted < 0:
+        return names[wanted]
+    alike = [name for name in names if simplify(name) == simplify(str(wanted))]
+    if len(alike) == 1:
+        return alike[0]
+    hint = suggest_name(str(wanted), names)
+    hint = hint if hint.endswith("?") else f"; found {list_columns(table)}"
+    raise ConfigError(f"{source}: no column {str(wanted)!r} for {key}{hint}")
+
+
+def simplify(name: str) -> str:
+    """Return a name in lower case without signs between letters."""
+    return re.sub(r"[\W_]", "", name.lower())
+
+
+def list_columns(table: Table) -> str:
+    """List the columns for an error; those without names with their first values."""
+    names = [name if table.has_names else f"{name} ({str(table.columns[name][0])[:20]})" for name in table.columns]
+    return list_names([name for name in names if name], MAX_LISTED)
+
+
+def _is_readable(table: Table, name: str) -> bool:
+    """Return whether models take the type of a column; `column_checks` reports those that they do not."""
+    try:
+        table.columns[name]
+    except ConfigError:
+        return False
+    return True
+
+
+def _find_no_use(train: Table, test: Table | None, name: str, is_earlier: bool) -> str | None:
+    """Return why a column is no input, if so. Numbers of rows would tell the class if these are sorted by it."""
+    values, plain = train.columns[name], simplify(name)
+    if values.ndim > 1:
+        return None
+    if find_missing(values[:1]).all() and find_missing(values).all():
+        return "it is empty"
+    if train.has_names and not plain and name == next(iter(train.columns)):
+        return NUMBERS_ROWS
+    if is_earlier:
+        return NUMBERS_ROWS if train.has_names and earlier_tables.is_row_number(plain, values) else None
+    if not is_text(values) and not (is_whole(values[:MAX_LISTED]) and is_whole(values)):
+        return None
+    if re.fullmatch(r"unnamed0\d?", plain) or _counts_rows([values]):
+        return NUMBERS_ROWS
+    has_more = test is not None and name in test.columns and _is_readable(test, name)
+    if test is not None and has_more and _counts_rows([values, test.columns[name]]):
+        return NUMBERS_ROWS
+    is_id = plain in ROW_NAMES or re.search(r"([\W_](?i:id)|[a-z]I[dD])$", name) is not None
+    if is_id and len(set(values.tolist())) == len(values):
+        return NUMBERS_ROWS
+    return NUMBERS_ROWS if earlier_tables.is_row_number(plain, values) else None
+
+
+def _counts_rows(parts: Sequence[Array]) -> bool:
+    """Return whether the parts of a column together have each of N consecutive whole numbers once, in any order."""
+    if any(is_text(part) or part.ndim > 1 for part in parts):
+        return False
+    values = np.concatenate(parts)
+    first, count = values.min().item(), len(values)
+    if count < 3 or values.max().item() - first != count - 1 or not (first in (0, 1) or count >= LONG_COUNT):
+        return False
+    return bool((np.diff(np.sort(values)) == 1).all())
+
+
+def _rises(values: Array) -> bool:
+    """Return whether a long column has whole numbers that rise throughout, as in a selection of numbered rows."""
+    is_long = values.ndim == 1 and len(values) >= LONG_COUNT // 2 and not is_text(values)
+    return is_long and bool((values[1:] > values[:-1]).all()) and is_whole(values)

@@ -1,0 +1,189 @@
+"""Turn a table into training and test samples, with the encoding that gave them."""
+
+import warnings
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+import torch
+from torch.nn.functional import cross_entropy
+
+from decentral import config
+from decentral.data.column_checks import check_columns, check_test_classes, warn_of_spellings
+from decentral.data.column_choice import ColumnChoice, choose_columns
+from decentral.data.column_targets import read_column_targets
+from decentral.data.dataset import Data, half_mean_squared_error
+from decentral.data.encoding import ColumnEncoding, ColumnNotice, Encoding
+from decentral.data.encoding_fit import fit_inputs, fit_target_scale
+from decentral.data.raw_images import draw_test_samples
+from decentral.data.sanity_checks import warn_of_split
+from decentral.data.table import Array, LazyColumns, Table, find_missing, is_text, is_whole, list_names
+from decentral.data.targets import TargetKind, Targets
+from decentral.errors import ConfigError
+
+Section = config.TableFile | config.DataFolder
+
+
+def build_table_data(
+    train: Table,
+    test: Table | None,
+    label: str | int | None,
+    section: Section,
+    dtype: torch.dtype,
+    kind: TargetKind | None,
+) -> Data:
+    """Build the Data of a table, and report what became of each column.
+
+    Args:
+        test: the test samples; part of the rows is held out if None.
+        label: column with the targets; found by its name if None.
+        kind: the experiment's `targets`.
+
+    Raises:
+        ConfigError: a column is absent or cannot be encoded, or there are too few rows.
+    """
+    choice = choose_columns(train, test, label, section)
+    check_columns(train, test, choice, section, kind)
+    train, test, dropped = _drop_incomplete_rows(train, test, choice, section)
+    names = train.class_names.get(choice.label)
+    targets, classes = read_column_targets(*_get_labels(train, test, choice.label), kind, dtype, names)
+    if test is None:
+        train, test, targets = _hold_out(train, targets, section)
+    elif classes is not None and not section.is_earlier:
+        check_test_classes(targets.train.numpy(), targets.test.numpy(), classes, section.name)
+    encoding = _fit_encoding(train, test, choice, section, targets, classes, dtype, dropped)
+    if (encoding.target_mean, encoding.target_deviation) != (0, 1):
+        first, second = (_scale_targets(table.columns[choice.label], encoding) for table in (train, test))
+        targets = targets._replace(train=first.to(dtype), test=second.to(dtype))
+    data = Data(
+        encoding.encode_table(train),
+        targets.train,
+        encoding.encode_table(test),
+        targets.test,
+        half_mean_squared_error if targets.classes is None else cross_entropy,
+        targets.classes,
+        class_names=classes,
+        read_as=targets.reading,
+        ignored=targets.ignored,
+        encoding=encoding,
+    )
+    _report(data, encoding, choice.label)
+    return data
+
+
+def _drop_incomplete_rows(
+    train: Table, test: Table | None, choice: ColumnChoice, section: Section
+) -> tuple[Table, Table | None, list[str]]:
+    """Leave out the rows that `missing` does not keep; return also a note on them."""
+    if section.missing is None:
+        return train, test, []
+    names = [choice.label] if section.missing == "fill" else [*choice.inputs, choice.label]
+    kept, lacking, count = [], dict[str, int](), 0
+    for table in [train] if test is None else [train, test]:
+        is_dropped = np.zeros(len(table), bool)
+        for name in names:
+            if (missing := find_missing(table.columns[name])).any():
+                is_dropped |= missing
+                lacking[name] = lacking.get(name, 0) + int(missing.sum())
+        if is_dropped.all():
+            rows = "row" if table is train else "test row"
+            raise ConfigError(
+                f"{section.name}: every {rows} lacks one of {list_names(list(lacking))}; exclude columns that lack "
+                "many values, or set `missing: fill` for inputs"
+            )
+        kept.append(table.select(~is_dropped) if is_dropped.any() else table)
+        count += int(is_dropped.sum())
+    columns = list_names([f"{name} ({rows:,})" for name, rows in lacking.items()])
+    notes = [f"left out {count:,} row{'s' * (count > 1)} without a value in {columns}"] if count else []
+    if choice.label in lacking:
+        kept = [_restore_whole_numbers(table, choice.label) for table in kept]
+    return kept[0], None if test is None else kept[1], notes
+
+
+def _restore_whole_numbers(table: Table, name: str) -> Table:
+    """Return a table in which a column is of integers again, if only its missing values needed another type."""
+    if not is_whole(table.columns[name]):
+        return table
+    whole = table.columns[name].astype(np.int64)
+    return replace(table, columns=LazyColumns(table.columns, lambda key: whole if key == name else table.columns[key]))
+
+
+def _get_labels(train: Table, test: Table | None, name: str) -> tuple[Array, Array]:
+    labels = train.columns[name]
+    if test is None:
+        return labels, labels[:0] if is_text(labels) else labels
+    return labels, test.columns[name]
+
+
+def _hold_out(table: Table, targets: Targets, section: Section) -> tuple[Table, Table, Targets]:
+    """Split the rows and their targets into those for training and for testing."""
+    has_class = targets.classes is not None and targets.train.ndim == 1
+    held_out = draw_test_samples(
+        targets.train.numpy() if has_class else np.zeros(len(table), np.int64), section.test_fraction
+    )
+    if not held_out.any() and len(table) > 1 and targets.classes == len(table):
+        raise ConfigError(
+            f"{section.name}: each of its {len(table)} rows has a class of its own; set targets: numbers if they "
+            "are quantities"
+        )
+    if not held_out.any():
+        raise ConfigError(f"{section.name}: found {len(table)} rows, too few to hold out any; add test")
+    mask = torch.from_numpy(held_out)
+    split = targets._replace(train=targets.train[~mask], test=targets.train[mask])
+    return table.select(~held_out), table.select(held_out), split
+
+
+def _fit_encoding(
+    train: Table,
+    test: Table,
+    choice: ColumnChoice,
+    section: Section,
+    targets: Targets,
+    classes: Sequence[str] | None,
+    dtype: torch.dtype,
+    notes: Sequence[str],
+) -> Encoding:
+    inputs = fit_inputs(train, test, choice.inputs, is_earlier=section.is_earlier)
+    if section.size is not None and len(inputs[0].shape) != 3:
+        raise ConfigError(f"{section.name} has no pictures; remove size", (*section.path, "size"))
+    columns = {column.name: column for column in inputs}
+    columns |= {name: ColumnEncoding(name=name, kind="unused", reason=why) for name, why in choice.unused.items()}
+    columns[choice.label] = ColumnEncoding(name=choice.label, kind="targets")
+    labels = train.columns[choice.label]
+    is_named = is_text(labels) or is_text(test.columns[choice.label]) or choice.label in train.class_names
+    numbers = (
+        None if targets.classes is None else list(map(int, classes or range(targets.classes) if not is_named else ()))
+    )
+    is_scaled = targets.classes is None and not section.is_earlier
+    mean, deviation = fit_target_scale(labels) if is_scaled else (0.0, 1.0)
+    rows = f"{len(train):,} rows for training and {len(test):,} for testing"
+    return Encoding(
+        source=section.name,
+        columns=[columns[name] for name in train.columns],
+        classes=list(classes) if classes and is_named else numbers,
+        target_shape=list(targets.train.shape[1:]),
+        target_mean=mean,
+        target_deviation=deviation,
+        dtype="float64" if dtype == torch.float64 else "float32",
+        missing=section.missing,
+        has_names=train.has_names,
+        dialect=train.dialect,
+        size=section.size,
+        is_earlier=section.is_earlier,
+        notes=[rows, *notes, *([f"not used: {list_names(train.notes)}"] if train.notes else [])],
+    )
+
+
+def _scale_targets(labels: Array, encoding: Encoding) -> torch.Tensor:
+    scaled = (labels.astype(np.float64) - encoding.target_mean) / encoding.target_deviation
+    return torch.from_numpy(scaled).reshape(-1, *encoding.target_shape)
+
+
+def _report(data: Data, encoding: Encoding, label: str) -> None:
+    for line in encoding.describe():
+        warnings.warn(line, ColumnNotice, stacklevel=2)
+    warn_of_spellings(data.class_names or (), label, encoding.source)
+    for column in encoding.inputs:
+        # Codes of one letter, such as those of units, often differ in case alone.
+        warn_of_spellings([text for text in column.categories if len(text) > 1], column.name, encoding.source)
+    warn_of_split(data, encoding.source)

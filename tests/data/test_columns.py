@@ -1,0 +1,201 @@
+"""Nothing about a column is guessed in silence, and neither the size nor the format of a file changes the result."""
+
+import warnings
+
+import numpy as np
+import pandas
+import pytest
+import torch
+
+from decentral.data import data_files, text_tables
+from decentral.errors import MissingEnvironmentError
+from tests.data.files import fault, load
+
+ROWS = 200
+RNG = np.random.default_rng(0)
+TABLE = pandas.DataFrame(
+    {
+        "age": RNG.integers(20, 70, ROWS),
+        "x": RNG.normal(size=ROWS),
+        "town": np.resize(["a", "b", "b"], ROWS),
+        "label": np.arange(ROWS) % 2,
+    }
+)
+
+
+def load_table(tmp_path, table, name="table.csv", **options):
+    """Return the data of a table, and all that was said of it."""
+    if name.endswith(".parquet"):
+        table.to_parquet(tmp_path / name)
+    else:
+        table.to_csv(tmp_path / name, index=False, sep="\t" if name.endswith(".tsv") else ",")
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        data = load(tmp_path, {"name": name, **options})
+    return data, "\n".join(str(warning.message) for warning in caught)
+
+
+def replace_cells(table, column, rows, value):
+    cells = table[column].astype(object)
+    cells[rows] = value
+    return table.assign(**{column: cells})
+
+
+def test_a_table_over_4_mb_keeps_its_whole_numbers(tmp_path):
+    """Its labels became numbers to predict and its ids an input, since a second reader made floats of everything."""
+    noise = ",".join(["0.12345678901234567"] * 100)
+    header = ",".join(f"x{number}" for number in range(100))
+    rows = "".join(f"{row + 1},{noise},{row // 1050}\n" for row in range(2100))
+    assert (tmp_path / "large.csv").write_text(f"id,{header},label\n{rows}") > 4_000_000
+    data = load(tmp_path, "large.csv")
+    assert (data.classes, data.sample_shape) == (2, (100,))
+
+
+@pytest.mark.parametrize("missing", ["drop", "fill"])
+def test_all_formats_give_the_same_samples(tmp_path, missing):
+    table = TABLE.assign(row=RNG.permutation(ROWS), x=TABLE.x.where(TABLE.age != 30), town=TABLE.town.shift(1))
+    first, *others = (load_table(tmp_path, table, name, missing=missing)[0] for name in ("t.csv", "t.tsv", "t.parquet"))
+    for data in others:
+        assert all(map(torch.equal, data.tensors, first.tensors))
+        assert data.encoding.columns == first.encoding.columns
+
+
+def test_rows_that_are_numbered_across_two_files_or_without_a_header(tmp_path):
+    table = TABLE.assign(case=RNG.permutation(ROWS))
+    table[150:].to_csv(tmp_path / "test.csv", index=False)
+    assert load_table(tmp_path, table[:150], test="test.csv")[0].sample_shape == (4,)
+    table.to_csv(tmp_path / "bare.csv", index=False, header=False)
+    assert load(tmp_path, {"name": "bare.csv", "label": 3}).sample_shape == (4,)
+
+
+def test_years_are_inputs_and_numbers_with_gaps_are_reported(tmp_path):
+    assert load_table(tmp_path, TABLE[:40].assign(year=range(1980, 2020)))[0].sample_shape == (5,)
+    assert "case rises from each row to the next" in load_table(tmp_path, TABLE.assign(case=3 * np.arange(ROWS)))[1]
+
+
+def test_categories_do_not_make_a_table_an_image(tmp_path):
+    """Their 0/1 inputs counted as pixels, and vanished in one scale with a height."""
+    table = TABLE.drop(columns="x").assign(town=[f"t{n % 40}" for n in range(ROWS)])
+    table = table.assign(job=[f"j{n % 25}" for n in range(ROWS)])
+    for variant in (table, pandas.get_dummies(table, dtype=int)):
+        data, said = load_table(tmp_path, variant)
+        torch.testing.assert_close(data.train_inputs.std(0, correction=0), torch.ones(66).double())
+        assert "pixels" not in said
+
+
+def test_pixels_are_reported_in_one_line(tmp_path):
+    pixels = pandas.DataFrame(RNG.integers(256, size=(20, 784))).add_prefix("p").assign(label=[0, 1] * 10)
+    said = load_table(tmp_path, pixels)[1].splitlines()
+    assert said[1].startswith("table.csv: 784 columns (p0, p1, p2, ..., p783): taken for pixels")
+    assert len(said) == 3
+
+
+def test_many_different_columns_are_reported_in_few_lines(tmp_path):
+    table = pandas.DataFrame({f"q{n}": np.resize([f"a{n}", f"b{n}"], 20) for n in range(50)}).assign(label=[0, 1] * 10)
+    assert "50 columns (q0, q1, q2, ..., q49): categories, 100 inputs in all" in load_table(tmp_path, table)[1]
+
+
+@pytest.mark.parametrize(
+    ("column", "rows"), [("age", [7]), ("age", list(range(7, 90))), ("x", [7]), ("label", [7])], ids=str
+)
+def test_a_word_among_numbers_is_refused_with_its_line(tmp_path, column, rows):
+    """One `unknown` among 50 different ages made 51 categories."""
+    text = fault(load_table, tmp_path, replace_cells(TABLE, column, rows, "unknown"))
+    assert f"column {column!r} has 'unknown' in line 9, not a number" in text
+
+
+def test_a_word_among_the_numbers_of_a_test_file_is_refused(tmp_path):
+    replace_cells(TABLE[:3], "age", [1], "old").to_csv(tmp_path / "test.csv", index=False)
+    assert "has 'old' in line 3 of the test samples" in fault(load_table, tmp_path, TABLE, test="test.csv")
+
+
+@pytest.mark.parametrize("values", [["2", "4", "more"], ["0", "1", "2"] * 33 + ["3+"]])
+def test_a_few_numbers_and_a_word_may_be_categories(tmp_path, values):
+    data = load_table(tmp_path, TABLE.assign(town=np.resize(values, ROWS)))[0]
+    assert data.encoding.columns[2].categories == sorted(set(values))
+
+
+def test_classes_that_are_spelled_in_two_ways(tmp_path):
+    """A test file with `low.` for `low` gave four classes, accuracy 0 and exit code 0."""
+    table = TABLE.assign(label=np.resize(["low", "high"], ROWS))
+    table.assign(label=table.label + ".").to_csv(tmp_path / "table.test", index=False)
+    text = fault(load_table, tmp_path, table, test="table.test")
+    assert "found the classes 'high', 'low' for training and 'high.', 'low.' for testing" in text
+    assert "'label' has 'Low' and 'low'" in load_table(tmp_path, replace_cells(table, "label", [0], "Low"))[1]
+    replace_cells(table, "label", list(range(9)), "low.").to_csv(tmp_path / "table.test", index=False)
+    said = load_table(tmp_path, table, test="table.test")[1]
+    assert "has 'low' and 'low.'" in said
+    assert "that no training sample has, such as 'low.'" in said
+
+
+GAPS = replace_cells(replace_cells(TABLE, "age", [5, 6], None), "town", [9], "?")
+
+
+def test_all_columns_at_fault_are_in_one_message(tmp_path):
+    text = fault(load_table, tmp_path, GAPS.assign(note=[f"note {n}" for n in range(ROWS)]))
+    assert "'age' has no value in line 7 (2 rows lack it); column 'town' has no value in line 11; column 'note'" in text
+    assert text.endswith("set `missing: drop` or `missing: fill`, and set `exclude: [note]`")
+    wide = pandas.concat([GAPS.age.rename(f"a{n}") for n in range(30)], axis=1).assign(label=TABLE.label)
+    assert "a28, a29" in fault(load_table, tmp_path, wide)
+
+
+def test_rows_with_missing_values_are_dropped(tmp_path):
+    data, said = load_table(tmp_path, replace_cells(GAPS, "label", [11], None), missing="drop")
+    assert all(map(torch.equal, data.tensors, load_table(tmp_path, TABLE.drop([5, 6, 9, 11]))[0].tensors))
+    assert "left out 4 rows without a value in age (2), town (1), label (1)" in said
+    assert "every row lacks one of age, x" in fault(
+        load_table, tmp_path, TABLE.assign(age=TABLE.age[:9], x=TABLE.x[9:]), missing="drop"
+    )
+
+
+def test_missing_values_are_filled_from_the_training_rows(tmp_path):
+    replace_cells(TABLE[:4].assign(age=1000), "age", [0], None).to_csv(tmp_path / "test.csv", index=False)
+    data, said = load_table(tmp_path, replace_cells(GAPS, "label", [199], None), missing="fill", test="test.csv")
+    age, _, town, _ = data.encoding.columns
+    assert (age.fill, town.fill) == ([pytest.approx(GAPS.age[:199].mean())], "b")
+    assert (data.classes, len(data.train_inputs), data.test_inputs[0, 0]) == (2, 199, 0)
+    assert torch.equal(data.train_inputs[9, 2:], data.train_inputs[1, 2:])
+    assert "age: numbers, standardized; 3 missing filled with the mean" in said
+
+
+def test_excluded_columns_of_parquet_are_not_converted(tmp_path):
+    """A column of dates was refused with the advice to exclude it, even if it was excluded."""
+    table = TABLE.assign(day=pandas.date_range("2020-01-01", periods=ROWS))
+    assert load_table(tmp_path, table, "t.parquet", exclude=["day"])[0].sample_shape == (4,)
+    assert "'day' has values of type timestamp" in fault(load_table, tmp_path, table, "t.parquet")
+
+
+@pytest.mark.parametrize("name", ["parts.parquet", "parts"])
+def test_a_folder_of_parts_is_one_table(tmp_path, name):
+    (folder := tmp_path / name).mkdir()
+    (folder / "_SUCCESS").touch()
+    for part in range(20):
+        TABLE[10 * part : 10 * part + 10].to_parquet(folder / f"part-{part}.parquet")
+    assert all(map(torch.equal, load(tmp_path, f"./{name}").tensors, load_table(tmp_path, TABLE)[0].tensors))
+    TABLE.drop(columns="x").to_parquet(folder / "part-20.parquet")
+    assert "has the column 'x'; all parts must" in fault(load, tmp_path, f"./{name}")
+
+
+def test_folders_of_parts_give_their_columns_and_splits_are_not_joined(tmp_path):
+    TABLE.to_parquet(tmp_path / "parts", partition_cols=["town", "label"])
+    data = load(tmp_path, "./parts")
+    assert (data.sample_shape, data.encoding.classes) == ((4,), [0, 1])
+    (tmp_path / "splits").mkdir()
+    for split in ("train", "test"):
+        TABLE.to_parquet(tmp_path / "splits" / f"{split}.parquet")
+    assert "name one of the files, such as splits/train.parquet" in fault(load, tmp_path, "./splits")
+
+
+@pytest.mark.parametrize("name", ["t.csv", "t.parquet"])
+def test_the_size_is_checked_before_reading(tmp_path, monkeypatch, name):
+    """A file above the limit was read first, so that memory ran out, with advice on the batch size."""
+    monkeypatch.setattr(data_files, "MAX_BYTES", 100)
+    monkeypatch.setattr(data_files, "open_unpacked", None)
+    monkeypatch.setattr("pyarrow.parquet.ParquetFile.read", None)
+    assert f"{name}: holds more than" in fault(load_table, tmp_path, TABLE, name)
+
+
+def test_a_lack_of_memory_names_the_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(text_tables, "read_whole", lambda _: bytes(1 << 60))
+    with pytest.raises(MissingEnvironmentError, match=r"table\.csv: out of memory while reading it"):
+        load_table(tmp_path, TABLE)
