@@ -43,4 +43,4 @@ def watch_stream(stream: TextIO, pattern: re.Pattern[str], on_value: Callable[[f
         return write(text)
 
     # The stream stays the same object, since handlers of `logging` may hold it already.
-    stream.write = search_and_write  # type: ignore[method-assign, assignment]
+    stream.write = search_and_write  # type: ignore[method-assign]

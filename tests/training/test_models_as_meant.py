@@ -24,6 +24,9 @@ from tests.local_training.methods import SIMULATED, choose_settings
 PASSES: list[tuple[int, bool, bool]] = []
 """Of each forward pass: its samples, whether it has gradients, and whether dropout is on."""
 
+WITH_FURTHER_PASSES = ["mime", "curriculum", "feddf", "diff2"]
+"""One method for each kind of work on many samples; the long test has all methods."""
+
 
 class Watched(nn.Sequential):
     def forward(self, inputs: Tensor) -> Any:
@@ -58,9 +61,12 @@ def large(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("large")
 @pytest.mark.filterwarnings("ignore")
-def test_every_method_trains_with_dropout_and_keeps_to_the_batch_size(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "names", [WITH_FURTHER_PASSES, pytest.param(SIMULATED, marks=pytest.mark.long)], ids=["some", "all"]
+)
+def test_every_method_trains_with_dropout_and_keeps_to_the_batch_size(names: list[str], tmp_path: Path) -> None:
     """A model from `from_pretrained` trained without dropout, and other passes took up to 1024 samples."""
-    for name in SIMULATED:
+    for name in names:
         PASSES.clear()
         ready = prepare(tmp_path, **choose_settings(name))
         assert max(samples for samples, _, _ in PASSES) <= 4, name
