@@ -148,6 +148,8 @@ class PlainRounds(RoundProgress):
         if self.round == 0 and all(parameter.grad is None for parameter in self._model.parameters):
             warnings.warn(NO_GRADIENT, stacklevel=4)
         self._check_kept_gradients()
+        if self._takes_step and self._reducer is not None:
+            self._reducer.finish()  # before the observer waits for other ranks, whose backward pass may wait for this
         skip |= self.observer.before_step()
         self.step_count += 1
         if self._takes_step:
@@ -158,7 +160,6 @@ class PlainRounds(RoundProgress):
 
     def _step(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
         if self._reducer is not None:
-            self._reducer.finish()
             self.waited_s = self._reducer.waited_s
             self._bytes_sent[self._node] += self._step_bytes[min(self.round // self._every, WARM_UP)]
         if self._every > 1:

@@ -3,6 +3,7 @@
 from contextlib import nullcontext
 from typing import Any
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -10,6 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import SGD
 
 import decentral
+from decentral.errors import ConfigError
 
 
 class Branches(nn.Module):
@@ -106,6 +108,27 @@ def check_unused_parameters() -> None:
     assert torch.equal(model.third.weight, third)
 
 
+def check_first_step_with_fewer_gradients() -> None:
+    """One rank waits in its backward pass for the other, which averages only in its step."""
+    model = nn.ModuleList([nn.Linear(2, 1), nn.Linear(2, 1)])
+    _, optimizer = decentral.wrap(model, SGD(model.parameters(), lr=0.1), algorithm="ddp")
+    torch.stack([layer(torch.ones(2)) for layer in model[: 1 + decentral.rank()]]).sum().backward()  # type: ignore[no-untyped-call]
+    optimizer.step()
+    assert is_alike(model)
+
+
+def check_gradients_that_one_rank_reads() -> None:
+    """It waits for the last pass of the other, and cannot add further gradients to their mean."""
+    model = make()
+    model, optimizer = decentral.wrap(model, SGD(model.parameters(), lr=0.1), algorithm="ddp")
+    train(model, optimizer, passes=2, steps=2)
+    model(torch.ones(1, 16)).sum().backward()
+    if decentral.rank() == 0:
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    with pytest.raises(ConfigError, match="only some ranks read") if decentral.rank() == 0 else nullcontext():
+        model(torch.ones(1, 16)).sum().backward()
+
+
 def check_join() -> None:
     model = make(normalized=True)
     model, optimizer = decentral.wrap(model, SGD(model.parameters(), lr=0.1), algorithm="ddp")
@@ -130,6 +153,8 @@ compare_with_ddp()
 compare_uneven_accumulation()
 check_loading()
 check_unused_parameters()
+check_first_step_with_fewer_gradients()
+check_gradients_that_one_rank_reads()
 check_join()
 check_compression()
 print("all equal", flush=True)  # noqa: T201

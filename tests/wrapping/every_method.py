@@ -70,8 +70,15 @@ class Loop:
     wrapped: WrappedModel
 
     @classmethod
-    def start(cls, session: Session, arguments: dict[str, Any], weights: float = 0.0, lr: float = 0.02) -> "Loop":
-        model = nn.Sequential(nn.Linear(12, 4, bias=False))
+    def start(
+        cls,
+        session: Session,
+        arguments: dict[str, Any],
+        weights: float = 0.0,
+        lr: float = 0.02,
+        dtype: torch.dtype | None = None,
+    ) -> "Loop":
+        model = nn.Sequential(nn.Linear(12, 4, bias=False, dtype=dtype))
         nn.init.constant_(model[0].weight, weights)  # type: ignore[arg-type]
         model, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), lr), **arguments)
         return cls(model, optimizer, session.find_wrapped(model))

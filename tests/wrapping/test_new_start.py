@@ -198,6 +198,29 @@ def test_ordinary_edits_are_no_new_start(session: Session, edit: str, period: in
     assert loop.wrapped.rounds.origin == 0
 
 
+def test_a_change_by_hand_is_a_new_start_if_it_is_loaded(session: Session) -> None:
+    loop = Loop.start(session, DILOCO)
+    loop.train(range(4))
+    next(loop.model.parameters()).data.fill_(NEAR_BEST)
+    loop.model.load_state_dict(loop.model.state_dict())
+    assert torch.equal(loop.train(range(7)), Loop.start(session, DILOCO, NEAR_BEST).train(range(7)))
+
+
+def test_parameters_of_16_bits_are_loaded_and_resumed(session: Session) -> None:
+    """The algorithm works on a float32 vector, which no state dict of the model holds."""
+
+    def start(weights: float) -> Loop:
+        return Loop.start(session, DILOCO, weights, dtype=torch.bfloat16)
+
+    loop, resumed = start(-3.0), start(-3.0)
+    loop.train(range(4))
+    load(loop, NEAR_BEST)
+    assert torch.equal(loop.train(range(7)), start(NEAR_BEST).train(range(7)))
+    resumed.wrapped.load_state_dict(loop.wrapped.state_dict())
+    load(resumed, loop.weights)
+    assert torch.equal(resumed.train(range(7)), loop.train(range(7)))
+
+
 def test_a_load_after_every_step_is_a_new_start_only_once(session: Session) -> None:
     loop = Loop.start(session, DILOCO)
     loop.train(range(8), lambda: load(loop, loop.weights.clamp(max=0.001)))
