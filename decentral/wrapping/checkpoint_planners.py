@@ -19,8 +19,8 @@ from zlib import crc32
 
 import torch
 from torch import Tensor
-from torch.distributed.checkpoint import DefaultLoadPlanner, DefaultSavePlanner
 from torch.distributed.checkpoint._async_process_executor import _ProcessBasedAsyncCheckpointExecutor
+from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner, DefaultSavePlanner
 
 from decentral.errors import ConfigError
 from decentral.wrapping.distributed_checkpoint import CHECKPOINTED, KEY, WRITTEN_BY_PLANNER

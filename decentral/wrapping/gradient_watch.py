@@ -14,7 +14,7 @@ class _WatchedGradient(Tensor):
     watch: "GradientWatch"
 
     @classmethod
-    def __torch_function__(cls, function: Any, _: Any, arguments: Any = (), keywords: Any = None) -> Any:  # type: ignore[override]
+    def __torch_function__(cls, function: Any, _: Any, arguments: Any = (), keywords: Any = None) -> Any:
         for argument in tree_leaves((arguments, keywords)):
             if isinstance(argument, cls) and not is_in_backward():
                 argument.watch.report()

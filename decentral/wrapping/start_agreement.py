@@ -30,7 +30,7 @@ def gather_votes(world: World, counts: StepCounts, number: int, step: int, vote:
         LostNeighborError: a rank failed, or did not reach the step in time.
     """
     store, began = world.run_store(number, f"start/{step}"), monotonic()
-    store.append("votes", json.dumps(vote) + "\n")
+    store.append("votes", json.dumps(vote) + "\n")  # type: ignore[attr-defined]
     if store.add("ranks", 1) == world.size:
         store.compare_set("voters", "", "all")
 

@@ -53,6 +53,10 @@ class GlobalUpdateTracking(RescalingMethod):
     mu: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """Factor of the correction; 0 is D-SGD, combine-then-adapt."""
 
+    @property
+    def needs_equal_models(self) -> bool:
+        return True  # the correction would repeat a jump of one model in the following rounds
+
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         return keep_eigenvalues_above(-1 / (1 + 2 * self.mu), graph, "GUT", f"mu {self.mu:g}")
 

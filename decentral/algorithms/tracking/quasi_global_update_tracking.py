@@ -66,6 +66,10 @@ class QuasiGlobalUpdateTracking(RescalingMethod):
                 "their sum must be below 1: lower mu"
             )
 
+    @property
+    def needs_equal_models(self) -> bool:
+        return True  # the correction would repeat a jump of one model in the following rounds
+
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         beta, mu = self.momentum, self.mu
         bound = -(1 + 2 * beta + mu * beta) / (1 + 2 * mu - mu * beta)
