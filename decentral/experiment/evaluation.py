@@ -9,13 +9,13 @@ from typing import TypeVar
 import torch
 from torch import Tensor, nn
 
+from decentral.double_precision import squared_norm
 from decentral.drivers.driver import Driver
 from decentral.experiment.diagnostics import (
     build_consensus_bound,
     compute_gradient,
     draw_fixed_sample,
     gradient_diversity,
-    squared_norm,
     summarize_accuracies,
 )
 from decentral.experiment.local_training.weight_matching import build_matching, is_matched
@@ -198,7 +198,7 @@ class Evaluator:
         own = score(module, self._data, metric if test_inputs is None else None, size)
         disagreement = torch.nan
         if self._predictions and average_score is not None:
-            disagreement = (own.predictions != average_score.predictions).double().mean().item()
+            disagreement = (own.predictions != average_score.predictions).cpu().double().mean().item()
         if test_inputs is not None:
             own = score(module, replace(self._data, test_inputs=test_inputs.to(self._task.device)), metric, size)
         training_loss = read_loss(loss) if loss is not None else torch.nan
@@ -295,7 +295,7 @@ class Evaluator:
         optimum = self._data.optimum
         if optimum is None or optimum.shape != average.shape:
             return None
-        return finite_or_none(float((self._task.deploy(average) - optimum).double().norm()))
+        return finite_or_none(squared_norm(self._task.deploy(average) - optimum) ** 0.5)
 
 
 def to_control_statistics(notes: Mapping[str, float]) -> ControlStatistics:

@@ -66,7 +66,7 @@ class NodeEvaluator:
 
     def _measure_disagreement(self, scores: Mapping[int, Score]) -> float:
         """Return the share of test predictions that are not the most frequent one for their sample."""
-        rows = self._driver.gather({node: found.predictions.double().tolist() for node, found in scores.items()})
+        rows = self._driver.gather({node: found.predictions.cpu().double().tolist() for node, found in scores.items()})
         predictions = torch.tensor(rows)
         return (predictions != predictions.mode(0).values).double().mean().item()
 

@@ -40,6 +40,7 @@ from decentral.algorithms.tokens.token import Token
 from decentral.algorithms.tokens.token_backups import BackupRecords, TokenBackup
 from decentral.algorithms.tokens.token_round import TokenRound, TokenState, build_message_kinds
 from decentral.config.options import Internal
+from decentral.double_precision import find_widest_dtype
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Payload, Peer, weighted_sum
@@ -221,7 +222,9 @@ class TokenMethod(Algorithm):
         return self.tokens * self.visits if self.model_walks else nodes
 
     def weighted_model(self, state: TokenState, peer: Peer) -> tuple[Tensor, float] | None:  # noqa: ARG002
-        total = torch.zeros_like(state.x, dtype=torch.float64)  # in which a sum of equal models is exact
+        total = torch.zeros_like(
+            state.x, dtype=find_widest_dtype(state.x.device)
+        )  # in which a sum of equal models is exact
         for token in state.held.values():
             total.add_(token.x)
         return total, float(len(state.held))
