@@ -54,8 +54,9 @@ PACKAGES = {
 }
 """Names for pip by those of the modules."""
 USE_LAUNCHERS_MPI = (
-    "set MPI4PY_LIBMPI to the launcher's libmpi.so.12 or libmpi.so.40, or if it has neither, build mpi4py with MPICC "
-    "set to its mpicc (`pip install --force-reinstall --no-cache-dir --no-binary mpi4py mpi4py`)"
+    "set MPI4PY_LIBMPI to the launcher's libmpi.so.12 or libmpi.so.40; Debian's libmpich.so.12 needs a link named "
+    "libmpi.so.12 in a folder of LD_LIBRARY_PATH; for other MPIs, build mpi4py with MPICC set to their mpicc "
+    "(`pip install --force-reinstall --no-cache-dir --no-binary mpi4py mpi4py`)"
 )
 """What to do if mpi4py has loaded no MPI library, or another one than the launcher's."""
 
