@@ -1,6 +1,6 @@
 # One of eight nodes is ten times slower, in virtual time: a method that does not wait against centralized training.
-#   decentral speedup slow_node --simulated --tune
-# Each node has a connection of 1 Gbit/s, which the hub of `async-sgd` shares among all others.
+#   decentral speedup slow_node --simulated
+# Each node has a connection of 1 Gbit/s, which the hub of `fedbuff` shares among all others.
 nodes: 8
 rounds: 60
 duration_s: 8                                 # of the methods that do not wait
@@ -12,7 +12,7 @@ target: 0.91                                  # accuracy that every node's own m
 diagnostics: []
 data: mnist-5k
 model: {name: mlp, hidden: [1024, 256]}
-optimizer: {lr: 0.1}
+optimizer: {lr: 0.2}
 tune: {lr: [0.025, 0.05, 0.1, 0.2, 0.4, 0.8]}
 clock:
   gradient_s: 0.02
@@ -23,6 +23,6 @@ clock:
 algorithm: ad-psgd
 topology: ring
 baselines:
-  - {algorithm: async-sgd, topology: star}
-  - {algorithm: {name: allreduce, compression: bf16}, optimizer: {momentum: 0.9}}
-  - {algorithm: {name: fedavg, compression: bf16, every: 4}, optimizer: {momentum: 0.9}}
+  - {algorithm: {name: fedbuff, every: 16, buffer: 3}, topology: star}
+  - {algorithm: {name: allreduce, compression: bf16}, optimizer: {lr: 0.1, momentum: 0.9}}
+  - {algorithm: {name: fedavg, compression: bf16, every: 4}, optimizer: {lr: 0.1, momentum: 0.9}}
