@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from decentral.experiment.export import load_run_models, select_model
 from decentral.launch.world import World
+from decentral.nn import DynamicPruning, SparseTraining
 from decentral.registry import class_of
 from decentral.training.objective import flat_parameters
 from decentral.wrapping.session import Session
@@ -120,6 +121,19 @@ def test_loaded_moments_stay_with_their_weights(session: Session, when: str, was
     torch.testing.assert_close(train(model, optimizer, 2), train(plain, plain_optimizer, 2))
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_sparse_and_narrow_parameters_keep_their_strides(session: Session, dtype: torch.dtype) -> None:  # noqa: F811
+    model = build_model(permuted=True).to(dtype)  # whose forward pass checks them
+    _, optimizer = session.wrap(model, build_adam(model), algorithm="gradient-tracking")
+    sparse = SparseTraining(model, optimizer, DynamicPruning(0.5))
+    for _ in range(3):
+        with sparse.training():
+            model(IMAGES.to(dtype)).square().mean().backward()
+        optimizer.step()
+    with session.find_wrapped(model).use_average(patience_s=30), sparse.deployed():
+        assert model(IMAGES.to(dtype)).isfinite().all()
+
+
 def test_changes_by_the_user_reach_the_vector(session: Session) -> None:  # noqa: F811
     """A permuted parameter is a copy, over which the vector must not be written: within a round, or after the last."""
 
@@ -145,10 +159,10 @@ def build_chain(permuted: bool) -> nn.Module:
 
 
 EXPERIMENTS = {name: keys for name, keys in VARIATIONS.items() if "model" not in keys and name != "nadam"} | {
-    name: keys for name, keys in cases.CASES.items() if "data" not in keys and "ghost" not in name
+    name: keys for name, keys in cases.CASES.items() if "data" not in keys and "ghost" not in name and "svd" not in name
 }
-"""Without those that have a model or data of their own or need batch normalization, and NAdam, whose state torch does
-not restore in float64."""
+"""Without those that have a model or data of their own or need batch normalization; NAdam, whose state torch does
+not restore in float64; and FRUGAL by SVD, in which rounding chooses the singular vectors of a gradient of low rank."""
 
 
 @pytest.mark.parametrize("name", mark_long_except(EXPERIMENTS, ("together-dpf",)))
