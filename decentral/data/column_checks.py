@@ -1,6 +1,7 @@
 """Check the values of a table's inputs and targets, and report all columns that are at fault together."""
 
 import re
+import unicodedata
 import warnings
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -13,6 +14,7 @@ from decentral.data.column_choice import ColumnChoice
 from decentral.data.table import MISSING, Array, Table, convert_to_text, find_missing, is_text, list_names
 from decentral.data.text_numbers import PROBES, is_number
 from decentral.errors import ConfigError
+from decentral.text_encoding import remove_invisible
 
 MAX_CATEGORIES = 64
 """Largest number of texts that become one input each."""
@@ -144,7 +146,7 @@ def check_test_classes(train: Array, test: Array, names: Sequence[str], source: 
 
 
 def warn_of_spellings(texts: Iterable[str], column: str, source: str) -> None:
-    """Warn of classes or categories that differ only in case, in spaces, or in a period at the end."""
+    """Warn of classes or categories that differ only in case, spaces, the form of letters, or a last period."""
     spellings = defaultdict(list)
     for text in texts:
         spellings[simplify_text(text)].append(text)
@@ -155,4 +157,4 @@ def warn_of_spellings(texts: Iterable[str], column: str, source: str) -> None:
 
 def simplify_text(text: str) -> str:
     """Return what the spellings of a class or category have in common."""
-    return " ".join(text.casefold().split()).rstrip(". ")
+    return " ".join(remove_invisible(unicodedata.normalize("NFKC", text)).casefold().split()).rstrip(". ")

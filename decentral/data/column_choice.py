@@ -131,7 +131,11 @@ def _find_no_use(train: Table, test: Table | None, name: str, is_earlier: bool) 
         return NUMBERS_ROWS
     if is_earlier:
         return NUMBERS_ROWS if train.has_names and earlier_tables.is_row_number(plain, values) else None
-    if not is_text(values) and not (is_whole(values[:MAX_LISTED]) and is_whole(values)):
+    if not is_text(values) and not is_whole(np.nan_to_num(values[:LONG_COUNT])):
+        return None
+    if (missing := find_missing(values)).any():  # as in a last row of sums
+        values = values[~missing]
+    if not is_text(values) and not is_whole(values):
         return None
     if re.fullmatch(r"unnamed0\d?", plain) or _counts_rows([values]):
         return NUMBERS_ROWS
@@ -139,7 +143,7 @@ def _find_no_use(train: Table, test: Table | None, name: str, is_earlier: bool) 
     if test is not None and has_more and _counts_rows([values, test.columns[name]]):
         return NUMBERS_ROWS
     is_id = plain in ROW_NAMES or re.search(r"([\W_](?i:id)|[a-z]I[dD])$", name) is not None
-    if is_id and len(set(values.tolist())) == len(values):
+    if is_id and len(set(values.tolist())) == len(values) > 1:
         return NUMBERS_ROWS
     return NUMBERS_ROWS if earlier_tables.is_row_number(plain, values) else None
 

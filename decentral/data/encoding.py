@@ -15,7 +15,7 @@ from decentral.data.standardization import apply_standardization
 from decentral.data.table import Array, Dialect, Table, convert_to_text, index_texts, list_names
 from decentral.errors import ConfigError, Notice
 
-BLOCK_NUMBERS = 1 << 20
+BLOCK_NUMBERS = 1 << 16
 """Numbers that are standardized at a time, in float64."""
 
 MAX_LINES, MAX_NAMES = 12, 10

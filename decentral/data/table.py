@@ -73,7 +73,7 @@ class Table:
     def select(self, mask: NDArray[np.bool_]) -> "Table":
         """Return a view of the rows in which `mask: (N,)` is true; a column is copied when it is looked up."""
         rows = np.flatnonzero(mask)
-        columns = LazyColumns(self.columns, lambda name: self.columns[name][rows])
+        columns = LazyColumns(self.columns, lambda name: self.columns[name].take(rows, axis=0))
         return replace(self, columns=columns, rows=len(rows), describe_row=lambda row: self.describe_row(rows[row]))
 
 

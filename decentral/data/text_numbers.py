@@ -27,6 +27,7 @@ GROUPED = {sign: rf"[+-]?\d{{1,3}}({others}\d{{3}})+([{sign}]\d*)?" for sign, ot
 
 _SIGNS = " \t\n\r.,+'%$xX"
 _WHOLE = re.compile(r"\s*[+-]?\d+\s*")
+_PLAIN = re.compile(r"-?\d+(\.\d+)?([eE][+-]?\d+)?")
 _AMBIGUOUS = r"^-?[1-9]\d{0,2}[.,]\d{3}$"
 
 
@@ -121,6 +122,28 @@ class TextColumn:
         distinct, indices = split_distinct(self.cells)
         texts = ["" if cell.lower() in MISSING_TEXT else cell for cell in map(str.strip, distinct)]
         return np.array(texts, object)[indices]
+
+
+class FloatColumn(TextColumn):
+    """Cells that `are_plain_floats`, which Arrow has converted while splitting them; empty ones are null."""
+
+    may_be_numbers = True
+
+    def contains(self, signs: str) -> bool:
+        return "." in signs
+
+    def find_decimal_signs(self) -> set[str]:
+        return {"."}
+
+    def parse_numbers(self, decimal: str, *, groups_zero: bool = False) -> Array:  # noqa: ARG002
+        return cast_to_numpy(self.cells.fill_null(np.nan) if self.cells.null_count else self.cells, np.float64)
+
+
+def are_plain_floats(cells: Iterable[str]) -> bool:
+    """Return whether the first cells of a column are numbers without other signs, and show a decimal point."""
+    present = [cell for cell in cells if cell]
+    has_point = any("." in cell and not re.match(_AMBIGUOUS, cell) for cell in present)
+    return has_point and all(map(_PLAIN.fullmatch, present))
 
 
 def _parse_floats(cells: Any) -> Array | None:

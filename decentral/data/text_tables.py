@@ -1,6 +1,6 @@
 """Read tables in text files, as spreadsheets, pandas, R and other programs save them.
 
-Arrow splits every file into cells of text, whatever its size; `text_numbers` then converts each column.
+Whatever its size, `text_layout` finds the header of a file, `text_cells` splits it, and `text_numbers` converts it.
 """
 
 import codecs
@@ -10,20 +10,18 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from io import StringIO
 from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
-from pyarrow import csv as arrow_csv
 
 from decentral.data import earlier_tables
 from decentral.data.arrow_tables import limit_memory
 from decentral.data.data_files import read_whole
 from decentral.data.table import Array, Dialect, Table
+from decentral.data.text_cells import drop_empty_rows, split_cells
 from decentral.data.text_layout import (
     SAMPLE_ROWS,
     Layout,
@@ -34,12 +32,9 @@ from decentral.data.text_layout import (
     read_lines,
     split_rows,
 )
-from decentral.data.text_numbers import TextColumn
+from decentral.data.text_numbers import FloatColumn, TextColumn, are_plain_floats
 from decentral.errors import ConfigError, Notice
 from decentral.text_encoding import LEGACY, find_encoding
-
-BLOCK_BYTES = 4 << 20
-"""Bytes that Arrow splits at a time; no row may be longer."""
 
 
 class Expected(NamedTuple):
@@ -80,11 +75,12 @@ def _read_table(path: Path, encoding: str | None, expected: Expected | None, is_
         raise ValueError("is empty; expected a table with a sample in each row")
     layout = find_layout(rows, separator, None if expected is None else expected.names)
     layout = layout if is_earlier else include_sparse_rows(layout, rows)
-    cells, is_regular = _split_cells(content, layout, rows)
+    names = _name_columns(layout)
+    floats = [] if is_earlier else _find_floats(rows[layout.first :], names, expected)
+    cells, is_regular = split_cells(content, layout, rows, floats)
     plain = earlier_tables.parse_large_table(cells, len(content)) if is_earlier and is_regular else None
     del content
-    names = _name_columns(layout)
-    columns = dict(zip(names, map(TextColumn, _drop_empty_rows(cells[: layout.width])), strict=True))
+    columns = dict(zip(names, map(_wrap_cells, drop_empty_rows(cells[: layout.width])), strict=True))
     del cells  # the text of each column is freed once it is converted
     converted, decimal = _convert_columns(columns, path, separator, expected, is_earlier)
     converted = converted if plain is None else dict(zip(names, plain, strict=True))
@@ -128,67 +124,15 @@ def _choose_separator(content: bytes, expected: Expected | None) -> tuple[bytes,
     return content, find_separator(content)
 
 
-def _split_cells(content: bytes, layout: Layout, rows: Sequence[Row]) -> tuple[list[Any], bool]:
-    """Return the columns below the header as text, and whether Arrow could split the lines as they are."""
-    lines_above = rows[layout.first - 1].line if layout.first else 0
-    start = sum(len(line.encode()) for line in islice(read_lines(content), lines_above))
-    text = _collapse_spaces(content[start:]) if layout.separator is None else memoryview(content)[start:]
-    separator, has_quotes = layout.separator or " ", b'"' in content
-    width = max(len(rows[layout.first].fields), layout.width)
-    # Arrow takes a quotation mark after a space for part of the text.
-    if not (has_quotes and re.search(rb' "(?<![^ \r\n%b] ")' % re.escape(separator.encode()), text)):
-        with suppress(pa.ArrowInvalid):  # rows of different lengths
-            columns = _split_by_arrow(text, separator, width, has_quotes)
-            last = columns[-1][-1].as_py()
-            if ("\n" in last or "\r" in last) and not bytes(text[-99:]).rstrip().endswith(b'"'):
-                raise csv.Error(f"the quotation mark before {last[:20]!r} is never closed; remove it")
-            if all(pc.all(_is_empty(column)).as_py() for column in columns[layout.width :]):
-                return columns, True
-    return _split_by_arrow(_even_rows(content, layout), ",", layout.width, has_quotes=True), False
+def _find_floats(samples: Sequence[Row], names: Sequence[str], expected: Expected | None) -> list[int]:
+    """Return the columns that Arrow may try to convert at once, which saves time and memory."""
+    columns = zip(names, zip(*(row.fields for row in samples), strict=False), strict=False)
+    texts = expected.texts if expected else ()
+    return [index for index, (name, cells) in enumerate(columns) if name not in texts and are_plain_floats(cells)]
 
 
-def _collapse_spaces(text: bytes) -> bytes:
-    """Return a text with one space between its fields, and none around its lines."""
-    text = text.replace(b"\t", b" ").replace(b"\r", b"\n")
-    while b"  " in text:
-        text = text.replace(b"  ", b" ")
-    return text.replace(b" \n", b"\n").replace(b"\n ", b"\n").strip()
-
-
-def _split_by_arrow(text: bytes | memoryview, separator: str, width: int, has_quotes: bool) -> list[Any]:
-    names = [str(number) for number in range(width)]
-    table = arrow_csv.read_csv(
-        pa.BufferReader(text),
-        arrow_csv.ReadOptions(use_threads=False, block_size=BLOCK_BYTES, column_names=names),
-        arrow_csv.ParseOptions(delimiter=separator, newlines_in_values=has_quotes),
-        arrow_csv.ConvertOptions(check_utf8=False, column_types=dict.fromkeys(names, pa.string())),
-    )
-    return list(table.columns)
-
-
-def _even_rows(content: bytes, layout: Layout) -> bytes:
-    """Write the rows of samples again, with commas and equally many fields; further ones may be empty."""
-    text, width = StringIO(), layout.width
-    writer = csv.writer(text)
-    for line, fields in islice(split_rows(content, layout.separator), layout.first, None):
-        if (count := len(fields)) < width or any(fields[width:]):
-            problem = f"{count} of {width} fields" if count < width else f"{count} fields instead of {width}"
-            raise ValueError(f"line {line} ({' '.join(fields)[:40]!r}) has {problem}; correct or remove it")
-        writer.writerow(fields[:width])
-    return text.getvalue().encode()
-
-
-def _is_empty(cells: Any) -> Any:
-    return pc.invert(pc.binary_length(pc.utf8_trim_whitespace(cells)).cast(pa.bool_()))
-
-
-def _drop_empty_rows(columns: Sequence[Any]) -> Sequence[Any]:
-    is_empty = _is_empty(columns[0])
-    for column in columns[1:]:
-        if not pc.any(is_empty).as_py():
-            return columns
-        is_empty = pc.and_(is_empty, _is_empty(column))
-    return [column.filter(pc.invert(is_empty)) for column in columns]
+def _wrap_cells(cells: Any) -> TextColumn:
+    return TextColumn(cells) if cells.type == pa.string() else FloatColumn(cells)
 
 
 def _name_columns(layout: Layout) -> list[str]:

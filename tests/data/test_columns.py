@@ -68,6 +68,11 @@ def test_rows_that_are_numbered_across_two_files_or_without_a_header(tmp_path):
     assert load(tmp_path, {"name": "bare.csv", "label": 3}).sample_shape == (4,)
 
 
+def test_a_row_without_its_number_does_not_make_the_others_an_input(tmp_path):
+    table = TABLE.assign(case=[*range(1, ROWS), None])
+    assert load_table(tmp_path, table, missing="fill")[0].sample_shape == (4,)
+
+
 def test_years_are_inputs_and_numbers_with_gaps_are_reported(tmp_path):
     assert load_table(tmp_path, TABLE[:40].assign(year=range(1980, 2020)))[0].sample_shape == (5,)
     assert "case rises from each row to the next" in load_table(tmp_path, TABLE.assign(case=3 * np.arange(ROWS)))[1]
@@ -122,6 +127,7 @@ def test_classes_that_are_spelled_in_two_ways(tmp_path):
     text = fault(load_table, tmp_path, table, test="table.test")
     assert "found the classes 'high', 'low' for training and 'high.', 'low.' for testing" in text
     assert "'label' has 'Low' and 'low'" in load_table(tmp_path, replace_cells(table, "label", [0], "Low"))[1]
+    assert "spell them alike" in load_table(tmp_path, replace_cells(table, "label", [0], "ｌｏｗ"))[1]
     replace_cells(table, "label", list(range(9)), "low.").to_csv(tmp_path / "table.test", index=False)
     said = load_table(tmp_path, table, test="table.test")[1]
     assert "has 'low' and 'low.'" in said

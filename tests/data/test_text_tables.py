@@ -5,7 +5,7 @@ import gzip
 import numpy as np
 import pytest
 
-from decentral.data import text_tables
+from decentral.data import text_cells
 from decentral.data.text_tables import read_text_table
 from decentral.errors import Notice
 from tests.data.files import fault
@@ -115,11 +115,19 @@ def test_a_table_of_many_blocks_is_read_alike(tmp_path, monkeypatch):
     """What only a late row shows decides the type of the whole column."""
     content = "a;b;c;d;e\n" + "1;2;3;u;1,234\n" * 400 + ';;;;\n5;2,5;x;"v\nw";NA\n'
     whole = read(tmp_path, content)
-    monkeypatch.setattr(text_tables, "BLOCK_BYTES", 256)
+    monkeypatch.setattr(text_cells, "BLOCK_BYTES", 256)
+    monkeypatch.setattr(text_cells, "BYTES_PER_COLUMN", 0)
     np.testing.assert_equal(read(tmp_path, content), whole)
     np.testing.assert_equal([values[-1] for values in whole.values()], [5, 2.5, "x", "v\nw", np.nan])
     assert [values[0] for values in whole.values()] == [1, 2, "3", "u", 1.234]
     assert read_text_table(tmp_path / "table.csv").describe_row(400) == "line 404"
+
+
+@pytest.mark.parametrize(
+    ("cell", "expected"), [("", np.nan), ("NA", np.nan), ("5%", 5), (" +2 ", 2), ("1.200", 1.2), ("x", "x")]
+)
+def test_a_late_cell_among_plain_numbers(tmp_path, cell, expected):
+    np.testing.assert_equal(read(tmp_path, "a;b\n" + "0.25;0.5\n" * 300 + f";\n{cell};0.5\n")["a"][300:], [expected])
 
 
 def test_numbers_that_can_be_read_in_two_ways_are_reported(tmp_path):
