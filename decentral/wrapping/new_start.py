@@ -109,6 +109,8 @@ class NewStart(RoundObserver):
         elif self.loads.has_news:
             self._load = self.loads.classify()
             self._is_stale = self._load is Load.OTHER
+            if self._is_stale:
+                self.model.load_unrounded(None)  # a number of 16 bits that is as before has the remainder of before
             self._weights = self.model.x.clone() if self._is_stale else None
             if self._is_stale and self.loads.saved_checksums and self.rounds.has_memory:
                 warnings.warn(

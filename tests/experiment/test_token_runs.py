@@ -59,7 +59,7 @@ def test_several_tokens_are_averaged_for_evaluation(tmp_path: Path) -> None:
     states: list[TokenState] = [algorithm.init(torch.full((d,), float(node)), peers[node]) for node in range(4)]
     starts = [int(algorithm.chain.simulate_path(ready.task.seed, k, 1)[0]) for k in range(3)]
     vectors, weights = zip(*(algorithm.weighted_model(states[n], peers[n]) for n in range(4)), strict=True)
-    torch.testing.assert_close(sum(vectors) / sum(weights), torch.full((d,), sum(starts) / 3))
+    torch.testing.assert_close(sum(vectors) / sum(weights), torch.full((d,), sum(starts) / 3, dtype=torch.float64))
     assert sum(weights) == 3
 
 

@@ -136,6 +136,20 @@ def test_a_state_of_16_bits_from_release_4489214_is_widened() -> None:
     run_in_sessions(["sgp"], resume)
 
 
+def test_loaded_weights_have_no_remainders() -> None:
+    """Ranks that load the same weights would otherwise start a method from different vectors."""
+
+    def load(session: Session, name: str) -> None:
+        start = draw_weights(SIZE).bfloat16()
+        loop = Loop.wrap(session, start, partial(torch.optim.SGD, lr=1e-4), **build_wrap_arguments(name))
+        loop.train(range(3), draw_noisy_steps)
+        loop.model.load_state_dict({"weight": start[None]})
+        loop.train(range(1), lambda size, generator: torch.zeros(size))
+        assert torch.equal(session.find_wrapped(loop.model).model.x, start.float())
+
+    run_in_sessions(["choco", "qg-dsgdm"], load)
+
+
 def test_a_weight_that_the_user_sets_has_no_remainder() -> None:
     """It would bring a pruned weight back."""
 

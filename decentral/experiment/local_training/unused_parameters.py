@@ -29,7 +29,7 @@ def _list_unused_parameters(module: nn.Module, data: Data) -> list[str]:
     with GLOBAL_GENERATOR_LOCK, torch.random.fork_rng(devices=[]), torch.enable_grad():
         torch.default_generator.manual_seed(0)  # a model may draw which layers it skips; all ranks must agree
         try:
-            data.loss(module(data.train_inputs[:2]), data.train_targets[:2]).backward()
+            data.loss(module(data.train_inputs[:2]), data.train_targets[:2]).backward()  # type: ignore[no-untyped-call]
         except Exception:  # noqa: BLE001  a model may need more samples; training reports any other failure
             return []
     return [name for name, parameter in module.named_parameters() if parameter.requires_grad and parameter.grad is None]
