@@ -69,6 +69,7 @@ ORDER = list(LAYERS)
 TORCH_FREE = ("ground", "config", "topology")
 RUNS_ALGORITHMS = ("decentral.transport", "decentral.drivers", "decentral.simulator", "decentral.launch")
 MAY_IMPORT_DISTRIBUTED = (
+    "decentral.wrapping.checkpoint_planners",
     "decentral.benchmarks.baselines",
     "decentral.benchmarks.step",
     "decentral.drivers",

@@ -10,9 +10,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.distributed import Store, get_world_size  # type: ignore[attr-defined]
 
 from decentral.errors import ConfigError
+from decentral.launch.world import World
 from decentral.training.ddp_communication import DDPCommunication
 from decentral.wrapping.gradient_watch import GradientWatch
 
@@ -38,7 +38,7 @@ class DDPReducer:
     gradients that are not averaged yet are watched, and averaged as soon as the loop uses them, as by clipping.
 
     Args:
-        store: in which ranks count who has used such gradients.
+        number: of the model among those that the job has wrapped.
         always: average after every pass, since their number changes from step to step.
         on_begin: called when this node begins to communicate.
         on_wait: called after DDP has waited for the others; with NCCL only the GPU has, and may still do so.
@@ -53,7 +53,8 @@ class DDPReducer:
         self,
         communication: DDPCommunication,
         module: nn.Module,
-        store: Store,
+        world: World,
+        number: int,
         *,
         always: bool,
         on_begin: Callable[[], None],
@@ -69,7 +70,8 @@ class DDPReducer:
         self._is_prepared = self._is_averaged = self._is_in_backward = self._has_seen_forward = False
         self._is_finishing = False
         self._passes, self._expected_passes = 0, 1
-        self._store, self._steps, self._watch = store, 0, GradientWatch(self._average_before_use)
+        self._store, self._nodes = world.run_store(number, "gradients used"), world.size
+        self._steps, self._watch = 0, GradientWatch(self._average_before_use)
         self._zeroed: set[int] = set()  # ids of parameters that were given zeros in place of no gradient
         self._others_are_done = False  # with the passes of this step
         register: Any = Tensor.register_post_accumulate_grad_hook
@@ -146,7 +148,7 @@ class DDPReducer:
         if is_early:
             self._store.add(key, 1)
         self.finish()
-        self._others_are_done = is_early and self._store.add(key, 0) < get_world_size()
+        self._others_are_done = is_early and self._store.add(key, 0) < self._nodes
 
     def _end_wait(self) -> None:
         if self.waits_since is not None:

@@ -7,12 +7,12 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.drivers.rank import RankDriver
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import State
 from decentral.launch.step_counts import StepCounts
+from decentral.launch.world import World
 from decentral.optim.state import match_strides
 from decentral.training.ddp_communication import WARM_UP, DDPCommunication
 from decentral.wrapping.ddp_reducer import DDPReducer
@@ -33,8 +33,7 @@ class PlainRounds(RoundProgress):
 
     Args:
         options: the section of `ddp`; None if each node trains alone.
-        nodes: their number.
-        store: for this model's DDP alone.
+        number: of the model among those that the job has wrapped.
     """
 
     state: PlainState
@@ -42,12 +41,12 @@ class PlainRounds(RoundProgress):
     def __init__(
         self,
         options: Any,
-        nodes: int,
+        world: World,
         driver: RankDriver,
         model: FlatModel,
         local: UserOptimizer,
         counts: StepCounts,
-        store: Store,
+        number: int,
     ) -> None:
         super().__init__()
         self.state = PlainState(x=model.x, local=local.bind(model.x, model.layout))
@@ -58,7 +57,7 @@ class PlainRounds(RoundProgress):
         self._reducer: DDPReducer | None = None
         if options is not None:
             shapes: Any = model  # of a task, the class needs layout and dtype alone
-            communication = DDPCommunication(options, shapes, nodes)
+            communication = DDPCommunication(options, shapes, world.size)
             self._every = communication.every
             totals = [communication.count_bytes(steps * self._every) for steps in range(WARM_UP + 2)]
             self._step_bytes = [after - before for before, after in pairwise(totals)]
@@ -67,7 +66,13 @@ class PlainRounds(RoundProgress):
                 driver.watch.add_computation(self.round, "DDP", model.x.nbytes, str(communication.transport))
 
             self._reducer = DDPReducer(
-                communication, model.module, store, always=local.needs_closure, on_begin=self._publish, on_wait=watch
+                communication,
+                model.module,
+                world,
+                number,
+                always=local.needs_closure,
+                on_begin=self._publish,
+                on_wait=watch,
             )
             self.needs_one_start = self.needs_equal_models = True
 

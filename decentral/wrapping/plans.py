@@ -96,10 +96,8 @@ class PlainPlan(Plan):
         self.description, self.options = str(method), method.options
 
     def build_rounds(self, context: RoundContext) -> PlainRounds:
-        options, size = self._method.options, context.world.size
-        store = context.world.run_store(context.number, "ddp")
-        context.counts.follow(context.number, context.driver.watch, range(size))
-        return PlainRounds(options, size, context.driver, self._flat, self._local, context.counts, store)
+        options, world, driver = self._method.options, context.world, context.driver
+        return PlainRounds(options, world, driver, self._flat, self._local, context.counts, context.number)
 
 
 class GossipPlan(Plan):
