@@ -97,6 +97,7 @@ class PlainPlan(Plan):
 
     def build_rounds(self, context: RoundContext) -> PlainRounds:
         options, world, driver = self._method.options, context.world, context.driver
+        context.counts.follow(context.number, driver.watch, range(world.size))
         return PlainRounds(options, world, driver, self._flat, self._local, context.counts, context.number)
 
 
