@@ -18,7 +18,15 @@ from decentral.algorithms.asynchronous.asynchronous_method import AsynchronousMe
 from decentral.drivers.lockstep import LockstepDriver
 from decentral.errors import ConfigError
 from decentral.seeding import build_generator
-from decentral.simulator import ExchangeSimulator, Intervals, Outages, RecordedRun, SimulatedLink, VirtualTime
+from decentral.simulator import (
+    AsynchronousSimulator,
+    ExchangeSimulator,
+    Intervals,
+    Outages,
+    RecordedRun,
+    SimulatedLink,
+    VirtualTime,
+)
 from decentral.topology.influence_weights import compute_influence_weights, normalize_influence
 from decentral.topology.mixing import MixingMatrix
 from decentral.topology.schedule import StaticSchedule
@@ -231,6 +239,28 @@ def test_none_of_many_orders_stops_it_or_loses_any_mass(schedule: dict[str, Any]
 @given(AVERAGED)
 def test_none_of_many_orders_stops_it_or_leads_out_of_what_all_began_with(schedule: dict[str, Any]) -> None:
     check_averages(**schedule)
+
+
+@pytest.mark.parametrize("name", ["swift", "async-gradient-push"])
+def test_a_state_that_lacks_the_senders_steps_leaves_nobody_behind(name: str) -> None:
+    """Checkpoints of release 4489214 lack them, and a neighbor's step 20 must not look like 20 steps at once."""
+
+    def run_for(steps: Steps, rounds: int) -> Matrix:
+        steps.rounds = rounds
+        AsynchronousSimulator(problem.answers(), even(4)).run_asynchronous(steps)
+        return steps.final
+
+    problem = Quadratics.draw(4)
+    new, old = (
+        play_freely(method(name), graph("path-4"), problem.answers(), common_start(4), even(4), rounds=20)[0]
+        for _ in range(2)
+    )
+    for state in old.states:
+        state.sent.clear()
+        getattr(state, "expires", {}).clear()
+    before = new.final
+    assert np.array_equal(run_for(old, 23), run_for(new, 23))
+    assert not np.array_equal(new.final, before)
 
 
 def test_pairs_that_average_agree_and_keep_the_sum() -> None:
