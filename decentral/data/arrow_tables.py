@@ -34,11 +34,11 @@ def limit_memory(path: Path) -> Iterator[None]:
     pa.set_memory_pool(pa.system_memory_pool())
     try:
         yield
-    except MemoryError as error:
+    except MemoryError:  # not kept as the cause, for which the command line would advise a smaller model
         raise MissingEnvironmentError(
-            f"{path}: out of memory while reading it; all samples are held in memory: use a part of them, or raise "
-            "the limit (ulimit -v, or that of the job)"
-        ) from error
+            f"{path}: does not fit in memory, where all samples are held; use a part of them, or raise the limit "
+            "(ulimit -v, or that of the job)"
+        ) from None
     finally:
         pa.system_memory_pool().release_unused()
         pa.set_memory_pool(pool)

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from io import StringIO
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import csv as arrow_csv
@@ -18,13 +19,20 @@ BLOCK_BYTES, BYTES_PER_COLUMN = 1 << 20, 1 << 12
 """Bytes that Arrow splits at a time, and at least for each column; no row may be longer."""
 
 
-def split_cells(content: bytes, layout: Layout, rows: Sequence[Row], floats: Sequence[int]) -> tuple[list[Any], bool]:
+class Floats(NamedTuple):
+    """Columns that become float64 if all their cells are plain numbers or empty, which saves time and memory."""
+
+    columns: Sequence[int] = ()
+    decimal: str = "."
+
+
+def split_cells(content: bytes, layout: Layout, rows: Sequence[Row], floats: Floats) -> tuple[list[Any], bool]:
     """Return the columns below the header, and whether Arrow could split the lines as they are.
 
     Args:
         content: the text in UTF-8.
         rows: its first rows.
-        floats: columns that become float64 if all their cells are plain numbers or empty; the others stay text.
+        floats: columns that need not stay text.
 
     Raises:
         ValueError, csv.Error: a row has another length, or a quotation mark is not closed.
@@ -55,26 +63,26 @@ def _collapse_spaces(text: bytes) -> bytes:
 
 
 def _split_by_arrow(
-    text: bytes | memoryview, separator: str, width: int, floats: Sequence[int], has_quotes: bool
+    text: bytes | memoryview, separator: str, width: int, floats: Floats, has_quotes: bool
 ) -> list[Any]:
     """Return the columns as text; those of `floats` as numbers, if all their cells are plain ones."""
-    if floats:
+    # Arrow aborts the process if memory runs out while it parses. This raises MemoryError before, and touches no page.
+    np.empty(5 * len(text) // 2 + 64 * BLOCK_BYTES, np.uint8)
+    if floats.columns:
         with suppress(pa.ArrowInvalid):
             return _read_columns(text, separator, width, floats, has_quotes)
-    return _read_columns(text, separator, width, (), has_quotes)
+    return _read_columns(text, separator, width, Floats(), has_quotes)
 
 
-def _read_columns(
-    text: bytes | memoryview, separator: str, width: int, floats: Sequence[int], has_quotes: bool
-) -> list[Any]:
-    types = dict.fromkeys(map(str, range(width)), pa.string()) | dict.fromkeys(map(str, floats), pa.float64())
+def _read_columns(text: bytes | memoryview, separator: str, width: int, floats: Floats, has_quotes: bool) -> list[Any]:
+    types = dict.fromkeys(map(str, range(width)), pa.string()) | dict.fromkeys(map(str, floats.columns), pa.float64())
     table = arrow_csv.read_csv(
         pa.BufferReader(text),
         arrow_csv.ReadOptions(
             use_threads=False, block_size=max(BLOCK_BYTES, BYTES_PER_COLUMN * width), column_names=list(types)
         ),
         arrow_csv.ParseOptions(delimiter=separator, newlines_in_values=has_quotes),
-        arrow_csv.ConvertOptions(check_utf8=False, column_types=types, null_values=[""]),
+        arrow_csv.ConvertOptions(check_utf8=False, column_types=types, null_values=[""], decimal_point=floats.decimal),
     )
     return list(table.columns)
 

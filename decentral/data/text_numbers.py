@@ -27,7 +27,6 @@ GROUPED = {sign: rf"[+-]?\d{{1,3}}({others}\d{{3}})+([{sign}]\d*)?" for sign, ot
 
 _SIGNS = " \t\n\r.,+'%$xX"
 _WHOLE = re.compile(r"\s*[+-]?\d+\s*")
-_PLAIN = re.compile(r"-?\d+(\.\d+)?([eE][+-]?\d+)?")
 _AMBIGUOUS = r"^-?[1-9]\d{0,2}[.,]\d{3}$"
 
 
@@ -129,21 +128,25 @@ class FloatColumn(TextColumn):
 
     may_be_numbers = True
 
+    def __init__(self, cells: Any, decimal: str) -> None:
+        super().__init__(cells)
+        self._decimal = decimal
+
     def contains(self, signs: str) -> bool:
-        return "." in signs
+        return self._decimal in signs
 
     def find_decimal_signs(self) -> set[str]:
-        return {"."}
+        return {self._decimal}
 
     def parse_numbers(self, decimal: str, *, groups_zero: bool = False) -> Array:  # noqa: ARG002
         return cast_to_numpy(self.cells.fill_null(np.nan) if self.cells.null_count else self.cells, np.float64)
 
 
-def are_plain_floats(cells: Iterable[str]) -> bool:
-    """Return whether the first cells of a column are numbers without other signs, and show a decimal point."""
+def are_plain_floats(cells: Iterable[str], decimal: str) -> bool:
+    """Return whether the first cells of a column are numbers without other signs, and show this decimal sign."""
     present = [cell for cell in cells if cell]
-    has_point = any("." in cell and not re.match(_AMBIGUOUS, cell) for cell in present)
-    return has_point and all(map(_PLAIN.fullmatch, present))
+    is_shown = any(decimal in cell and not re.match(_AMBIGUOUS, cell) for cell in present)
+    return is_shown and all(map(re.compile(rf"-?\d+([{decimal}]\d+)?([eE][+-]?\d+)?").fullmatch, present))
 
 
 def _parse_floats(cells: Any) -> Array | None:

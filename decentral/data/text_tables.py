@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -21,7 +21,7 @@ from decentral.data import earlier_tables
 from decentral.data.arrow_tables import limit_memory
 from decentral.data.data_files import read_whole
 from decentral.data.table import Array, Dialect, Table
-from decentral.data.text_cells import drop_empty_rows, split_cells
+from decentral.data.text_cells import Floats, drop_empty_rows, split_cells
 from decentral.data.text_layout import (
     SAMPLE_ROWS,
     Layout,
@@ -76,11 +76,14 @@ def _read_table(path: Path, encoding: str | None, expected: Expected | None, is_
     layout = find_layout(rows, separator, None if expected is None else expected.names)
     layout = layout if is_earlier else include_sparse_rows(layout, rows)
     names = _name_columns(layout)
-    floats = [] if is_earlier else _find_floats(rows[layout.first :], names, expected)
+    floats = Floats() if is_earlier else _find_floats(rows[layout.first :], names, expected)
     cells, is_regular = split_cells(content, layout, rows, floats)
     plain = earlier_tables.parse_large_table(cells, len(content)) if is_earlier and is_regular else None
     del content
-    columns = dict(zip(names, map(_wrap_cells, drop_empty_rows(cells[: layout.width])), strict=True))
+    columns = {
+        name: TextColumn(column) if column.type == pa.string() else FloatColumn(column, floats.decimal)
+        for name, column in zip(names, drop_empty_rows(cells[: layout.width]), strict=True)
+    }
     del cells  # the text of each column is freed once it is converted
     converted, decimal = _convert_columns(columns, path, separator, expected, is_earlier)
     converted = converted if plain is None else dict(zip(names, plain, strict=True))
@@ -124,15 +127,15 @@ def _choose_separator(content: bytes, expected: Expected | None) -> tuple[bytes,
     return content, find_separator(content)
 
 
-def _find_floats(samples: Sequence[Row], names: Sequence[str], expected: Expected | None) -> list[int]:
-    """Return the columns that Arrow may try to convert at once, which saves time and memory."""
-    columns = zip(names, zip(*(row.fields for row in samples), strict=False), strict=False)
+def _find_floats(samples: Sequence[Row], names: Sequence[str], expected: Expected | None) -> Floats:
+    """Return the columns whose first rows are plain numbers, with the decimal sign that most of them have."""
     texts = expected.texts if expected else ()
-    return [index for index, (name, cells) in enumerate(columns) if name not in texts and are_plain_floats(cells)]
-
-
-def _wrap_cells(cells: Any) -> TextColumn:
-    return TextColumn(cells) if cells.type == pa.string() else FloatColumn(cells)
+    columns = list(enumerate(islice(zip(*(row.fields for row in samples), strict=False), len(names))))
+    candidates = [
+        Floats([index for index, cells in columns if names[index] not in texts and are_plain_floats(cells, sign)], sign)
+        for sign in ".,"
+    ]
+    return max(candidates, key=lambda floats: len(floats.columns))
 
 
 def _name_columns(layout: Layout) -> list[str]:

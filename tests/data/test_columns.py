@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from decentral.data import data_files, text_tables
-from decentral.errors import MissingEnvironmentError
+from decentral.errors import MissingEnvironmentError, find_memory_error
 from tests.data.files import fault, load
 
 ROWS = 200
@@ -203,5 +203,6 @@ def test_the_size_is_checked_before_reading(tmp_path, monkeypatch, name):
 
 def test_a_lack_of_memory_names_the_file(tmp_path, monkeypatch):
     monkeypatch.setattr(text_tables, "read_whole", lambda _: bytes(1 << 60))
-    with pytest.raises(MissingEnvironmentError, match=r"table\.csv: out of memory while reading it"):
+    with pytest.raises(MissingEnvironmentError, match=r"table\.csv: does not fit in memory") as caught:
         load_table(tmp_path, TABLE)
+    assert find_memory_error(caught.value) is None  # which would advise a smaller model

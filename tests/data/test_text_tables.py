@@ -130,6 +130,10 @@ def test_a_late_cell_among_plain_numbers(tmp_path, cell, expected):
     np.testing.assert_equal(read(tmp_path, "a;b\n" + "0.25;0.5\n" * 300 + f";\n{cell};0.5\n")["a"][300:], [expected])
 
 
+def test_a_late_thousand_among_decimal_commas(tmp_path):
+    assert read(tmp_path, "a;b\n" + "0,25;0,5\n" * 300 + "1.200;1,200\n")["a"][300:] == [1200]
+
+
 def test_numbers_that_can_be_read_in_two_ways_are_reported(tmp_path):
     with pytest.warns(Notice, match="1,002 in column 'a' is read as 1.002"):
         assert read(tmp_path, "a;b\n1,002;1\n2,459;2\n")["a"] == [1.002, 2.459]
