@@ -222,9 +222,8 @@ class TokenMethod(Algorithm):
         return self.tokens * self.visits if self.model_walks else nodes
 
     def weighted_model(self, state: TokenState, peer: Peer) -> tuple[Tensor, float] | None:  # noqa: ARG002
-        total = torch.zeros_like(
-            state.x, dtype=find_widest_dtype(state.x.device)
-        )  # in which a sum of equal models is exact
+        # In float64, a sum of equal models of float32 is exact.
+        total = torch.zeros_like(state.x, dtype=find_widest_dtype(state.x.device))
         for token in state.held.values():
             total.add_(token.x)
         return total, float(len(state.held))
