@@ -22,6 +22,8 @@ from tests.wrapping.every_method import CASES, EVERY, Loop, in_sessions
 pytestmark = pytest.mark.filterwarnings("ignore:.*(exchanged nothing|needs one start)")
 DILOCO = CASES["diloco"]
 NEAR_BEST = 0.9
+QUICK = ("diloco", "sparseloco", "gradient-tracking", "choco, overlapped")
+"""One case of each kind of state, for `make test`; the others are long."""
 
 
 @pytest.fixture(autouse=True)
@@ -40,7 +42,9 @@ def exchanges_before_gradient(loop: Loop) -> bool:
     return not loop.wrapped.rounds.can_withdraw
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in CASES]
+)
 def test_loaded_weights_are_the_start_of_every_method(name: str) -> None:
     """Before the first step and later, the run goes on exactly as one that was wrapped with these weights."""
 
