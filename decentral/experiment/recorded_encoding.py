@@ -100,7 +100,7 @@ def find_encoding(run: Path) -> RecordedEncoding | None:
         raise ConfigError(f"{problem}: {error}") from error
     if (run / "data.json").exists() and json.loads((run / "data.json").read_bytes())["versions"] != data.versions:
         raise ConfigError(f"{problem}, but {section.name} has changed since; restore it")
-    return data.encoding and RecordedEncoding(**dict(data.encoding))
+    return None if data.encoding is None else RecordedEncoding(**dict(data.encoding))
 
 
 def describe_encoding(run: Path) -> dict[str, str]:
