@@ -1,5 +1,6 @@
 """A graph with its mixing matrix, spectrum, effective neighbors and picture."""
 
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -8,6 +9,7 @@ import networkx as nx
 import numpy as np
 
 from decentral.config.loading import validate_sections
+from decentral.errors import ConfigError
 from decentral.topology import gallery
 from decentral.topology.analysis.effective_neighbors import compute_effective_neighbors
 from decentral.topology.analysis.summary import TopologyAnalysis, analyze_topology
@@ -38,9 +40,11 @@ class Graph:
             self.topology = topology
             return
         given = isinstance(topology, nx.Graph)
+        if nodes is None:
+            nodes = len(topology) if given else 8
+            with suppress(ConfigError):  # which `load` raises again, with the key
+                nodes = nodes if given else gallery.count_nodes(str(topology), Path()) or nodes
         with prefix_errors_with_key():
-            if nodes is None:
-                nodes = len(topology) if given else gallery.count_nodes(str(topology), Path()) or 8
             checked = validate_sections(nodes=nodes, topology={**options, "name": "graph" if given else topology})
             self.topology = (
                 build_from_graph(topology, checked.topology, checked.nodes)
