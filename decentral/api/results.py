@@ -37,6 +37,7 @@ from decentral.results.comparison import COMPARISON_FILE
 from decentral.results.reading import read_comparison, read_evaluations
 from decentral.results.summary import describe_metric
 from decentral.topology.drawing.picture import Picture
+from decentral.training.model_groups import deal_models
 from decentral.training.models import build_model
 from decentral.training.scoring import EVALUATION_BATCH
 
@@ -174,8 +175,8 @@ class RunResult:
         if not (self.folder / ENCODING_FILE).exists():
             return self._prepared.task.for_node(node).build_module().cpu()
         experiment, encoding = self._experiment, self.encoding
-        sections = experiment.model if isinstance(experiment.model, list) else [experiment.model]
-        section, dtype = sections[node * len(sections) // experiment.nodes], getattr(torch, experiment.dtype)
+        section = next(section for section, nodes in deal_models(experiment) if node in nodes)
+        dtype = getattr(torch, experiment.dtype)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the run gave the same warnings
             return build_model(section, encoding.sample_shape, encoding.outputs, self.seed, dtype, experiment.folder)

@@ -37,7 +37,7 @@ def build_model_groups(
         ConfigError: the models cannot be dealt to the nodes, or one does not fit the data or the metric.
     """
     groups, dtype = [], getattr(torch, experiment.dtype)
-    for section, nodes in _deal_models(experiment):
+    for section, nodes in deal_models(experiment):
         module = models.build_model(section, data.sample_shape, data.outputs, seed, dtype, experiment.folder)
         adapted = check_model(module, section, data, experiment)
         pass_size = choose_pass_size(module, data.test_inputs[:1], min(batch_sizes[node] for node in nodes))
@@ -52,7 +52,7 @@ def count_parameters(module: nn.Module) -> int:
     return sum(parameter.numel() for parameter in module.parameters() if parameter.requires_grad)
 
 
-def _deal_models(experiment: Experiment) -> list[tuple[Model, list[int]]]:
+def deal_models(experiment: Experiment) -> list[tuple[Model, list[int]]]:
     """Return each distinct model with its nodes; each entry of a list is for equally many consecutive nodes."""
     sections = experiment.model if isinstance(experiment.model, list) else [experiment.model]
     size, rest = divmod(experiment.nodes, len(sections))
