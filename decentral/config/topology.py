@@ -55,8 +55,8 @@ class Topology(OpenSection):
 
     name: str = Field(min_length=1)
     """A name of `decentral topology list`, or a file: .py, .txt, .csv, .tsv, .edgelist, .edges, .adjlist, .json,
-    .graphml, .gml, .gexf, .dot, .net, .npy, .npz, .mtx or .mat. Edge lists have the option `directed`: true if only the
-    first node of an edge sends to the second. Or `edges`, with the edges of a small graph as an option:
+    .graphml, .gml, .gexf, .dot, .gv, .net, .npy, .npz, .mtx or .mat. Edge lists have the option `directed`: true if
+    only the first node of an edge sends to the second. Or `edges`, with the edges of a small graph as an option:
     `{name: edges, edges: [[0, 1], [1, 2]]}`."""
     weights: Literal["metropolis", "uniform", "given", "column-stochastic", "fastest"] | None = None
     """metropolis: 1/(1 + the larger degree of the two nodes). uniform: 1/(1 + degree), regular graphs only. given: the

@@ -178,6 +178,7 @@ PARSERS: dict[str, Callable[..., FileGraph]] = {
     ".gexf": parse_gexf,
     ".net": parse_pajek,
     ".dot": parse_dot,
+    ".gv": parse_dot,
     ".json": parse_node_link,
 }
 

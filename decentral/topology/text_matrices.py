@@ -26,6 +26,8 @@ def parse_matrix(rows: Sequence[Row]) -> FileGraph | None:
         return graph
     size, header = len(rows) - 1, [_unquote(name) for name in rows[0].fields]
     row_names, names = [_unquote(row.fields[0]) for row in rows[1:]], header[-size:]
+    if names == [f"V{number}" for number in range(1, size + 1)] and set(names).isdisjoint(row_names):
+        names = row_names  # R names columns so that have no names
     if len(header) == size + 1:  # whose first field, the corner, is empty or a word
         is_table = not header[0].isdigit() and (size > 2 or not header[0])
     else:

@@ -47,8 +47,8 @@ def test_graphviz_has_the_edges_that_it_draws(tmp_path: Path, text: str, edges: 
 
 
 def test_default_weights_of_graphviz_hold_within_their_braces(tmp_path: Path) -> None:
-    (tmp_path / "a.dot").write_text("graph { 0 -- 1; { edge [weight=2]; 1 -- 2; 2 -- 3 [weight=3] } 3 -- 0 }")
-    weights = {(i, j): weight for i, j, weight in read_file(tmp_path / "a.dot").graph.edges(data="weight")}
+    (tmp_path / "a.gv").write_text("graph { 0 -- 1; { edge [weight=2]; 1 -- 2; 2 -- 3 [weight=3] } 3 -- 0 }")
+    weights = {(i, j): weight for i, j, weight in read_file(tmp_path / "a.gv").graph.edges(data="weight")}
     assert weights == {(0, 1): None, (1, 2): 2, (2, 3): 3, (0, 3): None}
 
 
@@ -82,6 +82,7 @@ def test_a_fault_is_named(tmp_path: Path, name: str, text: str, message: str) ->
         (",a,b,c\na\nb,3\nc,0,5\n", "ab bc"),
         ("a,b,c\n0,1,0\n1,0,1\n0,1,0\n", "ab bc"),
         (",0,1,2\n0,0,1,0\n1,1,0,1\n2,0,1,0\n", "01 12"),
+        ('"","V1","V2","V3"\n"1",0,1,0\n"2",1,0,1\n"3",0,1,0\n', "01 12"),
         ("0 1\n0 2\n1 2\n", "01 02 12"),
         ("0 1 2\n0 2 1\n1 3 1\n2 3 1\n", "01 02 13 23"),
         ("0 1 2\n1 2 2\n2 0 1\n", "01 02 12"),
