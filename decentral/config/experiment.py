@@ -181,7 +181,8 @@ class Experiment(Section):
     """Threads of torch per node, the same in train and simulate, since the last bits of a sum depend on them."""
     data: Data
     targets: Literal["classes", "numbers"] | None = None
-    """Targets of your own data: classes, or numbers to predict. By default integers and one-hot rows are classes."""
+    """Targets of your own data: classes, or numbers to predict. By default integers and one-hot rows are classes; in
+    a table, integers such as prices, of which many occur only once, are numbers."""
     workers: int = Field(0, ge=0, le=256)
     """Processes per rank that load samples ahead, if your own data returns data sets of torch; simulated nodes share
     them."""

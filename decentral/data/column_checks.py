@@ -59,7 +59,8 @@ def check_columns(
         try:
             is_label = name == choice.label
             allows_words = section.is_earlier or (is_label and kind == "classes")
-            slips = [] if allows_words else list(_find_slips(tables, name))
+            remedy = f"{_CORRECT}, or set `targets: classes`" if is_label and kind is None else _CORRECT
+            slips = [] if allows_words else list(_find_slips(tables, name, remedy))
             faults += slips or ([] if is_label else _find_free_text(tables, name))
             faults += _find_gaps(tables, name, allows_missing=section.missing is not None)
         except ConfigError as error:
@@ -96,7 +97,7 @@ def _find_gaps(tables: Sequence[Table], name: str, *, allows_missing: bool) -> I
             yield _Fault(name, "has no value", _MISSING, table, int(missing.argmax()), count)
 
 
-def _find_slips(tables: Sequence[Table], name: str) -> Iterator[_Fault]:
+def _find_slips(tables: Sequence[Table], name: str, remedy: str) -> Iterator[_Fault]:
     """Find words among numbers."""
     trained = tables[0].columns[name]
     if trained.ndim > 1 or (is_text(trained) and not _are_numbers(trained)):
@@ -104,7 +105,7 @@ def _find_slips(tables: Sequence[Table], name: str) -> Iterator[_Fault]:
     for table in tables:
         texts = dict.fromkeys(values.tolist()) if is_text(values := table.columns[name]) else {}
         if word := next((text for text in texts if text.lower() not in MISSING and not is_number(text)), None):
-            yield _Fault(name, f"has {word[:40]!r}", _CORRECT, table, int((values == word).argmax()), ", not a number")
+            yield _Fault(name, f"has {word[:40]!r}", remedy, table, int((values == word).argmax()), ", not a number")
 
 
 def _are_numbers(texts: Array) -> bool:

@@ -65,7 +65,10 @@ def choose_columns(
     inputs = [name for name in left if name not in unused]
     for name in (*inputs, target):
         if test is not None and name not in test.columns:
-            raise ConfigError(f"the test samples of {source} have no column {name!r}; found {list_columns(test)}")
+            raise ConfigError(
+                f"the test samples of {source} have no column {name!r}; found {list_columns(test)}; give them the "
+                "columns of the training rows, or remove `test` to hold out some of these"
+            )
     if len(inputs) > 1 and (rising := [name for name in inputs if name in readable and _rises(train.columns[name])]):
         problem = f"{source}: {list_names(rising)} rises from each row to the next, as numbers of rows do"
         warnings.warn(f"{problem}; if it measures nothing, add it to `exclude`", stacklevel=2)
@@ -95,7 +98,7 @@ def _find_column(table: Table, wanted: str | int, source: str, key: str) -> str:
     alike = [name for name in names if simplify(name) == simplify(str(wanted))]
     if len(alike) == 1:
         return alike[0]
-    hint = suggest_name(str(wanted), names)
+    hint = suggest_name(str(wanted), names) if table.has_names else ""
     hint = hint if hint.endswith("?") else f"; found {list_columns(table)}"
     raise ConfigError(f"{source}: no column {str(wanted)!r} for {key}{hint}")
 

@@ -1,14 +1,24 @@
 """Read the targets in a column of a file: classes by name or by any numbers, or numbers to predict."""
 
-from dataclasses import replace
-
 import numpy as np
 import torch
 from torch import Tensor
 
 from decentral.data.table import Array, convert_to_text, index_texts, is_text
-from decentral.data.targets import TargetKind, TargetReading, Targets, read_targets
+from decentral.data.targets import FEW, TargetKind, TargetReading, Targets, read_targets
 from decentral.errors import ConfigError
+
+
+def describe_quantities(values: Array) -> str | None:
+    """Return why a column of whole numbers holds quantities, such as prices, and no classes; None if it may not."""
+    if values.ndim != 1 or values.dtype.kind not in "iu":
+        return None
+    distinct, counts = np.unique(values, return_counts=True)
+    single = int((counts == 1).sum())
+    is_numbering = int(distinct[-1]) - int(distinct[0]) + 1 == len(distinct)  # numbered classes may be rare too
+    if len(distinct) <= FEW or 5 * single < len(distinct) or is_numbering:
+        return None
+    return f"{single:,} of their {len(distinct):,} values occur only once"
 
 
 def read_column_targets(
@@ -54,11 +64,13 @@ def _number_classes(train: Array, test: Array, reading: TargetReading | None) ->
         distinct, numbers = np.unique(values, return_inverse=True)
         names = [str(int(value)) for value in distinct]
     both = torch.from_numpy(numbers.astype(np.int64, copy=False))
-    description = f"{len(names)} classes"
-    if reading is None:
-        reading = TargetReading(description, is_given=False)
-    elif reading.doubt is None:
-        reading = replace(reading, description=description)
+    doubt = None
+    if reading is not None and reading.doubt is not None:  # it counted the numbers between the classes too
+        doubt = (
+            f"they are whole numbers from {names[0]} to {names[-1]}, many of which have no or hardly any samples: set "
+            "targets: numbers if they are quantities, else targets: classes"
+        )
+    reading = TargetReading(f"{len(names)} classes", reading is not None and reading.is_given, doubt)
     return Targets(both[: len(train)], both[len(train) :], len(names), reading), names
 
 

@@ -1,8 +1,9 @@
 """The rules by which the first releases read tables, where today's differ. Only their runs are read so.
 
 Such a run records no encoding, and its checkpoints resume only with the same samples to the bit. Besides what is here:
-a word among numbers made categories, categories counted toward the columns of pixels, targets were never scaled, and
-inputs that were all bytes were standardized in the run's dtype.
+a word among numbers made categories, categories counted toward the columns of pixels, targets were never scaled, whole
+ones were always classes, a header of numbers above numbers was a sample, and inputs that were all bytes were
+standardized in the run's dtype.
 """
 
 import re

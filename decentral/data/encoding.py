@@ -150,6 +150,8 @@ class Encoding(_Document):
         if self.classes is None:
             return np.asarray(self.unscale(prediction.double()).numpy())
         classes = np.array(self.classes, object if isinstance(self.classes[0], str) else None)
+        if sorted(names := [str(name).lower() for name in self.classes]) == ["false", "true"]:
+            classes = np.array(names) == "true"  # the text "False" would count as true
         return np.asarray(classes[prediction.argmax(-1).numpy()])
 
     def unscale(self, numbers: Tensor) -> Tensor:

@@ -11,14 +11,14 @@ from torch.nn.functional import cross_entropy
 from decentral import config
 from decentral.data.column_checks import check_columns, check_test_classes, warn_of_spellings
 from decentral.data.column_choice import ColumnChoice, choose_columns
-from decentral.data.column_targets import read_column_targets
+from decentral.data.column_targets import describe_quantities, read_column_targets
 from decentral.data.dataset import Data, half_mean_squared_error
 from decentral.data.encoding import ColumnEncoding, ColumnNotice, Encoding
 from decentral.data.encoding_fit import fit_inputs, fit_target_scale
 from decentral.data.raw_images import draw_test_samples
 from decentral.data.sanity_checks import warn_of_split
 from decentral.data.table import Array, LazyColumns, Table, find_missing, is_text, is_whole, list_names
-from decentral.data.targets import TargetKind, Targets
+from decentral.data.targets import TargetKind, TargetReading, Targets
 from decentral.errors import ConfigError
 
 Section = config.TableFile | config.DataFolder
@@ -45,8 +45,7 @@ def build_table_data(
     choice = choose_columns(train, test, label, section)
     check_columns(train, test, choice, section, kind)
     train, test, dropped = _drop_incomplete_rows(train, test, choice, section)
-    names = train.class_names.get(choice.label)
-    targets, classes = read_column_targets(*_get_labels(train, test, choice.label), kind, dtype, names)
+    targets, classes = _read_targets(train, test, choice.label, section, dtype, kind)
     if test is None:
         train, test, targets = _hold_out(train, targets, section)
     elif classes is not None and not section.is_earlier:
@@ -108,11 +107,18 @@ def _restore_whole_numbers(table: Table, name: str) -> Table:
     return replace(table, columns=LazyColumns(table.columns, lambda key: whole if key == name else table.columns[key]))
 
 
-def _get_labels(train: Table, test: Table | None, name: str) -> tuple[Array, Array]:
-    labels = train.columns[name]
-    if test is None:
-        return labels, labels[:0] if is_text(labels) else labels
-    return labels, test.columns[name]
+def _read_targets(
+    train: Table, test: Table | None, name: str, section: Section, dtype: torch.dtype, kind: TargetKind | None
+) -> tuple[Targets, list[str] | None]:
+    """Return the targets in a column, and the names of their classes."""
+    labels, names = train.columns[name], train.class_names.get(name)
+    tested = test.columns[name] if test is not None else labels[:0] if is_text(labels) else labels
+    is_open = kind is None and names is None and not is_text(tested) and not section.is_earlier
+    if not is_open or (reason := describe_quantities(labels)) is None:
+        return read_column_targets(labels, tested, kind, dtype, names)
+    targets = read_column_targets(labels, tested, "numbers", dtype)[0]
+    description = f"{targets.reading.description}, since {reason} and `targets` is not set"
+    return targets._replace(reading=TargetReading(description, is_given=False)), None
 
 
 def _hold_out(table: Table, targets: Targets, section: Section) -> tuple[Table, Table, Targets]:

@@ -4,6 +4,7 @@ A header may begin with `#`, or lack the name of the row names.
 """
 
 import csv
+import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from io import BytesIO, TextIOWrapper
@@ -109,6 +110,34 @@ def include_sparse_rows(layout: Layout, rows: Sequence[Row]) -> Layout:
             break
         first -= 1
     return layout._replace(first=first)
+
+
+def find_numeric_header(layout: Layout, rows: Sequence[Row], known: Collection[str] | None) -> Layout:
+    """Return a layout in which a header that names its columns of numbers by numbers, `2019,2020,kind`, is no sample.
+
+    Args:
+        known: as for `find_layout`.
+    """
+    if layout.names is not None:
+        return layout
+    first, *body = (row.fields[: layout.width] for row in rows[layout.first :] if len(row.fields) >= layout.width)
+    if known is None:
+        is_header = _names_series(first, body)
+    else:
+        is_header = len(set(first)) == len(first) and set(first) <= set(known)
+    return layout._replace(names=first, first=layout.first + 1) if is_header and body else layout
+
+
+def _names_series(first: Sequence[str], body: Sequence[Sequence[str]]) -> bool:
+    """Return whether a row has rising numbers, and words that occur nowhere below, though a column repeats a few."""
+    numbers = [float(field) for field in first if re.fullmatch(r"\d+(\.\d+)?", field)]
+    if len(numbers) < max(2, sum(map(is_number, first))) or numbers != sorted(set(numbers)):
+        return False
+    columns = zip(first, zip(*body, strict=True), strict=False)
+    texts = [(name, set(column)) for name, column in columns if name and not is_number(name)]
+    texts = [(name, values) for name, values in texts if not _is_mostly_numeric(list(values))]
+    has_few = any(10 * len(values) <= len(body) and "" not in values for _, values in texts)
+    return has_few and all(name not in values and name.lower() not in MISSING for name, values in texts)
 
 
 def _count_filled(fields: Sequence[str]) -> int:

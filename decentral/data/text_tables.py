@@ -27,6 +27,7 @@ from decentral.data.text_layout import (
     Layout,
     Row,
     find_layout,
+    find_numeric_header,
     find_separator,
     include_sparse_rows,
     read_lines,
@@ -73,8 +74,9 @@ def _read_table(path: Path, encoding: str | None, expected: Expected | None, is_
     rows = list(islice(split_rows(content, separator), SAMPLE_ROWS))
     if not rows:
         raise ValueError("is empty; expected a table with a sample in each row")
-    layout = find_layout(rows, separator, None if expected is None else expected.names)
-    layout = layout if is_earlier else include_sparse_rows(layout, rows)
+    known = None if expected is None else expected.names
+    layout = find_layout(rows, separator, known)
+    layout = layout if is_earlier else include_sparse_rows(find_numeric_header(layout, rows, known), rows)
     names = _name_columns(layout)
     floats = Floats() if is_earlier else _find_floats(rows[layout.first :], names, expected)
     cells, is_regular = split_cells(content, layout, rows, floats)

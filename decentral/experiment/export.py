@@ -50,12 +50,19 @@ class RunModels:
     deploy: Callable[[StateDict, int], StateDict] = lambda model, _node: model
 
 
+def refuse_comparison(folder: Path) -> None:
+    """Raise ConfigError, which names a run in it, if a folder is that of a comparison."""
+    if not (folder / "config.json").exists() and (first := min(folder.glob("*/seed-*/config.json"), default=None)):
+        raise ConfigError(f"{folder} is the folder of a comparison; give one of its runs, such as {first.parent}")
+
+
 def load_run_models(run: Path, wanted: str | None) -> RunModels:
     """Load a run's final models, or those of a checkpoint: the one named `wanted`, or an unfinished run's newest.
 
     Raises:
         ConfigError: there is no such run or checkpoint, or one of its files is missing or changed.
     """
+    refuse_comparison(run)
     if wanted is None and (any((run / "models").glob("*.safetensors")) or (run / AVERAGED_MODEL_FILE).exists()):
         return _load_finished_run(run)
     checkpoints = CheckpointStore(run)

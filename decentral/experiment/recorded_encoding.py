@@ -14,6 +14,7 @@ from decentral.config.loading import validate_sections
 from decentral.data.encoding import Encoding
 from decentral.data.loading import load_data
 from decentral.errors import ConfigError
+from decentral.experiment.export import refuse_comparison
 from decentral.experiment.recorded_experiment import restore_experiment
 from decentral.results.run_folder import write_json
 
@@ -83,6 +84,7 @@ def find_encoding(run: Path) -> RecordedEncoding | None:
     """
     if (run / ENCODING_FILE).exists():
         return _read_encoding(run / ENCODING_FILE)
+    refuse_comparison(run)
     try:
         settings = json.loads((run / "config.json").read_bytes())
     except (OSError, ValueError) as error:

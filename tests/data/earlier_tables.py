@@ -25,4 +25,5 @@ TABLES: dict[str, Callable[[], str]] = {
     "three decimals": lambda: _write("x;y", ([f"{n % 2},{n:03}", f"0,{7 * n % 999:03}"] for n in range(99)), ";"),
     "word among ages": lambda: _write("age,label", (["unknown" if n == 7 else n % 50, n % 2] for n in range(200))),
     "prices": lambda: _write("area,y", ([n * n % 89 / 3, 100.5 + n] for n in range(200))),
+    "whole prices": lambda: _write("area,y", ([n * n % 89 / 3, 1000 * (n % 150)] for n in range(200))),
 }

@@ -206,3 +206,43 @@ def test_a_lack_of_memory_names_the_file(tmp_path, monkeypatch):
     with pytest.raises(MissingEnvironmentError, match=r"table\.csv: does not fit in memory") as caught:
         load_table(tmp_path, TABLE)
     assert find_memory_error(caught.value) is None  # which would advise a smaller model
+
+
+@pytest.mark.parametrize(
+    ("labels", "classes"),
+    [
+        (100_000 + 7 * np.arange(ROWS), None),
+        (5000 * (np.arange(ROWS) % 150), None),
+        (10 * (np.arange(ROWS) % 40), 40),
+        (np.minimum(np.arange(ROWS), 30), 31),
+    ],
+    ids=["prices", "round prices", "codes", "rare numbered classes"],
+)
+def test_whole_prices_are_predicted(tmp_path, labels, classes):
+    """Their type made a class of each price, with an accuracy of 0, and a warning counted the numbers between them."""
+    data = load_table(tmp_path, TABLE.assign(label=labels))[0]
+    assert data.classes == classes
+    assert data.read_as.description.startswith(f"{classes} classes" if classes else "numbers to predict, since")
+    assert data.read_as.is_given is False
+
+
+def test_round_prices_are_classes_if_the_user_says_so(tmp_path):
+    TABLE.assign(label=5000 * (np.arange(ROWS) % 150)).to_csv(tmp_path / "table.csv", index=False)
+    assert load(tmp_path, "table.csv", targets="classes").classes == 150
+
+
+@pytest.mark.parametrize("names", [["0", "1"], ["2019", "2020"]])
+def test_a_header_may_name_columns_by_numbers(tmp_path, names):
+    """Without a word above a number, the header was a sample, and the name of the targets a class."""
+    table = TABLE[["age", "x", "town"]].set_axis([*names, "kind"], axis=1)
+    data = load_table(tmp_path, table, label=-1)[0]
+    assert ([column.name for column in data.encoding.inputs], data.class_names) == (names, ["a", "b"])
+    assert len(text_tables.read_text_table(tmp_path / "table.csv", is_earlier=True)) == ROWS + 1
+    table[names[::-1]].to_csv(tmp_path / "new.csv", index=False)
+    assert len(text_tables.read_text_table(tmp_path / "new.csv", None, text_tables.Expected(names, (), None))) == ROWS
+
+
+@pytest.mark.parametrize("row", ["1,2,a,", "1,2,a,note", "2,1,rare,", "1,2,?,"])
+def test_a_first_sample_is_no_such_header(tmp_path, row):
+    (tmp_path / "table.csv").write_text(f"{row}\n" + "3,4,a,\n5,6,b,\n" * 20)
+    assert len(text_tables.read_text_table(tmp_path / "table.csv")) == 41

@@ -23,6 +23,7 @@ FINGERPRINTS = {
     "three decimals": (2229892917, 212980133),
     "word among ages": (2476676741, 4038497643),
     "prices": (4129461219, 3838731368),
+    "whole prices": (685935320, 4237304757),
 }
 """`Task.fingerprint` in float32 and float64 by release 4489214, which its checkpoints require."""
 

@@ -174,3 +174,18 @@ def test_check_and_a_run_say_once_what_became_of_each_column(tmp_path, monkeypat
     columns = json.loads(decentral("check", "run.yaml", "--json").out)["table"]["columns"]
     assert [column["inputs"] for column in columns] == [0, 1, 1, 3, 2, 0]
     assert [column["kind"] for column in columns[::5]] == ["unused", "targets"]
+
+
+def test_true_and_false_are_returned_as_booleans(tmp_path):
+    """As text they equaled no value of the DataFrame that the table came from, and "False" counted as true."""
+    TABLE.to_csv(tmp_path / "table.csv", index=False)
+    encoding = load_recorded(tmp_path, {"name": "table.csv", "label": "smokes"}).encoding
+    assert encoding.decode(torch.eye(2)).tolist() == [False, True]
+
+
+def test_the_folder_of_a_comparison_leads_to_its_runs(tmp_path, decentral):  # noqa: F811
+    """`export` said that it had no checkpoint to resume from."""
+    (run := tmp_path / "both/00-dsgd-ring/seed-0").mkdir(parents=True)
+    (run / "config.json").write_text("{}")
+    for message in (decentral("export", "both").line, fault(api.load_encoding, "both")):
+        assert message.endswith("give one of its runs, such as both/00-dsgd-ring/seed-0")

@@ -98,9 +98,9 @@ def test_targets_are_read_as_classes_or_numbers(tmp_path, values, targets, class
     assert sorted({*data.train_targets.tolist(), *data.test_targets.tolist()}) == list(expected)
 
 
-def test_a_column_of_quantities_is_not_taken_for_classes(tmp_path):
+def test_a_class_for_each_row_is_refused(tmp_path):
     table = build_table()
-    table["kind"] = 100_000 + 7 * np.arange(ROWS)
+    table["kind"] = 100_000 + np.arange(ROWS)
     assert "each of its 60 rows has a class of its own; set targets: numbers" in refuse(tmp_path, table, label="kind")
 
 
@@ -112,7 +112,10 @@ def test_a_second_file_has_the_test_samples(tmp_path):
     assert set(data.versions) == {"table.csv", "test.csv"}
     table.drop(columns="kind").to_csv(tmp_path / "test.csv", index=False)
     text = refuse(tmp_path, table, label="kind", test="test.csv")
-    assert text == "the test samples of table.csv have no column 'kind'; found height, year, color"
+    assert text == (
+        "the test samples of table.csv have no column 'kind'; found height, year, color; give them the columns of the "
+        "training rows, or remove `test` to hold out some of these"
+    )
 
 
 def test_missing_and_wrong_values_are_named_by_row_and_column(tmp_path):
