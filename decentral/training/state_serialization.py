@@ -285,6 +285,7 @@ class _Unpacker:
         state = self.unpack(state, _optimizer_state(fresh), f"{name}.optimizer")
         self._device = before
         fresh.optimizer.load_state_dict(state)
+        _restore_dtypes(_optimizer_state(fresh)["state"], state["state"])
         # Release 0.1 stored no other keys than torch's two.
         if not is_bitwise_equal({key: part for key, part in _optimizer_state(fresh).items() if key in state}, state):
             kind = type(fresh.optimizer).__name__
@@ -315,6 +316,16 @@ class _Unpacker:
             value = self.unpack(parts[field], getattr(fresh, field, None), f"{name}.{field}")
             object.__setattr__(restored, field, value)
         return restored
+
+
+def _restore_dtypes(loaded: Mapping[Any, Any], saved: Mapping[Any, Any]) -> None:
+    """Undo that torch converts an optimizer's state to the parameters' dtype; NAdam has float32 beside float64."""
+    for key, value in loaded.items():
+        stored = saved.get(key)
+        if isinstance(value, dict) and isinstance(stored, dict):
+            _restore_dtypes(value, stored)
+        elif isinstance(value, Tensor) and isinstance(stored, Tensor) and value.dtype != stored.dtype:
+            value.data = stored.to(value.device)
 
 
 def _create_with_defaults(kind: type[Any]) -> Any:

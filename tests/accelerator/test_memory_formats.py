@@ -158,11 +158,11 @@ def build_chain(permuted: bool) -> nn.Module:
     return model.to(memory_format=torch.channels_last) if permuted else model  # type: ignore[call-overload]
 
 
-EXPERIMENTS = {name: keys for name, keys in VARIATIONS.items() if "model" not in keys and name != "nadam"} | {
+EXPERIMENTS = {name: keys for name, keys in VARIATIONS.items() if "model" not in keys} | {
     name: keys for name, keys in cases.CASES.items() if "data" not in keys and "ghost" not in name and "svd" not in name
 }
-"""Without those that have a model or data of their own or need batch normalization; NAdam, whose state torch does
-not restore in float64; and FRUGAL by SVD, in which rounding chooses the singular vectors of a gradient of low rank."""
+"""Without those that have a model or data of their own or need batch normalization; and FRUGAL by SVD, in which
+rounding chooses the singular vectors of a gradient of low rank."""
 
 
 @pytest.mark.parametrize("name", mark_long_except(EXPERIMENTS, ("together-dpf",)))
