@@ -179,6 +179,11 @@ class DDPReducer:
 
     def end_step(self) -> None:
         """Forget the passes of the step that has just been taken."""
+        if self._steps == 0 and not self._is_prepared:
+            # Ranks agree on new buckets once. In the next forward pass, where DDP would do it, one may have joined.
+            self.waits_since = monotonic()
+            self._ddp.reducer._rebuild_buckets()
+            self._end_wait()
         self._expected_passes, self._passes = max(self._passes, 1), 0
         self._is_averaged = self.has_begun = self._others_are_done = False
         self._steps += 1

@@ -141,6 +141,15 @@ def check_join() -> None:
         assert is_alike(model)
 
 
+def check_join_without_a_step() -> None:
+    """Without buffers, the other rank waited in its second forward pass for new buckets, unseen by the joined one."""
+    model = make()
+    model, optimizer = decentral.wrap(model, SGD(model.parameters(), lr=0.1), algorithm="ddp")
+    train(model, optimizer, steps=3 * decentral.rank())
+    decentral.join(model)
+    assert is_alike(model)
+
+
 def check_compression() -> None:
     for compression in ("bf16", "fp16", "low-rank"):
         model = make()
@@ -156,5 +165,6 @@ check_unused_parameters()
 check_first_step_with_fewer_gradients()
 check_gradients_that_one_rank_reads()
 check_join()
+check_join_without_a_step()
 check_compression()
 print("all equal", flush=True)  # noqa: T201
