@@ -10,7 +10,7 @@ def is_bitwise_equal(one: Any, other: Any) -> bool:
     """Whether two values have the same types and bits, on any devices; for meta tensors, the same shape and dtype."""
     if isinstance(one, Tensor) and isinstance(other, Tensor):
         alike = one.dtype == other.dtype and one.shape == other.shape
-        return alike and (one.is_meta or other.is_meta or bool(torch.equal(_to_bytes(one), _to_bytes(other))))
+        return alike and (one.is_meta or other.is_meta or bool(torch.equal(to_bytes(one), to_bytes(other))))
     if type(one) is not type(other):
         return False
     if isinstance(one, dict):
@@ -20,5 +20,6 @@ def is_bitwise_equal(one: Any, other: Any) -> bool:
     return bool(one == other or (one != one and other != other))
 
 
-def _to_bytes(tensor: Tensor) -> Tensor:
+def to_bytes(tensor: Tensor) -> Tensor:
+    """Return the bytes of a tensor's numbers in row-major order, in main memory."""
     return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)

@@ -17,12 +17,12 @@ from io import BytesIO
 from typing import Any
 from zlib import crc32
 
-import torch
 from torch import Tensor
 from torch.distributed.checkpoint._async_process_executor import _ProcessBasedAsyncCheckpointExecutor
 from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner, DefaultSavePlanner
 
 from decentral.errors import ConfigError
+from decentral.training.bitwise_equality import to_bytes
 from decentral.wrapping.distributed_checkpoint import CHECKPOINTED, KEY, WRITTEN_BY_PLANNER
 from decentral.wrapping.saved_state import is_saved_state
 
@@ -157,6 +157,4 @@ def _replace_entries(planner: Any, path: Path, value: object) -> None:
 
 
 def _compute_checksum(value: Tensor | BytesIO) -> int:
-    if isinstance(value, BytesIO):
-        return crc32(value.getvalue())
-    return crc32(value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
+    return crc32(value.getvalue() if isinstance(value, BytesIO) else to_bytes(value).numpy().data)

@@ -11,6 +11,7 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn
 
+from decentral.training.bitwise_equality import to_bytes
 from decentral.wrapping.flat_model import FlatModel
 
 PROBED_NUMBERS = 32
@@ -100,4 +101,4 @@ class LoadDetector:
         return self._compute_checksum(self._probe())
 
     def _compute_checksum(self, probe: Tensor) -> int:
-        return crc32(probe.cpu().to(self._model.parameters[0].dtype).view(torch.uint8).numpy().tobytes())
+        return crc32(to_bytes(probe.to(self._model.dtype)).numpy().data)
