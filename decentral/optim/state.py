@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 
 def iterate_state_tensors(optimizer: Optimizer) -> Iterator[Tensor]:
     """Yield the tensors themselves, in the order of the parameters."""
-    return (tensor for _, tensor in _iterate_with_parameters(optimizer))
+    return (tensor for _, _, tensor in iterate_state_entries(optimizer))
 
 
 def match_strides(tensor: Tensor, parameter: Tensor) -> Tensor:
@@ -26,16 +26,17 @@ def match_strides(tensor: Tensor, parameter: Tensor) -> Tensor:
 
 def match_state_strides(optimizer: Optimizer) -> None:
     """Give the state's tensors that have the shape of their parameter its strides too."""
-    for parameter, tensor in _iterate_with_parameters(optimizer):
+    for parameter, _, tensor in iterate_state_entries(optimizer):
         if tensor.shape == parameter.shape and (matched := match_strides(tensor, parameter)) is not tensor:
             tensor.data = matched
 
 
-def _iterate_with_parameters(optimizer: Optimizer) -> Iterator[tuple[Tensor, Tensor]]:
+def iterate_state_entries(optimizer: Optimizer) -> Iterator[tuple[Tensor, str, Tensor]]:
+    """Yield the parameter, the key and the tensor itself, in the order of the parameters."""
     for group in optimizer.param_groups:
         for parameter in group["params"]:
-            values = optimizer.state.get(parameter, {}).values()
-            yield from ((parameter, value) for value in values if isinstance(value, Tensor))
+            entries = optimizer.state.get(parameter, {}).items()
+            yield from ((parameter, key, value) for key, value in entries if isinstance(value, Tensor))
     inner = getattr(optimizer, "optimizer", None)
     if isinstance(inner, Optimizer) and inner.state is not optimizer.state:
-        yield from _iterate_with_parameters(inner)
+        yield from iterate_state_entries(inner)

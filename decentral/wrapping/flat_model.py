@@ -122,13 +122,23 @@ class FlatModel:
 
     @contextmanager
     def use_vector(self, vector: Tensor) -> Iterator[None]:
-        """Make the parameters hold the values of `vector: (d,)` within the context."""
-        before = self._views.vector
+        """Make the parameters hold the values of `vector: (d,)` within the context.
+
+        Unless FSDP owns their memory, they get other memory for it: a `state_dict()` taken within keeps these values.
+        """
+        views, before = self._views, self._views.vector
         assert before is not None
-        self.point_at(vector)
+        memories = [] if self.is_sharded else [parameter.data for parameter in self.parameters]
+        with torch.inference_mode(False):
+            if memories:
+                self._views, vector = ParameterViews(self.parameters, self.layout, separate=True), vector.to(self.dtype)
+            self.point_at(vector)
         try:
             yield
         finally:
+            self._views = views
+            for parameter, memory in zip(self.parameters, memories, strict=False):
+                parameter.data = memory
             self.point_at(before)
 
     @torch.no_grad()

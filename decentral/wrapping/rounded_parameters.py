@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from decentral.optim.state import iterate_state_tensors, match_strides
+from decentral.optim.state import iterate_state_entries, iterate_state_tensors, match_strides
 
 
 class ParameterHolder(Protocol):
@@ -92,8 +92,9 @@ def use_float32(optimizer: Optimizer, parameters: Sequence[nn.Parameter], blocks
         for parameter, block, memory in zip(parameters, blocks, memories, strict=True):
             block.copy_(parameter.data)
             parameter.data = memory
-        for tensor in iterate_state_tensors(optimizer):
+        for owner, key, tensor in iterate_state_entries(optimizer):
+            is_moment = tensor.dim() > 0 or (owner.dim() == 0 and key != "step")
             if id(tensor) in dtypes:
                 tensor.data = tensor.to(dtypes[id(tensor)][1])
-            elif tensor.dtype == torch.float32 and tensor.dim():  # a new moment, and no counter of steps
+            elif is_moment and tensor.dtype == torch.float32:
                 tensor.data = tensor.to(dtype)
