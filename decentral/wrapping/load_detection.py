@@ -4,6 +4,7 @@ A few numbers of each parameter stand for the weights. Copying them after a roun
 wait for its GPU; they are read only if something was loaded.
 """
 
+import warnings
 from collections.abc import Collection
 from enum import Enum
 from zlib import crc32
@@ -45,6 +46,7 @@ class LoadDetector:
         ]
         self._positions = torch.tensor(positions, dtype=torch.int64).to(model.x.device)
         self._has_loaded = False  # whether `classify` has found a load of weights alone
+        self._has_warned = False
         self.reset()
 
     def reset(self) -> None:
@@ -84,7 +86,14 @@ class LoadDetector:
             )
         load = self._compare() if self._before_loads else Load.NOTHING
         self._has_loaded = load is not Load.NOTHING
-        return Load.NOTHING if self._follows_load else load  # a load after every step is an edit, such as clamping
+        if self._follows_load and load is Load.OTHER and not self._has_warned:
+            self._has_warned = True
+            warnings.warn(
+                "weights were loaded after consecutive steps, so the loading counts as part of the step, as clamping "
+                "does; for the algorithm to start anew from them, leave one step without a load before",
+                stacklevel=2,
+            )
+        return Load.NOTHING if self._follows_load else load
 
     def _compare(self) -> Load:
         now, after_round = self._read_checksum(), self._compute_checksum(self._after_round)

@@ -227,7 +227,8 @@ def test_parameters_of_16_bits_are_loaded_and_resumed(session: Session) -> None:
 
 def test_a_load_after_every_step_is_a_new_start_only_once(session: Session) -> None:
     loop = Loop.start(session, DILOCO)
-    loop.train(range(8), lambda: load(loop, loop.weights.clamp(max=0.001)))
+    with pytest.warns(UserWarning, match="loaded after consecutive steps"):
+        loop.train(range(8), lambda: load(loop, loop.weights.clamp(max=0.001)))
     assert loop.wrapped.rounds.origin == 1
 
 
