@@ -14,7 +14,8 @@ from tests.cli.test_processes import ranks, wait_for
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 NODES = 2
-PUSHING = ("-s", "algorithm=async-gradient-push", "-s", f"nodes={NODES}", "-s", "optimizer.momentum=0")
+METHOD = "{name: async-gradient-push, max_slowdown: null}"  # which never raises a tiny weight
+PUSHING = ("-s", f"algorithm={METHOD}", "-s", f"nodes={NODES}", "-s", "optimizer.momentum=0")
 SLOW = ("-s", "stragglers=[{node: 0, slowdown: 3}]", "-s", "checkpoint.every=30")
 
 

@@ -91,7 +91,8 @@ def test_resumed_runs_and_ranks_agree_and_leave_out_the_liar(algorithm: dict[str
     assert [each is None for each in last["node_accuracy"]] == [True, False, False]
     for source in (load_run_models(whole, None), load_run_models(ranks, None), load_run_models(ranks, "round-14")):
         average, one, two = (select_model(source, which)[0] for which in ("average", "node=1", "node=2"))
-        assert all(torch.equal(average[name], (one[name] + two[name]) / 2) for name in average)
+        mean = {name: (one[name] + two[name]) / 2 for name in average}
+        torch.testing.assert_close(average, mean, rtol=0, atol=2e-7)  # its second pass may change the last bit
         assert scored(ready, average) == (last["accuracy"], last["test_loss"])
 
 
