@@ -16,12 +16,13 @@ from tests.transport import rendering
 HERE = Path(sys.executable).parent
 SRUN = """#!/usr/bin/env python3
 # Stands in for srun: starts the tasks of one step on this host with the variables that srun would set.
-import os, subprocess, sys
+import itertools, os, subprocess, sys
+command = list(itertools.dropwhile(lambda word: word.startswith("--"), sys.argv[1:]))
 tasks = int(os.environ["TASKS"])
 step = {"SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": str(tasks), "SLURM_STEP_NODELIST": "localhost"}
 step |= {"SLURM_STEP_TASKS_PER_NODE": str(tasks), "SLURM_NODEID": "0"}
 ranks = [
-    subprocess.Popen(sys.argv[1:], env=os.environ | step | {"SLURM_PROCID": str(rank), "SLURM_LOCALID": str(rank)})
+    subprocess.Popen(command, env=os.environ | step | {"SLURM_PROCID": str(rank), "SLURM_LOCALID": str(rank)})
     for rank in range(tasks)
 ]
 sys.exit(max(rank.wait() for rank in ranks))

@@ -80,7 +80,7 @@ def test_no_mass_is_lost_at_a_cut(which: str, schedule: dict[str, Any], goals: l
     nodes = topology.nodes
     starts = np.random.default_rng(schedule["seed"]).standard_normal((nodes, DIMENSION))
     time, events = logged(uneven(nodes=nodes, **schedule))
-    algorithm = method(name, **CONSERVING[which])
+    algorithm = method(name, **CONSERVING[which], max_slowdown=None)  # leaving a node behind changes the sum
     run, _ = in_segments(algorithm, topology, flat(nodes), starts, time, goals)
     assert run.made == [goals[-1]] * nodes
     weights = np.array([getattr(state, "weight", torch.ones(())).item() for state in run.states])[:, None]
