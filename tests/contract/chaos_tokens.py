@@ -44,7 +44,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from decentral.algorithms.tokens.random_walk_sgd import RandomWalkSGD
+from decentral.training import method_trial
 
+method_trial.MAX_NUMBERS = 0  # visits of the trial before the run would be counted, and draw the kill
 HERE = Path(__file__).parent
 
 
