@@ -70,7 +70,7 @@ class NewStart(RoundObserver):
         if self._loaded_fields is not None:
             self.rounds.restart(keep=self._loaded_fields)
             self._loaded_fields = None
-        if self._is_first and self._is_stale:  # no other node has anything of this State yet
+        if self._is_stale and (self._is_first or self.world.size == 1):  # no other node has anything of this State
             self.rounds.restart()
             self._is_stale = False
 
