@@ -67,7 +67,7 @@ class ShardCopies:
         """Copy the shards to the vector: torch does not tell of all changes by an optimizer or the user."""
         self._free_whole_parameters()
         if self.vector is not None:
-            self._copies.read(self.vector)
+            self._copies.read(self.vector.data)  # which keeps the version of a vector that has been posted
             self._copied = _identify(self.vector)
 
     def adopt_moved(self) -> None:
