@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from traceback import format_exception
 from typing import Any, TypeVar
 
 from torch.distributed import HashStore, Store
@@ -35,4 +36,8 @@ def on_ranks(
     engine = Backend("gloo, colored", partial(_gloo_group, device), BlockingStream()) if wire == "colored" else None
     worlds = [World(rank, nodes, store, device, transport, backend=engine) for rank in range(nodes)]
     with ThreadPoolExecutor(nodes) as pool:
-        return list(pool.map(work, worlds))
+        futures = [pool.submit(work, world) for world in worlds]
+    errors = {rank: error for rank, future in enumerate(futures) if (error := future.exception()) is not None}
+    for rank, error in list(errors.items())[1:]:  # the error that is raised may only follow from another rank's
+        errors[min(errors)].add_note(f"rank {rank} failed too:\n{''.join(format_exception(error))}")
+    return [future.result() for future in futures]
