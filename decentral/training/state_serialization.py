@@ -354,7 +354,7 @@ def _find_class(module: str, qualified: str, fresh: object) -> type:
     searched = [module]
     if _is_own(module):  # release 0.1 wrote the module's full name
         qualified = _NAMES_IN_0_1.get(f"{module}:{qualified}", qualified)
-        searched = [name for name in sys.modules if name.startswith(HOLD_STATE_CLASSES)]
+        searched = [name for name in [*sys.modules] if name.startswith(HOLD_STATE_CLASSES)]
     for name in searched:
         found: Any = sys.modules.get(name)
         for part in qualified.split("."):

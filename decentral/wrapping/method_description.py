@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
+from decentral.config.options import PARSER_LOCK
 from decentral.interface.algorithm import Algorithm
 
 _TOKENS = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|.""", re.DOTALL)
@@ -86,7 +87,7 @@ def _compare(saved: str, value: object, key: str) -> Iterator[Difference]:
 
 
 def _is_same(saved: str, value: object) -> bool:
-    with suppress(ValueError, SyntaxError, RuntimeError):  # the text is no literal, or the value an array
+    with PARSER_LOCK, suppress(ValueError, SyntaxError, RuntimeError):  # the text is no literal, or the value an array
         if literal_eval(saved) == value:
             return True
     return _ADDRESS.sub("", saved) == _ADDRESS.sub("", _describe(value))

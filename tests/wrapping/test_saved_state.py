@@ -27,7 +27,6 @@ def write_and_read(value: Any) -> Any:
 
 
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.long  # under load, a rank sometimes loses its neighbor in the first step after the load; cause unknown
 def test_every_method_resumes_bit_for_bit(name: str) -> None:
     """Eight methods could not be saved: `wrap` had a serializer of its own, which knew no dataclasses.
 
