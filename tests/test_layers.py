@@ -50,7 +50,7 @@ LAYERS = {
     "simulator": ("decentral.simulator",),
     "launch": ("decentral.launch",),
     "data": ("decentral.data",),
-    "training": ("decentral.training",),
+    "training": ("decentral.runtime", "decentral.training"),
     "wrapping": ("decentral.wrapping",),
     "integrations": ("decentral.integrations",),
     "results": ("decentral.results",),
@@ -170,6 +170,12 @@ def test_imports_point_down() -> None:
 
 def test_what_runs_algorithms_does_not_import_them() -> None:
     assert not imports_of("decentral.algorithms", [name for name in MODULES if inside_any(name, RUNS_ALGORITHMS)])
+
+
+def test_the_runtime_knows_no_data() -> None:
+    runtime = [name for name in MODULES if inside(name, "decentral.runtime")]
+    for forbidden in ("decentral.data", "decentral.training.objective", "decentral.training.task"):
+        assert not imports_of(forbidden, runtime)
 
 
 def test_no_module_imports_itself_round_about() -> None:
