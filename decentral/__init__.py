@@ -8,7 +8,7 @@ from importlib import import_module
 __version__ = "0.1.0"
 
 _MODULES = {
-    "decentral.api.experiments": ("compare", "simulate", "train"),
+    "decentral.api.experiments": ("simulate", "speedup", "train"),
     "decentral.api.graph": ("Graph",),
     "decentral.api.results": ("ComparisonResult", "RunResult"),
     "decentral.api.settings": ("load",),
@@ -25,12 +25,12 @@ _MODULES = {
     "decentral.wrapping.api": (
         "agree_on_batch_size",
         "evaluate_averaged",
+        "finish_steps",
         "init",
-        "join",
         "load_state_dict",
         "local_rank",
+        "log_metrics",
         "rank",
-        "report",
         "shutdown",
         "size",
         "state_dict",
@@ -39,13 +39,17 @@ _MODULES = {
 }
 """The public names by module; `__init__.pyi` has the same for type checkers."""
 
-__all__ = sorted(name for names in _MODULES.values() for name in names)
+_OLD_NAMES = {"compare": "speedup", "join": "finish_steps", "report": "log_metrics"}
+"""Names that releases gave these functions; the commands of those names do something else."""
+
+__all__ = sorted([*(name for names in _MODULES.values() for name in names), *_OLD_NAMES])
 
 
 def __getattr__(name: str) -> object:
+    current_name = _OLD_NAMES.get(name, name)
     for module, names in _MODULES.items():
-        if name in names:
-            return getattr(import_module(module), name)
+        if current_name in names:
+            return getattr(import_module(module), current_name)
     raise AttributeError(f"module 'decentral' has no attribute {name!r}")
 
 

@@ -1,5 +1,5 @@
-from decentral.api.experiments import compare as compare
 from decentral.api.experiments import simulate as simulate
+from decentral.api.experiments import speedup as speedup
 from decentral.api.experiments import train as train
 from decentral.api.graph import Graph as Graph
 from decentral.api.results import ComparisonResult as ComparisonResult
@@ -17,15 +17,19 @@ from decentral.interface.algorithm import State as State
 from decentral.interface.peer import Peer as Peer
 from decentral.wrapping.api import agree_on_batch_size as agree_on_batch_size
 from decentral.wrapping.api import evaluate_averaged as evaluate_averaged
+from decentral.wrapping.api import finish_steps as finish_steps
 from decentral.wrapping.api import init as init
-from decentral.wrapping.api import join as join
 from decentral.wrapping.api import load_state_dict as load_state_dict
 from decentral.wrapping.api import local_rank as local_rank
+from decentral.wrapping.api import log_metrics as log_metrics
 from decentral.wrapping.api import rank as rank
-from decentral.wrapping.api import report as report
 from decentral.wrapping.api import shutdown as shutdown
 from decentral.wrapping.api import size as size
 from decentral.wrapping.api import state_dict as state_dict
 from decentral.wrapping.api import wrap as wrap
 
 __version__: str
+
+compare = speedup
+join = finish_steps
+report = log_metrics

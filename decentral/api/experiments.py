@@ -77,7 +77,7 @@ def train(
     return RunResult(folder)
 
 
-def compare(
+def speedup(
     experiment: ExperimentSource,
     /,
     *,

@@ -206,7 +206,7 @@ class RunResult:
 class ComparisonResult:
     """The table, curves and runs of a comparison.
 
-    `decentral.compare` returns it; `decentral.ComparisonResult(folder)` opens the folder of an earlier comparison.
+    `decentral.speedup` returns it; `decentral.ComparisonResult(folder)` opens the folder of an earlier comparison.
 
     Attributes:
         folder: the run folder.

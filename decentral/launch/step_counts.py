@@ -25,7 +25,7 @@ IDLE_LOOKS = 8
 """While no round waits, only every so-manyth look goes to the store."""
 NOTICE_S = 60.0
 """Seconds that a round may wait before a line says so."""
-SAME_NUMBER = "take the same number on every rank, or call decentral.join(model) after the last one"
+SAME_NUMBER = "take the same number on every rank, or call decentral.finish_steps(model) after the last one"
 
 
 class Rounds(Protocol):

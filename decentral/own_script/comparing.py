@@ -224,7 +224,7 @@ def _explain_missing(logs: RunLogs, target: Target) -> str:
         return f"no line of its output matches {target.pattern.pattern!r} in {steps} steps"
     names = ", ".join(logs.list_names()) or "nothing"
     return (
-        f"it reported {names} in {steps} steps, not {target.name}; call decentral.report({target.name}=...), give "
+        f"it reported {names} in {steps} steps, not {target.name}; call decentral.log_metrics({target.name}=...), give "
         "--pattern, or let it run longer"
     )
 

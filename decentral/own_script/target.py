@@ -18,7 +18,7 @@ class Target:
     """The value that every rank which reports one has to reach.
 
     Args:
-        name: of the number, as in `decentral.report(accuracy=...)`.
+        name: of the number, as in `decentral.log_metrics(accuracy=...)`.
         is_least: True if higher is better.
         pattern: finds the number in the script's output, if the script does not report it.
     """

@@ -6,12 +6,12 @@ from typing import Any
 
 
 class _ReportModule(ModuleType):
-    """Keeps the function `decentral.report` callable, whose name this package takes as soon as it is imported."""
+    """Keeps `decentral.report(...)`, the old name of `log_metrics`, callable once this package has taken that name."""
 
     def __call__(self, **values: Any) -> None:
-        from decentral.wrapping.api import report
+        from decentral.wrapping.api import log_metrics
 
-        report(**values)
+        log_metrics(**values)
 
 
 sys.modules[__name__].__class__ = _ReportModule

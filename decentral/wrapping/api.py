@@ -172,7 +172,7 @@ def evaluate_averaged(
     return averaged if _log is None else _log.pause(averaged)
 
 
-def report(**values: Any) -> None:
+def log_metrics(**values: Any) -> None:
     """Tell `decentral compare` numbers such as accuracy=0.9; on one rank, or on all if each has its own.
 
     If `decentral compare` did not start the script, this only checks that they are numbers.
@@ -185,12 +185,12 @@ def report(**values: Any) -> None:
         _log.report(numbers)
 
 
-def join(*models: nn.Module) -> Joined:
+def finish_steps(*models: nn.Module) -> Joined:
     """Let ranks that have more steps to take go on: call it after the last step, on every rank, and before evaluation.
 
     Until all ranks have called it, this one mixes its models with its neighbors' and takes no steps of its own. Then
-    all have the same number of steps, and training can go on. `with decentral.join(model):` around the loop does the
-    same.
+    all have the same number of steps, and training can go on. `with decentral.finish_steps(model):` around the loop
+    does the same.
 
     Args:
         models: the wrapped models, in the order in which the loop steps them.

@@ -49,11 +49,11 @@ def _wait(model: WrappedModel, meetings: Sequence["_Meeting"], counts: StepCount
     waited_s = monotonic() - since
     if waited_s > world.transport.timeout_s:
         raise LostNeighborError(
-            f"node {world.rank} waited {world.transport.timeout_s:g} s in decentral.join for the others, which neither "
-            "trained nor joined; every rank must call it after its last step"
+            f"node {world.rank} waited {world.transport.timeout_s:g} s in decentral.finish_steps for the others, "
+            "which neither trained nor joined; every rank must call it after its last step"
         )
     try:
-        counts.check_others(model.run_number, "decentral.join")
+        counts.check_others(model.run_number, "decentral.finish_steps")
     except LostNeighborError:
         if not all(meeting.has_all() for meeting in meetings):  # otherwise it has joined, and ended since
             raise
@@ -62,7 +62,7 @@ def _wait(model: WrappedModel, meetings: Sequence["_Meeting"], counts: StepCount
 
 
 class _Meeting:
-    """One model's part in a call of `join`."""
+    """One model's part in a call of `finish_steps`."""
 
     def __init__(self, model: WrappedModel) -> None:
         self._model, self._rounds, self._size = model, model.rounds, model.world.size
@@ -121,7 +121,7 @@ class _Meeting:
 
 
 class Joined:
-    """What `decentral.join` returns; `with decentral.join(model):` around a training loop joins again at its end."""
+    """What `decentral.finish_steps` returns; as a context around a training loop, it joins again at its end."""
 
     def __init__(self, models: Sequence[WrappedModel], counts: StepCounts) -> None:
         self._models, self._counts = models, counts

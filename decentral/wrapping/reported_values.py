@@ -1,4 +1,4 @@
-"""Checks the numbers that a script gives `decentral.report`."""
+"""Checks the numbers that a script gives `decentral.log_metrics`."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -13,7 +13,9 @@ def to_numbers(values: Mapping[str, Any]) -> dict[str, float]:
         ConfigError: there is none, or one is no number.
     """
     if not values:
-        raise ConfigError("found decentral.report() without numbers; give them by name, as report(accuracy=0.9)")
+        raise ConfigError(
+            "found decentral.log_metrics() without numbers; give them by name, as log_metrics(accuracy=0.9)"
+        )
     return {name: _to_number(name, value) for name, value in values.items()}
 
 
@@ -23,4 +25,4 @@ def _to_number(name: str, value: Any) -> float:
             return float(value)
         except (TypeError, ValueError, RuntimeError):
             pass
-    raise ConfigError(f"found {name}={value!r:.60} in decentral.report; required: a number")
+    raise ConfigError(f"found {name}={value!r:.60} in decentral.log_metrics; required: a number")

@@ -173,7 +173,7 @@ class RoundProgress(ABC):
 
     @contextmanager
     def commit(self) -> Iterator[None]:
-        """Count the round as committed within the context, so that ranks in `decentral.join` take part in it."""
+        """Count the round as committed within the context, so that ranks in `finish_steps` take part in it."""
         self._is_committed = True
         try:
             yield

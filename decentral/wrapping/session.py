@@ -194,9 +194,9 @@ class Session:
         return next(found, None)
 
     def join(self, models: Sequence[nn.Module]) -> Joined:
-        """See `decentral.join`."""
+        """See `decentral.finish_steps`."""
         if not models:
-            raise ConfigError("decentral.join() without a model; give it the models that the loop has trained")
+            raise ConfigError("decentral.finish_steps() without a model; give it the models that the loop has trained")
         found = [self.find_wrapped(model) for model in models]
         join(found, self.counts)
         return Joined(found, self.counts)

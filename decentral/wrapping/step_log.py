@@ -1,6 +1,6 @@
 """Times the steps of a user's loop on one rank, for `decentral compare`, and ends the loop at a limit.
 
-A rank writes a line of JSON when its clock starts, for each `decentral.report` or printed value, for each pause and at
+A rank writes a line of JSON when its clock starts, for each `log_metrics` or printed value, for each pause and at
 the end. The clock starts after the first step, in which torch loads modules and ranks connect, and stands still while
 the averaged model is evaluated. On a GPU the host runs ahead, so it waits for the GPU before each reading that is
 reported; not after every step, which would make the loop slower than it is.

@@ -69,7 +69,7 @@ class WrappedModel:
     matching: WeightMatching | None = None  # that `wrap` was given
     _handles: list[ModuleHooks | RemovableHandle] = field(default_factory=list)
     _average_count: int = 0  # number of calls of `use_average`
-    join_count: int = 0  # number of calls of `decentral.join`
+    join_count: int = 0  # number of calls of `decentral.finish_steps`
     _loaded: set[str] = field(default_factory=set)  # "optimizer" and "algorithm", if loaded since the last round
 
     def __post_init__(self) -> None:

@@ -1,4 +1,4 @@
-"""Deadlines and `join` hold while the host waits for the GPU, as in `loss.item()`, and not in a link.
+"""Deadlines and `finish_steps` hold while the host waits for the GPU, as in `loss.item()`, and not in a link.
 
 On NCCL a step returns before its transfers are done. Only waits within links had a deadline and published the rounds,
 so a loop that read its loss waited for ever for a frozen neighbor, and was never answered by one that had joined.

@@ -1,4 +1,4 @@
-"""`decentral.simulate`, `train` and `compare`: the runs of the command line, from Python's own values."""
+"""`decentral.simulate`, `train` and `speedup`: the runs of the command line, from Python's own values."""
 
 import os
 import signal
@@ -127,7 +127,7 @@ def test_a_run_resumes_from_its_checkpoint() -> None:
 
 
 def test_a_comparison_has_a_table_and_all_runs() -> None:
-    compared = decentral.compare(SMALL, simulated=True, seeds=[0, 1], compare=[{"topology": "complete"}], baselines=[])
+    compared = decentral.speedup(SMALL, simulated=True, seeds=[0, 1], compare=[{"topology": "complete"}], baselines=[])
     assert [len(runs) for runs in compared.runs.values()] == [2, 2]
     table = compared.to_pandas()
     assert list(table.index) == [name for name in table.index if name in compared.runs]

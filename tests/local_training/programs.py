@@ -70,7 +70,7 @@ def run_uneven_loops(folder: Path) -> None:
             differentiate(model)
             torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
             optimizer.step()
-        decentral.join(model)
+        decentral.finish_steps(model)
         (folder / f"{case}-{decentral.rank()}").write_bytes(train(model, optimizer, 3).numpy().tobytes())
 
 

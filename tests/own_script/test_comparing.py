@@ -78,7 +78,10 @@ def test_a_variant_that_fails_is_reported_and_the_others_go_on(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("target", "told"),
     [
-        (Target.parse("loss=0.1"), "it reported accuracy in 1000 steps, not loss; call decentral.report(loss=...)"),
+        (
+            Target.parse("loss=0.1"),
+            "it reported accuracy in 1000 steps, not loss; call decentral.log_metrics(loss=...)",
+        ),
         (Target.parse("loss=0.1", "loss: (.*)"), "no line of its output matches 'loss: (.*)' in 1000 steps"),
     ],
     ids=["reported", "printed"],
@@ -253,7 +256,7 @@ for step in range(10**9):
     optimizer.zero_grad()
     model(torch.ones(1, 8) + decentral.rank()).sum().backward()
     optimizer.step()
-    decentral.report(progress=step / 20 if decentral.rank() else step / 40)
+    decentral.log_metrics(progress=step / 20 if decentral.rank() else step / 40)
 """
 
 

@@ -134,7 +134,7 @@ def check_join() -> None:
     model, optimizer = decentral.wrap(model, SGD(model.parameters(), lr=0.1), algorithm="ddp")
     for _ in range(2):
         train(model, optimizer, steps=3 + 2 * decentral.rank())
-        decentral.join(model)
+        decentral.finish_steps(model)
         assert is_alike(model)
     assert decentral.state_dict(optimizer)["round"] == 10
     with decentral.evaluate_averaged(model):
@@ -146,7 +146,7 @@ def check_join_without_a_step() -> None:
     model = make()
     model, optimizer = decentral.wrap(model, SGD(model.parameters(), lr=0.1), algorithm="ddp")
     train(model, optimizer, steps=3 * decentral.rank())
-    decentral.join(model)
+    decentral.finish_steps(model)
     assert is_alike(model)
 
 

@@ -37,8 +37,10 @@ def test_the_import_is_light_and_the_names_are_told() -> None:
 def test_type_checkers_are_told_of_the_same_names() -> None:
     stub = ast.parse(Path(decentral.__file__).with_suffix(".pyi").read_text())
     typed = {a.name: node.module for node in stub.body if isinstance(node, ast.ImportFrom) for a in node.names}
-    assert sorted(typed) == decentral.__all__
     functions = {name: getattr(import_module(str(module)), name) for name, module in typed.items()}
+    aliases = [node for node in stub.body if isinstance(node, ast.Assign)]
+    functions |= {ast.unparse(alias.targets[0]): functions[ast.unparse(alias.value)] for alias in aliases}
+    assert sorted(functions) == decentral.__all__
     assert decentral.report in (functions.pop("report"), import_module("decentral.report"))
     assert all(getattr(decentral, name) is function for name, function in functions.items())
 
@@ -46,7 +48,7 @@ def test_type_checkers_are_told_of_the_same_names() -> None:
 def test_a_report_takes_numbers_by_name_also_beside_the_package_of_its_name() -> None:
     for _ in range(2):
         decentral.report(accuracy=0.9, loss=torch.tensor(0.1), errors=np.float32(3))
-        with pytest.raises(ConfigError, match=r"found accuracy='high' in decentral.report; required: a number"):
+        with pytest.raises(ConfigError, match=r"found accuracy='high' in decentral.log_metrics; required: a number"):
             decentral.report(accuracy="high")
         with pytest.raises(ConfigError, match="without numbers"):
             decentral.report()

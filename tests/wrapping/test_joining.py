@@ -143,7 +143,7 @@ def test_who_waits_for_a_node_that_has_ended_is_told(monkeypatch: pytest.MonkeyP
 
     joined, averaged, *_ = run_on_ranks(loop)
     reason = r"for all others, but node \d has ended after 1 steps"
-    assert re.fullmatch(f"node 0 waits in decentral.join {reason}", str(joined))
+    assert re.fullmatch(f"node 0 waits in decentral.finish_steps {reason}", str(joined))
     assert re.fullmatch(f"node 1 waits in decentral.evaluate_averaged {reason}", str(averaged))
 
 

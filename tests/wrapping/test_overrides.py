@@ -85,7 +85,7 @@ def run_measured(folder: Path, monkeypatch: pytest.MonkeyPatch, epochs: int, **l
             (model(inputs) - targets).square().mean().backward()
             optimizer.step()
         with decentral.evaluate_averaged(model):
-            decentral.report(epoch=epoch)
+            decentral.log_metrics(epoch=epoch)
     decentral.shutdown()
     return read_events(folder)
 
