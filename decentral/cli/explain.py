@@ -109,12 +109,11 @@ def describe_cost(prepared: "PreparedRun", transport: "Transport") -> dict[str, 
     """Return the predicted costs of one method as a document."""
     from decentral.config.resolved_methods import describe_local_training
     from decentral.experiment.participation import describe_participation
-    from decentral.experiment.preparation import count_nccl_links
     from decentral.prediction.plan import bytes_per_round, memory_bytes
     from decentral.topology.analysis.summary import analyze_topology
     from decentral.transport.devices import NCCL_LINK_BYTES
 
-    links = count_nccl_links(prepared, transport)
+    links = prepared.plan.count_nccl_links(transport, prepared.task.device_name)
     memories = [memory_bytes(prepared, node) for node in prepared.busiest_nodes]
     return {
         "name": prepared.label,

@@ -2,17 +2,15 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, lru_cache, partial
+from functools import cached_property
 from pathlib import Path
 
 import torch
-from rich.filesize import decimal
 from torch import Tensor
 
 from decentral.algorithms.federated.server_method import ServerMethod
 from decentral.algorithms.hub.hub_method import HUB, HubMethod
 from decentral.algorithms.robust.robust_method import RobustMethod
-from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.compression import Space
 from decentral.config import Clock, Experiment, OwnCode, Transport
 from decentral.config.clock import SlowTime
@@ -27,34 +25,27 @@ from decentral.experiment.private_setup import select_diagnostics, set_up_privac
 from decentral.experiment.separate_models import bind_to_models, has_averaged_model
 from decentral.experiment.simulator_setup import build_virtual_time
 from decentral.experiment.stragglers import add_stragglers, build_straggler
-from decentral.interface.absence import IntermittentPeer, begin_step
+from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Peer
+from decentral.runtime.planning import MethodKeys, NodePlan, plan_node
 from decentral.topology import gallery
-from decentral.topology.mixing import Row
-from decentral.topology.schedule import CACHED_MATRICES
 from decentral.topology.topology import Topology
 from decentral.training.consensus_step import ConsensusSteps
 from decentral.training.cpu_share import create_cgroup
 from decentral.training.loop import TrainingSchedule
 from decentral.training.method_loading import (
-    bind_to_graph,
     build_algorithm,
-    build_node_topology,
     check_mixing_weights,
-    check_optimizer,
-    check_survival,
-    check_surviving_topology,
-    count_vertices,
+    check_surviving_checkpoints,
+    is_user_algorithm,
     report_equal_weighting,
     warn_of_bias,
 )
-from decentral.training.method_trial import try_method
 from decentral.training.objective import flat_parameters
 from decentral.training.stragglers import Straggler
 from decentral.training.task import Task, build_task
-from decentral.transport.devices import MAX_NCCL_LINKS, NCCL_LINK_BYTES
 from decentral.user_code import describe_error
 
 DRY_ROUNDS = 2000
@@ -85,6 +76,12 @@ class PreparedRun:
         return None if self.method.algorithm.centralized else self.original_topology or self.topology
 
     @cached_property
+    def plan(self) -> NodePlan:
+        """What the run's nodes know without data."""
+        keys, seed = _name_keys(self.method), self.task.seed
+        return NodePlan(self.algorithm, self.topology, self.nodes, keys, seed, self.survives, self.original_topology)
+
+    @cached_property
     def training_task(self) -> Task:
         """Task as nodes train on it: if a hub computes nothing, the other nodes have its samples too."""
         return self.task.without_node(HUB) if isinstance(self.algorithm, HubMethod) else self.task
@@ -92,7 +89,7 @@ class PreparedRun:
     @property
     def is_asynchronous(self) -> bool:
         """Whether nodes step at their own pace."""
-        return self.algorithm is not None and self.algorithm.is_asynchronous
+        return self.plan.is_asynchronous
 
     @property
     def is_timed(self) -> bool:
@@ -130,30 +127,7 @@ class PreparedRun:
 
     def build_peer(self, node: int) -> Peer:
         """Build the peer through which the algorithm accesses a node's data and neighbors."""
-        topology = self.topology
-
-        static = topology is None or topology.schedule.period == 1
-
-        @lru_cache(CACHED_MATRICES)  # a node needs its row several times in a step
-        def row(turn: int) -> Row:
-            return topology.row(node, turn) if topology else Row(node, {node: 1.0}, ())
-
-        rows = (lambda turn: row(0)) if static else row  # noqa: ARG005  every turn is alike
-        samples = self.training_task.relative_samples(node)
-        build: Callable[..., Peer] = Peer
-        if topology and topology.participation and not isinstance(self.algorithm, ServerMethod):
-            build = partial(IntermittentPeer, schedule=topology.schedule, participation=topology.participation)
-            static = False
-        return build(
-            node,
-            self.nodes,
-            rows,
-            self.task.for_node(node).layout,
-            self.task.seed,
-            static=static and not self.survives,
-            samples=samples,
-            survives=self.survives,
-        )
+        return self.plan.build_peer(node, self.task.for_node(node).layout, self.training_task.relative_samples(node))
 
     def meta_vector(self, node: int | None = None) -> Tensor:
         """Return a flat vector `(d,)` on the device `meta`, which stores no numbers: a node's, or the largest."""
@@ -216,17 +190,8 @@ def prepare(
     """
     method = read_schedule_file(method, experiment.folder)
     local = build_local_optimizer(method, experiment)
-    algorithm = build_algorithm(method.algorithm, local, experiment.folder)
-    check_optimizer(algorithm, local, method.algorithm.name, method.optimizer.path)
-    algorithm = adapt_method(algorithm, method, experiment)
-    check_survival(algorithm, experiment, method.algorithm.name)
-    if experiment.transport.survive and isinstance(algorithm, TokenMethod):
-        algorithm = replace(algorithm, survive=True)
-    original_topology, topology = _graphs(experiment, method, algorithm)
-    if experiment.transport.survive:
-        check_surviving_topology(algorithm, topology, method.topology.path)
-    topology = add_participation(topology, algorithm, method, experiment, seed)
-    algorithm = bind_to_graph(algorithm, topology, method.algorithm.path)
+    plan = _plan_method(experiment, method, local, seed)
+    algorithm, topology = plan.algorithm, plan.topology
     schedule = TrainingSchedule(
         experiment.rounds, experiment.evaluate_every, experiment.duration_s, experiment.evaluate_every_s
     )
@@ -246,7 +211,7 @@ def prepare(
         algorithm,
         schedule,
         experiment.nodes,
-        original_topology,
+        plan.original_topology,
         diagnostics,
         clock,
         experiment.folder,
@@ -279,36 +244,38 @@ def _check_stragglers_and_parameters(prepared: PreparedRun) -> None:
     prepared.build_straggler(0)
     if prepared.algorithm is None:
         return
-    if is_user_method(prepared.method):  # which may need numbers, so that a meta tensor does not suffice
+    if is_user_algorithm(prepared.algorithm):  # which may need numbers, so that a meta tensor does not suffice
         is_chosen = bool(prepared.method.optimizer.model_fields_set)
         is_chosen |= prepared.task.sparsity is not None and prepared.task.sparsity.changes_updates
-        graph = prepared.topology  # with all nodes, since a trial's few rounds may have no two that are neighbors
-        try_method(
-            prepared.algorithm,
-            replace(prepared, topology=graph and replace(graph, participation=None)).build_peer,
-            prepared.nodes,
-            flat_parameters(prepared.task.initial_model),
-            is_chosen,
-        )
+        x, samples = flat_parameters(prepared.task.initial_model), prepared.training_task.relative_samples
+        prepared.plan.try_method(x, prepared.task.layout, is_chosen, samples)
     else:
         prepared.algorithm.init(prepared.meta_vector(0), prepared.build_peer(0))
 
 
-def _graphs(
-    experiment: Experiment, method: ResolvedMethod, algorithm: Algorithm | None
-) -> tuple[Topology | None, Topology | None]:
-    """Return the experiment's graph if nodes use another one, and the nodes' graph if the method has one."""
-    section = method.topology
-    if isinstance(algorithm, ServerMethod):
-        return None, build_server_graph(algorithm, method.algorithm.name, experiment)
-    if method.algorithm.centralized:
-        return None, None
-    vertex_count = count_vertices(algorithm, experiment.nodes, method.algorithm.path)
-    mixes = algorithm is None or algorithm.uses_weights
-    graph = gallery.load(section, vertex_count, experiment.folder, mixes=mixes)
-    check_mixing_weights(algorithm, section, method.algorithm.name)
-    node_topology = build_node_topology(algorithm, graph, section.path)
-    return None if node_topology is graph else graph, node_topology
+def _plan_method(experiment: Experiment, method: ResolvedMethod, local: TorchOptimizerFactory, seed: int) -> NodePlan:
+    """Build a method's algorithm and graph, with the experiment's server and participation."""
+    keys, section = _name_keys(method), method.topology
+    algorithm = adapt_method(build_algorithm(method.algorithm, local, experiment.folder), method, experiment)
+    check_surviving_checkpoints(algorithm, experiment, keys.name)
+
+    def load_graph(vertices: int) -> Topology:
+        graph = gallery.load(section, vertices, experiment.folder, mixes=algorithm is None or algorithm.uses_weights)
+        check_mixing_weights(algorithm, section, keys.name)
+        return graph
+
+    def finish_graph(graph: Topology | None) -> Topology | None:
+        if isinstance(algorithm, ServerMethod):
+            graph = build_server_graph(algorithm, keys.name, experiment)
+        return add_participation(graph, algorithm, method, experiment, seed)
+
+    load = None if method.algorithm.centralized or isinstance(algorithm, ServerMethod) else load_graph
+    nodes, transport = experiment.nodes, experiment.transport
+    return plan_node(algorithm, nodes, transport, keys, load, seed=seed, finish_graph=finish_graph)
+
+
+def _name_keys(method: ResolvedMethod) -> MethodKeys:
+    return MethodKeys(method.algorithm.name, method.algorithm.path, method.optimizer.path, method.topology.path)
 
 
 def prepare_all(
@@ -345,35 +312,8 @@ def check_simulatable(prepared: PreparedRun) -> None:
 
 
 def check_transport_support(prepared: PreparedRun, transport: Transport) -> None:
-    """Check that a method's nodes can use a transport.
-
-    Raises:
-        ConfigError: the method is asynchronous and the transport is NCCL, or nodes have too many neighbors for it.
-    """
-    if prepared.algorithm is None:
-        return
-    if not prepared.algorithm.is_asynchronous:
-        if (degree := count_nccl_links(prepared, transport)) > MAX_NCCL_LINKS:
-            raise ConfigError(
-                f"found {degree} neighbors of a node on a GPU; NCCL takes {decimal(NCCL_LINK_BYTES)} of its memory for "
-                f"each, so at most {MAX_NCCL_LINKS} are accepted: choose a sparser graph, or transport: gloo",
-                prepared.method.topology.path or None,
-            )
-        return
-    name = prepared.method.algorithm.name
-    if transport.name == "nccl":
-        problem = "NCCL's links need both ends at once, and its nodes do not wait; use transport: gloo, or auto"
-        raise ConfigError(f"{name} is asynchronous: {problem}", (*transport.path, "name"))
-
-
-def count_nccl_links(prepared: PreparedRun, transport: Transport) -> int:
-    """Return the largest number of links between GPUs that a node may have; 0 if the run uses none."""
-    is_on_gpus = prepared.task.device_name.startswith("cuda") and transport.name in ("auto", "nccl")
-    if transport.survive:
-        return 0
-    if not is_on_gpus or prepared.topology is None or (prepared.algorithm and prepared.algorithm.is_asynchronous):
-        return 0
-    return len(prepared.topology.neighbors(prepared.busiest_node))
+    """Raise ConfigError if a method's nodes cannot use a transport on their device."""
+    prepared.plan.check_transport(transport, prepared.task.device_name)
 
 
 def check_cpu_limits(prepared: PreparedRun) -> None:

@@ -12,7 +12,6 @@ import torch
 
 from decentral.algorithms.federated.server_method import ServerMethod
 from decentral.algorithms.hub.hub_method import HUB, HubMethod
-from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.checkpoint.asynchronous_policy import open_segment_checkpointer
 from decentral.checkpoint.checkpointers import open_checkpointer
 from decentral.checkpoint.policy import CheckpointPolicy
@@ -47,7 +46,6 @@ from decentral.timeline import Timeline
 from decentral.tracing.recording import TraceSettings, record_timeline
 from decentral.training.asynchronous_loop import train_asynchronously
 from decentral.training.averaged_model import TrainedModules, load_buffers
-from decentral.training.batch_agreement import is_size
 from decentral.training.cpu_share import limit_cpu
 from decentral.training.ddp import train_ddp
 from decentral.training.ddp_batches import DDPBatches
@@ -59,9 +57,6 @@ from decentral.training.running_statistics import StatisticsEstimator
 from decentral.training.segments import read_progress
 from decentral.training.traced_objective import TracedGradient, trace_ddp, trace_optimizer
 from decentral.user_code import describe_error
-
-_PUSH_OVERHEAD_BYTES = 1 << 12
-"""Bytes of a push besides the model: its header, and weights."""
 
 
 def simulate(
@@ -223,34 +218,13 @@ def build_driver(
     timeline: Timeline | None = None,
 ) -> RankDriver:
     """Build the driver of this process's node for one run."""
-    # One rank finds it for all: the meta device makes torch import its compiler, seconds of processor time.
-    own = str(_largest_frame(prepared, prepared.busiest_node)) if world.rank == 0 else ""
-    largest = int(world.broadcast_text(f"largest frame/{epoch}", own))
-    waits = prepared.algorithm is None or not prepared.algorithm.is_asynchronous
-    push_bytes = 0 if waits else prepared.meta_vector().nbytes + _PUSH_OVERHEAD_BYTES
-    driver = world.build_driver(prepared.topology, gradient, run, epoch, largest, timeline, waits, push_bytes)
-    if driver.membership is not None and (algorithm := prepared.algorithm) is not None:
-        x, peer = prepared.meta_vector(), prepared.build_peer(world.rank)
-        driver.membership.decode = lambda payload, round: (
-            payload if is_size(payload) else algorithm.decode_payload(payload, x, replace(peer, round=round))
-        )
+    x, layout = prepared.meta_vector(), prepared.task.for_node(world.rank).layout
+    driver = prepared.plan.connect(
+        world, gradient, x, layout, experiment_digest=run, run_index=epoch, timeline=timeline
+    )
+    if driver.membership is not None:
         driver.membership.on_link_closed = log_link
     return driver
-
-
-def _largest_frame(prepared: PreparedRun, node: int) -> int:
-    """Return the bytes of the largest message that a node will exchange; 0 if there is none, or if it is unknown."""
-    if prepared.topology is None or prepared.algorithm is None or isinstance(prepared.algorithm, TokenMethod):
-        return 0
-    if prepared.algorithm.is_asynchronous:  # its receives are posted when they are needed
-        return 0
-    try:
-        return prepared.dry_run(node).max_frame_bytes
-    except Exception:
-        # It may need numbers, which a dry run does not have; if it is wrong, it fails in the run too.
-        if is_user_method(prepared.method):
-            return 0
-        raise
 
 
 def _train_and_evaluate(

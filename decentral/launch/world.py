@@ -212,7 +212,7 @@ class World:
             topology: None for a centralized method, which has no links.
             run: 64-bit digest of the experiment.
             epoch: number of the run in this job; no two runs share one.
-            largest: bytes of the run's largest message; if it is not 0, receives are posted a round ahead.
+            largest: bytes of the receives that are posted a round ahead, until a frame needs more; 0 for none.
             timeline: records the use of the links, if given.
             waits: whether nodes wait for each other; only then can NCCL links be used.
             pushed: upper bound on the bytes of a pushed message; 0 if unknown.

@@ -85,12 +85,21 @@ def build_user_algorithm(
     return algorithm
 
 
-def check_optimizer(algorithm: Algorithm | None, local: OptimizerFactory, name: str, at: KeyPath) -> None:
+def get_stepping_method(algorithm: Algorithm) -> Algorithm:
+    """Return the method within consensus control or robust aggregation, and any other method itself."""
+    return algorithm.of if isinstance(algorithm, ConsensusControl | RobustGossip) else algorithm
+
+
+def is_user_algorithm(algorithm: Algorithm) -> bool:
+    """Whether the method that takes the steps is of the user's own class."""
+    return not type(get_stepping_method(algorithm)).__module__.startswith("decentral.")
+
+
+def check_optimizer(algorithm: Algorithm, local: OptimizerFactory, name: str, at: KeyPath) -> None:
     """Raise ConfigError if a method that replaces the local optimizer would ignore options of the optimizer at `at`."""
-    method = algorithm
-    if isinstance(algorithm, ConsensusControl | RobustGossip):
-        method, name = algorithm.of, type(algorithm.of).__name__
-    if method is not None and method.replaces_optimizer and (beyond := local.describe_beyond_sgd()):
+    if (method := get_stepping_method(algorithm)) is not algorithm:
+        name = type(method).__name__
+    if method.replaces_optimizer and (beyond := local.describe_beyond_sgd()):
         raise ConfigError(
             f"found {beyond}; {name} takes the local step itself, so its optimizer must be torch.optim.SGD with no "
             "more than lr and weight_decay; any momentum that the method has is an option of `algorithm:`",
@@ -112,10 +121,9 @@ def check_mixing_weights(algorithm: Algorithm | None, section: config.Topology, 
         raise ConfigError(f"found {value}; {name} uses no mixing weights: leave {key} out", (*section.path, key))
 
 
-def check_survival(algorithm: Algorithm | None, experiment: config.Experiment, name: str) -> None:
+def check_survival(algorithm: Algorithm | None, transport: config.Transport, nodes: int, name: str) -> None:
     """Raise ConfigError if `transport.survive` is set for a run that does not support it; `name` is the method's."""
-    transport = experiment.transport
-    starting = transport.list_starting_nodes(experiment.nodes)
+    starting = transport.list_starting_nodes(nodes)
     if not transport.survive:
         return
     at = (*transport.path, "survive")
@@ -126,10 +134,15 @@ def check_survival(algorithm: Algorithm | None, experiment: config.Experiment, n
             at,
         )
     check_surviving_transport(transport)
-    for key, is_set in {"restarts": transport.restarts > 0, "vacant": len(starting) < experiment.nodes}.items():
+    for key, is_set in {"restarts": transport.restarts > 0, "vacant": len(starting) < nodes}.items():
         if is_set and isinstance(algorithm, TokenMethod):
             raise ConfigError(f"{key}, but a node of {name} cannot come back; leave it out", (*transport.path, key))
-    if experiment.checkpoint.every is not None and isinstance(algorithm, TokenMethod):
+
+
+def check_surviving_checkpoints(algorithm: Algorithm | None, experiment: config.Experiment, name: str) -> None:
+    """Raise ConfigError if a run that survives failures is to write checkpoints that need all nodes."""
+    if experiment.transport.survive and experiment.checkpoint.every is not None and isinstance(algorithm, TokenMethod):
+        at = (*experiment.transport.path, "survive")
         raise ConfigError(f"survive with checkpoint.every; checkpoints of {name} need all nodes: leave one out", at)
 
 

@@ -83,7 +83,7 @@ class Connector:
     timeout_s: float  # to connect all links together
     transport: str = "auto"  # or `gloo`, `shared-memory`, `mpi`, `nccl`
     make_mpi_link: MakeLink | None = None  # None in a process without MPI
-    largest: int = 0  # bytes of the largest frame of the run; 0 if not known
+    largest: int = 0  # bytes of the receives that are posted ahead at first; 0 for none
     backend: Backend | None = None  # of process group links; None if there are none
     transfer_timeout_s: float = 30.0  # for one exchange over a process group link
     pinned: bool = False  # whether the node computes on a GPU, so that frames in main memory should be page-locked

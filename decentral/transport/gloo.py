@@ -1,9 +1,9 @@
 """Links over TCP by gloo: a two-rank process group for each edge.
 
 A timeout in gloo closes every connection of its group; in a group of two that is this edge alone (measured with torch
-2.13). Receives are posted before sends, and a round ahead if the largest message is known: this is 1.7 times faster on
-a slow link, where gloo's receive-ready notice would otherwise queue behind outgoing data. A direction is posted ahead
-only after its first message, so an unused one takes no memory.
+2.13). Receives are posted before sends, and those of exchanges a round ahead: this is 1.7 times faster on a slow link,
+where gloo's receive-ready notice would otherwise queue behind outgoing data. A direction is posted ahead only after its
+first message, so an unused one takes no memory.
 """
 
 import os
@@ -22,6 +22,7 @@ from torch.distributed import ProcessGroupGloo, Store  # type: ignore[attr-defin
 
 from decentral.errors import MissingEnvironmentError
 from decentral.transport.devices import allocate_frame
+from decentral.transport.frame_bound import FrameBound
 from decentral.transport.links import CLOSED, NO_ANSWER, BrokenLinkError, Finish, Link, Wait, WrongSizeError
 
 _FOR_EVER_S = 30 * 86_400.0
@@ -37,7 +38,7 @@ class GlooLink(Link):
         end: 0 at the lower-numbered node, 1 at the other.
         device: gloo device to listen on.
         timeout_s: seconds to connect.
-        largest: bytes of the largest frame to be received, so that receives can be posted ahead; 0 if not known.
+        largest: bytes of the receives that are posted ahead, until a frame needs more; 0 to post none ahead.
         pinned: whether the node copies received frames to a GPU.
     """
 
@@ -49,33 +50,34 @@ class GlooLink(Link):
         self._pinned = pinned
         self._other = 1 - end
         self._group: Any = create_gloo_group(store, end, 2, device, timeout_s)
-        self._largest = largest
+        self._incoming, self._outgoing, self._posts_ahead = FrameBound(largest), FrameBound(largest), largest > 0
         self._ahead: deque[tuple[Tensor, Any]] = deque()  # receives posted before their exchange
+        self._outgrown: list[tuple[Tensor, Any]] = []  # posted for smaller frames; gloo cannot cancel them
         self._free: dict[int, list[Tensor]] = {}  # by size
         self._in_use: dict[int, Tensor] = {}  # buffers of the frames in use, by address
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  gloo has threads of its own
-        size = incoming if outgoing is None else outgoing.numel()
-        if 0 < self._largest < size:
-            raise RuntimeError(
-                f"found a message of {size} bytes; required: at most {self._largest}; payloads must have the "
-                "same shapes and dtypes in every round"
-            )
+        if self._incoming.fit(incoming):
+            self._outgrown += self._ahead
+            self._ahead.clear()
         transfers, buffer = [], None
         try:
             if incoming:
-                buffer, receive = self._ahead.popleft() if self._ahead else self._receive(incoming)
+                buffer, receive = (
+                    self._ahead.popleft() if self._ahead else self._receive(incoming, self._incoming.nbytes)
+                )
                 transfers.append(receive)
             if outgoing is not None:
-                transfers.append(self._group.send([outgoing], self._other, 0))
+                self._outgoing.fit(outgoing.numel())
+                transfers.append(self._group.send([outgoing], self._other, _choose_tag(self._outgoing.nbytes)))
         except RuntimeError as error:
             raise BrokenLinkError(describe_error(error)) from error
         return partial(self._finish, transfers, buffer, incoming)
 
-    def _receive(self, size: int) -> tuple[Tensor, Any]:
+    def _receive(self, size: int, bound: int = 0) -> tuple[Tensor, Any]:
         # A message longer than its buffer would end the process; a shorter one is received as it is.
-        buffer = self._allocate(max(size, self._largest))
-        return buffer, self._group.recv([buffer], self._other, 0)
+        buffer = self._allocate(max(size, bound))
+        return buffer, self._group.recv([buffer], self._other, _choose_tag(bound))
 
     def _allocate(self, size: int) -> Tensor:
         free = self._free.get(size)
@@ -88,7 +90,7 @@ class GlooLink(Link):
             raise BrokenLinkError(describe_error(error)) from error
 
     def receive(self, size: int) -> Tensor:
-        self._largest = 0  # reader threads post each receive themselves
+        self._posts_ahead = False  # reader threads post each receive themselves
         try:
             buffer, receive = self._receive(size)
         except RuntimeError as error:
@@ -119,9 +121,9 @@ class GlooLink(Link):
     def release(self, frame: Tensor) -> None:
         buffer = self._in_use.pop(frame.data_ptr())
         self._free.setdefault(buffer.numel(), []).append(buffer)
-        if self._largest and self._group is not None:
+        if self._posts_ahead and self._group is not None:
             try:
-                self._ahead.append(self._receive(self._largest))
+                self._ahead.append(self._receive(0, self._incoming.nbytes))
             except RuntimeError:
                 return  # the neighbor is gone; the next transfer raises
 
@@ -136,7 +138,7 @@ class GuardedGlooLink(GlooLink):
     """
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002
-        self._largest = 0  # receives cannot be posted ahead
+        self._posts_ahead = False  # receives cannot be posted ahead
         announced, transfers, buffer = None, [], None
         with self._use_group() as group:
             if incoming:
@@ -163,7 +165,7 @@ class GuardedGlooLink(GlooLink):
         return wait
 
     def receive(self, size: int) -> Tensor:
-        self._largest = 0
+        self._posts_ahead = False
         with self._use_group() as group:
             if not 0 < (found := self._receive_size(group)(_FOR_EVER_S)) <= size:
                 raise WrongSizeError(found, size)
@@ -201,7 +203,7 @@ class GuardedGlooLink(GlooLink):
 
 
 def _choose_tag(size: int) -> int:
-    return 1 + size % (_UNUSED_TAG - 1)
+    return 1 + size % (_UNUSED_TAG - 1) if size else 0
 
 
 def abort_gloo_group(group: Any) -> None:

@@ -10,12 +10,15 @@ import torch
 from torch import Tensor
 
 from decentral.transport.collectives import WorldGroup
+from decentral.transport.frame_bound import FrameBound
 from decentral.transport.links import Finish, Link, Wait
 from decentral.transport.mpi_context import MPIContext, load_mpi
 from decentral.transport.mpi_windows import Window
 
 _UNSENT: list["MPILink"] = []
 """Closed links whose memory must be kept."""
+_TAG_STRIDE = 1 << 12
+"""Distance between the tags of one run, which has one for each size of the receives that it posts ahead."""
 
 
 class MPILink(Link):
@@ -24,7 +27,7 @@ class MPILink(Link):
     Args:
         neighbor: number of the neighbor, which is its rank.
         tag: tag of this run's messages.
-        largest: bytes of the largest frame to be received, so that receives can be posted ahead; 0 if not known.
+        largest: bytes of the receives that are posted ahead, until a frame needs more; 0 to post none ahead.
         window: window for pushes; None to send them as messages.
     """
 
@@ -35,8 +38,9 @@ class MPILink(Link):
         self, mpi_context: MPIContext, neighbor: int, tag: int, largest: int = 0, window: Window | None = None
     ) -> None:
         self._window = window
-        self._context, self._neighbor, self._tag, self._largest = mpi_context, neighbor, tag, largest
-        self._sends: dict[int, Any] = {}  # by the frame's address
+        self._context, self._neighbor, self._tag = mpi_context, neighbor, tag
+        self._incoming, self._outgoing = FrameBound(largest), FrameBound(largest)
+        self._sends: dict[tuple[int, int], Any] = {}  # by the frame's address and tag
         self._puts: dict[int, Any] = {}  # by the frame's address
         self._receives: dict[int, tuple[Tensor, Any]] = {}  # by the buffer's address
         self._free: dict[int, list[int]] = {}  # by size, buffers that nothing is received into
@@ -46,12 +50,15 @@ class MPILink(Link):
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
         requests, address = [], None
+        if self._incoming.fit(incoming):
+            self._ahead.clear()  # they stay active until the link is closed
         try:
             if incoming:
                 address = self._ahead.popleft() if self._ahead else self._receive(incoming)
                 requests.append(self._receives[address][1])
             if outgoing is not None:
-                requests.append(self._send(outgoing))
+                self._outgoing.fit(outgoing.numel())
+                requests.append(self._send(outgoing, self._choose_tag(self._outgoing)))
         except self._context.exception_type() as error:
             raise self._context.to_link_error(error) from error
         if overlapped:
@@ -60,7 +67,7 @@ class MPILink(Link):
 
     def send(self, frame: Tensor) -> Wait:
         try:
-            request = self._send(frame)
+            request = self._send(frame, self._tag)
         except self._context.exception_type() as error:
             raise self._context.to_link_error(error) from error
         self._context.overlap(+1)
@@ -94,7 +101,7 @@ class MPILink(Link):
             raise self._context.to_link_error(error) from error
 
     def poll(self, size: int) -> Tensor | None:
-        self._largest = 0  # messages are received one by one
+        self._incoming = FrameBound(0)  # messages are received one by one
         try:
             if self._pending_receive is None:
                 self._pending_receive = self._receive(size)
@@ -107,19 +114,22 @@ class MPILink(Link):
         self._pending_receive = None
         return buffer
 
-    def _send(self, frame: Tensor) -> Any:
-        address = frame.data_ptr()
-        if address not in self._sends:
-            self._sends[address] = self._context.comm.Send_init(frame.numpy(), self._neighbor, self._tag)
-        self._sends[address].Start()
-        return self._sends[address]
+    def _choose_tag(self, bound: FrameBound) -> int:
+        return self._tag + bound.growths * _TAG_STRIDE
+
+    def _send(self, frame: Tensor, tag: int) -> Any:
+        key = frame.data_ptr(), tag
+        if key not in self._sends:
+            self._sends[key] = self._context.comm.Send_init(frame.numpy(), self._neighbor, tag)
+        self._sends[key].Start()
+        return self._sends[key]
 
     def _receive(self, size: int) -> int:
-        size = max(size, self._largest)
+        size = max(size, self._incoming.nbytes)
         free = self._free.setdefault(size, [])
         if not free:
             buffer = torch.zeros(size, dtype=torch.uint8)
-            request = self._context.comm.Recv_init(buffer.numpy(), self._neighbor, self._tag)
+            request = self._context.comm.Recv_init(buffer.numpy(), self._neighbor, self._choose_tag(self._incoming))
             self._receives[buffer.data_ptr()] = buffer, request
             free.append(buffer.data_ptr())
         address = free.pop()
@@ -142,8 +152,8 @@ class MPILink(Link):
         address = frame.data_ptr()
         buffer, _ = self._receives[address]
         self._free[buffer.numel()].append(address)
-        if self._largest:
-            self._ahead.append(self._receive(self._largest))
+        if self._incoming.nbytes:
+            self._ahead.append(self._receive(self._incoming.nbytes))
 
     def close(self) -> None:
         with suppress(self._context.exception_type()):  # the neighbor may be gone

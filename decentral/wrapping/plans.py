@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import networkx as nx
@@ -12,18 +12,13 @@ from decentral.compression import Space
 from decentral.drivers.rank import RankDriver
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.peer import Peer
 from decentral.launch.node_group import build_sum_over_ranks
 from decentral.launch.step_counts import StepCounts
 from decentral.launch.world import World
 from decentral.nn.weight_matching import WeightMatching
-from decentral.topology.topology import Topology
+from decentral.runtime.planning import MethodKeys, NodePlan, plan_node
 from decentral.training.consensus_step import ConsensusSteps
 from decentral.training.method_loading import (
-    bind_to_graph,
-    build_node_topology,
-    check_optimizer,
-    count_vertices,
     report_equal_weighting,
 )
 from decentral.wrapping.first_gradient import FirstGradientCheck
@@ -53,7 +48,6 @@ class RoundContext:
     Args:
         number: of the model among those that the job has wrapped.
         samples: number of training samples by node, or 1 for each.
-        seed: of the algorithm's random numbers.
     """
 
     world: World
@@ -61,7 +55,6 @@ class RoundContext:
     counts: StepCounts
     number: int
     samples: Sequence[int]
-    seed: int
 
 
 class Plan(ABC):
@@ -70,12 +63,12 @@ class Plan(ABC):
     Attributes:
         description: of the algorithm and its topology.
         options: the algorithm or the section of `ddp` that is described; None for training without messages.
-        graph: None if nodes have no neighbors.
+        node_plan: the bound algorithm and its graph, which builds the peer and the driver.
     """
 
     description: str
     options: object
-    graph: Topology | None
+    node_plan: NodePlan
 
     def match_weights(self, matching: WeightMatching) -> None:
         """Match models before the rounds average them; raise ConfigError if the method cannot."""
@@ -89,10 +82,8 @@ class Plan(ABC):
 class PlainPlan(Plan):
     """An ordinary PyTorch loop, with DDP or without messages."""
 
-    graph = None
-
-    def __init__(self, method: PlainMethod, flat: FlatModel, local: UserOptimizer) -> None:
-        self._method, self._flat, self._local = method, flat, local
+    def __init__(self, method: PlainMethod, node_plan: NodePlan, flat: FlatModel, local: UserOptimizer) -> None:
+        self._method, self.node_plan, self._flat, self._local = method, node_plan, flat, local
         self.description, self.options = str(method), method.options
 
     def build_rounds(self, context: RoundContext) -> PlainRounds:
@@ -102,31 +93,33 @@ class PlainPlan(Plan):
 
 
 class GossipPlan(Plan):
-    """An algorithm and its graph, adapted to each other."""
+    """An algorithm over a graph.
 
-    graph: Topology
+    Args:
+        method: as the user gave it, before it is bound to the graph; saved states describe it.
+    """
 
-    def __init__(self, method: Algorithm, graph: Topology, flat: FlatModel, local: UserOptimizer) -> None:
+    def __init__(self, method: Algorithm, node_plan: NodePlan, flat: FlatModel, local: UserOptimizer) -> None:
+        assert node_plan.algorithm is not None
+        assert node_plan.topology is not None
+        self._method, graph = node_plan.algorithm, node_plan.topology
         self.description = f"{describe_algorithm(method)} on {graph.name} of {graph.nodes}, {len(graph.edges)} edges"
-        self.options = method
-        with prefix_errors_with_key():
-            self._method = bind_to_graph(method, graph, ("algorithm",)) or method
-            run_trials(self._method, graph, flat, local, rate=local.first_rate)
-        self.graph, self._flat, self._local = graph, flat, local
+        self.options, self.node_plan = method, node_plan
+        self._graph, self._flat, self._local = graph, flat, local
 
     def match_weights(self, matching: WeightMatching) -> None:
         super().match_weights(matching)
         remedy = "give weight_matching to decentral.evaluate_averaged alone"
         self._method = add_matching(self._method, matching, type(self._method).__name__, remedy)
+        self.node_plan = replace(self.node_plan, algorithm=self._method)
 
     def build_rounds(self, context: RoundContext) -> RoundRunner:
-        world, samples, graph = context.world, context.samples, self.graph
+        world, samples = context.world, context.samples
         if world.rank == 0:
             report_equal_weighting(self._method, samples)
-        neighbors = graph.neighbors(world.rank)
-        rows, static = partial(graph.row, world.rank), graph.schedule.period == 1
+        neighbors = self._graph.neighbors(world.rank)
         weight = samples[world.rank] * len(samples) / sum(samples)
-        peer = Peer(world.rank, world.size, rows, self._flat.layout, context.seed, static=static, samples=weight)
+        peer = self.node_plan.build_peer(world.rank, self._flat.layout, weight)
         if (shared_by := world.ranks_per_node) > 1:
             first = world.rank * shared_by
             add_up = build_sum_over_ranks(range(first, first + shared_by))
@@ -153,45 +146,59 @@ class Planner:
         flat: FlatModel,
         local: UserOptimizer,
         synchronize: bool,
+        seed: int,
     ) -> Plan:
         """Resolve the arguments of `wrap`.
 
         Raises:
             ConfigError: they are invalid, or do not fit each other, the model or the optimizer.
         """
+        nodes, transport = self._world.size, self._world.transport
         if (plain := resolve_plain_method(algorithm, compression)) is not None:
             self._check_plain(plain, synchronize)
-            return PlainPlan(plain, flat, local)
-        flat.widen(self._world.size)
+            with prefix_errors_with_key():
+                return PlainPlan(plain, plan_node(None, nodes, transport, MethodKeys(str(plain)), None), flat, local)
+        flat.widen(nodes)
         method = resolve_algorithm(algorithm, local, compression)
+        keys, space = MethodKeys(type(method).__name__), Space.of(flat.x, flat.layout)
         with prefix_errors_with_key():
-            vertices = count_vertices(method, self._world.size, ("algorithm",))
-            check_optimizer(method, local, type(method).__name__, ("optimizer",))
-            if method.liars:
-                raise ConfigError(
-                    "found an attack, whose liars a training loop would count in its averaged model; leave it out, or "
-                    "run it from an experiment file",
-                    ("algorithm", "attack"),
-                )
-            if method.needs_samples:
-                refuse_samples(method)
-            if method.needs_common_init and not synchronize and self._world.size > 1:
-                raise ConfigError(
-                    f"found synchronize=False; {type(method).__name__} assumes that all first models are equal: leave "
-                    "synchronize at True, or take choco with start: zero",
-                    ("algorithm",),
-                )
-            if self._world.ranks_per_node > 1 and method.needs_whole_model:
-                raise ConfigError(
-                    f"{type(method).__name__} with these options needs whole parameters, and this rank has parts; "
-                    "use another method or variant for models that are divided over ranks",
-                    ("algorithm",),
-                )
-        vertex_graph = resolve_topology(topology, vertices, method)
-        with prefix_errors_with_key():
-            graph = build_node_topology(method, vertex_graph, ("topology",), warns=self._world.rank == 0)
-            method = self._consensus_steps.resolve(method, graph, Space.of(flat.x, flat.layout))
-        return GossipPlan(method, graph, flat, local)
+            self._check_loop(method, synchronize)
+            plan = plan_node(
+                method,
+                nodes,
+                transport,
+                keys,
+                lambda vertices: resolve_topology(topology, vertices, method),
+                seed=seed,
+                warns=self._world.rank == 0,
+            )
+            plan.check_transport(transport, flat.x.device.type)
+            plan = replace(plan, algorithm=self._consensus_steps.resolve(plan.algorithm, plan.topology, space))
+            run_trials(plan, flat, local)
+        return GossipPlan(self._consensus_steps.resolve(method, plan.topology, space), plan, flat, local)
+
+    def _check_loop(self, method: Algorithm, synchronize: bool) -> None:
+        """Raise ConfigError if a method needs what an experiment has, and the user's loop has not."""
+        if method.liars:
+            raise ConfigError(
+                "found an attack, whose liars a training loop would count in its averaged model; leave it out, or "
+                "run it from an experiment file",
+                ("algorithm", "attack"),
+            )
+        if method.needs_samples:
+            refuse_samples(method)
+        if method.needs_common_init and not synchronize and self._world.size > 1:
+            raise ConfigError(
+                f"found synchronize=False; {type(method).__name__} assumes that all first models are equal: leave "
+                "synchronize at True, or take choco with start: zero",
+                ("algorithm",),
+            )
+        if self._world.ranks_per_node > 1 and method.needs_whole_model:
+            raise ConfigError(
+                f"{type(method).__name__} with these options needs whole parameters, and this rank has parts; "
+                "use another method or variant for models that are divided over ranks",
+                ("algorithm",),
+            )
 
     def _check_plain(self, method: PlainMethod, synchronize: bool) -> None:
         if method.name != "ddp":

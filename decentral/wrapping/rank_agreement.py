@@ -26,6 +26,8 @@ def check_own_device(world: World, epoch: int, device: torch.device) -> None:
 
     That happens without `torch.cuda.set_device`: every rank then computes on the first GPU.
     """
+    if world.returns:  # it was counted when the job began
+        return
     store, host = world.run_store(epoch, "devices"), f"host {gethostname()}"
     store.add(host, 1)
     store.add("ranks", 1)
@@ -95,11 +97,19 @@ def _find_difference(own: dict[str, str], first: dict[str, str]) -> str:
     return ""
 
 
-def gather_sample_counts(driver: RankDriver, node: int, samples: int | None, patience_s: float) -> list[int]:
-    """Return the number of training samples by node, or 1 for each if not given; all ranks must call this together."""
+def gather_sample_counts(world: World, driver: RankDriver, epoch: int, samples: int | None) -> list[int]:
+    """Return the number of training samples by node, or 1 for each if not given; all ranks call this together.
+
+    A rank that comes to a running job reads what the others have gathered. Vacant nodes count as average ones.
+    """
     if samples is None:
-        return [1] * len(driver.living_nodes)
-    return [int(count) for (count,) in driver.gather({node: [float(samples)]}, patience_s)]
+        return [1] * world.size
+    counts = []
+    if not world.returns:
+        rows = driver.gather({world.rank: [float(samples)]}, world.transport.connect_timeout_s)
+        by_node = {node: int(count) for node, (count,) in zip(driver.living_nodes, rows, strict=True)}
+        counts = [by_node.get(node, sum(by_node.values()) // len(by_node)) for node in range(world.size)]
+    return list(json.loads(world.broadcast_text(f"samples/{epoch}", json.dumps(counts))))
 
 
 def compare_progress(driver: RankDriver, node: int, steps: int, optimizer: Optimizer, patience_s: float) -> None:

@@ -79,10 +79,10 @@ class Session:
             check_not_data_parallel(model, optimizer)
         flat = FlatModel(model, optimizer)
         local = UserOptimizer(optimizer, flat, rate_factor)
-        plan = self._planner.plan(algorithm, compression, topology, flat, local, synchronize)
+        plan = self._planner.plan(algorithm, compression, topology, flat, local, synchronize, seed)
         if (matching := fit_matching(weight_matching, flat)) is not None:
             plan.match_weights(matching)
-        graph, layout = plan.graph, [tuple(block) for block in flat.layout]
+        graph, layout = plan.node_plan.topology, [tuple(block) for block in flat.layout]
         fingerprint = None if graph is None else graph.fingerprint
         run = _digest(plan.description, fingerprint, layout, flat.dtype, buffers, seed)
         epoch = next(self._run_numbers)
@@ -94,13 +94,14 @@ class Session:
         self._notify_of_excluded_parameters(flat)
         if flat.x.is_cpu:
             warm_up(flat.x.dtype)
-        driver = world.build_driver(graph, _fail_on_gradient, run, epoch)
-        patience_s = world.transport.connect_timeout_s
+        driver = plan.node_plan.connect(
+            world, _fail_on_gradient, flat.x, flat.layout, experiment_digest=run, run_index=epoch, sent_dtype=flat.dtype
+        )
         try:
-            if synchronize and self.world.size > 1:
+            if synchronize and self.world.size > 1 and not world.returns:
                 self._copy_first_model(driver, flat, optimizer)
-            counts = gather_sample_counts(driver, self.world.rank, samples, patience_s)
-            context = RoundContext(self.world, driver, self.counts, epoch, counts, seed)
+            counts = gather_sample_counts(world, driver, epoch, samples)
+            context = RoundContext(self.world, driver, self.counts, epoch, counts)
             rounds = plan.build_rounds(context)
             rounds.log, self._log = self._log, None
             if rounds.log is not None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import networkx as nx
 
-from decentral.algorithms.tokens.token_method import TokenMethod
+from decentral.config import Transport
 from decentral.config.document import format_key_path
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
@@ -37,9 +37,23 @@ def resolve_transport(transport: SectionSpec | None, **shorthands: Any) -> Any:
     given = {key: value for key, value in shorthands.items() if value is not None}
     patience = dict.fromkeys(("timeout_s", "connect_timeout_s"), PATIENCE_S)
     section = validate_sections(transport={**patience, **_to_mapping(transport or {}), **given}).transport
-    if section.survive:
-        raise ConfigError("transport: survive is for `decentral train` with a token method; leave it out")
+    refuse_unsupported(transport=section)
     return section
+
+
+def refuse_unsupported(method: Algorithm | None = None, name: str = "", transport: Transport | None = None) -> None:
+    """Raise ConfigError for a method or a transport that only experiments can run; `name` is the method's."""
+    if transport is not None and transport.survive:
+        raise ConfigError(
+            "a training loop does not support `transport.survive`; leave it out, or use `decentral train`"
+        )
+    if method is not None and method.model_walks:
+        raise ConfigError(
+            f"algorithm {name!r} moves the model from node to node, so a training loop has no model between visits; "
+            "run it by `decentral train`"
+        )
+    if method is not None and method.is_asynchronous:
+        raise ConfigError(f"algorithm {name!r} is asynchronous, with steps of its own pace; use `decentral train`")
 
 
 @dataclass(frozen=True)
@@ -101,17 +115,12 @@ def resolve_algorithm(
                 ("algorithm",),
             )
         if isinstance(name, type):
-            del options["name"]
-            return build_user_algorithm(name, options, local, name.__qualname__, ("algorithm",))
-        method = build_algorithm(validate_sections(algorithm=options).algorithm, local, Path())
+            name, kind = name.__qualname__, options.pop("name")
+            method: Algorithm | None = build_user_algorithm(kind, options, local, name, ("algorithm",))
+        else:
+            method = build_algorithm(validate_sections(algorithm=options).algorithm, local, Path())
     assert method is not None, "see resolve_plain_method"
-    if isinstance(method, TokenMethod):
-        raise ConfigError(
-            f"algorithm {name!r} moves the model from node to node, so a training loop has no model between visits; "
-            "run it by `decentral train`"
-        )
-    if method.is_asynchronous:
-        raise ConfigError(f"algorithm {name!r} is asynchronous, with steps of its own pace; use `decentral train`")
+    refuse_unsupported(method, str(name))
     return method
 
 
@@ -124,11 +133,11 @@ def resolve_topology(topology: SectionSpec | nx.Graph, nodes: int, algorithm: Al
     """
     options = _to_mapping(topology)
     graph = options.get("name")
-    # stacklevel=5 is the line that calls decentral.wrap: above this function, two of the session and the public one.
+    # stacklevel=7 is the line that calls decentral.wrap: above this function, four that plan and the public one.
     with (
         prefix_errors_with_key(),
         _silence_other_ranks(),
-        rewrite_options_in_warnings(_format_as_argument, stacklevel=5),
+        rewrite_options_in_warnings(_format_as_argument, stacklevel=7),
     ):
         if isinstance(graph, nx.Graph):
             section = validate_sections(topology={**options, "name": "graph"}).topology

@@ -11,43 +11,41 @@ from torch import Tensor
 from decentral.errors import DecentralError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import TorchOptimizerFactory
-from decentral.interface.peer import Block, Layout, Peer
-from decentral.topology.topology import Topology
-from decentral.training.method_trial import MAX_NUMBERS, try_method
+from decentral.interface.peer import Block, Layout
+from decentral.runtime.planning import NodePlan
+from decentral.training.method_loading import is_user_algorithm
+from decentral.training.method_trial import MAX_NUMBERS
 from decentral.training.method_trial_runs import Trial
 from decentral.wrapping.flat_model import FlatModel
-from decentral.wrapping.needed_samples import get_inner_method, refuse_samples
+from decentral.wrapping.needed_samples import refuse_samples
 from decentral.wrapping.user_optimizer import UserOptimizer
 
 LAYOUT = (Block("weight", (4, 3), 0), Block("bias", (4,), 12))
 """A small model in place of the user's, for what does not depend on it."""
 
 
-def run_trials(method: Algorithm, graph: Topology, flat: FlatModel, local: UserOptimizer, rate: float) -> None:
+def run_trials(plan: NodePlan, flat: FlatModel, local: UserOptimizer) -> None:
     """Try the user's own method, and whether a method can work with the user's optimizer.
-
-    Args:
-        rate: learning rate for the trial of a method.
 
     Raises:
         ConfigError: the method makes a mistake, or needs samples. Or it needs one learning rate, and the optimizer has
             several; or it steps with another gradient than the node's own, and the optimizer evaluates the loss itself.
     """
+    method = plan.algorithm
+    assert method is not None
 
-    def build_peer(node: int, layout: Layout) -> Peer:
-        return Peer(node, graph.nodes, partial(graph.row, node), layout, static=graph.schedule.period == 1)
+    def build_trial(x: Tensor, layout: Layout) -> Trial:
+        return Trial(partial(plan.build_peer, layout=layout), plan.nodes, x)
 
-    def build_small_trial() -> Trial:
-        return Trial(partial(build_peer, layout=LAYOUT), graph.nodes, torch.linspace(-1, 1, 16))
-
-    if not type(get_inner_method(method)).__module__.startswith("decentral."):
-        trial_method = replace(method, local=TorchOptimizerFactory(torch.optim.SGD, {"lr": rate}))
-        peer_of, is_large = partial(build_peer, layout=flat.layout), graph.nodes * len(flat.x) > MAX_NUMBERS
-        _check_computations(trial_method, build_small_trial() if is_large else Trial(peer_of, graph.nodes, flat.x))
-        try_method(trial_method, peer_of, graph.nodes, flat.x, is_optimizer_given=True)
+    small_model = torch.linspace(-1, 1, 16), LAYOUT
+    if is_user_algorithm(method):
+        with_sgd = replace(method, local=TorchOptimizerFactory(torch.optim.SGD, {"lr": local.first_rate}))
+        is_large = plan.nodes * len(flat.x) > MAX_NUMBERS
+        _check_computations(with_sgd, build_trial(*small_model) if is_large else build_trial(flat.x, flat.layout))
+        replace(plan, algorithm=with_sgd).try_method(flat.x, flat.layout, is_optimizer_given=True)
     if len(local.list_rates()) == 1 and not local.needs_closure:
         return
-    trial = build_small_trial()
+    trial = build_trial(*small_model)
     optimizers = _Recorder(trial.gradients)
     trial.run(replace(method, local=optimizers))
     if optimizers.was_rate_read:

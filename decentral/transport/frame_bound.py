@@ -1,0 +1,27 @@
+"""The size of receives that are posted before their frame is known."""
+
+from dataclasses import dataclass
+
+
+@dataclass(slots=True)
+class FrameBound:
+    """Upper bound on the frames of exchanges in one direction of a link.
+
+    Both ends see the same sizes in the same order, so they raise the bound at the same frame. From then on frames have
+    another tag, and never meet a receive that was posted for the former bound.
+
+    Args:
+        nbytes: the bound; 0 if receives are not posted ahead.
+    """
+
+    nbytes: int
+    growths: int = 0
+
+    def fit(self, size: int) -> bool:
+        """Raise the bound if a frame of `size` bytes exceeds it; return whether it did."""
+        if not 0 < self.nbytes < size:
+            return False
+        # By an eighth at least, since each growth leaves posted receives unused.
+        self.nbytes = max(size, self.nbytes + self.nbytes // 8)
+        self.growths += 1
+        return True

@@ -1,0 +1,109 @@
+"""Experiments and `wrap` have one planner: they refuse and accept alike, and connect their ranks alike."""
+
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from decentral.config import Transport
+from decentral.errors import ConfigError
+from decentral.interface.peer import Exchange, ExchangeMessages
+from decentral.launch.world import World
+from decentral.registry import METHODS, class_of
+from decentral.training.consensus_step import ConsensusSteps
+from decentral.transport.frames import HEADER_BYTES
+from decentral.wrapping.flat_model import FlatModel
+from decentral.wrapping.plans import Planner
+from decentral.wrapping.session import Session
+from decentral.wrapping.user_optimizer import UserOptimizer
+from tests.contract.ranks import on_ranks
+from tests.laws.methods import IN_OWN_LOOPS, NODES, build_settings, prepare_run
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+
+CHANGES: dict[str, dict[str, Any]] = {
+    "momentum": {"optimizer": {"lr": 0.1, "momentum": 0.9}},
+    "survive": {"transport": {"survive": True}},
+    "directed": {"topology": "one_peer_exponential"},
+}
+
+
+def plan_for_loop(settings: dict[str, Any]) -> None:
+    world = replace(World.single_rank(Transport(**settings.get("transport", {}))), size=NODES)
+    model = nn.Linear(64, 10)
+    optimizer = torch.optim.SGD(model.parameters(), **settings["optimizer"])
+    flat = FlatModel(model, optimizer)
+    local = UserOptimizer(optimizer, flat)
+    Planner(world, ConsensusSteps()).plan(settings["algorithm"], None, settings["topology"], flat, local, True, 0)
+
+
+def find_refused_key(plan: Callable[[dict[str, Any]], object], settings: dict[str, Any]) -> str | None:
+    try:
+        plan(settings)
+    except ConfigError as error:
+        return str(error.at[0]) if error.at else str(error).split(":")[0].split(".")[0]
+    return None
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_experiments_and_loops_refuse_the_same_methods(change: str) -> None:
+    refused = {}
+    for name in IN_OWN_LOOPS:
+        settings = build_settings(name, **{"optimizer": {"lr": 0.1}} | CHANGES[change])
+        refused[name] = find_refused_key(prepare_run, settings)
+        assert find_refused_key(plan_for_loop, settings) == refused[name], name
+    assert None in refused.values()
+    assert any(refused.values())
+
+
+def test_a_class_is_refused_like_its_name() -> None:
+    names = [name for name in METHODS if name != "ddp" and name not in IN_OWN_LOOPS]  # DDP has no class to give
+    for name in names:
+        verdicts = set()
+        for algorithm in (name, class_of(name)):
+            settings = {"algorithm": algorithm, "topology": "ring", "optimizer": {"lr": 0.1}}
+            verdicts.add(find_refused_key(plan_for_loop, settings) is None)
+        assert len(verdicts) == 1, name
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_wrap_gives_the_driver_its_frame_size(dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes, build_driver = [], World.build_driver
+
+    def record(*args: Any, **kwargs: Any) -> Any:
+        sizes.append(kwargs["largest"])
+        return build_driver(*args, **kwargs)
+
+    def work(world: World) -> int:
+        with closing(Session(world)) as session:
+            model = nn.Linear(15, 4, dtype=dtype)
+            _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1))
+            model(torch.ones(15, dtype=dtype)).sum().backward()
+            optimizer.step()
+            return session.find_wrapped(model).driver.bytes_sent[world.rank]
+
+    monkeypatch.setattr(World, "build_driver", record)
+    assert on_ranks(2, work) == sizes == [HEADER_BYTES + 64 * dtype.itemsize] * 2
+
+
+def test_frames_may_outgrow_the_receives_that_are_posted_ahead() -> None:
+    """A loop has no last round, so no dry run can know its largest frame."""
+
+    def work(world: World) -> None:
+        other = (1 - world.rank,)
+        with closing(Session(world)) as session:
+            model = nn.Linear(3, 1)
+            session.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1))
+            driver = session.find_wrapped(model).driver
+            for round, size in enumerate([4, 4, 1000, 4, 1001, 1000, 50_000, 2]):
+                driver.begin_round(round)
+                sent = torch.arange(float(size)) + world.rank
+                received = driver.answer(Exchange(ExchangeMessages.broadcast((sent,), other, other)))
+                assert torch.equal(received[other[0]][0], sent - world.rank + other[0])
+                driver.end_round()
+
+    on_ranks(2, work)
