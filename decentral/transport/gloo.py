@@ -129,6 +129,8 @@ class GlooLink(Link):
 
     def close(self) -> None:
         self._group = None
+        self._ahead.clear()  # a posted receive keeps the connection open
+        self._outgrown.clear()
 
 
 class GuardedGlooLink(GlooLink):

@@ -2,7 +2,7 @@
 
 import json
 import warnings
-from math import ceil
+from math import ceil, isnan
 from socket import gethostname
 
 import torch
@@ -107,7 +107,7 @@ def gather_sample_counts(world: World, driver: RankDriver, epoch: int, samples: 
     counts = []
     if not world.returns:
         rows = driver.gather({world.rank: [float(samples)]}, world.transport.connect_timeout_s)
-        by_node = {node: int(count) for node, (count,) in zip(driver.living_nodes, rows, strict=True)}
+        by_node = {node: int(count) for node, (count,) in enumerate(rows) if not isnan(count)}
         counts = [by_node.get(node, sum(by_node.values()) // len(by_node)) for node in range(world.size)]
     return list(json.loads(world.broadcast_text(f"samples/{epoch}", json.dumps(counts))))
 

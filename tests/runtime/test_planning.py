@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from decentral.config import Transport
+from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
 from decentral.interface.peer import Exchange, ExchangeMessages
 from decentral.launch.world import World
@@ -33,7 +33,8 @@ CHANGES: dict[str, dict[str, Any]] = {
 
 
 def plan_for_loop(settings: dict[str, Any]) -> None:
-    world = replace(World.single_rank(Transport(**settings.get("transport", {}))), size=NODES)
+    transport = validate_sections(transport=settings.get("transport", {})).transport
+    world = replace(World.single_rank(transport), size=NODES)
     model = nn.Linear(64, 10)
     optimizer = torch.optim.SGD(model.parameters(), **settings["optimizer"])
     flat = FlatModel(model, optimizer)
