@@ -13,7 +13,7 @@ import pytest
 
 from decentral.checkpoint.store import CheckpointStore
 from tests.cli.conftest import Command
-from tests.cli.test_processes import alive, children, finished, ranks, start, wait_for
+from tests.cli.test_processes import alive, children, finished, job, ranks, start, wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -35,6 +35,25 @@ def rows(run: Path) -> list[dict[str, object]]:
     """Of metrics.jsonl, but for the seconds."""
     found = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
     return [{key: value for key, value in row.items() if key != "seconds"} for row in found]
+
+
+def test_a_preempted_job_is_resumed_and_ends_as_if_it_never_was(small: Path, decentral: Command) -> None:
+    folder = small.parent
+    with job(folder, "train", small.name) as (process, nodes):
+        process.send_signal(signal.SIGTERM)
+        _, err = process.communicate(timeout=200)
+        assert process.returncode == 143, err
+        assert alive(nodes) == []
+    (reached,) = CheckpointStore(folder / "run").list_rounds()
+    assert f"the newest checkpoint is of round {reached}: go on with `decentral train" in err
+    settings = (small.name, "-s", "nodes=2", "-s", f"rounds={reached + 9}")
+    code, _, err = finished(folder, "train", *settings, "--resume", "run")
+    assert code == 0, err
+    assert json.loads((folder / "run" / "resumed.jsonl").read_text())["from_round"] == reached
+    assert decentral("simulate", *settings, "--out", "whole").code == 0
+    for node in (0, 1):
+        name = f"models/node-{node}.safetensors"
+        assert (folder / "run" / name).read_bytes() == (folder / "whole" / name).read_bytes()
 
 
 @pytest.mark.long

@@ -17,7 +17,7 @@ import pytest
 from decentral.launch.doctor import AS_TWO_RANKS
 from tests.cli.test_processes import alive, children
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
 
 PACED = '''\
 """D-SGD that leaves the process id of each node that trains, and is slow until a file appears."""
@@ -141,6 +141,17 @@ def find_port() -> str:
         return str(probe.getsockname()[1])
 
 
+def test_a_killed_rank_comes_back_while_the_others_train(jobs: Jobs) -> None:
+    train = jobs.start(sys.executable, *TRAIN, "-s", "transport.restarts=1")
+    others = [jobs.find(0), jobs.find(2)]
+    jobs.kill(1)
+    jobs.find(1)
+    assert alive(others) == others
+    jobs.finish(train)
+    assert jobs.log.count("and is started again") == 1
+
+
+@pytest.mark.long
 def test_a_new_node_and_a_failed_one_join_and_nobody_else(jobs: Jobs) -> None:
     train = jobs.start(sys.executable, *TRAIN, "-s", "transport.vacant=[2]")
     jobs.find(1)
@@ -164,6 +175,7 @@ def test_a_new_node_and_a_failed_one_join_and_nobody_else(jobs: Jobs) -> None:
     assert not file.parent.exists()
 
 
+@pytest.mark.long
 def test_a_job_without_survive_listens_on_loopback_alone(jobs: Jobs) -> None:
     train = jobs.start(sys.executable, *TRAIN, "-s", "transport=gloo")
     jobs.find(0)
@@ -171,6 +183,7 @@ def test_a_job_without_survive_listens_on_loopback_alone(jobs: Jobs) -> None:
     jobs.finish(train)
 
 
+@pytest.mark.long
 def test_under_torchrun_one_rank_of_a_resumed_run_is_started_again(jobs: Jobs) -> None:
     often = ("-s", "checkpoint={every: 4, keep: 1}")
     assert jobs.start(*DECENTRAL, "simulate", *TRAIN[3:], *often, "-s", "rounds=4").wait() == 0, jobs.log
@@ -186,6 +199,7 @@ def test_under_torchrun_one_rank_of_a_resumed_run_is_started_again(jobs: Jobs) -
     assert len((jobs.run / "resumed.jsonl").read_text().splitlines()) == 1
 
 
+@pytest.mark.long
 def test_a_whole_torchrun_with_a_fixed_number_comes_back(jobs: Jobs) -> None:
     options = ("--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={find_port()}")
     commands = [(*TORCHRUN, *options, f"--node-rank={n}", f"--nproc-per-node={2 - n}", *TRAIN) for n in range(2)]
@@ -199,6 +213,7 @@ def test_a_whole_torchrun_with_a_fixed_number_comes_back(jobs: Jobs) -> None:
 
 
 @pytest.mark.parametrize("ulfm", [False, True])
+@pytest.mark.long
 def test_under_mpirun_a_node_comes_back(jobs: Jobs, ulfm: bool) -> None:
     path = shutil.which("mpirun", path=Path(sys.executable).parent) or pytest.skip("needs Open MPI")
     options = ("-n", "3", "--bind-to", "none", *(("--with-ft", "ulfm") if ulfm else ()))
@@ -212,6 +227,7 @@ def test_under_mpirun_a_node_comes_back(jobs: Jobs, ulfm: bool) -> None:
     jobs.finish(*processes)
 
 
+@pytest.mark.long
 def test_a_rank_by_hand_comes_back_and_ranks_outlive_the_store(jobs: Jobs) -> None:
     where = {"WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": find_port(), "DECENTRAL_SECRET": "common"}
     command = (sys.executable, *TRAIN, "-s", "transport.name=gloo")
