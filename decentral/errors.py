@@ -1,7 +1,9 @@
 """Errors that a user can fix, each with an exit code and one line: what was found, what is required, what to do."""
 
+import errno
 from collections.abc import Collection, Iterable
 from difflib import SequenceMatcher
+from pathlib import Path
 
 from decentral.synonyms import MISSING, SHORT_OPTIMIZERS, SYNONYMS, simplify_name
 
@@ -61,6 +63,21 @@ def find_memory_error(error: BaseException | None) -> MissingEnvironmentError | 
 _OUT_OF_MEMORY = ("can't allocate memory", "Cannot allocate memory", "out of memory", "std::bad_alloc")
 
 
+def explain_error(error: Exception) -> DecentralError | None:
+    """Return what a user is told of an error that ends a command, such as a full disk; None if it is a bug."""
+    if isinstance(error, JobFailedError):
+        return error
+    if isinstance(error, DecentralError):
+        return find_memory_error(error) or error
+    if not isinstance(error, OSError):
+        return find_memory_error(error) if isinstance(error, MemoryError | RuntimeError) else None
+    if error.errno == errno.ENOENT and error.filename and not (folder := Path(error.filename).parent).exists():
+        return MissingEnvironmentError(f"{folder} is gone: it was deleted or moved during the run")
+    if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES):
+        return MissingEnvironmentError(f"cannot write {error.filename or 'the output'}: {error.strerror}")
+    return None
+
+
 class LostNeighborError(DecentralError):
     """A neighbor failed, or did not answer within the timeout."""
 
@@ -92,6 +109,20 @@ class PreemptedError(DecentralError):
     """SIGTERM ended the run, as when a scheduler preempts a job. The message names the checkpoint, if there is one."""
 
     exit_code = 143  # 128 + 15, a shell's code for SIGTERM
+
+
+class JobFailedError(DecentralError):
+    """Ranks that this process started have failed, or a signal has ended them.
+
+    Args:
+        reason: why the job ended.
+        exit_code: the job's exit code.
+        is_reported: whether a rank has printed the reason.
+    """
+
+    def __init__(self, reason: str, exit_code: int, is_reported: bool) -> None:
+        super().__init__(reason)
+        self.exit_code, self.is_reported = exit_code, is_reported
 
 
 def build_error(text: str, exit_code: int) -> DecentralError:

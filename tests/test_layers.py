@@ -22,6 +22,7 @@ LAYERS = {
         "decentral.compiled",
         "decentral.errors",
         "decentral.missing_packages",
+        "decentral.notices",
         "decentral.operating_system",
         "decentral.registry",
         "decentral.seeding",
@@ -62,8 +63,8 @@ LAYERS = {
     "benchmarks": ("decentral.benchmarks",),
     "own_script": ("decentral.own_script",),
     "chaos": ("decentral.chaos",),
-    "cli": ("decentral.cli", "decentral.__main__"),
     "api": ("decentral.api",),
+    "cli": ("decentral.cli", "decentral.__main__"),
 }
 ORDER = list(LAYERS)
 TORCH_FREE = ("ground", "config", "topology")

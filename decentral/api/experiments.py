@@ -13,12 +13,12 @@ from decentral.api.progress import show_progress
 from decentral.api.results import ComparisonResult, RunResult
 from decentral.api.settings import ExperimentSource, load, write_experiment
 from decentral.checkpoint.store import METRICS_FILE
-from decentral.cli.console import print_stderr, print_warnings
 from decentral.config.loading import LoadedExperiment
 from decentral.errors import ConfigError
 from decentral.experiment.resume import ResumePoint
 from decentral.experiment.simulation import Output, compare_experiment, simulate_experiment
 from decentral.experiment.unused_settings import warn_unused_settings
+from decentral.notices import print_stderr, print_warnings
 from decentral.results.run_folder import name_run_folder
 
 

@@ -8,7 +8,7 @@ from importlib import import_module
 from time import monotonic
 from typing import Any
 
-from decentral.cli import console
+from decentral.experiment import progress as terminal
 from decentral.results.comparison import Evaluation
 
 REDRAWN_EVERY_S = 1.0
@@ -20,7 +20,7 @@ def show_progress(total: int) -> Iterator[Callable[[str, Evaluation | int], None
     if is_notebook():
         yield NotebookProgress(total)
     else:
-        with console.show_progress(total) as progress:
+        with terminal.show_progress(total) as progress:
             yield progress
 
 
@@ -49,7 +49,7 @@ class NotebookProgress:
                 return
             round, text = at, self._texts.get(name, "")
         else:
-            round, text = at.round, console.format_evaluation(at)
+            round, text = at.round, terminal.format_evaluation(at)
             self._texts[name] = text
         bar = f'<progress value="{round}" max="{self._total}"></progress>'
         self._lines[name] = f"{bar} {escape(name)}: {escape(text)}"

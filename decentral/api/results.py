@@ -18,16 +18,16 @@ from torch import nn
 
 from decentral.api.graph import Graph
 from decentral.checkpoint.store import METRICS_FILE
-from decentral.cli.console import format_evaluation
-from decentral.cli.speedup import print_captioned
 from decentral.config import Experiment, Metric
 from decentral.errors import ConfigError
 from decentral.experiment.consensus_steps import load_consensus_steps
 from decentral.experiment.matched_export import load_model
 from decentral.experiment.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.progress import format_evaluation
 from decentral.experiment.recorded_encoding import ENCODING_FILE, RecordedEncoding, load_encoding
 from decentral.experiment.recorded_experiment import restore_experiment
 from decentral.report import tables
+from decentral.report.console import print_captioned
 from decentral.report.figures import TITLES, Floats, Series, draw_curves
 from decentral.report.page import write_report
 from decentral.report.series import COLORS, align_runs, read_series

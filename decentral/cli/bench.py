@@ -6,9 +6,9 @@ from typing import Annotated
 
 import typer
 
-from decentral.cli.console import print_json, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, File, Jitter, Latency, Loss, Netlab, Out, Overrides, Rate
-from decentral.cli.tables import print_table
+from decentral.report.console import print_table, stdout
 
 app = typer.Typer(help="Run benchmarks with interleaved measurements.", no_args_is_help=True)
 
@@ -38,9 +38,9 @@ def step(
     FILE is by default the shipped experiment bench_step.
     """
     from decentral.benchmarks.step import bench_step
-    from decentral.cli import ranks
-    from decentral.cli.netlab import build_lab
     from decentral.config.loading import load_experiment
+    from decentral.experiment.jobs import ranks
+    from decentral.experiment.jobs.netlab import build_lab
     from decentral.launch.world import World
     from decentral.results.run_folder import write_json
 
@@ -54,7 +54,7 @@ def step(
             write_json(folder / "bench.json", document)
 
     more = ["--repetitions", str(repetitions), "--steps", str(steps), "--rivals" if rivals else "--no-rivals"]
-    invocation = ranks.Invocation("bench step", file, overrides, more, json)
+    invocation = ranks.Invocation("bench step", file, overrides, more)
     folder = ranks.run_on_ranks(invocation, loaded, work, out=out, lab=lab)
     if folder is not None:
         document = jsonlib.loads((folder / "bench.json").read_text())

@@ -5,10 +5,11 @@ from typing import Annotated, Any
 
 import typer
 
-from decentral.cli.console import print_json, print_stderr, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
-from decentral.cli.tables import print_table
 from decentral.errors import ConfigError, suggest_name
+from decentral.notices import print_stderr
+from decentral.report.console import print_table, stdout
 
 _FACTORS = {"": 1, "k": 10**3, "m": 10**6}
 _MAX_PARAMETERS = 2**32 - 1

@@ -5,9 +5,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decentral.cli.console import print_json, print_stderr, stdout
+from decentral.cli.console import print_json, report_error
 from decentral.cli.options import AsJson, File, Out, Overrides
-from decentral.cli.tables import print_table
+from decentral.errors import JobFailedError
+from decentral.notices import print_stderr
+from decentral.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.chaos.outcome import ChaosOutcome
@@ -39,9 +41,9 @@ def chaos(
     from decentral.chaos.faults import FaultPlan, ProcessFaults
     from decentral.chaos.invariants import find_violations
     from decentral.chaos.outcome import OUTCOME_FILE, measure_outcome
-    from decentral.cli import ranks
     from decentral.config.loading import load_experiment
     from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
+    from decentral.experiment.jobs import ranks
     from decentral.experiment.preparation import check_transport_support, prepare_main_method
     from decentral.results.round_log import FOLDER_VARIABLE, has_begun
     from decentral.results.run_folder import create_run_folder, lock_run_folder, write_json
@@ -59,15 +61,15 @@ def chaos(
     rounds = folder / "rounds"
     rounds.mkdir()
     faults = ProcessFaults(FaultPlan(kills, every, seed, freezes, frozen), experiment.nodes, partial(has_begun, rounds))
-    invocation, code = ranks.Invocation("train", file, overrides, json=json), 0
+    invocation, code = ranks.Invocation("train", file, overrides), 0
     with lock_run_folder(folder):
         write_consensus_steps(steps, folder)
         try:
             ranks.launch_job(
                 invocation, experiment, folder, environment={FOLDER_VARIABLE: str(rounds)}, disturb=faults.disturb
             )
-        except typer.Exit as error:
-            code = error.exit_code
+        except JobFailedError as error:
+            code = report_error(error)
         finally:
             faults.close()
         outcome = measure_outcome(rounds, experiment.nodes, faults.faults, code)

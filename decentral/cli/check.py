@@ -4,9 +4,10 @@ import warnings
 from typing import TYPE_CHECKING
 
 from decentral.cli import privacy
-from decentral.cli.console import print_json, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, File, Overrides
 from decentral.errors import ConfigError, Notice
+from decentral.report.console import stdout
 
 if TYPE_CHECKING:
     from decentral.config import Experiment

@@ -5,10 +5,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decentral.cli.console import print_json, print_stderr, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, Out
-from decentral.cli.tables import print_table
 from decentral.errors import INTERRUPTED, ConfigError
+from decentral.notices import print_stderr
+from decentral.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.own_script.document import ScriptComparison

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decentral.cli.console import print_json, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, File, Overrides
-from decentral.cli.tables import print_table
 from decentral.errors import ConfigError
+from decentral.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.experiment.data_distribution import DataDistribution

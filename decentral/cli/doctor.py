@@ -2,9 +2,10 @@
 
 import typer
 
-from decentral.cli.console import print_json, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
 from decentral.errors import MissingEnvironmentError
+from decentral.report.console import stdout
 
 COLORS = {"ok": "green", "missing": "yellow", "broken": "red"}
 

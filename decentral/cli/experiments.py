@@ -1,8 +1,8 @@
 """`decentral list`: list the experiments that ship with decentral, which other commands run by name."""
 
-from decentral.cli.console import print_json, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
-from decentral.cli.tables import print_table
+from decentral.report.console import print_table, stdout
 from decentral.shipped import find_shipped_folder, list_shipped_experiments
 
 

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from decentral.cli import gradient_noise, predicted_steps, privacy
-from decentral.cli.console import print_json, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, File, Overrides
 from decentral.cli.refine import print_refinement, write_refined_schedule
-from decentral.cli.tables import print_table
 from decentral.errors import ConfigError
+from decentral.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.config import Transport

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Any
 
-from decentral.cli.console import stdout
+from decentral.report.console import stdout
 
 if TYPE_CHECKING:
     from decentral.training.task import Task

@@ -5,8 +5,9 @@ from typing import Annotated
 
 import typer
 
-from decentral.cli.console import print_json, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
+from decentral.report.console import stdout
 
 
 def join(
@@ -20,9 +21,9 @@ def join(
 
     The node takes the model of a neighbor.
     """
-    from decentral.cli.supervised import join_job
+    from decentral.experiment.jobs.supervised import join_job
 
-    joined = join_job(run, node, json)
+    joined = join_job(run, node)
     if json:
         print_json({"node": joined, "run": str(run)})
     else:

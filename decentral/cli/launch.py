@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decentral.cli.console import print_json, print_stderr, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, File, Overrides, add_override
 from decentral.errors import ConfigError, Notice
+from decentral.notices import print_stderr
+from decentral.report.console import stdout
 
 if TYPE_CHECKING:
     from decentral.config import Experiment

@@ -4,13 +4,11 @@ Exit codes: 0 success, 2 bad input, 3 missing environment, 4 lost neighbor or ti
 ended by SIGTERM, after a checkpoint if possible. Exit code 1 comes with a traceback and means a bug in decentral.
 """
 
-import errno
 import os
 import signal
 import sys
 import warnings
 from contextlib import nullcontext
-from pathlib import Path
 from typing import Any
 
 import typer
@@ -40,11 +38,11 @@ from decentral.cli import (
     trace,
     train,
 )
-from decentral.cli.console import STARTED_BY, JsonOutput, print_stderr, print_warnings, report_error
-from decentral.errors import INTERRUPTED, DecentralError, MissingEnvironmentError, find_memory_error
-from decentral.launch.detection import RETURNS, is_first_rank, is_rank
+from decentral.cli.console import JsonOutput, report_error
+from decentral.errors import INTERRUPTED, explain_error
+from decentral.launch.detection import RETURNS, STARTED_BY, is_first_rank, is_rank
+from decentral.notices import print_stderr, print_warnings
 
-UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES)
 UsageError: Any = typer.BadParameter.__base__  # not imported from click, which newer versions of typer bundle
 
 app = typer.Typer(
@@ -107,12 +105,6 @@ def _has_used_gpu() -> bool:
 def _run_app() -> int | None:
     try:
         code: int | None = app(standalone_mode=False)
-        if code == INTERRUPTED and STARTED_BY not in os.environ:
-            signal.signal(signal.SIGINT, signal.SIG_IGN)  # torchrun interrupts its ranks a second time
-            print_stderr("interrupted; the results recorded so far are kept")
-        return code
-    except DecentralError as error:
-        return report_error(find_memory_error(error) or error)
     except UsageError as error:
         error.show()
         return int(error.exit_code)
@@ -122,14 +114,11 @@ def _run_app() -> int | None:
     except BrokenPipeError:
         sys.stderr.close()  # the reader has exited; Python would print an error when it flushes stdout at exit
         return 0
-    except (MemoryError, RuntimeError) as error:
-        if (found := find_memory_error(error)) is None:
+    except Exception as error:
+        if (explained := explain_error(error)) is None:
             raise
-        return report_error(found)
-    except OSError as error:
-        if error.errno == errno.ENOENT and error.filename and not Path(error.filename).parent.exists():
-            folder = Path(error.filename).parent
-            return report_error(MissingEnvironmentError(f"{folder} is gone: it was deleted or moved during the run"))
-        if error.errno not in UNWRITABLE:
-            raise
-        return report_error(MissingEnvironmentError(f"cannot write {error.filename or 'the output'}: {error.strerror}"))
+        code = report_error(explained)
+    if code == INTERRUPTED and STARTED_BY not in os.environ:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # torchrun interrupts its ranks a second time
+        print_stderr("interrupted; the results recorded so far are kept")
+    return code

@@ -6,9 +6,10 @@ from typing import Annotated
 
 import typer
 
-from decentral.cli.console import print_json, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
 from decentral.errors import ConfigError
+from decentral.report.console import stdout
 from decentral.shipped import find_shipped_folder
 
 COMMANDS = (

@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
-from decentral.cli.console import STARTED_BY
 from decentral.errors import ConfigError, Notice
+from decentral.launch.detection import STARTED_BY
 from decentral.shipped import list_shipped_experiments
 
 

@@ -4,10 +4,9 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
-from decentral.cli.console import stdout
-from decentral.cli.tables import print_table
 from decentral.cli.units import parse_duration, parse_rate
 from decentral.errors import ConfigError
+from decentral.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.config import Experiment

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from decentral.cli.console import stdout
+from decentral.report.console import stdout
 
 if TYPE_CHECKING:
     from decentral.config import Experiment

@@ -5,9 +5,9 @@ import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from decentral.cli.console import show_progress, stdout
-from decentral.cli.tables import print_table
 from decentral.errors import ConfigError
+from decentral.experiment.progress import show_progress
+from decentral.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.config import Experiment

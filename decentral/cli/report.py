@@ -6,9 +6,10 @@ from typing import Annotated
 import typer
 
 from decentral.cli.compare import report_script_comparison
-from decentral.cli.console import print_json, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
-from decentral.cli.speedup import print_captioned, report_comparison
+from decentral.cli.speedup import report_comparison
+from decentral.report.console import print_captioned, stdout
 
 
 def report(

@@ -1,9 +1,12 @@
 """`decentral simulate FILE`: run the experiment's own method in the lockstep simulator, in this process."""
 
-from decentral.cli.console import print_json, print_stderr, show_progress, stdout
+from decentral.cli.console import print_json
 from decentral.cli.imports import import_without_collection
 from decentral.cli.options import AsJson, File, From, Out, Overrides, Resume
 from decentral.cli.privacy import print_run_privacy
+from decentral.experiment.progress import show_progress
+from decentral.notices import print_stderr
+from decentral.report.console import stdout
 
 
 def simulate(
@@ -16,8 +19,8 @@ def simulate(
 ) -> None:
     """Run the experiment's own method on simulated nodes; the models are bitwise equal to those of `train`."""
     with import_without_collection():
-        from decentral.cli import ranks, resuming
         from decentral.config.loading import load_experiment
+        from decentral.experiment.jobs import ranks, resuming
         from decentral.experiment.simulation import Output, simulate_experiment
         from decentral.results.comparison import COMPARISON_FILE
         from decentral.results.reading import read_comparison

@@ -4,13 +4,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decentral.cli.console import print_json, stdout
+from decentral.cli.console import print_json
 from decentral.cli.explain import format_analysis
 from decentral.cli.options import AsJson
-from decentral.cli.tables import print_table
 from decentral.cli.topology import format_names, get_names, load_topology
 from decentral.cli.units import parse_parameters, parse_size
 from decentral.errors import ConfigError
+from decentral.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.topology.analysis.explanation import Explanation

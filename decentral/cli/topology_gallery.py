@@ -5,9 +5,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from decentral.cli.console import print_json, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
 from decentral.errors import ConfigError
+from decentral.report.console import stdout
 
 if TYPE_CHECKING:
     from decentral.topology.drawing.gallery_page import Card

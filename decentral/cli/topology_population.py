@@ -4,11 +4,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from decentral.cli.console import print_json, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
-from decentral.cli.tables import print_table
 from decentral.cli.topology import load_topology
 from decentral.errors import ConfigError
+from decentral.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.topology.walk_steps import Integers

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from decentral.cli.console import print_json, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
-from decentral.cli.tables import print_table
 from decentral.cli.topology_explain import ModelBytes, Noise, Parameters, check_nodes, parse_model_bytes
 from decentral.cli.units import parse_duration, parse_rate
 from decentral.errors import ConfigError
+from decentral.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.topology.analysis.ranking import Criterion, LinkProfile, RankedTopology

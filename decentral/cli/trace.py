@@ -5,10 +5,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decentral.cli.console import print_json, stdout
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
-from decentral.cli.tables import print_table
 from decentral.errors import ConfigError
+from decentral.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.tracing.summary import RankSummary, TraceSummary
@@ -66,11 +66,6 @@ def parse_trace_rounds(trace: bool, trace_rounds: int | None) -> int | None:
     if not trace and trace_rounds is not None:
         raise ConfigError(f"--trace-rounds {trace_rounds} without --trace; add --trace, or leave --trace-rounds out")
     return (trace_rounds or DEFAULT_ROUNDS) if trace else None
-
-
-def trace_options(rounds: int | None) -> list[str]:
-    """Return the options with which a rank records a trace of `rounds` rounds; none for None."""
-    return [] if rounds is None else ["--trace", "--trace-rounds", str(rounds)]
 
 
 def _print(found: "TraceSummary") -> None:

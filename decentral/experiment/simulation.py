@@ -16,8 +16,8 @@ from decentral.experiment.main_method import simulate_main_method
 from decentral.experiment.preparation import check_simulatable, prepare_all, prepare_main_method
 from decentral.experiment.recorded_experiment import keep_table_rules
 from decentral.experiment.resume import ResumePoint, select_checkpoint
-from decentral.experiment.tuning import Progress
-from decentral.experiment.unused_settings import warn_unused_settings
+from decentral.experiment.tuning import Progress, build_trial_task
+from decentral.experiment.unused_settings import warn_unused_grid, warn_unused_settings
 from decentral.launch.own_device import resolve_own_device
 from decentral.results.run_folder import create_run_folder, lock_run_folder
 from decentral.training.precision import Precision
@@ -76,7 +76,11 @@ def compare_experiment(loaded: LoadedExperiment, output: Output, tuning: bool = 
         ConfigError: bad input, found before the first run of its seed.
     """
     experiment = loaded.experiment
+    warn_unused_settings(experiment, simulated=True, compared=True)
+    warn_unused_grid(experiment, tuning)
     with configure_torch(experiment), loaded.document.locate_errors():
+        if tuning:
+            build_trial_task(experiment)  # refuses a missing grid before the run folder exists
         steps = load_consensus_steps(None, log=output.log)
         methods = select_simulatable(resolve_methods(experiment))
         for prepared in prepare_all(experiment, methods, experiment.seeds[0], steps):

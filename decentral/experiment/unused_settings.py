@@ -26,6 +26,12 @@ def warn_unused_settings(experiment: Experiment, *, simulated: bool, compared: b
         warnings.warn(line, Notice, stacklevel=2)
 
 
+def warn_unused_grid(experiment: Experiment, tunes: bool) -> None:
+    """Issue a notice if a comparison ignores the experiment's `tune` section."""
+    if experiment.tune is not None and not tunes:
+        warnings.warn("tune: is read with --tune only; methods run at the learning rates given", Notice, stacklevel=2)
+
+
 def _unused_checkpoints(experiment: Experiment, compared: bool) -> Iterator[str]:
     given = [key for key in ("every", "every_s") if getattr(experiment.checkpoint, key) is not None]
     if not given:

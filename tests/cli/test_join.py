@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from decentral.cli.running_job import JOB_FILE, announce_job
 from decentral.config.loading import load_experiment
+from decentral.experiment.jobs.running_job import JOB_FILE, announce_job
 from decentral.experiment.run import experiment_digest
 from decentral.launch.admission import count_refusals, publish_terms
 from decentral.launch.job_store import JobStore

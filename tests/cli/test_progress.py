@@ -2,8 +2,7 @@
 
 import pytest
 
-from decentral.cli import console
-from decentral.cli.console import show_progress
+from decentral.experiment.progress import show_progress
 from decentral.results.comparison import Evaluation
 from tests.report.test_page import Sketch
 
@@ -21,7 +20,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     found = Clock()
-    monkeypatch.setattr(console, "monotonic", found)
+    monkeypatch.setattr("decentral.experiment.progress.monotonic", found)
     return found
 
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from decentral.cli.ranks import check_before_launch
 from decentral.config.loading import load_experiment
 from decentral.errors import Notice
+from decentral.experiment.jobs.ranks import check_before_launch
 
 
 def told(file: Path, nproc: int | None) -> list[tuple[type[Warning], str]]:

@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 
-from decentral.cli.trace import parse_trace_rounds, trace_options
+from decentral.cli.trace import parse_trace_rounds
 from decentral.errors import ConfigError
+from decentral.experiment.jobs.ranks import trace_options
 from decentral.timeline import DEFAULT_ROUNDS
 from tests.cli.conftest import Command
 from tests.cli.test_processes import finished

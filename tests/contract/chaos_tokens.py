@@ -24,8 +24,8 @@ from typing import Any, NamedTuple
 
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, PContext, start_processes
 
-from decentral.cli.console import STARTED_BY
 from decentral.cli.main import run
+from decentral.launch.detection import STARTED_BY
 from decentral.launch.independent_ranks import Supervisor
 from decentral.launch.job_store import JobStore
 from decentral.launch.stores import LOOPBACK

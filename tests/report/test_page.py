@@ -18,8 +18,8 @@ import numpy as np
 import pytest
 from rich.text import Text
 
-from decentral.cli.speedup import print_captioned
 from decentral.errors import ConfigError
+from decentral.report.console import print_captioned
 from decentral.report.figures import topology_svg
 from decentral.report.page import build_headline, write_report
 from decentral.report.quantities import format_value, in_bytes, in_seconds

@@ -12,21 +12,19 @@ from pathlib import Path
 from secrets import token_hex
 from typing import TYPE_CHECKING
 
-import typer
-
-from decentral.cli.console import STARTED_BY, print_json, print_stderr
-from decentral.cli.netlab import NetworkLab, current_lab_options
 from decentral.config import Experiment
 from decentral.errors import (
     ConfigError,
+    JobFailedError,
     LostNeighborError,
     MissingEnvironmentError,
     Notice,
     PreemptedError,
     build_error,
 )
+from decentral.experiment.jobs.netlab import NetworkLab, current_lab_options
 from decentral.launch.admission import publish_terms
-from decentral.launch.detection import SUPERVISED_ALONE, LaunchedRank, advise_unset, detect_launcher
+from decentral.launch.detection import STARTED_BY, SUPERVISED_ALONE, LaunchedRank, advise_unset, detect_launcher
 from decentral.launch.meeting import choose_store_host
 from decentral.launch.own_device import describe_shared_gpu, resolve_own_device
 from decentral.launch.process_settings import end_with_parent, use_environment
@@ -34,6 +32,7 @@ from decentral.launch.rank_count import REMEDY, describe_idle_hosts, describe_se
 from decentral.launch.tls import check_tls
 from decentral.launch.transport_choice import check_transport_device
 from decentral.launch.world import World
+from decentral.notices import print_stderr
 from decentral.transport.authentication import SECRET_VARIABLE
 from decentral.transport.devices import describe_unused_accelerator, resolve_device, select_device
 
@@ -53,14 +52,17 @@ class Invocation:
         verb: words of the command.
         overrides: of settings, by `-s`.
         more: further options.
-        json: whether the results are printed as JSON.
     """
 
     verb: str
     file: Path
     overrides: Sequence[str]
     more: Sequence[str] = ()
-    json: bool = False
+
+    @property
+    def command(self) -> str:
+        """The command that a user would type."""
+        return format_command(self.verb, self.file, self.overrides, self.more)
 
     def list_arguments(self, folder: Path) -> list[str]:
         """Return the arguments of a rank that records in a run folder."""
@@ -73,6 +75,11 @@ def format_command(verb: str, file: Path, overrides: Sequence[str], more: Sequen
     return shlex.join(["decentral", verb, str(file), *_override_options(overrides), *more]) + (
         "" if verb == "simulate" else current_lab_options()
     )
+
+
+def trace_options(rounds: int | None) -> list[str]:
+    """Return the options with which a rank records a trace of `rounds` rounds; none for None."""
+    return [] if rounds is None else ["--trace", "--trace-rounds", str(rounds)]
 
 
 def _override_options(overrides: Sequence[str]) -> list[str]:
@@ -169,7 +176,7 @@ def run_on_ranks(
             world = join_world(this, experiment, experiment_digest(experiment))
             folder = agree_on_run_folder(world, out, experiment.name)
             work(world, folder)
-    return folder if this is None or (this.rank == 0 and not is_launched_by_decentral()) else None
+    return folder if reports_results(this) else None
 
 
 def launch_job(
@@ -188,7 +195,7 @@ def launch_job(
         disturb: injures a run that survives failures.
 
     Raises:
-        typer.Exit: a rank failed; the exit code is the job's, and the reason has been printed.
+        JobFailedError: a rank failed.
     """
     from decentral.launch.torchrun import start_ranks
 
@@ -200,7 +207,7 @@ def launch_job(
         else:
             start = partial(start_ranks, experiment.nodes) if lab is None else lab.start
             outcome = start(invocation.list_arguments(folder), variables)
-    exit_on_failure(outcome, invocation, folder)
+    raise_on_failure(outcome, invocation, folder)
 
 
 def _supervise_all(
@@ -212,7 +219,7 @@ def _supervise_all(
     disturb: "Disturb | None",
 ) -> "JobOutcome":
     """Run the ranks of a job that survives failures, and keep its store until those that join it have ended, too."""
-    from decentral.cli.running_job import advise_join, announce_job
+    from decentral.experiment.jobs.running_job import advise_join, announce_job
     from decentral.experiment.run import experiment_digest
     from decentral.launch.independent_ranks import Supervisor
     from decentral.launch.job_store import JobStore
@@ -234,19 +241,13 @@ def build_rank_variables(experiment: Experiment) -> dict[str, str]:
     return {STARTED_BY: str(os.getpid()), "OMP_NUM_THREADS": str(experiment.threads)}
 
 
-def exit_on_failure(outcome: "JobOutcome", invocation: Invocation, folder: Path) -> None:
-    """If a job has failed, print why unless a rank has, and raise typer.Exit with its exit code."""
+def raise_on_failure(outcome: "JobOutcome", invocation: Invocation, folder: Path) -> None:
+    """Raise JobFailedError if a job has failed."""
+    if outcome.code == PreemptedError.exit_code:
+        command = format_command(invocation.verb, invocation.file, invocation.overrides)
+        raise JobFailedError(_describe_preemption(folder, command), outcome.code, is_reported=False)
     if outcome.code:
-        reason = outcome.reason
-        if outcome.code == PreemptedError.exit_code:
-            reason = _describe_preemption(
-                folder, format_command(invocation.verb, invocation.file, invocation.overrides)
-            )
-        if reason != outcome.reason or not outcome.is_reported:
-            print_stderr(reason)
-        if invocation.json:
-            print_json({"error": reason, "exit_code": outcome.code})
-        raise typer.Exit(outcome.code)
+        raise JobFailedError(outcome.reason, outcome.code, outcome.is_reported)
 
 
 def _describe_preemption(folder: Path, command: str) -> str:
@@ -262,6 +263,11 @@ def _describe_preemption(folder: Path, command: str) -> str:
 def is_launched_by_decentral() -> bool:
     """Whether `decentral` itself started this rank, and so checks the input and reports errors for it."""
     return STARTED_BY in os.environ
+
+
+def reports_results(this: LaunchedRank | None) -> bool:
+    """Whether this process speaks for the job: the one that starts the ranks, or rank 0 of another launcher."""
+    return this is None or (this.rank == 0 and not is_launched_by_decentral())
 
 
 def choose_log_callback(world: World) -> Callable[[str], None] | None:

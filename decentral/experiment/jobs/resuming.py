@@ -3,12 +3,12 @@
 from pathlib import Path
 
 from decentral.checkpoint.store import CheckpointStore
-from decentral.cli.console import print_stderr
-from decentral.cli.ranks import is_launched_by_decentral
 from decentral.errors import ConfigError
+from decentral.experiment.jobs.ranks import is_launched_by_decentral
 from decentral.experiment.resume import ResumePoint, select_checkpoint
 from decentral.launch.detection import count_restarts
 from decentral.launch.world import World
+from decentral.notices import print_stderr
 from decentral.results.comparison import COMPARISON_FILE
 from decentral.results.run_folder import lock_run_folder, move_run_aside
 

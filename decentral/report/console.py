@@ -1,15 +1,19 @@
-"""Tables on stdout: complete in a file or a pipe, and never wider than a terminal."""
+"""Results and tables on stdout: complete in a file or a pipe, and never wider than a terminal."""
 
 import re
+import sys
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from decentral.cli.console import stdout
+if TYPE_CHECKING:
+    from decentral.report.terminal_table import TerminalTable
 
+UNLIMITED = 10**6  # width in characters of a file or a pipe
 GAP = 2  # spaces between two columns
 _WORD = re.compile(r"\S*\d [^\W\d]+|\S+")  # a number and its unit are one word
 
@@ -28,6 +32,22 @@ class _Column:
     @property
     def cell_width(self) -> int:
         return max((len(line) for cell in self.cells for line in cell.plain.split("\n")), default=0)
+
+
+def stdout() -> Console:
+    """Return the console for results, which prints names as they are, and wraps lines only on a terminal."""
+    plain: Any = {"highlight": False, "markup": False, "emoji": False, "force_jupyter": False}
+    return Console(**plain) if sys.stdout.isatty() else Console(**plain, soft_wrap=True, width=UNLIMITED)
+
+
+def print_captioned(table: "TerminalTable") -> None:
+    """Print a table between its heading and its caption."""
+    out = stdout()
+    if table.heading:
+        out.print(table.heading)
+    print_table(table.titles, table.rows)
+    out.print()
+    out.print(table.caption)
 
 
 def print_table(

@@ -8,14 +8,20 @@ from dataclasses import replace
 from pathlib import Path
 from time import monotonic, sleep
 
-from decentral.cli import ranks, resuming
-from decentral.cli.console import print_stderr
-from decentral.cli.ranks import Invocation
-from decentral.cli.running_job import JOB_FILE, JOB_KEY, RunningJob, advise_join, announce_job, read_running_job
 from decentral.config import Experiment
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError, LostNeighborError
 from decentral.experiment.consensus_steps import load_consensus_steps
+from decentral.experiment.jobs import ranks, resuming
+from decentral.experiment.jobs.ranks import Invocation
+from decentral.experiment.jobs.running_job import (
+    JOB_FILE,
+    JOB_KEY,
+    RunningJob,
+    advise_join,
+    announce_job,
+    read_running_job,
+)
 from decentral.experiment.main_method import write_missing_comparison
 from decentral.experiment.preparation import prepare_main_method
 from decentral.experiment.recorded_experiment import keep_table_rules
@@ -31,6 +37,7 @@ from decentral.launch.roster import RENEW_EVERY_S, Roster
 from decentral.launch.stores import ANSWER_S, LOOPBACK
 from decentral.launch.tls import check_tls
 from decentral.launch.transport_choice import check_surviving_transport
+from decentral.notices import print_stderr
 from decentral.results.comparison import COMPARISON_FILE
 from decentral.results.run_folder import create_run_folder, lock_run_folder
 from decentral.training.method_loading import can_return
@@ -51,14 +58,12 @@ def supervise_launched_rank(
     The supervisor of node 0 chooses the folder and the checkpoint, and holds the folder's lock.
 
     Raises:
-        typer.Exit: the job failed, and the reason has been printed.
+        JobFailedError: the job failed.
     """
     job, node = _meet(this, experiment)
     if node != 0:
         running = _receive_job(job, node)
-        _run_launched(
-            this, job, node, replace(invocation, more=running.options, json=False), experiment, running.folder
-        )
+        _run_launched(this, job, node, replace(invocation, more=running.options), experiment, running.folder)
         return running.folder
     continues = continues or (out is not None and (job.follows_another or count_restarts() > 0))
     if resume_point := select_checkpoint(resume_point) if resume_point else resuming.find_begun_run(out, continues):
@@ -127,15 +132,15 @@ def _run_launched(
 
 def _run(supervisor: Supervisor, invocation: Invocation, experiment: Experiment, folder: Path) -> None:
     variables = ranks.build_rank_variables(experiment) | {SUPERVISED_ALONE: "1"}
-    ranks.exit_on_failure(supervisor.run(invocation.list_arguments(folder), variables), invocation, folder)
+    ranks.raise_on_failure(supervisor.run(invocation.list_arguments(folder), variables), invocation, folder)
 
 
-def join_job(run: Path, node: int | None, json: bool = False) -> int:
+def join_job(run: Path, node: int | None) -> int:
     """Run a node that is missing in a running job until the job ends, and return its number.
 
     Raises:
         ConfigError: the job is over or has another secret, or the node is not missing or cannot come back.
-        typer.Exit: the node or the job failed, and the reason has been printed.
+        JobFailedError: the node or the job failed.
     """
     running, folder = read_running_job(run), run.resolve()
     job = _find_job(running, run)
@@ -155,7 +160,7 @@ def join_job(run: Path, node: int | None, json: bool = False) -> int:
         except RuntimeError as error:  # of the store
             raise _explain_over(run) from error
         print_stderr(f"node {node} joins the job in {run}")
-        invocation = Invocation("train", running.file, running.overrides, running.options, json)
+        invocation = Invocation("train", running.file, running.overrides, running.options)
         _run(supervisor, invocation, experiment, folder)
     return node
 

@@ -1,0 +1,55 @@
+"""Compare all methods of an experiment at every seed, on real processes."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from decentral.config.loading import load_experiment
+from decentral.experiment.compare import compare_on_ranks
+from decentral.experiment.jobs import ranks
+from decentral.experiment.jobs.netlab import NetworkLab
+from decentral.experiment.progress import show_progress
+from decentral.experiment.tuning import build_trial_task
+from decentral.experiment.unused_settings import warn_unused_grid, warn_unused_settings
+from decentral.launch.detection import detect_launcher
+from decentral.launch.world import World
+
+
+def measure_speedup(
+    file: Path,
+    overrides: Sequence[str] = (),
+    *,
+    out: Path | None = None,
+    tune: bool = False,
+    nproc: int | None = None,
+    lab: NetworkLab | None = None,
+    traced_rounds: int | None = None,
+) -> Path | None:
+    """Run an experiment's method, its `compare` and its baselines: as a rank, or by starting all ranks.
+
+    Args:
+        tune: whether each method's learning rate is first chosen from the experiment's grid.
+        file, overrides, out, nproc, lab, traced_rounds: see `train_experiment`.
+
+    Returns:
+        The run folder in the process that reports the results; None in all others.
+
+    Raises:
+        DecentralError: bad input, or a run failed; a JobFailedError if it failed in another process.
+    """
+    loaded = load_experiment(file, overrides)
+    experiment = loaded.experiment
+    if not ranks.is_launched_by_decentral():
+        warn_unused_settings(experiment, simulated=False, compared=True)
+        warn_unused_grid(experiment, tune)
+    if tune and detect_launcher() is None:  # each rank would print the error again
+        with loaded.document.locate_errors():
+            build_trial_task(experiment)
+    options = [*ranks.trace_options(traced_rounds), *(["--tune"] if tune else [])]
+    invocation = ranks.Invocation("speedup", file, overrides, options)
+
+    def compare(world: World, folder: Path) -> None:
+        with show_progress(experiment.rounds, shown=world.rank == 0) as progress:
+            log = ranks.choose_log_callback(world)
+            compare_on_ranks(world, experiment, folder, invocation.command, progress, traced_rounds, log, tune)
+
+    return ranks.run_on_ranks(invocation, loaded, compare, out=out, nproc=nproc, lab=lab)

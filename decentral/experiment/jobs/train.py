@@ -1,0 +1,146 @@
+"""Train an experiment's own method on real processes: start the job's ranks here, or be one of them."""
+
+from collections.abc import Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from decentral.config import Experiment
+from decentral.config.loading import load_experiment
+from decentral.errors import ConfigError
+from decentral.experiment.compare import Recording
+from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
+from decentral.experiment.jobs import ranks, resuming
+from decentral.experiment.jobs.netlab import NetworkLab
+from decentral.experiment.jobs.supervised import supervise_launched_rank
+from decentral.experiment.main_method import run_main_method, write_missing_comparison
+from decentral.experiment.preparation import check_cpu_limits, check_transport_support, prepare_main_method
+from decentral.experiment.progress import show_progress
+from decentral.experiment.recorded_experiment import keep_table_rules
+from decentral.experiment.resume import ResumePoint, build_checkpoint_policy, select_checkpoint, validate_checkpoint
+from decentral.experiment.run import experiment_digest
+from decentral.experiment.unused_settings import warn_unused_settings
+from decentral.launch.detection import LaunchedRank, detect_launcher
+from decentral.notices import print_stderr
+from decentral.results.comparison import COMPARISON_FILE
+from decentral.results.run_folder import create_run_folder, lock_run_folder
+
+
+def train_experiment(
+    file: Path,
+    overrides: Sequence[str] = (),
+    *,
+    out: Path | None = None,
+    resume: Path | None = None,
+    checkpoint: str | None = None,
+    continues: bool = False,
+    nproc: int | None = None,
+    lab: NetworkLab | None = None,
+    traced_rounds: int | None = None,
+) -> Path | None:
+    """Train on one process per node: as a rank if a launcher started this process, else by starting all ranks.
+
+    Like a launcher, this function takes over the signal handlers, the logging and the environment of its process.
+
+    Args:
+        file: the experiment file.
+        overrides: settings that replace those of the file, each as `key=value`.
+        out: run folder; None for a new one in `runs/`.
+        resume: run folder whose run continues.
+        checkpoint: checkpoint in that folder; None for the newest.
+        continues: whether to continue the run in `out`, if one has begun there.
+        nproc: number of processes that the user expects.
+        lab: network lab on whose hosts the ranks run.
+        traced_rounds: number of rounds that each rank's trace keeps; None for no trace.
+
+    Returns:
+        The run folder in the process that reports the results; None in all others.
+
+    Raises:
+        DecentralError: bad input, or the run failed; a JobFailedError if it failed in another process.
+    """
+    loaded = load_experiment(file, overrides)
+    transport, this = loaded.experiment.transport, detect_launcher()
+    invocation = ranks.Invocation("train", file, overrides, ranks.trace_options(traced_rounds))
+    with loaded.document.locate_errors():
+        resume_point = resuming.parse_resume_point(resume, checkpoint, out)
+        if traced_rounds and transport.vacant:
+            raise ConfigError(
+                "--trace needs all nodes from the start; leave it or vacant out", (*transport.path, "vacant")
+            )
+        job = _TrainingJob(invocation, loaded.experiment, out, resume_point, continues, nproc)
+        if this is None:
+            folder = job.start_ranks(lab)
+        elif transport.survive and not ranks.is_launched_by_decentral():
+            folder = job.supervise_rank(this)
+        else:
+            folder = job.run_rank(this, traced_rounds)
+    return folder if ranks.reports_results(this) else None
+
+
+@dataclass(frozen=True)
+class _TrainingJob:
+    """The three parts that a process can have in a job. Each returns the run folder."""
+
+    invocation: ranks.Invocation
+    experiment: Experiment
+    out: Path | None
+    resume_point: ResumePoint | None
+    continues: bool
+    nproc: int | None
+
+    def start_ranks(self, lab: NetworkLab | None) -> Path:
+        """Check the job, start all of its ranks, and wait for them."""
+        resume_point = self.resume_point or resuming.find_begun_run(self.out, self.continues)
+        resumed = resume_point.run_folder if resume_point else None
+        experiment, command = keep_table_rules(self.experiment, resumed), self.invocation.command
+        with ranks.check_before_launch(self.nproc, experiment, lab):
+            steps = load_consensus_steps(resumed, log=print_stderr)
+            prepared = prepare_main_method(experiment, steps)
+            check_transport_support(prepared, experiment.transport)
+            check_cpu_limits(prepared)
+            place = resumed or self.out or self.invocation.file
+            build_checkpoint_policy(place, experiment, prepared, "wall", command, resume_point)
+            if resume_point:
+                resume_point = select_checkpoint(resume_point)
+                validate_checkpoint(resume_point, experiment, prepared, range(experiment.nodes))
+        warn_unused_settings(experiment, simulated=False)
+        if resumed is None:
+            resuming.clear_begun_run(self.out, self.continues)
+        folder = resumed or create_run_folder(self.out, experiment.name)
+        options = [*(resume_point.options if resume_point else ()), *self.invocation.more]
+        with lock_run_folder(folder):
+            write_consensus_steps(steps, folder)
+            ranks.launch_job(replace(self.invocation, more=options), experiment, folder, lab)
+            if experiment.transport.survive and not (folder / COMPARISON_FILE).exists():
+                write_missing_comparison(folder, experiment, command, prepared)
+        return folder
+
+    def supervise_rank(self, this: LaunchedRank) -> Path:
+        """Run the rank that another launcher has given to this process as a child, which may fail."""
+        experiment = self.experiment
+        ranks.check_nproc(self.nproc, experiment.nodes, len(experiment.transport.vacant))
+        warn_unused_settings(experiment, simulated=False)
+        return supervise_launched_rank(this, self.invocation, experiment, self.out, self.resume_point, self.continues)
+
+    def run_rank(self, this: LaunchedRank, traced_rounds: int | None) -> Path:
+        """Train one node in this process."""
+        experiment, out = self.experiment, self.out
+        ranks.check_nproc(self.nproc, experiment.nodes)
+        if not ranks.is_launched_by_decentral():
+            warn_unused_settings(experiment, simulated=False)
+        world = ranks.join_world(this, experiment, experiment_digest(experiment))
+        resume_point = resuming.agree_on_resume_point(world, self.resume_point)
+        resume_point = resume_point or resuming.agree_on_begun_run(world, out, self.continues)
+        if resume_point is None:
+            folder = ranks.agree_on_run_folder(world, out, experiment.name)
+        else:
+            folder = out or resume_point.run_folder
+        with (
+            lock_run_folder(folder) if ranks.reports_results(this) else nullcontext(),
+            show_progress(experiment.rounds, world.rank == 0) as progress,
+        ):
+            recording = Recording(folder, experiment, self.invocation.command, progress, writes=world.rank == 0)
+            log = ranks.choose_log_callback(world)
+            run_main_method(world, recording, resume_point, traced_rounds, log, print_stderr)
+        return folder

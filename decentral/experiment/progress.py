@@ -1,0 +1,128 @@
+"""Progress of runs on stderr: bars on a terminal, lines in a log."""
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from rich.console import Console
+
+from decentral.notices import print_stderr
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
+
+    from decentral.results.comparison import Evaluation
+
+LINE_EVERY_S = 10.0
+
+
+def format_evaluation(evaluation: "Evaluation") -> str:
+    """Format an evaluation as one line."""
+    worst = f" (worst node {min(evaluation.accuracies):.4f})" if evaluation.accuracies else ""
+    scores = f"{_score(evaluation)}{worst}{_own_metric(evaluation)}"
+    if sizes := [size for size in evaluation.batch_sizes or () if size is not None]:
+        scores += f"  batch {min(sizes)}" + (f" to {max(sizes)}" if max(sizes) > min(sizes) else "")
+    if evaluation.moved_units is not None:
+        scores += f"  units moved {evaluation.moved_units:.1%}"
+    if not evaluation.has_averaged_model:
+        return f"round {evaluation.round}  loss {_number(evaluation.loss)}  mean {scores}  {evaluation.seconds:.1f} s"
+    return (
+        f"round {evaluation.round}  loss {_number(evaluation.loss)}  {scores}  "
+        f"consensus distance {_number(evaluation.consensus_distance)}  {evaluation.seconds:.1f} s"
+    )
+
+
+def _score(evaluation: "Evaluation") -> str:
+    return (
+        f"accuracy {evaluation.accuracy:.4f}"
+        if evaluation.accuracy is not None
+        else f"test loss {_number(evaluation.test_loss)}"
+    )
+
+
+def _own_metric(evaluation: "Evaluation") -> str:
+    """Format the score of the user's own, if there is one."""
+    return "" if evaluation.node_metric is None else f"  metric {_number(evaluation.metric)}"
+
+
+def _number(value: float | None) -> str:
+    return "-" if value is None else f"{value:.4g}"
+
+
+class RunProgress:
+    """Progress of runs: bars on a terminal, otherwise lines.
+
+    A line comes every LINE_EVERY_S seconds: the latest evaluation, or the round if there is no new one. Each run's last
+    evaluation gets a line, too.
+
+    Args:
+        shows_rounds: False in a process that shows evaluations only, since another one shows the rounds.
+    """
+
+    def __init__(self, bars: "Progress | None", total: int, shows_rounds: bool = True) -> None:
+        self._bars, self._total, self._shows_rounds = bars, total, shows_rounds
+        self._tasks: dict[str, Any] = {}
+        self._shown_s = -inf
+        self._run, self._evaluation = "", ""  # run of the latest call, and its evaluation that has no line yet
+
+    def __call__(self, name: str, at: "Evaluation | int") -> None:
+        """Show an evaluation, or the number of rounds that a run has completed."""
+        is_due = monotonic() - self._shown_s >= LINE_EVERY_S
+        if isinstance(at, int) and not (is_due and (self._shows_rounds or self._evaluation)):
+            return
+        if self._bars is not None:
+            self._draw(self._bars, name, at)
+        else:
+            if name != self._run:
+                self.print_evaluation()
+            self._run = name
+            if not isinstance(at, int):
+                self._evaluation = f"{name}: {format_evaluation(at)}"
+            if not is_due:
+                return
+            if not self.print_evaluation():
+                print_stderr(f"{name}: round {at}")
+        self._shown_s = monotonic()
+
+    def print_evaluation(self) -> bool:
+        """Print the latest evaluation if it has no line yet; return whether there was one."""
+        found, self._evaluation = self._evaluation, ""
+        if found:
+            print_stderr(found)
+        return bool(found)
+
+    def _draw(self, bars: "Progress", name: str, at: "Evaluation | int") -> None:
+        if name not in self._tasks:
+            self._tasks[name] = bars.add_task(name, total=self._total, state="")
+        if isinstance(at, int):
+            bars.update(self._tasks[name], completed=at)
+        else:
+            state = f"{_score(at)}{_own_metric(at)}  {at.seconds:.1f} s"
+            bars.update(self._tasks[name], completed=at.round, state=state)
+        bars.refresh()
+
+
+@contextmanager
+def show_progress(total: int, shown: bool = True) -> Iterator[RunProgress]:
+    """Show the progress of runs of `total` rounds each on stderr."""
+    if not shown or not sys.stderr.isatty():
+        progress = RunProgress(None, total, shows_rounds=shown)
+        try:
+            yield progress
+        finally:
+            progress.print_evaluation()
+        return
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
+
+    columns = (
+        TextColumn("{task.description}", markup=False),
+        BarColumn(bar_width=12),
+        MofNCompleteColumn(),
+        TextColumn("{task.fields[state]}"),
+    )
+    # Redrawn between rounds only: a redrawing thread would take time from the training that is being measured.
+    with Progress(*columns, console=Console(stderr=True), auto_refresh=False) as bars:
+        yield RunProgress(bars, total)
