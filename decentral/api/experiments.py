@@ -1,23 +1,22 @@
-"""Run experiments from Python: simulated in this process, or on real processes by the command line."""
+"""Run experiments from Python: simulated in this process, or on real processes by the jobs that the commands run."""
 
-import shlex
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from os import PathLike
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
-from decentral.api.processes import run_command_line
+from decentral.api.processes import JobRequest, run_in_child
 from decentral.api.progress import show_progress
 from decentral.api.results import ComparisonResult, RunResult
 from decentral.api.settings import ExperimentSource, load, write_experiment
 from decentral.checkpoint.store import METRICS_FILE
 from decentral.config.loading import LoadedExperiment
 from decentral.errors import ConfigError
+from decentral.experiment.jobs.ranks import format_command
 from decentral.experiment.resume import ResumePoint
 from decentral.experiment.simulation import Output, compare_experiment, simulate_experiment
-from decentral.experiment.unused_settings import warn_unused_settings
 from decentral.notices import print_stderr, print_warnings
 from decentral.results.run_folder import name_run_folder
 
@@ -46,10 +45,10 @@ def simulate(
     folder = _choose_folder(loaded.experiment.name, out, resume)
     with (
         _report(folder),
-        write_experiment(loaded, folder) as arguments,
+        write_experiment(loaded, folder) as (file, overrides),
         show_progress(loaded.experiment.rounds) as progress,
     ):
-        output = Output(folder, shlex.join(["decentral", "simulate", *arguments]), progress, print_stderr)
+        output = Output(folder, format_command("simulate", file, overrides), progress, print_stderr)
         simulate_experiment(loaded, output, None if resume is None else ResumePoint(folder))
     return RunResult(folder)
 
@@ -73,7 +72,7 @@ def train(
     """
     loaded = load(experiment, **settings)
     folder = _choose_folder(loaded.experiment.name, out, resume)
-    _run_on_processes("train", loaded, folder, ["--out" if resume is None else "--resume", str(folder)])
+    _run_on_processes("train", loaded, folder, resumes=resume is not None)
     return RunResult(folder)
 
 
@@ -98,17 +97,17 @@ def speedup(
     """
     loaded = load(experiment, **settings)
     folder = _choose_folder(loaded.experiment.name, out, None)
-    options = ["--tune"] if tune else []
     if not simulated:
-        _run_on_processes("speedup", loaded, folder, [*options, "--out", str(folder)])
-        return ComparisonResult(folder)
+        _run_on_processes("speedup", loaded, folder, tune=tune)
+        compared = ComparisonResult(folder)
+        compared.write_report()
+        return compared
     with (
         _report(folder),
-        write_experiment(loaded, folder) as arguments,
+        write_experiment(loaded, folder) as (file, overrides),
         show_progress(loaded.experiment.rounds) as progress,
     ):
-        warn_unused_settings(loaded.experiment, simulated=True, compared=True)
-        command = shlex.join(["decentral", "speedup", *arguments, "--simulated", *options])
+        command = format_command("speedup", file, overrides, ["--simulated", *(["--tune"] if tune else [])])
         compare_experiment(loaded, Output(folder, command, progress, print_stderr), tune)
     return ComparisonResult(folder)
 
@@ -120,15 +119,22 @@ def _choose_folder(name: str, out: str | PathLike[str] | None, resume: str | Pat
     return name_run_folder(name) if chosen is None else Path(chosen)
 
 
-def _run_on_processes(verb: str, loaded: LoadedExperiment, folder: Path, options: Sequence[str]) -> None:
-    """Run a command that starts processes of its own; refuse code that they cannot import."""
+def _run_on_processes(
+    verb: Literal["train", "speedup"],
+    loaded: LoadedExperiment,
+    folder: Path,
+    *,
+    resumes: bool = False,
+    tune: bool = False,
+) -> None:
+    """Run a job that starts processes of its own; refuse code that they cannot import."""
     if '"__main__:' in repr(loaded):
         raise ConfigError(
             "found a function or class of this notebook or script, which other processes cannot import; put it into a "
             "file of its own and import it, or simulate the experiment"
         )
-    with write_experiment(loaded, folder) as arguments:
-        run_command_line([verb, *arguments, *options])
+    with write_experiment(loaded, folder) as (file, overrides):
+        run_in_child(JobRequest(verb=verb, file=file, overrides=overrides, folder=folder, resumes=resumes, tune=tune))
 
 
 @contextmanager

@@ -88,8 +88,8 @@ def _name_code(code: Any) -> str:
 
 
 @contextmanager
-def write_experiment(loaded: LoadedExperiment, folder: Path) -> Iterator[list[str]]:
-    """Return the arguments with which a command runs the experiment: its file, and an `-s` option for each setting.
+def write_experiment(loaded: LoadedExperiment, folder: Path) -> Iterator[tuple[Path, list[str]]]:
+    """Return the file from which another process loads the experiment, and its overrides, each as `key=value`.
 
     Settings that come from Python are written to the run folder, which is removed again if nothing else is in it.
     """
@@ -98,13 +98,13 @@ def write_experiment(loaded: LoadedExperiment, folder: Path) -> Iterator[list[st
         tree: Any = document.tree
         settings = {path: reduce(getitem, path, tree) for path in document.overrides}
         options = [f"{'.'.join(map(str, path))}={json.dumps(value)}" for path, value in settings.items()]
-        yield [document.source, *(word for option in options for word in ("-s", option))]
+        yield Path(document.source), options
         return
     file, is_new = folder / EXPERIMENT_FILE, not folder.exists()
     folder.mkdir(parents=True, exist_ok=True)
     write_json(file, document.tree | {"name": loaded.experiment.name, "root": str(loaded.experiment.folder)})
     try:
-        yield [str(file)]
+        yield file, []
     finally:
         if is_new and [*folder.iterdir()] == [file]:
             file.unlink()

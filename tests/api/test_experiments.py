@@ -152,7 +152,7 @@ def test_real_processes_give_the_same_models(tmp_path: Path) -> None:
         assert torch.equal(trained.model(1).state_dict()[name], tensor)
 
 
-def test_a_failure_of_the_command_line_becomes_its_error(tmp_path: Path) -> None:
+def test_a_failure_of_the_job_becomes_its_error(tmp_path: Path) -> None:
     with pytest.raises(decentral.ConfigError, match="digts"):
         decentral.train(SMALL, data="digts")
     with pytest.raises(decentral.ConfigError, match="no module 'nowhere'"):
