@@ -30,6 +30,7 @@ from decentral.cli import (
     report,
     simulate,
     speedup,
+    supervise,
     topology,
     topology_explain,
     topology_population,
@@ -60,6 +61,7 @@ app.command("explain")(explain.explain)
 app.command("simulate")(simulate.simulate)
 app.command("train")(train.train)
 app.command("join")(join.join)
+app.command("supervise", context_settings={"allow_interspersed_args": False})(supervise.supervise)
 app.command("speedup")(speedup.speedup)
 app.command("compare")(compare.compare)
 app.command("chaos")(chaos.chaos)

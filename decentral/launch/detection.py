@@ -19,6 +19,8 @@ RETURNS = "DECENTRAL_RETURNS"
 """Set in processes of ranks that are started again, whose notices the user has read."""
 STARTED_BY = "DECENTRAL_STARTED_BY"
 """Set in ranks that decentral itself starts, checks and reports on."""
+SUPERVISED_SCRIPT = "DECENTRAL_SUPERVISED_SCRIPT"
+"""Set in the ranks of `decentral supervise`."""
 SUPERVISED_ALONE = "DECENTRAL_SUPERVISED_ALONE"
 """Set in the only rank of a supervisor, whose death is that of one node and not the end of the job."""
 

@@ -1,8 +1,8 @@
 """Run ranks as children of a supervisor, so that the failure of one stops no other, and start them again.
 
-`decentral train` supervises all ranks. Under another launcher, each process that it starts supervises one, so the
-launcher sees no failure; and so does `decentral join`. torchrun's launcher stops all ranks of a host when one fails, so
-each rank gets its own context of that launcher.
+`decentral train` and `decentral supervise` supervise all ranks. Under another launcher, each process that it starts
+supervises one, so the launcher sees no failure; and so does `decentral join`. torchrun's launcher stops all ranks of a
+host when one fails, so each rank gets its own context of that launcher.
 """
 
 import logging
@@ -32,7 +32,10 @@ from decentral.transport.liveness import Liveness, are_all_linked, was_linked
 LOOK_EVERY_S = 0.05
 END_S = 30
 """Time that ranks have to exit after a signal."""
+NO_SURVIVAL = 'the others were stopped; they go on if the script calls decentral.init({"survive": True})'
 _LOSSES = {DivergedError.exit_code: "diverged", LostNeighborError.exit_code: "could not come back"}
+_SIGNALS_BEHIND_SHELL = {128 + number: number for number in (signal.SIGKILL, signal.SIGSEGV, signal.SIGABRT)}
+"""By the exit code with which a shell script says that the signal has ended its program."""
 
 Notify = Callable[[str], None]
 Disturb = Callable[[Mapping[int, int]], None]
@@ -50,6 +53,7 @@ class Supervisor:
         stays: whether to wait for the job's outcome after the loss of all own ranks, since a launcher would take a
             failure for that of the job. The supervisor that keeps the store always waits.
         advice: how the user can bring back a lost node, said at once; empty if that is not possible.
+        on_end: called with the outcome as soon as it is known, while the store still runs.
     """
 
     def __init__(
@@ -62,10 +66,11 @@ class Supervisor:
         *,
         stays: bool = False,
         advice: str = "",
+        on_end: Callable[[JobOutcome], None] = lambda _: None,
     ) -> None:
         self._job, self._store, self._size, self._notify = job, job.store, size, notify
         self._max_restarts, self._disturb, self._stays, self._advice = restarts, disturb, stays, advice
-        self._liveness, self._roster = Liveness(job.store), Roster(job.store)
+        self._liveness, self._roster, self._on_end = Liveness(job.store), Roster(job.store), on_end
         self._restarts: dict[int, int] = {}  # left, for each own rank
         self._variables: dict[int, Mapping[str, str]] = {}
         self._replaced: dict[int, int] = {}  # by rank that comes to the running job, its incarnation before that
@@ -89,11 +94,15 @@ class Supervisor:
 
     def run(self, arguments: Sequence[str], environment: Mapping[str, str]) -> JobOutcome:
         """Run `python -m decentral ARGUMENTS` as the claimed ranks, and wait until each has ended."""
+        return self.run_command([sys.executable, "-m", "decentral", *arguments], environment)
+
+    def run_command(self, command: Sequence[str], environment: Mapping[str, str]) -> JobOutcome:
+        """Run a command as the claimed ranks, and wait until each has ended."""
         logging.disable(logging.CRITICAL)  # torch's own messages; the ranks report their errors themselves
         signal.signal(signal.SIGUSR1, forward_signal)
         with use_environment(environment), TemporaryDirectory(prefix="decentral-") as logs:
             try:
-                with self.run_ranks([sys.executable, "-m", "decentral", *arguments], Path(logs)):
+                with self.run_ranks(command, Path(logs)):
                     return self.wait()
             except SignalException as error:
                 return _describe_signal(error.sigval)
@@ -111,6 +120,7 @@ class Supervisor:
             number = error.sigval
             if self._job.is_kept_here:
                 self._roster.end_job(_describe_signal(number))
+            self._on_end(_describe_signal(number))
             raise
         finally:
             self._end([*self._running], number)
@@ -138,6 +148,7 @@ class Supervisor:
             sleep(LOOK_EVERY_S)
         if self._job.is_kept_here:
             self._roster.end_job(outcome)
+        self._on_end(outcome)
         for rank, how in sorted(self._lost.items()) if outcome.code == 0 else ():
             self._notify(f"node {rank} {how}; the others went on")
         return outcome
@@ -161,6 +172,8 @@ class Supervisor:
         for rank, context in [*self._running.items()]:
             if (result := context.wait(0)) is not None:
                 del self._running[rank]
+                if result.failures:  # its data loaders would keep its links open
+                    _signal_rank(context, signal.SIGKILL)
                 with self._outlive_store():
                     if outcome := self._handle_exit(rank, result.failures.get(0)):
                         return outcome
@@ -225,16 +238,21 @@ class Supervisor:
         return outcome
 
     def _handle_failure(self, rank: int, failure: ProcessFailure) -> JobOutcome | None:
-        code = failure.exitcode
+        code = failure.exitcode = -_SIGNALS_BEHIND_SHELL.get(failure.exitcode, -failure.exitcode)
         self._note_loss(rank, f"was ended by {signal.Signals(-code).name}" if code < 0 else _LOSSES.get(code, "failed"))
         if code > 0:
             self._causes[rank] = failure
+        if code < 0 and self._roster.needs_all_ranks():
+            return self._explain_loss(NO_SURVIVAL)
         if not self._is_survivable(rank, code):
+            if not Path(failure.error_file).exists():
+                return JobOutcome(code, f"node {rank} ended with exit code {code}; the others were stopped")
             return explain_failures({rank: failure})
         if not are_all_linked(self._store, self._size):
             return self._explain_loss("before all nodes were linked, so the others were stopped")
         self._liveness.declare_dead(rank)
-        can_return = not self._roster.has_finished() and not all(map(self._liveness.is_dead, range(self._size)))
+        is_over = self._roster.has_finished() or self._roster.read_outcome() is not None
+        can_return = not is_over and not all(map(self._liveness.is_dead, range(self._size)))
         if self._restarts[rank] and can_return and (code < 0 or code in _LOSSES):
             self._restarts[rank] -= 1
             self._causes.pop(rank, None)
@@ -269,9 +287,8 @@ class Supervisor:
     def _end(self, ranks: Sequence[int], number: int) -> None:
         contexts = [self._running.pop(rank) for rank in ranks]
         for context in contexts:  # all at once, and only once: a second signal would disturb their exit
-            for pid in context.pids().values():
-                with suppress(ProcessLookupError):
-                    os.killpg(pid, number)
+            _signal_rank(context, number)
+            _signal_rank(context, signal.SIGCONT)  # a stopped process would not see the first
         deadline = monotonic() + END_S
         while contexts and monotonic() < deadline:
             with suppress(SignalException), self._outlive_store():  # the launcher may end the job at the same time
@@ -283,6 +300,13 @@ class Supervisor:
         with self._outlive_store():
             for rank in ranks:
                 self._roster.release(rank)
+
+
+def _signal_rank(context: PContext, number: int) -> None:
+    """Send a signal to a rank's process and to all that it has started."""
+    for pid in context.pids().values():
+        with suppress(ProcessLookupError, PermissionError):  # macOS raises the second for a process that has ended
+            os.killpg(pid, number)
 
 
 def _describe_signal(number: int) -> JobOutcome:

@@ -6,7 +6,7 @@ import resource
 import signal
 import sys
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 _SET_PARENT_DEATH_SIGNAL = 1
@@ -59,3 +59,17 @@ def end_with_parent(number: int = signal.SIGTERM) -> None:
     """Have Linux send this process a signal if its parent is killed: otherwise ranks would train on alone."""
     if _LIBC is not None:
         _LIBC.prctl(_SET_PARENT_DEATH_SIGNAL, number)
+
+
+def bind_to_parent(command: Sequence[str]) -> list[str]:
+    """Return a command that becomes the given one, and that Linux kills if its parent is killed."""
+    return [sys.executable, "-I", "-S", __file__, *command]
+
+
+if __name__ == "__main__":  # see `bind_to_parent`; so this file imports the standard library alone
+    end_with_parent(signal.SIGKILL)
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, which the command would inherit
+    try:
+        os.execvp(sys.argv[1], sys.argv[1:])
+    except OSError as error:
+        sys.exit(f"decentral: {sys.argv[1]} cannot be started: {error.strerror}")

@@ -80,6 +80,18 @@ class Roster:
         code, _, reason = self._store.get("outcome").decode().partition(" ")
         return JobOutcome(int(code), reason, is_reported=False)
 
+    def claim_report(self, code: int) -> bool:
+        """Return True to the first supervisor or rank that wants to tell the user why the job ends with a code."""
+        return bool(self._store.add(f"reports/{code}", 1) == 1)
+
+    def require_all_ranks(self) -> None:
+        """Tell all supervisors that the ranks do not go on without one of them."""
+        self._store.set("needs all", "1")
+
+    def needs_all_ranks(self) -> bool:
+        """Whether a rank has called `require_all_ranks`."""
+        return bool(self._store.check(["needs all"]))
+
     def _read(self, rank: int) -> str:
         return str(self._store.compare_set(str(rank), "", _FREE).decode())
 
