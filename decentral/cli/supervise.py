@@ -13,7 +13,8 @@ def supervise(
         typer.Argument(metavar="SCRIPT [ARGS]...", help="A Python file and its arguments, or any command after `--`."),
     ],
     nproc: Annotated[
-        int | None, typer.Option("--nproc", min=1, metavar="N", help="Ranks to start here; a launcher sets them itself.")
+        int | None,
+        typer.Option("--nproc", min=1, metavar="N", help="Ranks to start here; a launcher sets them itself."),
     ] = None,
     restarts: Annotated[
         int, typer.Option("--restarts", min=0, max=1000, metavar="K", help="How often each rank is started again.")

@@ -2,11 +2,15 @@
 
 With it `DistributedSampler`, `all_reduce` and `barrier` work beside decentral under every launcher. A script may also
 call `init_process_group` itself, before or after `decentral.init`; its group then is the default one.
+
+Under `survive` all groups are guarded (`guarded_collectives`), and a process that was started again gets a group that
+knows its rank and size, and is connected to nobody.
 """
 
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -16,9 +20,12 @@ from torch.distributed import distributed_c10d
 
 from decentral.errors import ConfigError
 from decentral.launch.detection import ADDRESS, detect_launcher
+from decentral.launch.guarded_collectives import BrokenCollectiveError, CollectiveGuard, list_operations, name_call
 from decentral.launch.world import World
 
-NAME = "init_process_group"
+UNCONNECTED = "unconnected"
+"""Backend of the default group in a process that was started again."""
+_INIT, _NEW_GROUP = dist.init_process_group, dist.new_group
 LOCAL_ADDRESSES = ("localhost", "127.0.0.1", "::1")
 
 
@@ -43,6 +50,35 @@ def adopt_ranks() -> None:
         os.environ.update({"LOCAL_RANK": rank, "LOCAL_WORLD_SIZE": size})
 
 
+def prepare_return() -> None:
+    """Let a script that was started again call `init_process_group` before `decentral.init`; nobody would answer it."""
+
+    def init(*_: Any, **__: Any) -> None:
+        _init_unconnected(int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
+
+    _replace_everywhere("init_process_group", dist.init_process_group, init)
+
+
+def _init_unconnected(rank: int, size: int) -> None:
+    if not hasattr(dist.Backend, UNCONNECTED.upper()):
+        dist.Backend.register_backend(UNCONNECTED, _UnconnectedGroup, devices=["cpu", "cuda"])
+    _INIT(UNCONNECTED, store=dist.HashStore(), rank=rank, world_size=size)
+
+
+class _UnconnectedGroup(dist.ProcessGroup):
+    """A process group with a rank and a size, whose operations raise BrokenCollectiveError."""
+
+    def __init__(self, store: Any, rank: int, size: int, timeout: Any) -> None:  # noqa: ARG002
+        super().__init__(rank, size)  # type: ignore[arg-type, call-arg]
+        if dist.is_initialized():
+            self._refuse("new_group")
+        for name in list_operations():
+            setattr(self, name, partial(self._refuse, name))
+
+    def _refuse(self, name: str, *_: Any, **__: Any) -> None:
+        raise BrokenCollectiveError.of_call(name_call(name), f"node {self.rank()} was started again")
+
+
 class DefaultGroup:
     """The default process group of all ranks of a job, unless the script has one.
 
@@ -54,10 +90,13 @@ class DefaultGroup:
         self._world, self._calls = world, count()
         self._own: Any = None
         self._original: Callable[..., None] = dist.init_process_group
+        self._guard = CollectiveGuard(world) if world.transport.survive and world.size > 1 else None
         if not dist.is_initialized():
             self.init(_choose_backends())
             self._own = dist.group.WORLD
-        _replace_everywhere(self._original, self.init)
+        _replace_everywhere("init_process_group", self._original, self.init)
+        if self._guard is not None:
+            _replace_everywhere("new_group", _NEW_GROUP, self._new_group)
 
     def init(
         self,
@@ -78,6 +117,9 @@ class DefaultGroup:
                 f"found init_process_group with {world_size} ranks, after decentral.init() found {self._world.size}; "
                 "call init_process_group first, or start the script with torchrun"
             )
+        if self._guard is not None:
+            self._init_guarded(self._guard)
+            return
         self._destroy_own()
         if store is None and init_method in (None, "env://"):
             init_method, rank, world_size = None, self._world.rank, self._world.size
@@ -93,9 +135,33 @@ class DefaultGroup:
                 **options,
             )
 
+    def _init_guarded(self, guard: CollectiveGuard) -> None:
+        """Keep this class's group, or make one: over gloo for all devices, since NCCL's waits cannot be ended."""
+        world, call = self._world, "init_process_group"
+        if self._own is not None and dist.group.WORLD is self._own:
+            self._own = None  # the script's from now on
+        elif world.returns:
+            _init_unconnected(world.rank, world.size)
+        else:
+            guard.check(call, range(world.size))
+            store = world.open_store(f"default group/{next(self._calls)}").clone()  # type: ignore[attr-defined]
+            with world.gloo_interface():
+                init = partial(_INIT, "gloo", store=store, rank=world.rank, world_size=world.size)
+                guard.watch(call, range(world.size), init)
+
+    def _new_group(self, ranks: Any = None, *arguments: Any, **options: Any) -> Any:
+        assert self._guard is not None
+        members = range(self._world.size) if ranks is None else ranks
+        self._guard.check("new_group", members)
+        with self._world.gloo_interface():
+            return self._guard.watch("new_group", members, partial(_NEW_GROUP, ranks, *arguments, **options))
+
     def close(self) -> None:
         """Destroy the group, unless the script has done so, and give torch its function back."""
-        _replace_everywhere(self.init, self._original)
+        _replace_everywhere("init_process_group", self.init, self._original)
+        if self._guard is not None:
+            _replace_everywhere("new_group", self._new_group, _NEW_GROUP)
+            self._guard.close()
         self._destroy_own()
 
     def _destroy_own(self) -> None:
@@ -116,9 +182,9 @@ def _choose_backends() -> str:
     return f"cpu:gloo,{accelerator.type}:{backend}"
 
 
-def _replace_everywhere(function: Callable[..., None], replacement: Callable[..., None]) -> None:
-    """Replace `init_process_group`, also in modules that have imported it by name."""
+def _replace_everywhere(name: str, function: Callable[..., Any], replacement: Callable[..., Any]) -> None:
+    """Replace a function of torch.distributed, also in modules that have imported it by name."""
     for module in [distributed_c10d, *sys.modules.values()]:
         # Not getattr of the name, which lazy modules answer by imports; and None stands for a blocked import.
-        if getattr(module, "__dict__", {}).get(NAME) == function:
-            setattr(module, NAME, replacement)
+        if getattr(module, "__dict__", {}).get(name) == function:
+            setattr(module, name, replacement)

@@ -3,6 +3,7 @@
 import os
 import shlex
 import shutil
+import signal
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -13,12 +14,12 @@ from secrets import token_hex
 from decentral.config import Transport
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
-from decentral.launch.admission import publish_terms
-from decentral.launch.detection import BY_HAND, SUPERVISED_SCRIPT, LaunchedRank, detect_launcher
+from decentral.launch.admission import admit, publish_terms
+from decentral.launch.detection import BY_HAND, SUPERVISED_SCRIPT, TORCHRUN, LaunchedRank, detect_launcher
 from decentral.launch.independent_ranks import Notify, Supervisor
 from decentral.launch.job_store import JobStore, meet_supervisors
 from decentral.launch.meeting import choose_store_host
-from decentral.launch.process_settings import bind_to_parent, raise_file_limit, use_environment
+from decentral.launch.process_settings import bind_to_parent, end_with_parent, raise_file_limit, use_environment
 from decentral.launch.rank_count import describe_separate_jobs
 from decentral.launch.roster import Roster
 from decentral.launch.torchrun import JobOutcome
@@ -48,7 +49,9 @@ def build_command(words: Sequence[str], *, is_module: bool = False) -> list[str]
     if name.endswith(".py") and Path(name).is_file():
         return [sys.executable, "-u", *words]
     if name.endswith((".yaml", ".yml")):
-        raise ConfigError(f"{name} is an experiment; run `decentral train {shlex.quote(name)} -s transport.survive=true`")
+        raise ConfigError(
+            f"{name} is an experiment; run `decentral train {shlex.quote(name)} -s transport.survive=true`"
+        )
     raise ConfigError(
         f"found no Python file or executable program {name}; give a script, `-m MODULE`, or a command after `--`"
     )
@@ -65,7 +68,7 @@ def build_transport(interface: str | None, connect_timeout_s: float) -> Transpor
         create_gloo_device(interface, one_machine=False)
     options = {"survive": True, "interface": interface, "connect_timeout_s": connect_timeout_s}
     try:
-        return Transport.model_validate(validate_sections(transport=options).transport)
+        return validate_sections(transport=options).transport
     except ConfigError as error:
         raise ConfigError(f"`--connect-timeout`: {error}") from error
 
@@ -86,14 +89,14 @@ def supervise_script(
     """
     launched = detect_launcher()
     size = _count_ranks(launched, nproc, notify)
+    raise_file_limit()
     made_secret = launched is None and not os.environ.get(SECRET_VARIABLE)
     with use_environment({SECRET_VARIABLE: token_hex(32)} if made_secret else {}):
         if launched is None:
-            raise_file_limit()
             job = JobStore.keep(choose_store_host(transport, one_machine=True), transport.connect_timeout_s)
             publish_terms(job.store, _SCRIPT_DIGEST)
         else:
-            job = meet_supervisors(launched, transport, range(size), _SCRIPT_DIGEST)
+            job = _meet(launched, transport)
         stays = launched is not None and launched.launcher != BY_HAND.launcher
         supervisor = Supervisor(job, size, notify, restarts, stays=stays, on_end=partial(_report_end, job, notify))
         if launched is None:
@@ -105,11 +108,19 @@ def supervise_script(
         return supervisor.run_command(bind_to_parent(command), _build_variables(local_size, transport)).code
 
 
+def _meet(launched: LaunchedRank, transport: Transport) -> JobStore:
+    if launched.launcher == TORCHRUN.launcher:
+        end_with_parent(signal.SIGKILL)  # SIGTERM would ask the whole job to end
+    job = meet_supervisors(launched, transport)
+    admit(job.store, launched.rank, range(launched.size), _SCRIPT_DIGEST)
+    return job
+
+
 def _count_ranks(launched: LaunchedRank | None, nproc: int | None, notify: Notify) -> int:
     if launched is not None and nproc not in (None, launched.size):
         raise ConfigError(
-            f"found `--nproc {nproc}`, but {launched.launcher} started {launched.size} ranks, each with a supervisor of "
-            "its own; leave `--nproc` out"
+            f"found `--nproc {nproc}`, but {launched.launcher} started {launched.size} ranks, each with a supervisor "
+            "of its own; leave `--nproc` out"
         )
     if (launched is None or launched.rank == 0) and (warning := describe_separate_jobs(launched)):
         notify(f"warning: {warning}")

@@ -82,7 +82,7 @@ def init(
     _session = Session(world.select_counterparts(ranks_per_node), _RUN_NUMBERS, _log)
     _default_group = DefaultGroup(world)
     if world.size > 1:
-        _crash_report = CrashReport(world.rank, world.size, _session.counts)
+        _crash_report = CrashReport(world, _session.counts)
     atexit.register(shutdown)
 
 
