@@ -139,6 +139,7 @@ class ScriptComparer:
         outcome = run_command(plan.command, variables, folder, target, self._log)
         logs = RunLogs.read(folder)
         entry.result.method = logs.method or entry.result.method
+        entry.result.transport = logs.transport or entry.result.transport
         values = [] if target is None else logs.list_values(target, outcome.printed)
         error = outcome.error or _find_gap(logs)
         if error is None and target is not None and not values:

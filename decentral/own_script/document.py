@@ -51,6 +51,8 @@ class ScriptVariant(Document):
     """Environment variables that make the script run so."""
     method: str = ""
     """What the script said that it trains by."""
+    transport: str | None = None
+    """What carried its messages; null if it sends none."""
     error: str | None = None
     """Why no further runs were made; null if none failed."""
     trials: list[RateTrial] = Field(default_factory=list)

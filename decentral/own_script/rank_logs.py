@@ -38,6 +38,12 @@ class RunLogs:
         """Description of the method; empty if no model was wrapped."""
         return next((event["method"] for event in self.find("method").values()), "")
 
+    @property
+    def transport(self) -> str | None:
+        """What carried the messages of all ranks, such as `gloo and shared memory`; None if none were sent."""
+        names = {name for event in self.find("transports").values() for name in event["names"]}
+        return " and ".join(sorted(names)) or None
+
     def list_values(self, target: Target, printed: Sequence[Sighting]) -> list[list[Sighting]]:
         """Return the values of the target's number that each rank has reported, without ranks that report none.
 

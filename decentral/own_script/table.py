@@ -15,6 +15,7 @@ from decentral.report.quantities import (
     in_seconds,
     in_times,
 )
+from decentral.report.transport_note import summarize_transports
 from decentral.results.paired_ratio import CONFIDENCE
 
 
@@ -116,11 +117,12 @@ def build_caption(comparison: ScriptComparison) -> str:
     """Explain the figures in the table."""
     ranks = f"{comparison.ranks} rank{'s' if comparison.ranks > 1 else ''}"
     where = f"{comparison.hosts} hosts" if comparison.hosts > 1 else "one host"
+    transports = summarize_transports({variant.name: variant.transport for variant in comparison.variants})
     return (
         f"Medians of the repetitions, with their range below; {ranks} on {where} with {comparison.cores} cores. "
         "Seconds count from the end of the first step, without evaluations of the averaged model. Waiting is "
-        "communication that computation does not hide."
-    )
+        f"communication that computation does not hide. {transports}"
+    ).rstrip()
 
 
 def list_costs(comparison: ScriptComparison, variant: ScriptVariant) -> list[float]:

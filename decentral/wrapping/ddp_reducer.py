@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from decentral.errors import ConfigError
 from decentral.launch.world import World
 from decentral.training.ddp_communication import DDPCommunication
+from decentral.training.ddp_shared_memory import GradientAverager
 from decentral.wrapping.gradient_watch import GradientWatch
 
 _queue_callback = torch.autograd.Variable._execution_engine.queue_callback  # called at the end of the backward pass
@@ -62,7 +63,9 @@ class DDPReducer:
     ) -> None:
         self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._has_buffers = next(module.buffers(), None) is not None
-        self._ddp = communication.build(_Nothing(module), None)
+        group = world.build_gradient_group(number) if world.size > 1 and self._parameters[0].is_cpu else None
+        self._averager = None if group is None else GradientAverager(group, world.size, world.transport.timeout_s)
+        self._ddp = communication.build(_Nothing(module), None, self._averager)
         self._always, self._on_begin, self._on_wait = always, on_begin, on_wait
         self.waits_since: float | None = None
         self.waited_s, self.has_begun = 0.0, False
@@ -189,7 +192,9 @@ class DDPReducer:
         self._steps += 1
 
     def close(self) -> None:
-        """Remove the hooks from the parameters."""
+        """Remove the hooks from the parameters, and close the group of the gradients."""
         self._watch.stop()
         for handle in self._handles:
             handle.remove()
+        if self._averager is not None:
+            self._averager.close()

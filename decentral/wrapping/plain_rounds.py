@@ -55,6 +55,8 @@ class PlainRounds(RoundProgress):
         self._is_running = False
         self._every, self._step_bytes = 1, [0]
         self._reducer: DDPReducer | None = None
+        self.transports: frozenset[str] = frozenset()
+        """Names of what carries the gradients."""
         if options is not None:
             shapes: Any = model  # of a task, the class needs layout and dtype alone
             communication = DDPCommunication(options, shapes, world.size)
@@ -74,6 +76,7 @@ class PlainRounds(RoundProgress):
                 on_begin=self._publish,
                 on_wait=watch,
             )
+            self.transports = frozenset({str(communication.transport)})
             self.needs_one_start = self.needs_equal_models = True
 
     def _publish(self) -> None:

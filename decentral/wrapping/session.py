@@ -28,6 +28,7 @@ from decentral.wrapping.first_gradient import fingerprint
 from decentral.wrapping.flat_model import FlatModel
 from decentral.wrapping.joining import Joined, join
 from decentral.wrapping.optimizer import GossipOptimizer
+from decentral.wrapping.plain_rounds import PlainRounds
 from decentral.wrapping.plans import Planner, RoundContext
 from decentral.wrapping.rank_agreement import check_own_device, compare_arguments, gather_sample_counts
 from decentral.wrapping.round_progress import RoundProgress
@@ -105,7 +106,8 @@ class Session:
             rounds = plan.build_rounds(context)
             rounds.log, self._log = self._log, None
             if rounds.log is not None:
-                rounds.log.describe(plan.description)
+                sender = rounds if isinstance(rounds, PlainRounds) else driver
+                rounds.log.describe(plan.description, lambda: sender.transports)
             outer = GossipOptimizer(optimizer, rounds, local)
             wrapped = WrappedModel(world, driver, flat, rounds, outer, plan, buffers, epoch, self.counts)
             wrapped.matching = matching

@@ -10,7 +10,7 @@ import json
 import re
 import sys
 from array import array
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import asdict, dataclass
 from math import inf
@@ -80,6 +80,7 @@ class StepLog:
         self._path = _locate_log(world, measurement)
         self._file = self._path.open("a", encoding="utf-8")
         self._device = CPU
+        self._list_transports: Callable[[], Collection[str]] = tuple
         self._began: float | None = None
         self._paused_s, self._pauses = 0.0, 0
         self._pause_began = 0.0
@@ -97,8 +98,9 @@ class StepLog:
         path.parent.mkdir(parents=True, exist_ok=True)
         return None if path.exists() else cls(world, measurement)
 
-    def describe(self, method: str) -> None:
-        """Record which method the loop runs."""
+    def describe(self, method: str, list_transports: Callable[[], Collection[str]] = tuple) -> None:
+        """Record which method the loop runs, and at the end what `list_transports` says has carried its messages."""
+        self._list_transports = list_transports
         self._write(event="method", method=method, size=self._size, host=gethostname(), cores=count_cores())
 
     @property
@@ -194,6 +196,7 @@ class StepLog:
             self._catch_up()
             first = max(1, min(steps // WARM_UP_SHARE, MAX_WARM_UP))
             means = self._compute_means(first) if steps > first else {}
+            self._write(event="transports", names=sorted(self._list_transports()))
             self._write(event="end", steps=steps, seconds=self._ends[-1], **means)
         self._file.close()
 
