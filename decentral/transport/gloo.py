@@ -7,6 +7,7 @@ first message, so an unused one takes no memory.
 """
 
 import os
+import re
 import socket
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -252,6 +253,8 @@ def describe_error(error: Exception) -> str:
 
 def describe_connection_error(error: Exception) -> str | None:
     """Describe in a few words how a connection failed; return None for other errors."""
+    if wrapped := re.search(f"{BrokenLinkError.__name__}: (.+)", str(error)):  # torch keeps the text of a hook's error
+        return wrapped[1]
     return next((description for pattern, description in _SIGNS.items() if pattern in str(error)), None)
 
 

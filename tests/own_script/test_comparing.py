@@ -279,6 +279,8 @@ def test_a_script_under_torchrun_ends_when_its_last_rank_has_arrived(tmp_path: P
     document = json.loads(done.stdout)
     assert [variant["method"][:4] for variant in document["variants"]] == ["DSGD", "DDP("]
     assert document["ranks"] == 2
+    assert [variant["transport"] for variant in document["variants"]] == ["shared memory"] * 2
+    assert "Messages: shared memory." in (tmp_path / document["report"]).read_text()
     for variant in document["variants"]:
         (run,) = variant["runs"]
         assert run["steps"] > 40
