@@ -1,9 +1,12 @@
 """`decentral.simulate`, `train` and `speedup`: the runs of the command line, from Python's own values."""
 
+import logging
 import os
 import signal
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -150,6 +153,26 @@ def test_real_processes_give_the_same_models(tmp_path: Path) -> None:
     )
     for name, tensor in simulated.model(1).state_dict().items():
         assert torch.equal(trained.model(1).state_dict()[name], tensor)
+
+
+def describe_process() -> list[object]:
+    handlers = [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)]
+    return [handlers, logging.root.manager.disable, dict(os.environ), threading.enumerate(), torch.get_num_threads()]
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_jobs_run_from_any_thread_and_leave_the_process_as_it_was() -> None:
+    """torch's launcher needs the main thread, replaces its signal handlers, and is silenced by `logging.disable`."""
+    settings = {**SMALL, "nodes": 2, "rounds": 4, "checkpoint": {"every": 4}}
+    decentral.simulate(settings, out="run")
+    before = describe_process()
+    with ThreadPoolExecutor(1) as thread:
+        compared = thread.submit(decentral.speedup, settings, baselines=[]).result()
+    resumed = decentral.train(settings, rounds=8, resume="run")
+    assert describe_process() == before
+    assert resumed.curves["round"].tolist() == [0, 4, 8]
+    assert (compared.folder / "report.html").is_file()
 
 
 def test_a_failure_of_the_job_becomes_its_error(tmp_path: Path) -> None:
