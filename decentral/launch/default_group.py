@@ -62,14 +62,14 @@ def prepare_return() -> None:
 def _init_unconnected(rank: int, size: int) -> None:
     if not hasattr(dist.Backend, UNCONNECTED.upper()):
         dist.Backend.register_backend(UNCONNECTED, _UnconnectedGroup, devices=["cpu", "cuda"])
-    _INIT(UNCONNECTED, store=dist.HashStore(), rank=rank, world_size=size)
+    _INIT(UNCONNECTED, store=dist.HashStore(), rank=rank, world_size=size)  # type: ignore[attr-defined]
 
 
 class _UnconnectedGroup(dist.ProcessGroup):
     """A process group with a rank and a size, whose operations raise BrokenCollectiveError."""
 
     def __init__(self, store: Any, rank: int, size: int, timeout: Any) -> None:  # noqa: ARG002
-        super().__init__(rank, size)  # type: ignore[arg-type, call-arg]
+        super().__init__(rank, size)  # type: ignore[call-arg]
         if dist.is_initialized():
             self._refuse("new_group")
         for name in list_operations():

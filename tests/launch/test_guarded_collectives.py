@@ -22,7 +22,7 @@ from decentral.transport.liveness import Liveness
 
 pytestmark = pytest.mark.timeout(60)
 CALLS: dict[str, Callable[[], object]] = {
-    "barrier": lambda: dist.barrier(),  # noqa: PLW0108  looked up when it is called
+    "barrier": lambda: dist.barrier(),
     "all_reduce": lambda: dist.all_reduce(torch.ones(1), async_op=True).wait(),
     "broadcast": lambda: dist.broadcast(torch.ones(1), 1),
     "all_gather_object": lambda: dist.all_gather_object([None, None], "text"),
