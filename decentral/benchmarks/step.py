@@ -24,14 +24,14 @@ from decentral.benchmarks.baselines import BASELINES, PLAIN_DDP, Step, build_ddp
 from decentral.config import Experiment
 from decentral.config.resolved_methods import resolve_methods
 from decentral.drivers.driver import Driver, all_reduce_bytes
+from decentral.drivers.rank import RankDriver
 from decentral.errors import ConfigError
 from decentral.experiment.local_training.batch_sizes import report_first_size
 from decentral.experiment.preparation import PreparedRun, prepare_all
 from decentral.experiment.run import build_driver, experiment_digest
 from decentral.experiment.transport_names import gather_transports
 from decentral.fused import warm_up
-from decentral.interface.absence import begin_step
-from decentral.interface.peer import LossAndGradient, Peer
+from decentral.interface.peer import Exchange, ExchangeMessages
 from decentral.launch.world import World
 from decentral.prediction.machine_probe import probe_machine
 from decentral.prediction.plan import bytes_per_round, predict_step
@@ -41,6 +41,7 @@ from decentral.topology.topology import Topology
 from decentral.training.consensus_step import ConsensusSteps
 from decentral.training.ddp import ddp_group
 from decentral.training.ddp_communication import describe_torch_backend
+from decentral.training.hosted_nodes import HostedNodes
 from decentral.transport.devices import synchronize
 
 WARMUP = 1
@@ -96,7 +97,7 @@ def bench_step(
     warm_up(prepared[0].task.dtype)  # as before training: gossip is timed with its compiled loops
     with ExitStack() as stack:
         ring = None if read_network() is None else Topology.static("ring", nx.cycle_graph(world.size), "metropolis")
-        driver = stack.enter_context(closing(world.build_driver(ring, _no_gradient, experiment_digest(experiment), 0)))
+        driver = stack.enter_context(closing(world.build_driver(ring, experiment_digest(experiment), 0)))
         driver.gather({world.rank: [0.0]})
         machine = probe_machine(world.size, experiment.threads, prepared[0].meta_vector().nbytes, alone=False)
         carried = None if ring is None else _measure_ring_rate(driver, world.rank, ring)
@@ -163,19 +164,16 @@ def _time_interleaved(
     return {name: values[WARMUP:] for name, values in times.items()}
 
 
-def _measure_ring_rate(driver: Driver, node: int, ring: Topology) -> float:
+def _measure_ring_rate(driver: RankDriver, node: int, ring: Topology) -> float:
     """Measure the bytes/s that each node sends while all send on a ring: a lab's hosts may share too few cores."""
-    peer = Peer(node, ring.nodes, lambda turn: ring.row(node, turn))
-    frame = torch.zeros(LINK_TRIAL_BYTES, dtype=torch.uint8)
-
-    async def exchange() -> torch.Tensor:
-        await peer.exchange((frame,))
-        return torch.zeros(())
-
+    frame, row = torch.zeros(LINK_TRIAL_BYTES, dtype=torch.uint8), ring.row(node, 0)
+    exchange = Exchange(ExchangeMessages.broadcast((frame,), row.to, row.sources))
     seconds = []
     for round in range(1 + LINK_TRIAL_ROUNDS):
         began = perf_counter()
-        driver.advance({node: exchange()}, round)
+        driver.begin_round(round)
+        driver.answer(exchange)
+        driver.end_round()
         seconds.append(max(took for (took,) in driver.gather({node: [perf_counter() - began]})))
     return len(ring.neighbors(node)) * LINK_TRIAL_BYTES / median(seconds[1:])
 
@@ -246,10 +244,6 @@ def compute_timings(
     ]
 
 
-def _no_gradient(_at: torch.Tensor) -> LossAndGradient:
-    raise AssertionError("the driver that synchronizes the ranks takes no steps")
-
-
 def _remove_communication(prepared: PreparedRun) -> PreparedRun:
     """Replace the method by local steps without communication."""
     return replace(prepared, algorithm=DSGD(local=prepared.optimizer_factory, every=NEVER), topology=None)
@@ -258,16 +252,14 @@ def _remove_communication(prepared: PreparedRun) -> PreparedRun:
 def _gossip(stack: ExitStack, world: World, prepared: PreparedRun, epoch: int, run: int) -> Subject:
     report_first_size(prepared.task)
     node, objective = world.rank, replace(prepared.task, batch_policy=None).build_objective(world.rank)
-    driver = stack.enter_context(closing(build_driver(world, prepared, objective.gradient, run, epoch)))
-    peer, algorithm = prepared.build_peer(node), prepared.algorithm
-    assert algorithm is not None
-    state = algorithm.init(prepared.task.initial_vector(), peer)
+    driver = stack.enter_context(closing(build_driver(world, prepared, run, epoch)))
+    assert prepared.algorithm is not None
+    hosted = HostedNodes(prepared.algorithm, driver, {node: prepared.build_peer(node)}, {node: objective})
+    (timed,) = hosted.build({node: prepared.task.initial_vector()}).values()
 
     def step(round: int) -> None:
-        peer.round = round
-        state.local.begin_round(round)
-        objective.begin_step(round)
-        driver.advance({node: begin_step(algorithm, state, peer)}, round)
+        timed.round = round
+        hosted.run_step(timed)
         driver.synchronize()
 
     return Subject(step, bytes_per_step=bytes_per_round(prepared, prepared.busiest_node), driver=driver)

@@ -24,7 +24,8 @@ from safetensors.torch import load, save
 from decentral.errors import ConfigError
 from decentral.results.atomic_write import flush_folder, write_durably
 from decentral.results.comparison import ClockKind, Document
-from decentral.training.snapshot import Snapshot, unshare_memory
+from decentral.training.snapshot import Snapshot
+from decentral.training.state_serialization import unshare_memory
 
 MANIFEST_FILE = "manifest.json"
 METRICS_FILE = "metrics.jsonl"

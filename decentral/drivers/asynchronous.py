@@ -14,7 +14,6 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decentral.drivers.driver import AsynchronousRun, Step
 from decentral.interface.peer import Arrival, Message, Poll, Receive
 from decentral.transport.channel import Channel
 from decentral.transport.links import BrokenLinkError
@@ -30,39 +29,6 @@ COUNT_INTERVAL_S = 2e-3
 
 class TimeOverError(Exception):
     """The run's time is over, or all nodes have made their steps, while the node waits."""
-
-
-def run_steps(
-    node: int,
-    run: AsynchronousRun,
-    now_s: Callable[[], float],
-    perform: Callable[[Step, int], Tensor],
-    prepare: Callable[[], None],
-) -> None:
-    """Run a node's steps, and take the model snapshots that are due after each.
-
-    Args:
-        perform: called as perform(step, its number); raises TimeOverError if the run ends while the step waits.
-        prepare: called before each step.
-    """
-
-    def take_due_snapshots() -> None:
-        while (at_s := now_s()) >= run.next_snapshot_s():
-            run.snapshot_models(at_s)
-
-    step_count = run.count_steps(node)
-    while True:
-        prepare()
-        if (step := run.begin_step(node, now_s())) is None:
-            break
-        try:
-            loss = perform(step, step_count)
-        except TimeOverError:
-            break
-        run.end_step(node, loss, now_s())
-        step_count += 1
-        take_due_snapshots()
-    take_due_snapshots()
 
 
 class MessageCounts(NamedTuple):
@@ -144,9 +110,9 @@ class MessageReceiver:
         self.now_s: Callable[[], float] = lambda: 0.0  # seconds since the run began
         self.is_over: Callable[[], bool] = lambda: False  # True once a waiting node should stop waiting
 
-    def begin_run(self, run: AsynchronousRun, now_s: Callable[[], float]) -> None:
+    def begin_run(self, now_s: Callable[[], float], limit_s: float) -> None:
         """Begin a run, whose time limit also ends the node's waits."""
-        self.now_s, self.is_over = now_s, lambda: now_s() >= run.time_limit_s
+        self.now_s, self.is_over = now_s, lambda: now_s() >= limit_s
         self._timeout_s, self._serves = self._most_s, True
 
     def end_run(self) -> None:

@@ -3,7 +3,6 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Mapping
 from dataclasses import dataclass
-from math import inf
 from time import perf_counter
 from types import MappingProxyType
 from typing import Any
@@ -57,17 +56,13 @@ def _describe_non_effect(step: Step, found: str) -> str:
 
 
 class AsynchronousRun(ABC):
-    """An asynchronous run, in which each node steps at its own pace, as its driver sees it.
+    """An asynchronous run, in which each node steps at its own pace, as a simulator sees it.
 
-    Times are seconds since the run began, on the driver's clock.
+    Times are seconds since the run began, on the simulator's clock.
     """
 
     elapsed_s: float = 0.0  # when this segment begins; the driver sets it to the segment's end
     simulator_state: Mapping[int, Any] | None = None  # of each node, from one segment to the next
-
-    def count_steps(self, node: int) -> int:  # noqa: ARG002
-        """Return the number of steps that a node has made in all segments so far."""
-        return 0
 
     @abstractmethod
     def begin_step(self, node: int, now_s: float) -> Step | None:
@@ -87,25 +82,11 @@ class AsynchronousRun(ABC):
 
     @abstractmethod
     def snapshot_models(self, now_s: float) -> None:
-        """Take a snapshot of the hosted nodes' models; a real process calls it between two steps."""
+        """Take a snapshot of the hosted nodes' models."""
 
     @abstractmethod
     def rejoin(self, node: int, now_s: float) -> tuple[int, int] | None:
         """Copy a neighbor's model to a node that was down; return the neighbor and the bytes, or None without one."""
-
-    def serialize_node(self, node: int, now_s: float) -> bytes:
-        """Return a snapshot of a hosted node between two steps, for a neighbor's process that comes back."""
-        raise NotImplementedError
-
-    @property
-    def segment(self) -> int:
-        """Number of the current segment, from 1."""
-        return 1
-
-    @property
-    def time_limit_s(self) -> float:
-        """Time at which the run ends; infinite if each node makes a given number of steps."""
-        return inf
 
     @property
     @abstractmethod
@@ -125,29 +106,16 @@ class Driver(ABC):
     """By hosted node, the neighbors that it goes on without at present, if the run survives failures."""
     _unmeasured: Collection[int] = ()
 
-    @abstractmethod
-    def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
-        """Run one step of each hosted node to its end; return the loss `()` of each."""
-
-    def run_asynchronous(self, run: AsynchronousRun) -> None:  # noqa: ARG002
-        """Run the hosted nodes' steps, each at its own pace, until all nodes are done and no message is in flight.
-
-        Messages that are unread by then are dropped; a method that needs them reads them while it serves.
-
-        Raises:
-            TypeError: this driver supports only runs in rounds.
-        """
-        raise TypeError(f"{type(self).__name__} does not support asynchronous runs")
-
     def take_losses(self, node: int) -> list[int]:  # noqa: ARG002
         """Return the neighbors that a hosted node has lost since the last call, also those that have returned since."""
         return []
 
-    def rejoin(self, round: int, rounds: int, take_snapshot: Callable[[], bytes]) -> Return | None:  # noqa: ARG002
+    def rejoin(self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes]) -> Return | None:  # noqa: ARG002
         """Let nodes that have failed take part again, before a round, if the run survives failures.
 
         Args:
-            rounds: number of rounds of the run.
+            round: the next one; in an asynchronous run, the number of the segment.
+            rounds: number of rounds of the run; None in an asynchronous run.
             take_snapshot: returns a snapshot of the hosted node, for a neighbor that comes back.
 
         Returns:
@@ -210,53 +178,22 @@ class Driver(ABC):
         """Release links, threads and memory."""
 
 
-class DriverWrapper(Driver):
-    """Base class of drivers that observe another driver, which does all measurement."""
-
-    def __init__(self, driver: Driver) -> None:
-        self.hosted_nodes, self.bytes_sent = driver.hosted_nodes, driver.bytes_sent
-        self.lost_neighbors = driver.lost_neighbors
-        self._driver = driver
-
-    def take_losses(self, node: int) -> list[int]:
-        return self._driver.take_losses(node)
-
-    def rejoin(self, round: int, rounds: int, take_snapshot: Callable[[], bytes]) -> Return | None:
-        return self._driver.rejoin(round, rounds, take_snapshot)
-
-    @property
-    def is_left_out(self) -> bool:
-        return self._driver.is_left_out
-
-    def measure_without(self, nodes: Collection[int]) -> None:
-        self._driver.measure_without(nodes)
-
-    @property
-    def transports(self) -> frozenset[str]:
-        return self._driver.transports
-
-    @property
-    def living_nodes(self) -> tuple[int, ...]:
-        return self._driver.living_nodes
-
-    def mean(self, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None = None) -> Tensor:
-        return self._driver.mean(vectors, weights)
-
-    def gather(self, values: Mapping[int, list[float]], patience_s: float = 0.0) -> list[list[float]]:
-        return self._driver.gather(values, patience_s)
-
-    def broadcast(self, x: Tensor, patience_s: float = 0.0) -> None:
-        self._driver.broadcast(x, patience_s)
-
-    def synchronize(self) -> None:
-        self._driver.synchronize()
-
-    def close(self) -> None:
-        self._driver.close()
-
-
 class Simulator(Driver):
-    """Driver that hosts all nodes, so measurement needs no communication."""
+    """Driver that hosts all nodes, and advances their steps itself; measurement needs no communication."""
+
+    @abstractmethod
+    def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
+        """Run one step of each hosted node to its end; return the loss `()` of each."""
+
+    def run_asynchronous(self, run: AsynchronousRun) -> None:  # noqa: ARG002
+        """Run the hosted nodes' steps, each at its own pace, until all nodes are done and no message is in flight.
+
+        Messages that are unread by then are dropped; a method that needs them reads them while it serves.
+
+        Raises:
+            TypeError: this driver supports only runs in rounds.
+        """
+        raise TypeError(f"{type(self).__name__} does not support asynchronous runs")
 
     @property
     def living_nodes(self) -> tuple[int, ...]:

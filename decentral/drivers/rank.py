@@ -1,7 +1,7 @@
 """The rank driver hosts one node in one real process, and performs its effects over links to its neighbors."""
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from math import isfinite
 from time import perf_counter
@@ -11,12 +11,10 @@ import torch
 from torch import Tensor
 
 from decentral.compression.deferred_checks import check_counts
-from decentral.drivers.asynchronous import MAX_SLOWDOWN, MessageReceiver, TerminationDetector, TimeOverError, run_steps
+from decentral.drivers.asynchronous import MAX_SLOWDOWN, MessageReceiver, TerminationDetector, TimeOverError
 from decentral.drivers.driver import (
-    AsynchronousRun,
     Driver,
     FinishedStep,
-    GradientFunction,
     Step,
     advance_step,
     mixed_communication_error,
@@ -26,7 +24,6 @@ from decentral.errors import DivergedError, ExcludedNodeError, LostMeetingError
 from decentral.interface.peer import (
     AllReduce,
     Collect,
-    Computation,
     Effect,
     Exchange,
     Gather,
@@ -53,11 +50,10 @@ from decentral.transport.transfer_watch import TransferWatch
 
 
 class RankDriver(Driver):
-    """Driver that hosts one node.
+    """Driver that hosts one node, whose `Node` advances its steps.
 
     Args:
         links: to the node's neighbors in the graph.
-        gradient: answers `Gradient` for the node.
         world_group: group of all ranks, for AllReduce and for measurement.
         build_group: returns the process group of some nodes, when they first need it; by default the group of all.
         membership: of the node's neighbors, if the run survives failures.
@@ -68,13 +64,12 @@ class RankDriver(Driver):
         self,
         run: RunInfo,
         links: Links,
-        gradient: GradientFunction,
         world_group: WorldGroup,
         build_group: BuildGroup | None = None,
         membership: Membership | None = None,
         watch: TransferWatch | None = None,
     ) -> None:
-        self._run, self._node, self._gradient = run, run.node, gradient
+        self._run, self._node = run, run.node
         self.hosted_nodes, self.bytes_sent = (run.node,), {run.node: 0}
         self.membership, self._neighbors = membership, membership or Neighbors(run, links)
         if membership is not None:
@@ -83,88 +78,51 @@ class RankDriver(Driver):
         self._exchanges = Exchanges(self._neighbors, self.bytes_sent, self.watch)
         self._channel = Channel(self._neighbors)
         self._messages = NodeMessages(self._channel, self.bytes_sent)
-        self._pushes = Pushes(self._channel, self.bytes_sent, self._now_s)
+        self._pushes = Pushes(self._channel, self.bytes_sent, self.now_s)
         self._receiver = MessageReceiver(self._channel, self._messages, self._pushes, run.timeout_s)
         self._world_group, build_group = world_group, build_group or (lambda _: world_group)
         on_excluded = partial(self._leave, "the others have measured without it")
         self._collectives = RankCollectives(run, world_group, build_group, self.bytes_sent, on_excluded, self.watch)
         self._began_s = perf_counter()
-        self._failed = self._has_returned = False
+        self._failed = False
 
-    def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
-        self.begin_round(round)
-        try:
-            loss = self._run_step(steps[self._node])
-        except BaseException:
-            self._failed = True
-            raise
-        self.end_round()
-        return {self._node: loss}
+    def note_error(self, error: BaseException) -> None:
+        """Note why a step was given up: after a failure, `close` waits for no neighbor."""
+        self._failed |= not isinstance(error, TimeOverError | ExcludedNodeError | LostMeetingError)
 
-    def _run_step(self, step: Step, is_over: Callable[[], bool] = lambda: False) -> Tensor:
-        """Answer all effects of a step; return its loss `()`. Raise TimeOverError if the run is over before that."""
-        answer: object = None
-        try:
-            while not isinstance(effect := advance_step(step, answer), FinishedStep):
-                if is_over():
-                    raise TimeOverError
-                answer = self.answer(effect)
-            return effect.loss
-        finally:
-            step.close()
+    def start_segment(self, number: int, elapsed_s: float, limit_s: float) -> None:
+        """Start a segment of an asynchronous run at a time of its clock; a wait beyond `limit_s` is a TimeOverError."""
+        self._world_group.begin_round(number)
+        self._channel.is_asynchronous = True
+        self._began_s = perf_counter() - elapsed_s
+        self._receiver.begin_run(self.now_s, limit_s)
 
-    def run_asynchronous(self, run: AsynchronousRun) -> None:
-        """Run the node's steps at its own pace, then answer others until all nodes are done.
+    def drain(self, serve: Callable[[], Step]) -> None:
+        """End a segment: run the step that `serve` returns until all nodes are done and no message is in flight.
+
+        Messages that are unread by then are dropped; a method that needs them reads them while it serves.
 
         Raises:
             LostNeighborError: another node is gone, or much slower than this one.
             ExcludedNodeError: the others go on without this node, which may `rejoin`.
         """
-        if not self._has_returned:
-            # A barrier: no node sends before all have discarded the pushes of the previous segment.
-            with suppress(LostMeetingError):
-                self._collectives.gather(torch.zeros(1), kind="start")
-        self._world_group.begin_round(run.segment)
-        self._channel.is_asynchronous, self._has_returned = True, False
-        self._began_s = perf_counter() - run.elapsed_s
-        try:
-            self._receiver.begin_run(run, self._now_s)
-            run_steps(self._node, run, self._now_s, self._run_round, partial(self._admit_neighbors, run))
-            self._serve(run)
-        except BaseException as error:
-            self._failed = not isinstance(error, ExcludedNodeError | LostMeetingError)
-            raise
-        finally:
-            run.elapsed_s = self._now_s()
-        self._receiver.end_run()
-
-    def _admit_neighbors(self, run: AsynchronousRun) -> None:
-        if self.membership is not None:
-            if self.is_left_out:
-                raise ExcludedNodeError(f"the others go on without node {self._node}")
-            self.membership.admit(run.segment, None, lambda: run.serialize_node(self._node, self._now_s()))
-            self._channel.update()
-
-    def _run_round(self, step: Step, number: int) -> Tensor:
-        self.begin_round(number)
-        loss = self._run_step(step)
-        self.end_round()
-        return loss
-
-    def _serve(self, run: AsynchronousRun) -> None:
         if self.membership is not None:
             self.membership.stop_admitting()
             self._channel.update()
-        patience_s = self._run.timeout_s + MAX_SLOWDOWN * self._now_s()
+        patience_s = self._run.timeout_s + MAX_SLOWDOWN * self.now_s()
         gather, receiver = self._world_group.all_gather, self._receiver
         detector = TerminationDetector(
             self._node, gather, receiver.count_messages, patience_s, self._run.timeout_s, receiver.wake
         )
-        self._receiver.wait_until_over(detector)
-        with suppress(TimeOverError):
-            self._run_step(run.serve(self._node), detector.is_over)
-        self._receiver.discard_until_over(detector)
+        receiver.wait_until_over(detector)
+        answer: object = None
+        with closing(serve()) as step, suppress(TimeOverError):
+            while not isinstance(effect := advance_step(step, answer), FinishedStep) and not detector.is_over():
+                answer = self.answer(effect)
+        receiver.discard_until_over(detector)
         self._collectives.run("end", 0, detector.check)
+        receiver.end_run()
+        self._collectives.gather(torch.zeros(1), kind="end")  # no node sends again before all have discarded pushes
 
     def take_losses(self, node: int) -> list[int]:  # noqa: ARG002
         return self.membership.take_losses() if self.membership else []
@@ -186,15 +144,16 @@ class RankDriver(Driver):
         if self.is_left_out and self._passes_tokens:
             raise ExcludedNodeError(f"node {self._node} was left out, and nodes of a token method cannot come back")
 
-    def rejoin(self, round: int, rounds: int, take_snapshot: Callable[[], bytes]) -> Return | None:
+    def rejoin(self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes]) -> Return | None:
         if self.membership is None:
             return None
-        if not self.is_left_out:
-            self.membership.admit(round, rounds, take_snapshot)
-            return None
-        self._check_may_hold_tokens()
-        back, self._has_returned = self.membership.rejoin(), True
-        return back
+        if self.is_left_out:
+            self._check_may_hold_tokens()
+            return self.membership.rejoin()
+        self.membership.admit(round, rounds, take_snapshot)
+        if rounds is None:
+            self._channel.update()
+        return None
 
     @property
     def linked_nodes(self) -> tuple[int, ...]:
@@ -219,11 +178,9 @@ class RankDriver(Driver):
         self._messages.end_round()
 
     def answer(self, effect: Effect[Any]) -> object:
-        """Answer one effect of the hosted node."""
+        """Answer one effect of the hosted node other than a computation."""
         self._check_communication_kind(effect)
         match effect:
-            case Computation():
-                return self._compute(effect)
             case Exchange(messages=messages):
                 return self._exchanges.collect(self._exchanges.post(messages, overlapped=False), "Exchange")
             case Post(messages=messages):
@@ -250,20 +207,20 @@ class RankDriver(Driver):
             case Poll():
                 return self._receiver.poll(effect)
             case Now():
-                return self._now_s()
+                return self.now_s()
             case _:
                 raise TypeError(f"the rank driver does not answer {type(effect).__name__}")
 
-    def _compute(self, effect: Computation[Any]) -> object:
-        answer = effect.ask(self._gradient)
+    def check_loss(self, answer: object) -> None:
+        """Leave the run and raise DivergedError if the answer to a computation has a loss that is not finite."""
         # At once, before a neighbor receives what comes of it. A token that has diverged would do so at any node.
-        if self.membership and isinstance(answer, LossAndGradient) and not isfinite(loss := answer.loss.item()):
+        if isinstance(answer, LossAndGradient) and not isfinite(loss := answer.loss.item()):
             if not self._passes_tokens:
                 self._leave(f"its loss is {loss}")
             raise DivergedError.at(self._node, self._neighbors.round, loss)
-        return answer
 
-    def _now_s(self) -> float:
+    def now_s(self) -> float:
+        """Return the seconds since an asynchronous run began."""
         return perf_counter() - self._began_s
 
     def _check_communication_kind(self, effect: Effect[Any]) -> None:

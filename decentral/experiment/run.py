@@ -18,7 +18,7 @@ from decentral.checkpoint.policy import CheckpointPolicy
 from decentral.config import Experiment
 from decentral.drivers.driver import Driver, GradientFunction
 from decentral.drivers.rank import RankDriver
-from decentral.drivers.traced_links import TracedDriver
+from decentral.drivers.traced_steps import StepTracer
 from decentral.errors import (
     ConfigError,
     DecentralError,
@@ -50,8 +50,9 @@ from decentral.training.cpu_share import limit_cpu
 from decentral.training.ddp import train_ddp
 from decentral.training.ddp_batches import DDPBatches
 from decentral.training.ddp_communication import DDPCommunication
+from decentral.training.hosted_nodes import HostedNodes
 from decentral.training.initial_model import broadcast_initial_model
-from decentral.training.loop import EvaluateFunction, HostedNodes, train
+from decentral.training.loop import EvaluateFunction, train
 from decentral.training.objective import Objective
 from decentral.training.running_statistics import StatisticsEstimator
 from decentral.training.segments import read_progress
@@ -139,7 +140,8 @@ def _run_on(
 ) -> TrainedModules:
     world, epoch, timeline = rank_run.world, rank_run.epoch, rank_run.timeline
     check_same_inputs(world, prepared, epoch)
-    driver, objective = _driver_and_objective(world, prepared, epoch, run, timeline)
+    objective, gradient = _build_objective(prepared, world.rank, timeline)
+    driver = build_driver(world, prepared, run, epoch, timeline)
     try:
         patience_s = world.transport.connect_timeout_s
         for model in prepared.task.initial_models:
@@ -152,7 +154,7 @@ def _run_on(
             local = trace_optimizer(prepared.optimizer_factory, timeline)
             prepared = replace(prepared, algorithm=replace(prepared.algorithm, local=local))
         with limit_node_cpu(prepared, world.rank), wrap_user_errors(prepared):
-            return _train_and_evaluate(prepared, driver, {world.rank: objective}, observe, policy, rank_run)
+            return _train_and_evaluate(prepared, driver, {world.rank: objective}, observe, policy, rank_run, gradient)
     except PreemptedError:
         raise
     except DecentralError as error:
@@ -180,23 +182,12 @@ def wrap_user_errors(prepared: PreparedRun) -> Iterator[None]:
         raise ConfigError(f"{prepared.method.algorithm.name} failed: {describe_error(error)}") from error
 
 
-def _driver_and_objective(
-    world: World, prepared: PreparedRun, epoch: int, run: int, timeline: Timeline | None
-) -> tuple[Driver, Objective]:
-    if timeline is None:
-        objective = prepared.training_task.build_objective(world.rank)
-        return build_driver(
-            world, prepared, slow_down_gradient(prepared, world.rank, objective.gradient), run, epoch
-        ), objective
-    gradient = TracedGradient(prepared.training_task, world.rank, timeline)
-    driver = build_driver(world, prepared, slow_down_gradient(prepared, world.rank, gradient), run, epoch, timeline)
-    return TracedDriver(driver, timeline), gradient.objective
-
-
-def slow_down_gradient(prepared: PreparedRun, node: int, gradient: GradientFunction) -> GradientFunction:
-    """Slow down a node's gradients if the experiment makes the node a straggler."""
-    straggler = prepared.build_straggler(node)
-    return gradient if straggler is None else straggler.slow_gradient(gradient)
+def _build_objective(prepared: PreparedRun, node: int, timeline: Timeline | None) -> tuple[Objective, GradientFunction]:
+    """Return a node's objective, and its gradient function: traced, and slowed down if the node is a straggler."""
+    traced = None if timeline is None else TracedGradient(prepared.training_task, node, timeline)
+    objective = prepared.training_task.build_objective(node) if traced is None else traced.objective
+    gradient, straggler = traced or objective.gradient, prepared.build_straggler(node)
+    return objective, gradient if straggler is None else straggler.slow_gradient(gradient)
 
 
 def limit_node_cpu(prepared: PreparedRun, node: int) -> AbstractContextManager[None]:
@@ -212,16 +203,13 @@ def limit_node_cpu(prepared: PreparedRun, node: int) -> AbstractContextManager[N
 def build_driver(
     world: World,
     prepared: PreparedRun,
-    gradient: GradientFunction,
     run: int,
     epoch: int,
     timeline: Timeline | None = None,
 ) -> RankDriver:
     """Build the driver of this process's node for one run."""
     x, layout = prepared.meta_vector(), prepared.task.for_node(world.rank).layout
-    driver = prepared.plan.connect(
-        world, gradient, x, layout, experiment_digest=run, run_index=epoch, timeline=timeline
-    )
+    driver = prepared.plan.connect(world, x, layout, experiment_digest=run, run_index=epoch, timeline=timeline)
     if driver.membership is not None:
         driver.membership.on_link_closed = log_link
     return driver
@@ -234,6 +222,7 @@ def _train_and_evaluate(
     observe: EvaluationCallback,
     policy: CheckpointPolicy | None,
     rank_run: _RankRun | None = None,
+    gradient: GradientFunction | None = None,
 ) -> TrainedModules:
     assert prepared.algorithm is not None
     world, epoch = (rank_run.world, rank_run.epoch) if rank_run else (None, 0)
@@ -258,7 +247,8 @@ def _train_and_evaluate(
         evaluate = rank_run.timeline.time_calls("evaluate", evaluate)
     if rank_run and rank_run.world.transport.survive:
         evaluate = _evaluate_until_store_lost(evaluate, driver, rank_run.on_store_lost)
-    start, hosted = prepared.task.initial_vector(), HostedNodes(algorithm, driver, peers, objectives)
+    tracer = StepTracer(rank_run.timeline) if rank_run and rank_run.timeline is not None else None
+    start, hosted = prepared.task.initial_vector(), HostedNodes(algorithm, driver, peers, objectives, gradient, tracer)
     saved = policy.snapshots if policy else None
     if algorithm.is_asynchronous:
         with open_segment_checkpointer(policy, driver.hosted_nodes, world, epoch) as segments:

@@ -12,7 +12,6 @@ import torch
 from torch.distributed import HashStore, PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
-from decentral.drivers.driver import GradientFunction
 from decentral.drivers.rank import RankDriver
 from decentral.drivers.traced_links import trace_links
 from decentral.errors import ConfigError, DecentralError, LostNeighborError
@@ -198,7 +197,6 @@ class World:
     def build_driver(
         self,
         topology: Topology | None,
-        gradient: GradientFunction,
         run: int,
         epoch: int,
         largest: int = 0,
@@ -240,7 +238,7 @@ class World:
             membership = self.build_survival(epoch).build_membership(info, topology, links, returns)
         stream = None if world.backend is None else world.backend.stream
         watch = TransferWatch(info, stream, partial(end_rank, self.store, epoch, self.rank))
-        return RankDriver(info, links, gradient, world_group, build_group, membership, watch)
+        return RankDriver(info, links, world_group, build_group, membership, watch)
 
     def _describe_links(self, links: Links) -> str:
         """Describe this node's device and links, as `node 0 on host1 computes on cuda:0, linked by NCCL to 1, 3`."""

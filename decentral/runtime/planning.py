@@ -15,7 +15,6 @@ from torch import Tensor
 from decentral.algorithms.federated.server_method import ServerMethod
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.config import KeyPath, Transport
-from decentral.drivers.driver import GradientFunction
 from decentral.drivers.rank import RankDriver
 from decentral.errors import ConfigError
 from decentral.interface.absence import IntermittentPeer
@@ -146,7 +145,6 @@ class NodePlan:
     def connect(
         self,
         world: World,
-        gradient: GradientFunction,
         x: Tensor,
         layout: Layout,
         *,
@@ -168,7 +166,6 @@ class NodePlan:
         frame_bytes = self.estimate_frame_bytes(torch.empty(x.shape, dtype=sent_dtype or x.dtype, device="meta"))
         driver = world.build_driver(
             self.topology,
-            gradient,
             experiment_digest,
             run_index,
             largest=frame_bytes,

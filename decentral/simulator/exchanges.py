@@ -6,7 +6,7 @@ from typing import Any, cast
 
 from torch import Tensor
 
-from decentral.drivers.driver import DriverWrapper, Step, resolve_members
+from decentral.drivers.driver import Simulator, Step, resolve_members
 from decentral.drivers.lockstep import DeadlockError, LockstepDriver
 from decentral.interface.peer import (
     AllReduce,
@@ -24,12 +24,12 @@ from decentral.simulator.durations import VirtualTime
 from decentral.transport.frames import HEADER_BYTES, payload_bytes
 
 
-class ExchangeSimulator(DriverWrapper):
+class ExchangeSimulator(Simulator):
     """Lockstep simulator of a method that exchanges, with the virtual time of its effects."""
 
     def __init__(self, driver: LockstepDriver, time: VirtualTime) -> None:
-        super().__init__(driver)
-        self._time = time
+        self.hosted_nodes, self.bytes_sent = driver.hosted_nodes, driver.bytes_sent
+        self._driver, self._time = driver, time
         self._began: dict[int, int] = {}  # exchanges by each node, in this round
         self._arrivals: dict[tuple[int, int, tuple[int, int]], float] = {}  # by sender, receiver, (round, exchange)
         self._posted: dict[Ticket, tuple[ExchangeMessages, tuple[int, int]]] = {}
@@ -38,6 +38,9 @@ class ExchangeSimulator(DriverWrapper):
 
     def read_clock(self) -> float:
         return self._time.elapsed_s
+
+    def close(self) -> None:
+        self._driver.close()
 
     def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
         self._began, self._reduced = dict.fromkeys(self.hosted_nodes, 0), dict.fromkeys(self.hosted_nodes, 0)

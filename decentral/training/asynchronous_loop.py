@@ -15,18 +15,18 @@ from decentral.errors import ExcludedNodeError, LostMeetingError
 from decentral.fused import warm_up
 from decentral.training.asynchronous_training import AsynchronousTraining
 from decentral.training.deferred_evaluation import DeferredEvaluation
+from decentral.training.hosted_nodes import HostedNodes
 from decentral.training.loop import (
     EvaluateFunction,
-    HostedNodes,
     TrainingSchedule,
     is_worth_compiling,
 )
 from decentral.training.segments import SegmentPolicy
-from decentral.training.snapshot import Snapshot, capture, restore
+from decentral.training.snapshot import Snapshot, capture
 
 
 def train_asynchronously(
-    nodes: HostedNodes,
+    hosted: HostedNodes,
     start: Tensor,
     schedule: TrainingSchedule,
     measure: EvaluateFunction,
@@ -51,28 +51,25 @@ def train_asynchronously(
         ConfigError: `saved` is of another model or another program.
         DivergedError: a node's loss is not finite.
     """
-    algorithm, driver, peers, objectives = nodes.algorithm, nodes.driver, nodes.peers, nodes.objectives
+    driver, objectives = hosted.driver, hosted.objectives
     for dtype in {start.dtype, torch.float64} if is_worth_compiling(driver, start, schedule) else ():
         warm_up(dtype)  # float64 for sums of weights
-    states = {node: algorithm.init(start.clone(), peers[node]) for node in driver.hosted_nodes}
-    evaluation = DeferredEvaluation(algorithm, driver, peers, objectives, states, measure)
-    segments = segments or SegmentPolicy()
-    run = AsynchronousTraining(nodes, start, states, schedule, evaluation, segments)
+    nodes, segments = hosted.build(dict.fromkeys(driver.hosted_nodes, start)), segments or SegmentPolicy()
+    evaluation = DeferredEvaluation(driver, nodes, objectives, measure)
+    run = AsynchronousTraining(hosted, nodes, schedule, evaluation, segments)
 
     def snapshots() -> dict[int, Snapshot]:
         sent = driver.bytes_sent
-        progress = {node: (run.round, run.elapsed_s, sent[node], run.progress(node)) for node in driver.hosted_nodes}
-        return {node: capture(states[node], objectives[node], *numbers) for node, numbers in progress.items()}
+        progress = {node: (run.round, run.elapsed_s, sent[node], run.progress(node)) for node in nodes}
+        return {node: capture(nodes[node].state, objectives[node], *numbers) for node, numbers in progress.items()}
 
     def begin() -> None:
         if saved:
-            for node, snapshot in saved.items():
-                restore(snapshot, states[node], objectives[node])
-                driver.bytes_sent[node] = snapshot.bytes_sent
+            hosted.restore(nodes, saved)
             run.restore(saved)
             run.synchronize(driver)
         else:
-            evaluation.take_snapshots(0, dict.fromkeys(driver.hosted_nodes, 0.0))
+            evaluation.take_snapshots(0, dict.fromkeys(nodes, 0.0))
             if driver.lost_neighbors:  # at once: the nodes that have these snapshots may fail
                 evaluation.evaluate_rows(0, 0)
         segments.begin(snapshots)
@@ -82,14 +79,13 @@ def train_asynchronously(
             with suppress(ExcludedNodeError):
                 begin()
         while driver.is_left_out or not run.is_over:
-            run.come_back() if driver.is_left_out else run.begin_segment()
+            if not run.run_segment():
+                continue
             with suppress(ExcludedNodeError):
-                driver.run_asynchronous(run)
-                run.end_segment()
                 run.synchronize(driver)
                 segments.end_segment(run.round, run.is_over, snapshots)
                 segments.number += 1
     except LostMeetingError as error:
         on_store_lost(str(error))
         run.finish_without_store()
-    return {node: state.x for node, state in states.items()}
+    return {number: node.x for number, node in nodes.items()}

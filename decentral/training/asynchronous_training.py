@@ -1,20 +1,22 @@
-"""The state of an asynchronous run, as a driver advances it: steps, segments and snapshots of the hosted nodes."""
+"""The state of an asynchronous run: steps, segments and snapshots of the hosted nodes."""
 
 from collections.abc import Mapping
 from contextlib import suppress
 from math import ceil, inf
+from typing import Any
 
 from torch import Tensor
 
-from decentral.drivers.driver import AsynchronousRun, Driver, Step
-from decentral.errors import LostMeetingError
-from decentral.interface.algorithm import State
+from decentral.drivers.asynchronous import TimeOverError
+from decentral.drivers.driver import AsynchronousRun, Driver, Simulator, Step
+from decentral.drivers.rank import RankDriver
+from decentral.errors import ExcludedNodeError, LostMeetingError
+from decentral.runtime.node import Node
 from decentral.training.deferred_evaluation import DeferredEvaluation
-from decentral.training.loop import HostedNodes, TrainingSchedule, check_finite, restart_node
-from decentral.training.segments import NodeProgress, SegmentPolicy, SegmentProgress, read_progress
-from decentral.training.snapshot import Snapshot, capture
-from decentral.training.state_serialization import unpack
-from decentral.training.step_checks import check_step
+from decentral.training.hosted_nodes import HostedNodes
+from decentral.training.loop import TrainingSchedule, check_finite
+from decentral.training.segments import NodeProgress, SegmentPolicy, read_progress
+from decentral.training.snapshot import Snapshot
 from decentral.transport.frames import HEADER_BYTES
 
 
@@ -23,22 +25,17 @@ class AsynchronousTraining(AsynchronousRun):
 
     def __init__(
         self,
-        nodes: HostedNodes,
-        start: Tensor,
-        states: dict[int, State],
+        hosted: HostedNodes,
+        nodes: Mapping[int, Node],
         schedule: TrainingSchedule,
         evaluation: DeferredEvaluation,
         segments: SegmentPolicy,
     ) -> None:
-        self._algorithm, self._peers, self._objectives = nodes.algorithm, nodes.peers, nodes.objectives
-        self._nodes, self._driver, self._start, self._states = nodes, nodes.driver, start, states
-        for node, lost in nodes.driver.lost_neighbors.items():
-            nodes.peers[node].lost = lost
+        self._hosted, self._nodes, self._driver = hosted, nodes, hosted.driver
         self._pace, self._evaluation, self._segments = schedule, evaluation, segments
-        self._steps = evaluation.steps
-        self._steps.update(dict.fromkeys(states, 0))
-        self._models = {node: state.x for node, state in states.items()}
-        self._ended_s = dict.fromkeys(states, 0.0)
+        for node in nodes.values():
+            node.shared["segment"] = self
+        self._ended_s = dict.fromkeys(nodes, 0.0)
         self._snapshots_taken = 0
         self._least = 0  # steps of the slowest node
         self._has_synchronized = False
@@ -50,7 +47,7 @@ class AsynchronousTraining(AsynchronousRun):
         return self._pace.duration_s is not None
 
     @property
-    def time_limit_s(self) -> float:
+    def _time_limit_s(self) -> float:
         return (
             inf if self._pace.duration_s is None or self._segment_end_s < self._pace.duration_s else self._segment_end_s
         )
@@ -72,24 +69,21 @@ class AsynchronousTraining(AsynchronousRun):
     def progress(self, node: int) -> NodeProgress:
         """Return what a node carries to the next segment beside its State."""
         evaluation, clock = self._evaluation, (self.simulator_state or {}).get(node)
-        row, loss = evaluation.last_rows[node], evaluation.losses.get(node)
-        return NodeProgress(
-            self._steps[node], self._ended_s[node], row, loss, evaluation.pending_snapshots(node), clock
-        )
+        steps, loss, row = self._nodes[node].round, self._nodes[node].loss, evaluation.last_rows[node]
+        return NodeProgress(steps, self._ended_s[node], row, loss, evaluation.pending_snapshots(node), clock)
 
     def restore(self, saved: Mapping[int, Snapshot]) -> None:
         """Continue from the hosted nodes' snapshots, taken between two segments."""
         progress_by_node = {
-            node: read_progress(snapshot, self._states[node].x.device) for node, snapshot in saved.items()
+            node: read_progress(snapshot, self._nodes[node].x.device) for node, snapshot in saved.items()
         }
         for node, progress in progress_by_node.items():
-            self._steps[node], self._ended_s[node] = progress.steps, progress.ended_s
+            self._nodes[node].round, self._nodes[node].loss = progress.steps, progress.loss
+            self._ended_s[node] = progress.ended_s
             # The final row of a shorter run, at its last step, need not be a row of this one.
             ended = self.is_timed or progress.steps >= self._pace.rounds
             self._evaluation.last_rows[node] = progress.row if ended else progress.steps // self._pace.evaluate_every
             self._evaluation.restore_snapshots(node, progress.kept)
-            if progress.loss is not None:
-                self._evaluation.losses[node] = progress.loss
         self._snapshots_taken = min(self._evaluation.last_rows.values())
         self.elapsed_s = max(snapshot.seconds for snapshot in saved.values())
         clocks = {node: progress.clock for node, progress in progress_by_node.items()}
@@ -100,12 +94,12 @@ class AsynchronousTraining(AsynchronousRun):
         evaluation = self._evaluation
         own = {
             node: [
-                float(self._steps[node]),
+                float(self._nodes[node].round),
                 self.elapsed_s,
                 evaluation.find_first_row(node),
                 evaluation.last_rows[node],
             ]
-            for node in self._states
+            for node in self._nodes
         }
         gathered = driver.gather(own)
         steps, seconds, first_rows, rows = zip(*(gathered[node] for node in driver.living_nodes), strict=True)
@@ -113,11 +107,27 @@ class AsynchronousTraining(AsynchronousRun):
         mean = round(sum(steps) / len(steps))
         self.round = mean if mean >= self.round else self.round + 1  # it names checkpoints; a fast node may fail
         if self.is_over and min(rows) < self.last_row:
-            evaluation.take_snapshots(self.last_row, {node: self.ended_s(node) for node in self._states})
+            evaluation.take_snapshots(self.last_row, {node: self.ended_s(node) for node in self._nodes})
             rows = (self.last_row,)
         evaluation.evaluate_rows(int(min(*first_rows, self.last_row)), int(min(rows)))
 
-    def begin_segment(self) -> None:
+    def run_segment(self) -> bool:
+        """Run the next segment; return False if the others have ended it without the hosted node.
+
+        Raises:
+            ExcludedNodeError: no neighbor takes the hosted node back.
+        """
+        if not self._driver.is_left_out:
+            self._begin_segment()
+        if isinstance(self._driver, Simulator):
+            self._driver.run_asynchronous(self)
+        elif not self._run_on_rank(self._driver):
+            return False
+        if self.is_timed and not self._segments.is_requested():  # virtual time stands still while every node waits
+            self.elapsed_s = max(self.elapsed_s, self._segment_end_s)
+        return True
+
+    def _begin_segment(self) -> None:
         """Set the end of the next segment, and resume the nodes."""
         every, every_s, schedule = self._segments.every, self._segments.every_s, self._pace
         if schedule.duration_s is not None:
@@ -126,83 +136,91 @@ class AsynchronousTraining(AsynchronousRun):
             self._segment_steps = min(
                 schedule.rounds, schedule.rounds if every is None else every * (self._least // every + 1)
             )
-        for node, state in self._states.items() if self._has_synchronized else ():
-            self._peers[node].round = self._steps[node]
-            self._algorithm.resume(state, self._peers[node])
+        for node in self._nodes.values():
+            node.elapsed_s = self.elapsed_s
+            if self._has_synchronized:
+                node.resume()
 
-    def end_segment(self) -> None:
-        """Advance the clock to the segment's end: in a simulator, time stands still while every node waits."""
-        if self.is_timed and not self._segments.is_requested():
-            self.elapsed_s = max(self.elapsed_s, self._segment_end_s)
+    def _run_on_rank(self, driver: Driver) -> bool:
+        """Take the hosted node's steps of a segment, then serve the others; return False if they have left it out."""
+        assert isinstance(driver, RankDriver)
+        ((number, node),) = self._nodes.items()
+        if not driver.is_left_out:
+            with suppress(ExcludedNodeError, LostMeetingError):
+                driver.gather({number: [0.0]})  # all clocks start together
+        try:
+            while self._prepare_step(node, driver):
+                try:
+                    self._pace.on_round(node.round)
+                    self._record_step(number, self._hosted.run_step(node), driver.now_s())
+                except TimeOverError:
+                    break
+            self._take_due_snapshots(driver)
+            with suppress(ExcludedNodeError):
+                node.drain()
+        finally:
+            self.elapsed_s = driver.now_s()
+        return not driver.is_left_out
 
-    @property
-    def segment(self) -> int:
-        return self._segments.number
+    def _prepare_step(self, node: Node, driver: RankDriver) -> bool:
+        """Do what is due between two steps of a real process; return whether its node has another in this segment."""
+        if node.prepare():
+            self._segments.number, self._ended_s[node.peer.node] = node.segment, node.elapsed_s
+        if not node.is_in_segment:
+            node.start_segment(self._time_limit_s)
+        self._take_due_snapshots(driver)
+        return self._has_step(node, driver.now_s())
 
-    def serialize_node(self, node: int, now_s: float) -> bytes:
-        row = self._evaluation.last_rows[node]
-        progress = SegmentProgress(self._steps[node], row, self._segment_steps, self._segment_end_s)
-        return capture(self._states[node], self._objectives[node], self.round, now_s, 0, progress).to_bytes()
+    def _take_due_snapshots(self, driver: RankDriver) -> None:
+        while (now_s := driver.now_s()) >= self.next_snapshot_s():
+            self.snapshot_models(now_s)
 
-    def come_back(self) -> None:
-        """Continue the hosted node, which the others have gone on without, from where a neighbor is.
+    def state_dict(self) -> dict[str, Any]:
+        """Return what a node that comes back in the middle of a segment takes from the hosted one beside the model."""
+        row = min(self._evaluation.last_rows.values())
+        return {"round": self.round, "row": row, "last_step": self._segment_steps, "end_s": self._segment_end_s}
 
-        Raises:
-            ExcludedNodeError: no neighbor takes it back.
-        """
-        (node,) = self._states
-        back = self._driver.rejoin(self.segment, 0, bytes)
-        assert back is not None
-        assert back.snapshot is not None
-        snapshot = Snapshot.from_bytes(back.snapshot)
-        progress: SegmentProgress = unpack(snapshot.progress, snapshot.tensors, None)
-        self.elapsed_s = self._ended_s[node] = restart_node(self._nodes, self._states, self._start, snapshot)
-        self._segments.number, self.round, self._steps[node] = back.round, snapshot.round, progress.steps
-        self._segment_steps, self._segment_end_s = progress.last_step, progress.end_s
-        self._snapshots_taken = progress.row
-        self._evaluation.restart(node, progress.row)
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Continue the hosted node from where its neighbor is."""
+        self.round, self._snapshots_taken = state_dict["round"], state_dict["row"]
+        self._segment_steps, self._segment_end_s = state_dict["last_step"], state_dict["end_s"]
+        self._evaluation.restart(self._driver.hosted_nodes[0], state_dict["row"])
 
     def finish_without_store(self) -> None:
         """Make all remaining steps in one segment, since nodes can no longer agree on the end of one."""
         self._segments = SegmentPolicy()
-        self.begin_segment()
         with suppress(LostMeetingError):
-            self._driver.run_asynchronous(self)
+            self.run_segment()
 
     def ended_s(self, node: int) -> float:
         """Return when a node's last step ended, or the end of a timed run."""
         return max(self._ended_s[node], self._pace.duration_s or 0.0)
 
-    def count_steps(self, node: int) -> int:
-        return self._steps[node]
+    def _has_step(self, node: Node, now_s: float) -> bool:
+        is_over = now_s >= self._segment_end_s if self.is_timed else node.round >= self._segment_steps
+        return not is_over and not self._segments.is_requested()
 
     def begin_step(self, node: int, now_s: float) -> Step | None:
-        self._forget_lost(node)
-        step = self._steps[node]
-        if (
-            now_s >= self._segment_end_s if self.is_timed else step >= self._segment_steps
-        ) or self._segments.is_requested():
+        self._nodes[node].prepare()
+        if not self._has_step(self._nodes[node], now_s):
             return None
-        self._pace.on_round(step)
-        return self._nodes.begin_step(node, self._states[node], step)
+        self._pace.on_round(self._nodes[node].round)
+        return self._nodes[node].next_step()
 
     def end_step(self, node: int, loss: Tensor, now_s: float) -> None:
-        check_step(self._algorithm, self._states, self._models, {node: loss})
-        check_finite({node: loss}, self._steps[node])
-        self._steps[node] += 1
+        self._nodes[node].end_step(loss)
+        self._record_step(node, loss, now_s)
+
+    def _record_step(self, node: int, loss: Tensor, now_s: float) -> None:
+        steps = self._nodes[node].round
+        check_finite({node: loss}, steps - 1)
         self._ended_s[node] = now_s
-        self._evaluation.losses[node] = loss
-        row, rest = divmod(self._steps[node], self._pace.evaluate_every)
+        row, rest = divmod(steps, self._pace.evaluate_every)
         if not self.is_timed and not rest and row < self.last_row:
             self._evaluation.take_snapshot(row, node, now_s)
 
-    def _forget_lost(self, node: int) -> None:
-        for neighbor in self._driver.take_losses(node):
-            self._algorithm.forget(self._states[node], neighbor)
-
     def serve(self, node: int) -> Step:
-        self._forget_lost(node)
-        return self._algorithm.serve(self._states[node], self._peers[node])
+        return self._nodes[node].serve()
 
     def next_snapshot_s(self) -> float:
         if self._pace.duration_s is None or self._snapshots_taken + 1 >= self.last_row:
@@ -211,16 +229,16 @@ class AsynchronousTraining(AsynchronousRun):
 
     def snapshot_models(self, now_s: float) -> None:
         self._snapshots_taken += 1
-        self._evaluation.take_snapshots(self._snapshots_taken, dict.fromkeys(self._states, now_s))
+        self._evaluation.take_snapshots(self._snapshots_taken, dict.fromkeys(self._nodes, now_s))
 
     def rejoin(self, node: int, now_s: float) -> tuple[int, int] | None:  # noqa: ARG002
-        sources = self._peers[node].row().sources
+        sources = self._nodes[node].peer.row().sources
         if not sources:
             return None
-        neighbor = max(sources, key=self._steps.__getitem__)
+        neighbor = max(sources, key=lambda source: self._nodes[source].round)
         if node in self._driver.lost_neighbors:  # its neighbors have forgotten it
-            self._states[node] = self._algorithm.init(self._models[node].copy_(self._start), self._peers[node])
-        x = self._states[node].x.copy_(self._states[neighbor].x)
+            self._nodes[node].reset()
+        x = self._nodes[node].x.copy_(self._nodes[neighbor].x)
         return neighbor, HEADER_BYTES + x.nbytes
 
     def _evaluation_interval_s(self) -> float:

@@ -13,8 +13,7 @@ from torch import Tensor
 
 from decentral.algorithms.asynchronous.asynchronous_method import STALENESS_BINS
 from decentral.drivers.driver import Driver
-from decentral.interface.algorithm import Algorithm, State
-from decentral.interface.peer import Peer
+from decentral.runtime.node import Node
 from decentral.training.loop import EvaluateFunction
 from decentral.training.objective import Objective
 
@@ -46,14 +45,10 @@ class ModelSnapshot:
 class DeferredEvaluation:
     """The snapshots of the hosted nodes that wait for their evaluation, by row."""
 
-    algorithm: Algorithm
     driver: Driver
-    peers: Mapping[int, Peer]
+    nodes: Mapping[int, Node]
     objectives: Mapping[int, Objective]
-    states: Mapping[int, State]
     evaluate: EvaluateFunction
-    steps: dict[int, int] = field(default_factory=dict)
-    losses: dict[int, Tensor] = field(default_factory=dict)
     last_rows: dict[int, int] = field(default_factory=dict)  # the row of each node's latest snapshot
     _pending: dict[int, dict[int, ModelSnapshot]] = field(default_factory=dict)
 
@@ -66,21 +61,21 @@ class DeferredEvaluation:
         """Take a snapshot of one node for one row."""
         self._pending.setdefault(row, {})[node] = self._copy_node(node, seconds)
         self.last_rows[node] = row
-        if len(self._pending[row]) == self.peers[node].nodes:  # only in a simulator, which hosts all nodes
+        if len(self._pending[row]) == self.nodes[node].peer.nodes:  # only in a simulator, which hosts all nodes
             self._evaluate_row(self._pending.pop(row))
 
     def _copy_node(self, node: int, seconds: float) -> ModelSnapshot:
-        state, batches = self.states[node], self.objectives[node].adaptive_batches
-        share = self.algorithm.weighted_model(state, self.peers[node])
+        hosted, batches = self.nodes[node], self.objectives[node].adaptive_batches
+        share = hosted.algorithm.weighted_model(hosted.state, hosted.peer)
         return ModelSnapshot(
-            x=state.x.clone(),
+            x=hosted.x.clone(),
             share=None if share is None else (share[0].clone(), share[1]),
             buffers=tuple(buffer.clone() for buffer in self.objectives[node].module.buffers()),
-            loss=self.losses.get(node),
-            steps=self.steps.get(node, 0),
+            loss=hosted.loss,
+            steps=hosted.round,
             seconds=seconds,
             bytes_sent=self.driver.bytes_sent[node],
-            staleness=self.algorithm.staleness(state),
+            staleness=hosted.algorithm.staleness(hosted.state),
             batch_counts=None if batches is None else batches.counts,
         )
 
@@ -112,7 +107,7 @@ class DeferredEvaluation:
         if not measured:
             return
         # A node without a snapshot takes part in the collectives, and counts in no result.
-        snapshots = {**snapshots, **{n: self._copy_node(n, 0.0) for n in self.states if n not in snapshots}}
+        snapshots = {**snapshots, **{n: self._copy_node(n, 0.0) for n in self.nodes if n not in snapshots}}
         self.driver.measure_without({*range(len(statistics.steps))} - measured)
         # `evaluate` reads the modules' buffers and the driver's bytes_sent: both get the snapshots' values meanwhile.
         bytes_sent = dict(self.driver.bytes_sent)
@@ -136,7 +131,7 @@ class DeferredEvaluation:
 
     def _gather_statistics(self, snapshots: Mapping[int, ModelSnapshot]) -> tuple[AsynchronousStatistics, set[int]]:
         """Gather the progress of all nodes at their snapshots, and which nodes have one; the others count 0."""
-        own = dict.fromkeys(self.states, [nan] * (2 + STALENESS_BINS))
+        own = dict.fromkeys(self.nodes, [nan] * (2 + STALENESS_BINS))
         for node, snapshot in snapshots.items():
             padding = [0.0] * (STALENESS_BINS - len(snapshot.staleness))
             own[node] = [snapshot.seconds, snapshot.steps, *snapshot.staleness, *padding]

@@ -8,16 +8,14 @@ from typing import Any
 
 from torch import Tensor
 
-from decentral.drivers.driver import Driver, Simulator, Step
+from decentral.drivers.driver import Driver, Simulator
 from decentral.errors import DivergedError
 from decentral.fused import warm_up
-from decentral.interface.absence import begin_step
-from decentral.interface.algorithm import Algorithm, State
-from decentral.interface.peer import Peer
+from decentral.interface.algorithm import State
+from decentral.runtime.node import Node
 from decentral.simulator.surviving_rounds import SurvivingRoundSimulator
-from decentral.training.objective import Objective
-from decentral.training.snapshot import Snapshot, capture, restore
-from decentral.training.step_checks import check_step
+from decentral.training.hosted_nodes import HostedNodes
+from decentral.training.snapshot import Snapshot, capture
 from decentral.transport.devices import synchronize
 
 EvaluateFunction = Callable[..., None]
@@ -49,27 +47,21 @@ class TrainingSchedule:
         return (round + 1) % self.evaluate_every == 0 or round + 1 == self.rounds
 
 
-@dataclass(frozen=True)
-class HostedNodes:
-    """The nodes that this process trains; peers and objectives are by node."""
+@dataclass
+class _TrainingClock:
+    """The seconds of training so far, which a node that comes back takes from its neighbor."""
 
-    algorithm: Algorithm
-    driver: Driver
-    peers: Mapping[int, Peer]
-    objectives: Mapping[int, Objective]
+    seconds: float = 0.0
 
-    def begin_step(self, node: int, state: State, round: int) -> Step:
-        """Return a node's step of a round, with that round's learning rate and batch size."""
-        peer, objective = self.peers[node], self.objectives[node]
-        peer.round = round
-        state.local.begin_round(round)
-        objective.begin_step(round)
-        begin = begin_step if objective.adaptive_batches is None else objective.adaptive_batches.step
-        return begin(self.algorithm, state, peer)
+    def state_dict(self) -> dict[str, float]:
+        return {"seconds": self.seconds}
+
+    def load_state_dict(self, state_dict: Mapping[str, float]) -> None:
+        self.seconds = state_dict["seconds"]
 
 
 def train(
-    nodes: HostedNodes,
+    hosted: HostedNodes,
     start: Tensor,
     schedule: TrainingSchedule,
     measure: EvaluateFunction,
@@ -95,87 +87,82 @@ def train(
         DivergedError: a node's loss is not finite.
         LostNeighborError: a neighbor failed or timed out.
     """
-    algorithm, driver, peers, objectives = nodes.algorithm, nodes.driver, nodes.peers, nodes.objectives
-    for node, lost in driver.lost_neighbors.items():
-        peers[node].lost = lost
-    if start.is_cpu and is_worth_compiling(driver, start, schedule):
+    if start.is_cpu and is_worth_compiling(hosted.driver, start, schedule):
         warm_up(start.dtype)
-    starts = own_starts or dict.fromkeys(driver.hosted_nodes, start)
-    states = {node: algorithm.init(starts[node].clone(), peers[node]) for node in driver.hosted_nodes}
-    models = {node: state.x for node, state in states.items()}
-    completed, seconds = _resume(saved, states, objectives, driver) if saved else (0, 0.0)
-    pending_losses = PendingLosses(on_gpu=start.device.type != "cpu")
-
-    simulator = driver if isinstance(driver, SurvivingRoundSimulator) else None
-
-    def snapshot(node: int) -> Snapshot:
-        return capture(states[node], objectives[node], completed, seconds, driver.bytes_sent[node])
-
-    def serialize(node: int) -> bytes:
-        # Copies start from the initial model, which a new process draws otherwise if the user's model is not seeded.
-        own, initial = snapshot(node), {"start": start} if algorithm.needs_common_init else {}
-        return replace(own, tensors={**own.tensors, **initial}).to_bytes()
-
-    def snapshots() -> dict[int, Snapshot]:
-        taken = {node: snapshot(node) for node in driver.hosted_nodes}
-        return _replace_missing(taken, simulator.living_nodes) if simulator else taken
+    driver, nodes = hosted.driver, hosted.build(own_starts or dict.fromkeys(hosted.peers, start))
+    first, clock, pending_losses = nodes[driver.hosted_nodes[0]], _TrainingClock(), PendingLosses(not start.is_cpu)
+    for node in nodes.values():
+        node.last_round, node.shared["clock"] = schedule.rounds, clock
+    if saved:
+        hosted.restore(nodes, saved)
+        clock.seconds = max(saved[number].seconds for number in nodes)
 
     def evaluate(losses: Mapping[int, Tensor]) -> None:
-        living = {n: states[n] for n in simulator.living_nodes} if simulator else states
-        concluded = conclude(living) if conclude is not None and completed == schedule.rounds else {}
-        shares = {n: share for n in living if (share := algorithm.weighted_model(states[n], peers[n])) is not None}
-        notes = algorithm.metrics(states[min(living)])
-        keywords = ({"notes": notes} if notes else {}) | concluded
-        measure(completed, seconds, {n: models[n] for n in living}, losses, *([shares] if shares else []), **keywords)
+        is_last = conclude is not None and first.round == schedule.rounds
+        _evaluate(hosted, nodes, clock.seconds, losses, measure, conclude if is_last else None)
 
-    hosted, round, is_evaluated = driver.hosted_nodes[0], completed, bool(saved)
-    while round < schedule.rounds:
-        if (back := driver.rejoin(round, schedule.rounds, partial(serialize, hosted))) is not None:
-            round = completed = min(back.round, schedule.rounds)
-            if back.snapshot is not None:
-                seconds = restart_node(nodes, states, start, Snapshot.from_bytes(back.snapshot))
-            is_evaluated = True
-            continue
-        for node, content in simulator.bring_back(serialize) if simulator else ():
-            restart_node(nodes, states, start, Snapshot.from_bytes(content), node)
-        for node in driver.hosted_nodes:  # before a checkpoint, which does not record what is left to forget
-            for neighbor in driver.take_losses(node):
-                algorithm.forget(states[node], neighbor)
-        if not is_evaluated:
+    snapshots, is_evaluated = partial(_take_snapshots, hosted, nodes, clock), bool(saved)
+    while first.round < schedule.rounds:
+        # Before a checkpoint, which does not record what is left to forget.
+        if not _prepare_all(driver, nodes) and not is_evaluated:
             evaluate({})
-            is_evaluated = True
+        if (round := first.round) == schedule.rounds:
+            break
         boundary(round, snapshots)
         schedule.on_round(round)
-        began = driver.read_clock()
-        losses = driver.advance(
-            {node: nodes.begin_step(node, states[node], round) for node in driver.hosted_nodes}, round
-        )
-        check_step(algorithm, states, models, losses)
+        began, is_evaluated = driver.read_clock(), True
+        losses = hosted.run_round(nodes, round)
         pending_losses.add(round, losses)
         if schedule.is_evaluation_due(round):
             driver.synchronize()
             synchronize(start.device)
             pending_losses.check()
-        seconds += driver.read_clock() - began
-        round = completed = round + 1
-        if schedule.is_evaluation_due(round - 1):
+        clock.seconds += driver.read_clock() - began
+        if schedule.is_evaluation_due(round):
             evaluate(losses)
     boundary(schedule.rounds, snapshots)
-    return models
+    return {number: node.x for number, node in nodes.items()}
 
 
-def restart_node(
-    nodes: HostedNodes, states: dict[int, State], start: Tensor, snapshot: Snapshot, node: int | None = None
-) -> float:
-    """Start a node, by default the only hosted one, anew from a neighbor's model; return its training seconds."""
-    if node is None:
-        (node,) = nodes.driver.hosted_nodes
-    nodes.driver.take_losses(node)  # the state is new
-    x = states[node].x
-    start.copy_(snapshot.tensors.get("start", start))
-    states[node] = nodes.algorithm.init(x.copy_(start), nodes.peers[node])
-    restore(snapshot.for_another_node(), states[node], nodes.objectives[node])
-    return snapshot.seconds
+def _prepare_all(driver: Driver, nodes: Mapping[int, Node]) -> bool:
+    """Bring back nodes that were left out, and prepare the next step; return whether this process has come back."""
+    if isinstance(driver, SurvivingRoundSimulator):
+        for number, content in driver.bring_back(lambda neighbor: nodes[neighbor].hand_over()):
+            nodes[number].take_over(content)
+    returns = [node.prepare() for node in nodes.values()]
+    return any(returns)
+
+
+def _select_living(driver: Driver, nodes: Mapping[int, Node]) -> Mapping[int, Node]:
+    is_simulated = isinstance(driver, SurvivingRoundSimulator)
+    return {number: nodes[number] for number in driver.living_nodes} if is_simulated else nodes
+
+
+def _evaluate(
+    hosted: HostedNodes,
+    nodes: Mapping[int, Node],
+    seconds: float,
+    losses: Mapping[int, Tensor],
+    measure: EvaluateFunction,
+    conclude: FinalCallback | None,
+) -> None:
+    algorithm, living = hosted.algorithm, _select_living(hosted.driver, nodes)
+    concluded = {} if conclude is None else conclude({number: node.state for number, node in living.items()})
+    weighted = {number: algorithm.weighted_model(node.state, node.peer) for number, node in living.items()}
+    shares = {number: share for number, share in weighted.items() if share is not None}
+    first, models = living[min(living)], {number: node.x for number, node in living.items()}
+    notes = algorithm.metrics(first.state)
+    keywords = ({"notes": notes} if notes else {}) | concluded
+    measure(first.round, seconds, models, losses, *([shares] if shares else []), **keywords)
+
+
+def _take_snapshots(hosted: HostedNodes, nodes: Mapping[int, Node], clock: _TrainingClock) -> dict[int, Snapshot]:
+    driver = hosted.driver
+    snapshots = {
+        number: capture(node.state, hosted.objectives[number], node.round, clock.seconds, driver.bytes_sent[number])
+        for number, node in nodes.items()
+    }
+    return _replace_missing(snapshots, tuple(_select_living(driver, nodes)))
 
 
 def _replace_missing(snapshots: dict[int, Snapshot], living: tuple[int, ...]) -> dict[int, Snapshot]:
@@ -192,17 +179,6 @@ def is_worth_compiling(driver: Driver, x: Tensor, schedule: TrainingSchedule) ->
     """Whether compiled sums save more time than their loading takes: not in short simulations, which are not timed."""
     sums = schedule.rounds * len(driver.hosted_nodes)
     return not isinstance(driver, Simulator) or sums * max(x.numel(), 10_000) > 1e8
-
-
-def _resume(
-    saved: Mapping[int, Snapshot], states: Mapping[int, State], objectives: Mapping[int, Objective], driver: Driver
-) -> tuple[int, float]:
-    """Restore the hosted nodes; return the number of rounds completed and the training seconds so far."""
-    for node, state in states.items():
-        restore(saved[node], state, objectives[node])
-        driver.bytes_sent[node] = saved[node].bytes_sent
-    first = saved[driver.hosted_nodes[0]]
-    return first.round, max(saved[node].seconds for node in driver.hosted_nodes)
 
 
 @dataclass

@@ -8,7 +8,7 @@ import re
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, redirect_stdout
+from contextlib import closing, contextmanager, redirect_stdout
 from dataclasses import dataclass, field, fields
 from math import inf
 from pathlib import Path
@@ -18,16 +18,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.drivers.driver import AsynchronousRun, GradientFunction, Step
+from decentral.drivers.driver import AsynchronousRun, Driver, GradientFunction, Step
 from decentral.drivers.lockstep import LockstepDriver
 from decentral.errors import ConfigError, DecentralError
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, LossAndGradient, Payload, Peer, Ticket
+from decentral.runtime.node import Node
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
 from decentral.signatures import list_annotated_names
 from decentral.simulator import AsynchronousSimulator, SimulatedLink, VirtualTime
 from decentral.training.state_serialization import pack, unpack
-from decentral.training.step_checks import check_averaging_weight, check_step
+from decentral.training.step_checks import check_averaging_weight
 from decentral.user_code import describe_error
 
 ROUNDS = 3
@@ -132,43 +133,31 @@ class Trial:
 
         return gradient
 
-    def _init_states(self, algorithm: Algorithm, peers: Mapping[int, Peer]) -> dict[int, State]:
-        states = {}
-        for node, peer in peers.items():
-            states[node] = algorithm.init(self.start.clone(), peer)
-            _check_state(type(algorithm).__name__, states[node])
-        return states
+    def _build_nodes(self, algorithm: Algorithm, driver: Driver) -> dict[int, Node]:
+        nodes = {number: Node(algorithm, self.start.clone(), peer, driver) for number, peer in self._peers().items()}
+        for node in nodes.values():
+            _check_state(type(algorithm).__name__, node.state)
+        return nodes
 
     def _run_rounds(self, algorithm: Algorithm, overwrites: bool, resumes: bool) -> dict[int, State]:
-        peers = self._peers()
-        driver = LockstepDriver([self._build_gradient(node) for node in peers], poison=overwrites)
-        states = self._init_states(algorithm, peers)
-        models = {node: state.x for node, state in states.items()}
-        try:
+        with closing(LockstepDriver([*map(self._build_gradient, range(self.nodes))], poison=overwrites)) as driver:
+            nodes = self._build_nodes(algorithm, driver)
             for round in range(ROUNDS):
                 if resumes and round == ROUNDS - 1:
-                    peers = self._peers()
-                    states = _restore(states, self._init_states(algorithm, peers))
-                    models = {node: state.x for node, state in states.items()}
-                for node, peer in peers.items():
-                    peer.round = round
-                    states[node].local.begin_round(round)
-                steps = {node: algorithm.step(states[node], peer) for node, peer in peers.items()}
+                    nodes = _restore(nodes, self._build_nodes(algorithm, driver))
+                steps = {number: node.next_step() for number, node in nodes.items()}
                 if not inspect.iscoroutine(steps[0]):
                     raise ConfigError(f"{type(algorithm).__name__}.step must be `async def`")
-                check_step(algorithm, states, models, driver.advance(steps, round))
-        finally:
-            driver.close()
-        return states
+                for number, loss in driver.advance(steps, round).items():
+                    nodes[number].end_step(loss)
+        return {number: node.state for number, node in nodes.items()}
 
     def _run_asynchronously(self, algorithm: Algorithm, overwrites: bool, resumes: bool) -> dict[int, State]:  # noqa: ARG002
-        peers = self._peers()
-        states = self._init_states(algorithm, peers)
         time = VirtualTime([0.01] * self.nodes, lambda _i, _j: SimulatedLink(latency_s=0.001))
-        AsynchronousSimulator([self._build_gradient(node) for node in peers], time).run_asynchronous(
-            _TrialRun(algorithm, peers, states)
-        )
-        return states
+        driver = AsynchronousSimulator([*map(self._build_gradient, range(self.nodes))], time)
+        nodes = self._build_nodes(algorithm, driver)
+        driver.run_asynchronous(_TrialRun(nodes))
+        return {number: node.state for number, node in nodes.items()}
 
     def _outcome(self, algorithm: Algorithm, states: Mapping[int, State]) -> TrialResult:
         peers = self._peers()
@@ -196,27 +185,17 @@ class _TrialRun(AsynchronousRun):
 
     is_timed = True  # otherwise a node that waits at the end would be an error
 
-    def __init__(self, algorithm: Algorithm, peers: Mapping[int, Peer], states: Mapping[int, State]) -> None:
-        self._algorithm, self._peers, self._states = algorithm, peers, states
-        self._models = {node: state.x for node, state in states.items()}
-        self._made = dict.fromkeys(states, 0)
-
-    def count_steps(self, node: int) -> int:
-        return self._made[node]
+    def __init__(self, nodes: Mapping[int, Node]) -> None:
+        self._nodes = nodes
 
     def begin_step(self, node: int, now_s: float) -> Step | None:  # noqa: ARG002
-        if self._made[node] == ROUNDS:
-            return None
-        self._peers[node].round = self._made[node]
-        self._states[node].local.begin_round(self._made[node])
-        return _limit_effects(self._algorithm.step(self._states[node], self._peers[node]))
+        return None if self._nodes[node].round == ROUNDS else _limit_effects(self._nodes[node].next_step())
 
     def end_step(self, node: int, loss: Tensor, now_s: float) -> None:  # noqa: ARG002
-        check_step(self._algorithm, self._states, self._models, {node: loss})
-        self._made[node] += 1
+        self._nodes[node].end_step(loss)
 
     def serve(self, node: int) -> Step:
-        return _limit_effects(self._algorithm.serve(self._states[node], self._peers[node]))
+        return _limit_effects(self._nodes[node].serve())
 
     def next_snapshot_s(self) -> float:
         return inf
@@ -281,11 +260,12 @@ def _check_payload(payload: object, name: str) -> None:
         raise TypeError(f"peer.{name} takes a tuple of tensors, such as (x,), and got {found}")
 
 
-def _restore(states: Mapping[int, State], fresh: dict[int, State]) -> dict[int, State]:
-    """Return fresh states with what a checkpoint holds of the old ones, as after a restart."""
-    for node, state in states.items():
-        tree, tensors = pack(state, "state")
-        unpack(tree, {name: tensor.clone() for name, tensor in tensors.items()}, fresh[node])
+def _restore(nodes: Mapping[int, Node], fresh: dict[int, Node]) -> dict[int, Node]:
+    """Return fresh nodes with what a checkpoint holds of the old ones, as after a restart."""
+    for number, node in nodes.items():
+        tree, tensors = pack(node.state, "state")
+        unpack(tree, {name: tensor.clone() for name, tensor in tensors.items()}, fresh[number].state)
+        fresh[number].round = node.round
     return fresh
 
 

@@ -61,16 +61,6 @@ class NodeProgress:
     clock: Any  # the simulator's state of this node
 
 
-@dataclass
-class SegmentProgress:
-    """What a node that comes back in the middle of a segment takes from a neighbor beside the model."""
-
-    steps: int
-    row: int
-    last_step: int  # of the segment
-    end_s: float
-
-
 def read_progress(snapshot: Snapshot, device: torch.device | None = None) -> NodeProgress:
     """Read a node's progress from its snapshot, with tensors on the model's `device` (by default the CPU).
 

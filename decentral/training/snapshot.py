@@ -1,11 +1,9 @@
 """Snapshots of one node: everything that a checkpoint holds of the node."""
 
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from safetensors.torch import load, save
 from torch import Tensor, nn
 
 from decentral.errors import ConfigError
@@ -77,20 +75,7 @@ class Snapshot:
         if progress is not None:  # nor has it this node's earlier models, or its links in virtual time
             module, name, fields = progress[kind]
             progress = {kind: [module, name, fields | {"kept": pack({}, "course")[0], "clock": None}]}
-        # Sums of gradients are of this node's own samples.
-        tensors = {name: tensor for name, tensor in self.tensors.items() if not name.startswith("batches.sums.")}
-        return replace(self, tree=tree, tensors=tensors, progress=progress)
-
-    def to_bytes(self) -> bytes:
-        """Return everything, for another process."""
-        tensors = unshare_memory({name: tensor.cpu() for name, tensor in self.tensors.items()})
-        return save(tensors, {"document": json.dumps(self.to_document())})
-
-    @classmethod
-    def from_bytes(cls, content: bytes) -> "Snapshot":
-        """Read what `to_bytes` returned."""
-        header = json.loads(content[8 : 8 + int.from_bytes(content[:8], "little")])
-        return cls.from_document(json.loads(header["__metadata__"]["document"]), load(content))
+        return replace(self, tree=tree, tensors=_leave_out_sums(self.tensors), progress=progress)
 
     @classmethod
     def from_document(cls, document: Mapping[str, Any], tensors: Mapping[str, Tensor]) -> "Snapshot":
@@ -122,12 +107,8 @@ def capture(
     tree, tensors = pack(state, "state")
     progress_tree, progress_tensors = pack(progress, "course", state.x.device)
     tensors |= progress_tensors
-    if objective.sparsity is not None:
-        tensors |= {f"sparsity.{name}": tensor for name, tensor in objective.sparsity.state.items()}
-    tensors |= {f"module.{name}": tensor.detach().contiguous() for name, tensor in _untrained(objective.module).items()}
+    tensors |= _list_objective_tensors(objective)
     tensors |= {f"statistics.{name}": tensor for name, tensor in objective.estimate_statistics(state.x, round).items()}
-    if objective.adaptive_batches is not None:
-        tensors |= {f"batches.{name}": tensor for name, tensor in objective.adaptive_batches.state_dict().items()}
     taken, names = objective.batches.taken, _find_stored_names(objective.module)
     return Snapshot(round, seconds, bytes_sent, taken, objective.layout, tree, tensors, progress_tree, names)
 
@@ -140,30 +121,53 @@ def restore(snapshot: Snapshot, state: State, objective: Objective) -> None:
     """
     if tuple(snapshot.layout) != tuple(objective.layout):
         raise ConfigError("the checkpoint is of another model: its parameters have other names or shapes")
+    _restore_objective(objective, snapshot.tensors, snapshot.batches_taken)
+    unpack(snapshot.tree, snapshot.tensors, state)
+
+
+@dataclass(frozen=True)
+class SharedObjective:
+    """What a node that comes back takes from its neighbor's objective."""
+
+    objective: Objective
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "tensors": _leave_out_sums(_list_objective_tensors(self.objective)),
+            "taken": self.objective.batches.taken,
+        }
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        _restore_objective(self.objective, state_dict["tensors"], state_dict["taken"])
+
+
+def _list_objective_tensors(objective: Objective) -> dict[str, Tensor]:
+    tensors = {f"module.{name}": tensor.detach().contiguous() for name, tensor in _untrained(objective.module).items()}
+    if objective.sparsity is not None:
+        tensors |= {f"sparsity.{name}": tensor for name, tensor in objective.sparsity.state.items()}
+    if objective.adaptive_batches is not None:
+        tensors |= {f"batches.{name}": tensor for name, tensor in objective.adaptive_batches.state_dict().items()}
+    return tensors
+
+
+def _leave_out_sums(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Leave out the sums of gradients of adaptive batches, which are of one node's own samples."""
+    return {name: tensor for name, tensor in tensors.items() if not name.startswith("batches.sums.")}
+
+
+def _restore_objective(objective: Objective, tensors: Mapping[str, Tensor], batches_taken: int) -> None:
     own = _untrained(objective.module)
-    saved = {name.removeprefix("module."): t for name, t in snapshot.tensors.items() if name.startswith("module.")}
+    saved = {name.removeprefix("module."): t for name, t in tensors.items() if name.startswith("module.")}
     if {name: (t.shape, t.dtype) for name, t in own.items()} != {name: (t.shape, t.dtype) for name, t in saved.items()}:
         raise ConfigError("the checkpoint is of another model: its buffers have other names, shapes or types")
-    unpack(snapshot.tree, snapshot.tensors, state)
     for name, tensor in objective.sparsity.state.items() if objective.sparsity else ():
-        tensor.copy_(snapshot.tensors[f"sparsity.{name}"])
+        tensor.copy_(tensors[f"sparsity.{name}"])
     for name, tensor in own.items():
         tensor.detach().copy_(saved[name])
-    objective.batches.taken = snapshot.batches_taken
+    objective.batches.taken = batches_taken
     if objective.adaptive_batches is not None:
-        sizes = {key.removeprefix("batches."): t for key, t in snapshot.tensors.items() if key.startswith("batches.")}
+        sizes = {key.removeprefix("batches."): t for key, t in tensors.items() if key.startswith("batches.")}
         objective.adaptive_batches.load_state_dict(sizes)
-
-
-def unshare_memory(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Clone tensors that share memory with an earlier one, because safetensors refuses to save shared memory."""
-    seen: set[int] = set()
-    unshared = {}
-    for name, tensor in tensors.items():
-        address = tensor.untyped_storage().data_ptr()
-        unshared[name] = tensor.clone() if address in seen else tensor
-        seen.add(address)
-    return unshared
 
 
 def _find_stored_names(module: nn.Module) -> dict[str, str] | None:

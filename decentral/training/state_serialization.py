@@ -80,6 +80,17 @@ def pack(value: object, name: str, device: torch.device | None = None) -> tuple[
     return packer.pack(value, name), packer.tensors
 
 
+def unshare_memory(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Clone tensors that share memory with an earlier one, because safetensors refuses to save shared memory."""
+    seen: set[int] = set()
+    unshared = {}
+    for name, tensor in tensors.items():
+        address = tensor.untyped_storage().data_ptr()
+        unshared[name] = tensor.clone() if address in seen else tensor
+        seen.add(address)
+    return unshared
+
+
 def _model_device(value: object) -> torch.device:
     """Return the device of a State's model, on which its algorithm computes."""
     x = getattr(value, "x", None)

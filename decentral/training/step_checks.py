@@ -1,6 +1,6 @@
 """Checks that every training loop makes after a step, for mistakes in a method that would otherwise go unnoticed."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 
 from torch import Tensor
 
@@ -9,22 +9,19 @@ from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Peer
 
 
-def check_step(
-    algorithm: Algorithm, states: Mapping[int, State], models: Mapping[int, Tensor], losses: Mapping[int, Tensor]
-) -> None:
+def check_step(algorithm: Algorithm, state: State, x: Tensor, loss: Tensor) -> None:
     """Raise ConfigError if a step replaced `state.x`, to which drivers and optimizers refer, or returned no loss."""
-    for node, loss in losses.items():
-        if states[node].x is not models[node]:
-            raise ConfigError(
-                f"{type(algorithm).__name__} gives state.x a new tensor, which is neither evaluated nor saved; change "
-                "state.x in place, as state.x.copy_(...) or state.x -= ..."
-            )
-        if not isinstance(loss, Tensor) or loss.numel() != 1:
-            found = f"a tensor of shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else _describe_value(loss)
-            raise ConfigError(
-                f"{type(algorithm).__name__}.step returned {found}; it must return the minibatch loss, one number, as "
-                "`peer.gradient` returns it"
-            )
+    if state.x is not x:
+        raise ConfigError(
+            f"{type(algorithm).__name__} gives state.x a new tensor, which is neither evaluated nor saved; change "
+            "state.x in place, as state.x.copy_(...) or state.x -= ..."
+        )
+    if not isinstance(loss, Tensor) or loss.numel() != 1:
+        found = f"a tensor of shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else _describe_value(loss)
+        raise ConfigError(
+            f"{type(algorithm).__name__}.step returned {found}; it must return the minibatch loss, one number, as "
+            "`peer.gradient` returns it"
+        )
 
 
 def _describe_value(value: object) -> str:

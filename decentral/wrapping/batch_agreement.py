@@ -2,6 +2,7 @@
 
 from time import monotonic
 
+from decentral.drivers.driver import FinishedStep, advance_step
 from decentral.errors import ConfigError
 from decentral.topology.mixing import Row
 from decentral.training.batch_agreement import agree, find_obstacle
@@ -27,6 +28,11 @@ def agree_between_steps(wrapped: WrappedModel, size: int) -> int:
     step = agree(algorithm, row, wrapped.world.size, size, wrapped.model.x.device)
     began = monotonic()
     with rounds.wait_since(began):
-        largest = int(driver.advance({node: step}, rounds.round)[node])
+        driver.begin_round(rounds.round)
+        answer = None
+        while not isinstance(effect := advance_step(step, answer), FinishedStep):
+            answer = driver.answer(effect)
+        largest = int(effect.loss)
+        driver.end_round()
     rounds.waited_s += monotonic() - began
     return largest

@@ -49,6 +49,7 @@ class PlainRounds(RoundProgress):
         number: int,
     ) -> None:
         super().__init__()
+        self.round, self.origin, self.waited_s, self.waits_since = 0, 0, 0.0, None
         self.state = PlainState(x=model.x, local=local.bind(model.x, model.layout))
         self._model, self._local, self._counts = model, local, counts
         self._bytes_sent, (self._node,) = driver.bytes_sent, driver.hosted_nodes

@@ -16,6 +16,7 @@ from decentral.launch.node_group import build_sum_over_ranks
 from decentral.launch.step_counts import StepCounts
 from decentral.launch.world import World
 from decentral.nn.weight_matching import WeightMatching
+from decentral.runtime.node import Node
 from decentral.runtime.planning import MethodKeys, NodePlan, plan_node
 from decentral.training.consensus_step import ConsensusSteps
 from decentral.training.method_loading import (
@@ -129,7 +130,8 @@ class GossipPlan(Plan):
         first_gradient = FirstGradientCheck(world, context.number, neighbors)
         flat, local, counts = self._flat, self._local, context.counts
         with prefix_errors_with_key():
-            return RoundRunner(self._method, context.driver, peer, flat, local, first_gradient, counts, explain_loss)
+            node = Node(self._method, flat.x, peer, context.driver)
+        return RoundRunner(node, flat, local, first_gradient, counts, explain_loss)
 
 
 class Planner:

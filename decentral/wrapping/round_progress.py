@@ -1,22 +1,17 @@
 """What all kinds of rounds in a user's loop have in common: their number, waits, suspension and end."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import fields
 from typing import Any
 
 from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import State
+from decentral.runtime.method_state import load_fields, save_fields
 from decentral.wrapping.step_log import StepLog
 from decentral.wrapping.user_optimizer import Closure
-
-
-def get_own_fields(state: State) -> dict[str, Any]:
-    """Return the fields of a State other than the model and the local optimizer, which are the user's."""
-    return {field.name: getattr(state, field.name) for field in fields(state) if field.name not in ("x", "local")}
 
 
 class RoundObserver:
@@ -51,17 +46,17 @@ class RoundProgress(ABC):
     """
 
     state: State
+    round: int
+    origin: int
+    waited_s: float
     waits_since: float | None
     replaces_optimizer = False  # whether the algorithm takes the local step itself
     needs_one_start = False  # whether all nodes must start from the same model
     needs_equal_models = False  # see `Algorithm`
 
     def __init__(self) -> None:
-        self.round, self.is_suspended = 0, False
-        self.origin = self.step_count = 0
+        self.step_count, self.is_suspended = 0, False
         self.observer, self._is_committed = RoundObserver(), False
-        self.waits_since = None
-        self.waited_s = 0.0
         self.log: StepLog | None = None
         self._end_reason: str | None = None  # why no further round can begin
 
@@ -151,6 +146,16 @@ class RoundProgress(ABC):
     @abstractmethod
     def averaging_weight(self) -> tuple[Tensor, float | None]:
         """Return the node's summand of the averaged model `(d,)` and its weight; None if all nodes weigh the same."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """See `Node.state_dict`."""
+        return {"round": self.round, "origin": self.origin, **save_fields(self.state)}
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> set[str]:
+        """See `Node.load_state_dict`."""
+        names = load_fields(self.state, saved)
+        self.round, self.origin = int(saved["round"]), saved.get("origin", 0)
+        return names
 
     def end(self, why: str) -> None:
         """Refuse all further rounds, for the reason `why`."""

@@ -21,16 +21,15 @@ from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.launch.world import World
-from decentral.training.state_serialization import pack, unpack
+from decentral.runtime.method_state import get_own_fields, pack_fields
 from decentral.wrapping.flat_model import FlatModel
 from decentral.wrapping.method_description import find_difference
 from decentral.wrapping.new_start import NewStart
 from decentral.wrapping.plans import Plan
-from decentral.wrapping.round_progress import RoundProgress, get_own_fields
+from decentral.wrapping.round_progress import RoundProgress
 
 VERSION = 2
 _KEYS = {"version", "node", "nodes", "method", "round", "algorithm"}
-_ROOT = "state"
 
 
 def is_saved_state(value: object) -> bool:
@@ -60,18 +59,14 @@ class StateSaver:
                 field that cannot be stored.
         """
         self._end_begun_round("saved")
-        tree, tensors = pack(get_own_fields(self.rounds.state), _ROOT, self.model.x.device)
         return {
             "version": VERSION,
             "node": self.world.rank,
             "nodes": self.world.size,
             "method": self.plan.description,
             "layout": self._compute_layout_checksum(),
-            "round": self.rounds.round,
-            "origin": self.rounds.origin,
             "weights": None if self.new_start is None else self.new_start.loads.list_checksums(),
-            "algorithm": {name.removeprefix(f"{_ROOT}."): tensor.clone() for name, tensor in tensors.items()},
-            "tree": tree,
+            **self.rounds.state_dict(),
             **({"unrounded": self.model.x.clone()} if self.model.is_rounded else {}),
         }
 
@@ -83,24 +78,15 @@ class StateSaver:
         """
         self._end_begun_round("loaded")
         self._check(saved)
-        device, current = self.model.x.device, get_own_fields(self.rounds.state)
+        current = get_own_fields(self.rounds.state)
         if saved["version"] == 1:
-            tree, tensors = pack(dict(saved["algorithm"]), _ROOT)
-            tensors = {name: self._widen(tensor, current.get(name.split(".")[1])) for name, tensor in tensors.items()}
-        else:
-            tree, tensors = saved["tree"], {f"{_ROOT}.{name}": tensor for name, tensor in saved["algorithm"].items()}
-        loaded = unpack(tree, {name: tensor.clone() for name, tensor in tensors.items()}, current, device)
-        if unknown := sorted(loaded.keys() - current.keys()):
-            raise ConfigError(
-                f"found a checkpoint with the algorithm's state {unknown}; required: some of {sorted(current)}; load "
-                "it with the code that saved it"
-            )
-        for name, value in loaded.items():
-            setattr(self.rounds.state, name, value)
-        self.rounds.round, self.rounds.origin = int(saved["round"]), saved.get("origin", 0)
+            packed = pack_fields(dict(saved["algorithm"]), self.rounds.state)
+            tensors = {name: self._widen(t, current.get(name.split(".")[0])) for name, t in packed["algorithm"].items()}
+            saved = {**saved, **packed, "algorithm": tensors}
+        loaded = self.rounds.load_state_dict(saved)
         self.model.load_unrounded(saved.get("unrounded"))
         if self.new_start is not None:
-            self.new_start.see_state(saved.get("weights"), set(loaded) if len(loaded) < len(current) else None)
+            self.new_start.see_state(saved.get("weights"), loaded if len(loaded) < len(current) else None)
 
     def _widen(self, tensor: Tensor, field: object) -> Tensor:
         """Convert a tensor of version 1, when algorithms worked in the dtype of the parameters, to that of today."""

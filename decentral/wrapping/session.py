@@ -10,14 +10,13 @@ from numbers import Integral
 from weakref import finalize, ref
 
 import networkx as nx
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
 from decentral.drivers.rank import RankDriver
 from decentral.errors import ConfigError, Notice
 from decentral.fused import warm_up
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.peer import LossAndGradient
 from decentral.launch.step_counts import StepCounts
 from decentral.launch.world import World
 from decentral.nn.weight_matching import WeightMatching
@@ -96,7 +95,7 @@ class Session:
         if flat.x.is_cpu:
             warm_up(flat.x.dtype)
         driver = plan.node_plan.connect(
-            world, _fail_on_gradient, flat.x, flat.layout, experiment_digest=run, run_index=epoch, sent_dtype=flat.dtype
+            world, flat.x, flat.layout, experiment_digest=run, run_index=epoch, sent_dtype=flat.dtype
         )
         try:
             if synchronize and self.world.size > 1 and not world.returns:
@@ -215,10 +214,6 @@ class Session:
 
 def _print_notice(line: str) -> None:
     sys.stderr.write(f"decentral: {line}\n")
-
-
-def _fail_on_gradient(at: Tensor) -> LossAndGradient:
-    raise AssertionError(f"the driver was asked for a gradient at {tuple(at.shape)}; the user's loop must answer it")
 
 
 def _digest(*parts: object) -> int:

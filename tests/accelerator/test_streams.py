@@ -15,6 +15,7 @@ from tests.accelerator.streams import WatchedGPU, build_backend, on_watched_gpu,
 from tests.contract.problems import LAYOUTS, Quadratics
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import play
+from tests.contract.stepped_rank import build_rank
 from tests.contract.test_algorithms import ALL, CASES, ROUNDS, Case, built, common_start, few
 from tests.drivers.test_driver import no_gradient
 
@@ -37,7 +38,7 @@ def run_watched(name: str, case: Case) -> list[WatchedGPU]:
         placed = replace(world, backend=build_backend(world.device))
         with on_watched_gpu(world.rank) as gpu:
             gradient = watch_gradient(problem.gradient(world.rank, torch.float32))
-            driver = placed.build_driver(topology, gradient, run=7, epoch=1)
+            driver = build_rank(placed, topology, gradient, run=7, epoch=1)
             try:
                 play(algorithm, driver, topology, starts, ROUNDS, LAYOUTS["many blocks"])
                 driver.synchronize()
@@ -70,7 +71,7 @@ def test_gathers_go_over_nccl_without_races() -> None:
 
     def work(world: World) -> tuple[frozenset[str], list[float], WatchedGPU]:
         with on_watched_gpu(world.rank) as gpu:
-            driver = replace(world, backend=build_backend(world.device)).build_driver(None, no_gradient, run=7, epoch=1)
+            driver = build_rank(replace(world, backend=build_backend(world.device)), None, no_gradient, run=7, epoch=1)
             total = torch.zeros(3)
             for round in range(4):
                 driver.begin_round(round)

@@ -20,6 +20,7 @@ from decentral.topology.topology import Topology
 from tests.contract.oracle import Matrix
 from tests.contract.problems import Quadratics
 from tests.contract.runs import Run, play, sgd, simulate
+from tests.contract.stepped_rank import build_rank
 
 ROUNDS = 9
 
@@ -146,7 +147,7 @@ def on_a_rank(
     """The same rounds of the node of one rank, over its links, which end when it has done its part."""
     problem = Quadratics.draw(topology.nodes, noisy_rounds=ROUNDS)
     largest = 64 + 13 * 8 + 8
-    driver = world.build_driver(topology, problem.gradient(world.rank, dtype), run=7, epoch=epoch, largest=largest)
+    driver = build_rank(world, topology, problem.gradient(world.rank, dtype), run=7, epoch=epoch, largest=largest)
     try:
         return play(algorithm, driver, topology, starts(topology, dtype), ROUNDS)
     finally:

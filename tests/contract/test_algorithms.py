@@ -38,6 +38,7 @@ from tests.contract.oracle_central import coded
 from tests.contract.problems import DIMENSION, LAYOUTS, Quadratics, alone, dense, graph, pushing, spanning
 from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.runs import Recorder, Run, kept, peer_at, play, same, sgd, simulate
+from tests.contract.stepped_rank import build_rank
 from tests.topology.topologies import named
 
 Bytes = Callable[[int, int, int, int], int]
@@ -785,7 +786,7 @@ def run_one(world: World, case: Case, algorithm: Algorithm, dtype: torch.dtype, 
     problem = Quadratics.draw(topology.nodes, noisy_rounds=ROUNDS)
     starts = torch.from_numpy(common_start(problem)).to(dtype)
     largest = dry(algorithm, topology, world.rank, ROUNDS, dtype).max_frame_bytes
-    driver = world.build_driver(topology, problem.gradient(world.rank, dtype), run=7, epoch=epoch, largest=largest)
+    driver = build_rank(world, topology, problem.gradient(world.rank, dtype), run=7, epoch=epoch, largest=largest)
     try:
         return play(algorithm, driver, topology, starts, ROUNDS, layout)
     finally:

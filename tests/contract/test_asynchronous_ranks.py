@@ -20,6 +20,7 @@ from tests.contract.oracle import Matrix
 from tests.contract.problems import DIMENSION, LAYOUTS, flat, graph, pushing
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import peer_at
+from tests.contract.stepped_rank import build_rank
 from tests.contract.test_asynchronous import CONSERVING, method
 
 pytestmark = pytest.mark.timeout(60)
@@ -49,7 +50,7 @@ def gossiped(which: str, starts: Matrix, rounds: int, wire: str) -> list[tuple[T
             made[world.rank] += 1
             return still(at)
 
-        driver = world.build_driver(topology, gradient, run=1, epoch=0, waits=False)
+        driver = build_rank(world, topology, gradient, run=1, epoch=0, waits=False)
         algorithm = method(name, **CASES[which])
         peers = [peer_at(topology, node, LAYOUTS["one block"]) for node in range(NODES)]
         states = [algorithm.init(torch.from_numpy(np.array(starts[peer.node])), peer) for peer in peers]

@@ -23,6 +23,7 @@ from tests.contract.oracle_compressed import largest
 from tests.contract.problems import DIMENSION, LAYOUTS, Quadratics, alone, dense, graph
 from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.runs import Run, play, same, sgd, simulate
+from tests.contract.stepped_rank import build_rank
 
 pytestmark = pytest.mark.timeout(90)
 
@@ -132,7 +133,7 @@ def test_both_ends_of_an_edge_have_the_same_copies(on: str, order: Any, wire: st
     method = Choco(local=sgd(0.02), compression=TOP_3 | {"values": "int8"}, consensus_step=0.2, order=order)
 
     def work(world: Any) -> Run:
-        driver = world.build_driver(topology, problem.gradient(world.rank, torch.float32), run=7, epoch=1)
+        driver = build_rank(world, topology, problem.gradient(world.rank, torch.float32), run=7, epoch=1)
         try:
             return play(method, driver, topology, starts, 20)
         finally:

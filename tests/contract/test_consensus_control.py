@@ -31,6 +31,7 @@ from tests.contract.oracle import Matrix
 from tests.contract.problems import DIMENSION, LAYOUTS, Quadratics, dense, graph, shipped
 from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.runs import Run, peer_at, play, same, sgd, simulate
+from tests.contract.stepped_rank import build_rank
 from tests.contract.test_algorithms import common_start
 
 ROUNDS = 30
@@ -248,7 +249,7 @@ def test_where_the_most_steps_do_not_suffice_it_says_so() -> None:
 
 def controlled_run(world: World, algorithm: Algorithm, topology: Topology, dtype: torch.dtype) -> Run:
     problem = Quadratics.draw(topology.nodes, noisy_rounds=9)
-    driver = world.build_driver(topology, problem.gradient(world.rank, dtype), run=7, epoch=1, largest=0)
+    driver = build_rank(world, topology, problem.gradient(world.rank, dtype), run=7, epoch=1, largest=0)
     try:
         return play(algorithm, driver, topology, torch.from_numpy(common_start(problem)).to(dtype), 9)
     finally:

@@ -36,6 +36,7 @@ from decentral.training.state_serialization import pack, unpack
 from tests.contract.problems import DIMENSION
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import same
+from tests.contract.stepped_rank import build_rank
 from tests.contract.survivors import Left, begun, gradient, played_in_turn, played_on, settle_all, static, surviving
 from tests.drivers.test_rank import surviving as surviving_rank
 from tests.transport.test_surviving_messages import die
@@ -360,7 +361,7 @@ def test_real_links_that_break_are_survived(wire: str, at: int) -> None:
     def rank(world: World) -> Any:
         peers, states = begun(algorithm, topology)
         peer, state = peers[world.rank], states[world.rank]
-        driver = surviving_rank(world).build_driver(topology, gradient(world.rank, made), run=7, epoch=1)
+        driver = build_rank(surviving_rank(world), topology, gradient(world.rank, made), run=7, epoch=1)
         try:
             for peer.round in range(rounds):
                 step = algorithm.step(state, peer)

@@ -27,6 +27,7 @@ from tests.contract.oracle import Matrix
 from tests.contract.problems import DIMENSION, Quadratics, graph, shipped
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import play, sgd, simulate
+from tests.contract.stepped_rank import build_rank
 from tests.contract.test_asynchronous import orders, uneven
 
 LR, DECAY = 0.03, 0.1
@@ -413,7 +414,7 @@ def test_its_letters_go_over_real_links(wire: str) -> None:
     algorithm = method("async-sgd")
 
     def work(world: World) -> Tensor:
-        driver = world.build_driver(star(1), problem.gradient(world.rank), run=7, epoch=0)
+        driver = build_rank(world, star(1), problem.gradient(world.rank), run=7, epoch=0)
         run = play(algorithm, driver, star(1), starts, rounds)
         return run.states[world.rank].x
 

@@ -13,6 +13,7 @@ from tests.contract.free_runs import Steps
 from tests.contract.problems import LAYOUTS, Quadratics
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import peer_at
+from tests.contract.stepped_rank import build_rank
 from tests.contract.test_hub import EVERYONE, common_start, delays, method, star
 
 pytestmark = pytest.mark.timeout(60)
@@ -34,7 +35,7 @@ def served(which: str, wire: str, **until: Any) -> Steps:
             sleep(0.02 if world.rank == SLOW else 0.002)
             return answer(at)
 
-        driver = world.build_driver(topology, gradient, run=1, epoch=0, waits=False)
+        driver = build_rank(world, topology, gradient, run=1, epoch=0, waits=False)
         algorithm = method(which.split()[0], **options)
         peers = [peer_at(topology, node, LAYOUTS["one block"]) for node in range(NODES)]
         states = [algorithm.init(starts[peer.node].clone(), peer) for peer in peers]

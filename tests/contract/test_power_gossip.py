@@ -21,6 +21,7 @@ from tests.contract.oracle import Matrix
 from tests.contract.problems import LAYOUTS, Quadratics, flat, graph
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import Run, play, same, sgd, simulate
+from tests.contract.stepped_rank import build_rank
 
 ROWS, COLUMNS = 7, 5
 MATRIX: Layout = (Block("matrix", (ROWS, COLUMNS), 0),)
@@ -125,7 +126,7 @@ def test_real_ranks_on_a_changing_graph_give_the_same_bits_and_both_ends_hold_th
     layout = LAYOUTS["many blocks"]
 
     def work(world: Any) -> Run:
-        driver = world.build_driver(topology, problem.gradient(world.rank, torch.float32), run=7, epoch=1)
+        driver = build_rank(world, topology, problem.gradient(world.rank, torch.float32), run=7, epoch=1)
         try:
             return play(method, driver, topology, starts, 12, layout)
         finally:

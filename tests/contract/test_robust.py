@@ -24,6 +24,7 @@ from tests.contract import oracle, oracle_robust
 from tests.contract.problems import Quadratics, dense, flat, graph, shipped
 from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.runs import Run, play, same, sgd, simulate
+from tests.contract.stepped_rank import build_rank
 from tests.contract.test_algorithms import dry
 
 NAMES = ("nearest-neighbors", "clipping", "trimmed-mean", "geometric-median", "krum", "multi-krum", "median")
@@ -191,7 +192,7 @@ def test_ranks_give_the_same_bits(wire: str) -> None:
     def work(world: World) -> list[Run]:
         runs = []
         for epoch, algorithm in enumerate(algorithms):
-            driver = world.build_driver(on, problem.gradient(world.rank, torch.float32), 7, epoch, 128)
+            driver = build_rank(world, on, problem.gradient(world.rank, torch.float32), 7, epoch, 128)
             try:
                 runs.append(play(algorithm, driver, on, starts, ROUNDS))
             finally:

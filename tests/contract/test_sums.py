@@ -26,6 +26,7 @@ from tests.contract.oracle_sums import relay
 from tests.contract.problems import DIMENSION, LAYOUTS, Quadratics, flat, graph, shipped
 from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.runs import Recorder, Run, play, same, sgd, simulate
+from tests.contract.stepped_rank import build_rank
 from tests.contract.test_algorithms import common_start
 
 every_form = pytest.mark.parametrize("form", get_args(Form))
@@ -256,7 +257,7 @@ def test_two_trees_on_real_ranks_give_the_bits_of_lockstep(wire: str) -> None:
 
     def work(world: World) -> Run:
         gradient = problem.gradient(world.rank, torch.float32)
-        driver = world.build_driver(topology, gradient, run=7, epoch=1, largest=64 + 7 * 4 + 4 + 8)
+        driver = build_rank(world, topology, gradient, run=7, epoch=1, largest=64 + 7 * 4 + 4 + 8)
         try:
             return play(algorithm, driver, topology, start, rounds)
         finally:

@@ -28,6 +28,7 @@ from tests.contract.oracle import Matrix
 from tests.contract.problems import DIMENSION, LAYOUTS, Quadratics, alone, graph
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import Run, play, same, sgd, simulate
+from tests.contract.stepped_rank import build_rank
 
 LR = 0.05
 SEED = 0  # of `play`'s peers
@@ -417,7 +418,7 @@ def test_a_damaged_token_is_refused() -> None:
 def on_a_rank(world: World, algorithm: TokenMethod, on: str, rounds: int, epoch: int = 1) -> Run:
     """The same rounds of the node of one rank, over its links."""
     topology, problem = graph(on), Quadratics.draw(graph(on).nodes, noisy_rounds=9)
-    driver = world.build_driver(topology, problem.gradient(world.rank), run=7, epoch=epoch)
+    driver = build_rank(world, topology, problem.gradient(world.rank), run=7, epoch=epoch)
     try:
         return play(algorithm, driver, topology, torch.from_numpy(start(problem)), rounds)
     finally:

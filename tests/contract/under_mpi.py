@@ -26,6 +26,7 @@ from tests.contract import test_tokens
 from tests.contract.directed import COLUMN, DOUBLY, Addressed, Push, directed, in_lockstep, on_a_rank, plain
 from tests.contract.problems import LAYOUTS, shipped
 from tests.contract.runs import Run, same
+from tests.contract.stepped_rank import build_rank
 from tests.contract.test_algorithms import CASES, LAST_LAYOUT, OPTIMIZERS, Case, built, few, run_one, simulate_few
 from tests.drivers.test_asynchronous import answered, summed
 from tests.drivers.test_rank import gradient
@@ -68,7 +69,8 @@ def is_whole(
     world: World, freely: Callable[[RankDriver, int, int], tuple[float, ...]], epoch: int, pushed: int
 ) -> bool:
     """Whether nothing was lost in a free run of all ranks: of what they sum up, or of what they ask each other."""
-    driver = world.build_driver(
+    driver = build_rank(
+        world,
         Topology.static("ring", nx.cycle_graph(NODES), "metropolis"),
         gradient,
         run=7,

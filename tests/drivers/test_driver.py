@@ -30,7 +30,7 @@ def lockstep() -> Driver:
 
 
 def rank() -> Driver:
-    return RankDriver(RunInfo(1, 0, 0, 1, timeout_s=1.0), Links(), no_gradient, GlooGroup(lambda: None, 1))
+    return RankDriver(RunInfo(1, 0, 0, 1, timeout_s=1.0), Links(), GlooGroup(lambda: None, 1))
 
 
 DRIVERS = [lockstep, rank]

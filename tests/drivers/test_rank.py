@@ -20,6 +20,7 @@ from decentral.launch.world import World
 from decentral.topology.topology import Topology
 from decentral.transport.frames import RunInfo
 from tests.contract.ranks import WIRES, on_ranks
+from tests.contract.stepped_rank import SteppedRank, build_rank
 from tests.transport.messages import both_ways
 
 pytestmark = pytest.mark.timeout(90)
@@ -50,7 +51,7 @@ def surviving(world: World) -> World:
 
 def rank_driver(world: World, graph: nx.Graph, timeout_s: float = PATIENCE_S) -> RankDriver:
     topology = Topology.static("test", graph, "metropolis")
-    return patient(world, timeout_s).build_driver(topology, gradient, run=1, epoch=0)
+    return build_rank(patient(world, timeout_s), topology, gradient, run=1, epoch=0)
 
 
 def advance(driver: Driver, step: Coroutine[Any, Any, Tensor], round: int = 0) -> Tensor:
@@ -291,7 +292,7 @@ def test_a_frame_of_the_right_length_and_the_wrong_stamp_is_refused(difference: 
         other, round, payload = 1 - world.rank, settings.pop("round"), settings.pop("payload")
         wires = world.build_connector(epoch=0).connect([other])
         run = RunInfo(settings["run"], settings["epoch"], world.rank, 2, PATIENCE_S)
-        driver = RankDriver(run, wires, gradient, world.build_world_group(0))
+        driver = SteppedRank(RankDriver(run, wires, world.build_world_group(0)), gradient)
         return lost(lambda: exchange(driver, payload, (other,), round))
 
     said = on_ranks(2, work)[0]
@@ -339,7 +340,7 @@ def test_a_mixed_vector_stays_the_same_tensor_and_moves_where_neighbors_read_it(
         return LOSS
 
     def work(world: World) -> tuple[Tensor, int]:
-        wired = patient(world, PATIENCE_S).build_driver(topology, gradient, run=1, epoch=0)
+        wired = build_rank(patient(world, PATIENCE_S), topology, gradient, run=1, epoch=0)
         x, addresses = starts[world.rank].clone(), set()
         for round in range(rounds):
             if round % 4 == world.rank:

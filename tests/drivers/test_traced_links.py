@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 from decentral.drivers.driver import Driver
-from decentral.drivers.traced_links import TracedDriver
 from decentral.errors import LostNeighborError
 from decentral.interface.peer import (
     AllReduce,
@@ -28,6 +27,7 @@ from decentral.launch.world import World
 from decentral.timeline import Span, Timeline
 from decentral.topology.topology import Topology
 from tests.contract.ranks import WIRES, on_ranks
+from tests.contract.stepped_rank import build_rank, trace_rank
 from tests.transport.messages import both_ways
 
 pytestmark = pytest.mark.timeout(90)
@@ -72,10 +72,10 @@ def play(driver: Driver, node: int) -> list[Any]:
 def test_what_is_heard_is_the_same_and_each_message_is_noted_once(wire: str) -> None:
     def work(world: World) -> tuple[Any, Any, list[Span], int]:
         timeline = Timeline(world.rank)
-        plain = world.build_driver(PATH, gradient, run=1, epoch=0)
+        plain = build_rank(world, PATH, gradient, run=1, epoch=0)
         heard = play(plain, world.rank)
-        inner = world.build_driver(PATH, gradient, run=1, epoch=1, timeline=timeline)
-        traced = TracedDriver(inner, timeline)
+        inner = build_rank(world, PATH, gradient, run=1, epoch=1, timeline=timeline)
+        traced = trace_rank(inner, timeline)
         again = play(traced, world.rank)
         assert plain.bytes_sent == traced.bytes_sent
         return heard, again, list(timeline.spans()), traced.bytes_sent[world.rank]
@@ -112,7 +112,7 @@ def test_a_letter_s_send_finds_its_wait(wire: str) -> None:
 
     def work(world: World) -> tuple[list[Span], int]:
         timeline = Timeline(world.rank)
-        driver = TracedDriver(world.build_driver(PATH, gradient, run=1, epoch=0, timeline=timeline), timeline)
+        driver = trace_rank(build_rank(world, PATH, gradient, run=1, epoch=0, timeline=timeline), timeline)
         for round in range(ROUNDS):
             driver.advance({world.rank: step(world.rank)}, round)
         driver.close()
@@ -135,7 +135,7 @@ def round_bytes(numbers: int) -> int:
 def test_posted_exchanges_last_until_they_are_collected() -> None:
     def work(world: World) -> list[Span]:
         timeline = Timeline(world.rank)
-        driver = TracedDriver(world.build_driver(PATH, gradient, run=1, epoch=0, timeline=timeline), timeline)
+        driver = trace_rank(build_rank(world, PATH, gradient, run=1, epoch=0, timeline=timeline), timeline)
         play(driver, world.rank)
         return list(timeline.spans())
 
@@ -152,7 +152,7 @@ def test_posted_exchanges_last_until_they_are_collected() -> None:
 def test_a_round_that_fails_is_noted_with_the_wait_that_failed() -> None:
     def work(world: World) -> list[str]:
         timeline = Timeline(world.rank)
-        driver = TracedDriver(world.build_driver(PATH, gradient, run=1, epoch=0, timeline=timeline), timeline)
+        driver = trace_rank(build_rank(world, PATH, gradient, run=1, epoch=0, timeline=timeline), timeline)
         driver.gather({world.rank: [0.0]})
         if world.rank == 1:
             driver.close()
@@ -179,7 +179,7 @@ def test_a_fault_of_the_step_still_names_the_step() -> None:
 
     def work(world: World) -> str:
         timeline = Timeline(world.rank)
-        driver = TracedDriver(world.build_driver(None, gradient, run=1, epoch=0, timeline=timeline), timeline)
+        driver = trace_rank(build_rank(world, None, gradient, run=1, epoch=0, timeline=timeline), timeline)
         with pytest.raises(TypeError) as caught:
             driver.advance({world.rank: step()}, 0)
         return str(caught.value)
@@ -202,7 +202,7 @@ def test_of_exchanges_in_one_direction_each_message_is_noted_once(wire: str) -> 
 
     def work(world: World) -> list[Span]:
         timeline = Timeline(world.rank)
-        driver = TracedDriver(world.build_driver(PATH, gradient, run=1, epoch=0, timeline=timeline), timeline)
+        driver = trace_rank(build_rank(world, PATH, gradient, run=1, epoch=0, timeline=timeline), timeline)
         for round in range(ROUNDS):
             driver.advance({world.rank: step(world.rank)}, round)
         driver.close()

@@ -16,7 +16,8 @@ from decentral.data.minibatches import Batches
 from decentral.interface.peer import LossAndGradient, Payload, Peer
 from decentral.simulator import Scenario, SurvivingAsynchronousSimulator, SurvivingRoundSimulator
 from decentral.training.asynchronous_loop import train_asynchronously
-from decentral.training.loop import HostedNodes, TrainingSchedule, train
+from decentral.training.hosted_nodes import HostedNodes
+from decentral.training.loop import TrainingSchedule, train
 from decentral.training.objective import Objective
 from decentral.training.segments import SegmentPolicy
 from tests.contract.problems import DIMENSION

@@ -20,6 +20,7 @@ from tests.cli.test_returning_processes import jobs as jobs
 from tests.contract.problems import LAYOUTS, Quadratics
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import Run, play, same, simulate
+from tests.contract.stepped_rank import build_rank
 from tests.contract.test_algorithms import CASES, OPTIMIZERS, built, common_start
 from tests.platforms.stand_ins import ABSENT_IN_CONDA, imitate_conda, imitate_in_children, imitate_macos
 
@@ -53,7 +54,7 @@ def test_gossip_takes_the_link_that_the_system_has(
     start, layout = torch.from_numpy(common_start(problem)), LAYOUTS["many blocks"]
 
     def work(world: World) -> tuple[set[str], Run]:
-        driver = world.build_driver(RING, problem.gradient(world.rank), run=1, epoch=0)
+        driver = build_rank(world, RING, problem.gradient(world.rank), run=1, epoch=0)
         try:
             names = {link.name for link in driver._exchanges.links.values()}
             return names, play(algorithm, driver, RING, start, ROUNDS, layout)

@@ -25,6 +25,7 @@ from decentral.interface.peer import Poll, Push
 from decentral.launch.detection import detect_launcher
 from decentral.launch.world import World
 from decentral.topology.topology import Topology
+from tests.contract.stepped_rank import build_rank
 from tests.drivers.test_rank import gradient
 
 NAP_S = 1e-4
@@ -57,8 +58,8 @@ class Bench:
             return
         transport = self.world.transport.model_copy(update={"name": "mpi" if name in MPI else name})
         world, pushed = replace(self.world, transport=transport), MPI.get(name, 0) * payload.nbytes
-        driver = world.build_driver(
-            pairs(world.size), gradient, run=7, epoch=next(self.numbers), waits=False, pushed=pushed
+        driver = build_rank(
+            world, pairs(world.size), gradient, run=7, epoch=next(self.numbers), waits=False, pushed=pushed
         )
         like, other = (payload,), world.rank ^ 1
         driver.answer(Poll(like))

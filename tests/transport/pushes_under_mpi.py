@@ -20,6 +20,7 @@ from decentral.interface.peer import Arrival, Payload, Poll, Push
 from decentral.launch.detection import detect_launcher
 from decentral.launch.world import World
 from decentral.topology.topology import Topology
+from tests.contract.stepped_rank import build_rank
 from tests.drivers.test_rank import gradient
 
 D, STEPS, PATIENCE_S = 200_000, 60, 60
@@ -83,7 +84,7 @@ def longer(driver: RankDriver, rank: int, nodes: int) -> dict[str, bool]:
 
 def played(world: World, epoch: int, work: Callable[..., dict[str, bool]], pushed: int) -> dict[str, bool]:
     graph = Topology.static("complete", nx.complete_graph(world.size), "metropolis")
-    driver = world.build_driver(graph, gradient, run=7, epoch=epoch, waits=False, pushed=pushed)
+    driver = build_rank(world, graph, gradient, run=7, epoch=epoch, waits=False, pushed=pushed)
     try:
         found = work(driver, world.rank, world.size)
         used = bool(driver._pushes.windows)

@@ -12,6 +12,7 @@ from decentral.transport import shared_memory
 from tests.contract.problems import LAYOUTS, Quadratics
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import Run, play, same, simulate
+from tests.contract.stepped_rank import build_rank
 from tests.contract.test_algorithms import CASES, OPTIMIZERS, built, common_start
 
 pytestmark = pytest.mark.timeout(90)
@@ -32,7 +33,7 @@ def test_a_run_on_two_hosts_takes_shared_memory_within_and_gloo_between(
 
     def work(world: World) -> tuple[dict[int, str], Run]:
         here.name = hosts[world.rank]
-        driver = world.build_driver(RING, problem.gradient(world.rank), run=1, epoch=0, largest=64 + start[0].nbytes)
+        driver = build_rank(world, RING, problem.gradient(world.rank), run=1, epoch=0, largest=64 + start[0].nbytes)
         try:
             names = {neighbor: link.name for neighbor, link in driver._exchanges.links.items()}
             return names, play(algorithm, driver, RING, start, ROUNDS, LAYOUTS["many blocks"])

@@ -11,12 +11,12 @@ from torch import Tensor
 from decentral.drivers.driver import Driver
 from decentral.drivers.dry_run import DryRun, GatherRecord
 from decentral.drivers.lockstep import DeadlockError, LockstepDriver
-from decentral.drivers.traced_links import TracedDriver
 from decentral.errors import LostNeighborError
 from decentral.interface.peer import AllReduce, Gather, LossAndGradient, Payload
 from decentral.launch.world import World
 from decentral.timeline import Timeline
 from tests.contract.ranks import WIRES, on_ranks
+from tests.contract.stepped_rank import build_rank, trace_rank
 
 pytestmark = pytest.mark.timeout(90)
 
@@ -56,7 +56,7 @@ def test_ranks_hear_what_the_oracle_hears(nodes: int, wire: str) -> None:
     assert all(heard == expected[0] for heard in expected)
 
     def work(world: World) -> tuple[list[Any], int]:
-        driver, heard = world.build_driver(None, gradient, run=1, epoch=0), []
+        driver, heard = build_rank(world, None, gradient, run=1, epoch=0), []
         for round in range(ROUNDS):
             driver.advance({world.rank: conversation(world.rank, heard)}, round)
         driver.close()
@@ -84,7 +84,7 @@ def test_a_dry_run_counts_it() -> None:
 def test_it_is_on_the_timeline_between_making_messages_and_reading_them() -> None:
     def work(world: World) -> tuple[list[Any], list[str]]:
         timeline, heard = Timeline(world.rank), list[Any]()
-        driver = TracedDriver(world.build_driver(None, gradient, run=1, epoch=0, timeline=timeline), timeline)
+        driver = trace_rank(build_rank(world, None, gradient, run=1, epoch=0, timeline=timeline), timeline)
         driver.advance({world.rank: conversation(world.rank, heard)}, 0)
         driver.close()
         return heard, [span.category for span in timeline.spans()]
@@ -171,7 +171,7 @@ def lost(driver: Driver, node: int, payload: Payload, round: int) -> str:
 )
 def test_another_message_is_refused(run_of: Callable[[int], int], round_of: Callable[[int], int], told: str) -> None:
     def work(world: World) -> str:
-        driver = world.build_driver(None, gradient, run=run_of(world.rank), epoch=0)
+        driver = build_rank(world, None, gradient, run=run_of(world.rank), epoch=0)
         said = lost(driver, world.rank, (torch.zeros(3),), round_of(world.rank))
         driver.close()
         return said
@@ -183,7 +183,7 @@ def test_a_node_that_does_not_come_ends_it_within_the_timeout() -> None:
     done = Event()
 
     def work(world: World) -> str:
-        driver = world.build_driver(None, gradient, run=1, epoch=0)
+        driver = build_rank(world, None, gradient, run=1, epoch=0)
         driver.gather({world.rank: [0.0]})
         if world.rank == 2:
             done.wait(60)

@@ -21,6 +21,7 @@ from decentral.topology.topology import Topology
 from decentral.transport import nccl
 from decentral.transport.streams import CudaCommStream
 from tests.contract.ranks import on_ranks
+from tests.contract.stepped_rank import build_rank
 from tests.transport.messages import both_ways
 
 GPU = torch.device("cuda:3")
@@ -119,7 +120,7 @@ def test_the_side_waits_for_the_computation_and_the_computation_for_a_mark(monke
         assert world.backend is not None
         placed = replace(world, backend=world.backend._replace(stream=side))
         topology = Topology.static("pair", nx.path_graph(2), "metropolis")
-        driver = placed.build_driver(topology, lambda at: LossAndGradient(at.sum(), at), run=1, epoch=0)
+        driver = build_rank(placed, topology, lambda at: LossAndGradient(at.sum(), at), run=1, epoch=0)
         log.clear()
 
         async def step() -> Tensor:

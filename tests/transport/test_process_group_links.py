@@ -27,6 +27,7 @@ from decentral.transport.links import BrokenLinkError, Link
 from decentral.transport.process_group_links import StreamGroup, close_group
 from decentral.transport.streams import BlockingStream, StreamEvent
 from tests.contract.ranks import on_ranks
+from tests.contract.stepped_rank import build_rank
 from tests.transport.messages import both_ways
 
 pytestmark = pytest.mark.timeout(90)
@@ -108,7 +109,7 @@ def on(world: World, **of_engine: Any) -> World:
 
 
 def driver_of(world: World, graph: nx.Graph) -> RankDriver:
-    return world.build_driver(Topology.static("test", graph, "metropolis"), gradient, run=1, epoch=0)
+    return build_rank(world, Topology.static("test", graph, "metropolis"), gradient, run=1, epoch=0)
 
 
 def random_graph(seed: int) -> nx.Graph:
@@ -449,7 +450,7 @@ def test_sums_of_some_ranks_run_on_the_side_and_others_in_the_host() -> None:
     def work(world: World) -> float:
         placed = on(world, memory_id=f"GPU-{min(world.rank, 2)}")
         automatic = replace(placed, transport=placed.transport.model_copy(update={"name": "auto"}))
-        driver = automatic.build_driver(None, gradient, run=1, epoch=0)
+        driver = build_rank(automatic, None, gradient, run=1, epoch=0)
         together = (0, 1) if world.rank < 2 else (2, 3)
         means = []
 

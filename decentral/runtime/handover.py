@@ -1,0 +1,124 @@
+"""What a node that comes back takes from a neighbor: model, local optimizer, round, and state that all nodes share.
+
+The rest of a State is of the neighbor's own edges, and starts anew. The bytes are safetensors, with the structure of
+`state_serialization` in their header: nothing that a neighbor sends becomes code.
+"""
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol, runtime_checkable
+
+import numpy as np
+from safetensors.torch import load, save
+from torch import Tensor
+
+from decentral.errors import ConfigError
+from decentral.interface.algorithm import State
+from decentral.interface.optimizer import FlatOptimizer
+from decentral.training.state_serialization import pack, unpack, unshare_memory
+
+_INITIAL_X = "initial x"
+
+
+@runtime_checkable
+class Stateful(Protocol):
+    """Anything with a state dict, such as a scheduler."""
+
+    def state_dict(self) -> Mapping[str, Any]: ...
+    def load_state_dict(self, state_dict: Any, /) -> Any: ...
+
+
+@dataclass(frozen=True)
+class Handover:
+    """A node's model and shared state, as a JSON document and the tensors that it names."""
+
+    document: dict[str, Any]
+    tensors: Mapping[str, Tensor]
+
+    @classmethod
+    def build(
+        cls,
+        state: State,
+        initial_x: Tensor | None,
+        round: int,
+        origin: int,
+        elapsed_s: float,
+        shared: Mapping[str, Stateful],
+    ) -> "Handover":
+        """Describe a node between two steps; the tensors share its memory."""
+        model_tree, tensors = pack(_select_model(state), "state")
+        document = {"model": model_tree, "progress": [round, origin, elapsed_s], "shared": {}}
+        for name, holder in shared.items():
+            document["shared"][name], more = pack_shared(name, holder, state.x)
+            tensors |= more
+        return cls(document, tensors if initial_x is None else tensors | {_INITIAL_X: initial_x})
+
+    def to_bytes(self) -> bytes:
+        """Return everything, for another process."""
+        tensors = unshare_memory({name: tensor.cpu() for name, tensor in self.tensors.items()})
+        return save(tensors, {"document": json.dumps(self.document)})
+
+    @classmethod
+    def from_bytes(cls, content: bytes) -> "Handover":
+        """Read what `to_bytes` returned."""
+        header = json.loads(content[8 : 8 + int.from_bytes(content[:8], "little")])
+        return cls(json.loads(header["__metadata__"]["document"]), load(content))
+
+    def read_initial_x(self, own: Tensor | None) -> Tensor | None:
+        """Return the neighbor's initial model `(d,)` if the method needs that, or else this node's own."""
+        return own if own is None or _INITIAL_X not in self.tensors else self.tensors[_INITIAL_X].to(own.device)
+
+    def restore(self, state: State, shared: Mapping[str, Stateful]) -> tuple[int, int, float]:
+        """Load a new State and the shared state in place; return the neighbor's round, origin and seconds.
+
+        Raises:
+            ConfigError: the neighbor shares other state than this node.
+        """
+        if shared.keys() != (trees := self.document["shared"]).keys():
+            raise ConfigError(
+                f"found the shared state {sorted(shared)} at a node that comes back, and {sorted(trees)} at its "
+                "neighbor; register the same on every rank, before the first step"
+            )
+        unpack(self.document["model"], self.tensors, _select_model(state))
+        for name, holder in shared.items():
+            saved = unpack(trees[name], self.tensors, None, state.x.device)
+            holder.load_state_dict(_restore_types(saved, holder.state_dict()))
+        round, origin, elapsed_s = self.document["progress"]
+        return round, origin, elapsed_s
+
+
+def pack_shared(name: str, holder: Stateful, x: Tensor) -> tuple[Any, dict[str, Tensor]]:
+    """Return the tree and the tensors of a state dict, beside the model `x`; ConfigError if it cannot be sent."""
+    return pack(_to_plain(holder.state_dict()), f"shared.{name}", x.device)
+
+
+def _select_model(state: State) -> State:
+    """Return model and local optimizer of a State; a user's own optimizer is among the shared state instead."""
+    local: Any = state.local if isinstance(state.local, FlatOptimizer) else None
+    return State(state.x, local)
+
+
+def _to_plain(value: Any) -> Any:
+    """Replace containers and NumPy's numbers by Python's own, such as the Counter of a MultiStepLR by a dict."""
+    if isinstance(value, Mapping):
+        return {key: _to_plain(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_to_plain(item) for item in value]
+    if isinstance(value, tuple):
+        return tuple(_to_plain(item) for item in value)
+    return value.item() if isinstance(value, np.generic) else value
+
+
+def _restore_types(value: Any, like: Any) -> Any:
+    """Give dicts and tuples the classes that they have in this process."""
+    if isinstance(value, dict) and isinstance(like, dict):
+        restored = like.copy()
+        restored.clear()
+        for key, item in value.items():
+            restored[key] = _restore_types(item, like.get(key))
+        return restored
+    if isinstance(value, list | tuple) and isinstance(like, list | tuple) and len(value) == len(like):
+        items = map(_restore_types, value, like)
+        return getattr(like, "_make", type(like))(items)
+    return value

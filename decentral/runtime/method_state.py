@@ -1,0 +1,47 @@
+"""The fields of a State other than model and local optimizer, as tensors by name and a tree (`state_serialization`)."""
+
+from collections.abc import Mapping
+from dataclasses import fields
+from typing import Any
+
+from decentral.errors import ConfigError
+from decentral.interface.algorithm import State
+from decentral.training.state_serialization import pack, unpack
+
+_ROOT = "state"
+
+
+def get_own_fields(state: State) -> dict[str, Any]:
+    """Return the fields of a State other than the model and the local optimizer."""
+    return {field.name: getattr(state, field.name) for field in fields(state) if field.name not in ("x", "local")}
+
+
+def save_fields(state: State) -> dict[str, Any]:
+    """Return copies of the fields' tensors as `algorithm`, and their structure as `tree`."""
+    return pack_fields(get_own_fields(state), state)
+
+
+def pack_fields(values: dict[str, Any], state: State) -> dict[str, Any]:
+    """Return what `save_fields` would, if a State had these values."""
+    tree, tensors = pack(values, _ROOT, state.x.device)
+    copies = {name.removeprefix(f"{_ROOT}."): tensor.clone() for name, tensor in tensors.items()}
+    return {"algorithm": copies, "tree": tree}
+
+
+def load_fields(state: State, saved: Mapping[str, Any]) -> set[str]:
+    """Set the fields that `save_fields` has returned, and return their names.
+
+    Raises:
+        ConfigError: the State lacks one of them.
+    """
+    current = get_own_fields(state)
+    tensors = {f"{_ROOT}.{name}": tensor.clone() for name, tensor in saved["algorithm"].items()}
+    loaded = unpack(saved["tree"], tensors, current, state.x.device)
+    if unknown := sorted(loaded.keys() - current.keys()):
+        raise ConfigError(
+            f"found a checkpoint with the algorithm's state {unknown}; required: some of {sorted(current)}; load it "
+            "with the code that saved it"
+        )
+    for name, value in loaded.items():
+        setattr(state, name, value)
+    return set(loaded)

@@ -1,0 +1,275 @@
+"""One node of a run. It owns no loop: it runs its method until that needs a gradient, and returns.
+
+    request = node.begin()
+    while request is not None:
+        request = node.answer(request.ask(gradient))
+
+A simulator advances the steps of all its nodes itself, and calls `prepare`, `next_step` and `end_step` between them.
+An asynchronous run consists of segments: `begin` starts one, and `drain` ends it at all nodes.
+"""
+
+from collections.abc import Callable, Mapping
+from math import inf
+from time import monotonic
+from typing import Any
+
+from torch import Tensor
+
+from decentral.drivers.driver import Driver, FinishedStep, GradientFunction, Step, advance_step
+from decentral.drivers.rank import RankDriver
+from decentral.drivers.traced_steps import StepTracer
+from decentral.interface.absence import begin_step
+from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.peer import Computation, Effect, Peer
+from decentral.runtime.handover import Handover, Stateful
+from decentral.runtime.method_state import load_fields, save_fields
+from decentral.training.step_checks import check_step
+
+NO_END = 1 << 62
+"""More rounds than any run has."""
+
+
+class Node:
+    """Algorithm, state and peer of one node. It knows no data, files or evaluations.
+
+    Args:
+        x: `(d,)`, the initial model, which the node trains in place.
+
+    Attributes:
+        round: number of steps completed.
+        origin: the round in which the algorithm last started anew; it counts its rounds from there.
+        last_round: number of rounds of the run; no neighbor is taken back for later ones.
+        segment: number of the present or next segment of an asynchronous run, the same at all nodes.
+        elapsed_s: time of an asynchronous run at the start of that segment, or at the node's return to it.
+        request: the computation that the step under way awaits.
+        loss: `()`, of the last step.
+        shared: what a node that comes back takes from a neighbor besides model and local optimizer, by name.
+        open_step: returns the coroutine of a step.
+        perform: answers an effect that communicates.
+        before_wait: called before a step communicates for the first time.
+        effect_count: how often the step under way has communicated.
+        waits_since: `monotonic()` when the node began to communicate, if it does so now.
+        waited_s: seconds spent in communication so far.
+    """
+
+    def __init__(self, algorithm: Algorithm, x: Tensor, peer: Peer, driver: Driver) -> None:
+        self.algorithm, self.peer, self.driver = algorithm, peer, driver
+        self._initial_x = None  # a returning node starts from it again
+        if peer.node in driver.lost_neighbors:
+            peer.lost, self._initial_x = driver.lost_neighbors[peer.node], x.clone()
+        self.state: State = algorithm.init(x, peer)
+        self.x: Tensor = getattr(self.state, "x", x)  # a trial finds out if `init` has returned no State
+        self.round = self.origin = self.effect_count = 0
+        self.last_round, self.segment, self.elapsed_s, self.waited_s = NO_END, 1, 0.0, 0.0
+        self.request: Computation[Any] | None = None
+        self.loss: Tensor | None = None
+        self.shared: dict[str, Stateful] = {}
+        self.open_step: Callable[[Algorithm, State, Peer], Step] = begin_step
+        self.tracer: StepTracer | None = None
+        self.before_wait: Callable[[], None] = lambda: None
+        self.waits_since: float | None = None
+        self._step: Step | None = None
+        self._is_prepared = self.is_in_segment = self._must_resume = False
+        if isinstance(driver, RankDriver):
+            self._rank = driver
+            self.perform: Callable[[Effect[Any]], object] = driver.answer
+
+    @property
+    def is_running(self) -> bool:
+        """True from the beginning of a step to its end."""
+        return self._step is not None
+
+    def begin(self) -> Computation[Any] | None:
+        """Run the next step up to its first request; return None if it has ended without one.
+
+        Raises:
+            LostNeighborError: a neighbor failed or timed out, or this node cannot come back.
+        """
+        if not self._is_prepared:
+            self.prepare()
+        if self.algorithm.is_asynchronous and not self.is_in_segment:
+            self.start_segment()
+        self._rank.begin_round(self.round)
+        step, self.effect_count = self.next_step(), 0
+        self._step = step if self.tracer is None else self.tracer.trace_round(step, self.round)
+        return self._advance(None)
+
+    def answer(self, result: object) -> Computation[Any] | None:
+        """Give the step the result of its request, and run it to the next; return None at its end."""
+        if self._initial_x is not None:
+            self._rank.check_loss(result)
+        return self._advance(result)
+
+    def run_step(self, gradient: GradientFunction) -> Tensor:
+        """Take a whole step with a function that answers its requests; return the loss `()`."""
+        try:
+            request = self.begin()
+            while request is not None:
+                request = self.answer(request.ask(gradient))
+        except BaseException as error:
+            self.abort(error)
+            raise
+        assert self.loss is not None
+        return self.loss
+
+    def withdraw(self) -> None:
+        """Give up the step under way; the next `begin` starts it again."""
+        if self._step is not None:
+            self._step.close()
+        self._step = self.request = None
+
+    def abort(self, error: BaseException) -> None:
+        """Give up the step under way because of an error."""
+        self.withdraw()
+        self._is_prepared = False
+        self._rank.note_error(error)
+
+    def _advance(self, answer: object) -> Computation[Any] | None:
+        assert self._step is not None
+        try:
+            while not isinstance(effect := advance_step(self._step, answer), FinishedStep):
+                if isinstance(effect, Computation):
+                    self.request = effect
+                    return effect
+                answer = self._communicate(effect)
+            self._rank.end_round()
+            self._step = self.request = None
+            self.end_step(effect.loss)
+        except BaseException as error:
+            self.abort(error)
+            raise
+        return None
+
+    def _communicate(self, effect: Effect[Any]) -> object:
+        self.effect_count += 1
+        if self.effect_count == 1:
+            self.before_wait()
+        self.waits_since = began = monotonic()
+        try:
+            return self.perform(effect)
+        finally:
+            self.waited_s += monotonic() - began
+            self.waits_since = None
+
+    def prepare(self) -> bool:
+        """Come back if the others went on without this node, take neighbors back, and forget the lost ones.
+
+        Returns:
+            Whether this node has come back, so that its round and its state may be others than before.
+        """
+        self._is_prepared, has_returned = True, False
+        if self._initial_x is None:
+            return False
+        is_asynchronous = self.algorithm.is_asynchronous
+        while is_asynchronous or self.round < self.last_round:
+            place = (self.segment, None) if is_asynchronous else (self.round, self.last_round)
+            if (back := self.driver.rejoin(*place, self.hand_over)) is None:
+                break
+            if back.snapshot is not None:
+                self.take_over(back.snapshot)
+            if is_asynchronous:
+                self.segment, self.is_in_segment, self._must_resume = back.round, False, False
+            else:
+                self.round = min(back.round, self.last_round)
+            has_returned = True
+        self._forget_lost_neighbors()
+        return has_returned
+
+    def _forget_lost_neighbors(self) -> None:
+        for neighbor in self.driver.take_losses(self.peer.node):
+            self.algorithm.forget(self.state, neighbor)
+
+    def next_step(self) -> Step:
+        """Return the coroutine of the next step, with that round's learning rate."""
+        self.peer.round = self.round - self.origin
+        self.state.local.begin_round(self.round)
+        return self.open_step(self.algorithm, self.state, self.peer)
+
+    def end_step(self, loss: Tensor) -> None:
+        """Count a step that has ended; raise ConfigError if the method has broken its contract."""
+        check_step(self.algorithm, self.state, self.x, loss)
+        self.round, self.loss, self._is_prepared = self.round + 1, loss, False
+
+    def start_segment(self, limit_s: float = inf) -> None:
+        """Start a segment of an asynchronous run, without waiting for others; no wait of a step outlasts `limit_s`."""
+        if self._must_resume:
+            self.resume()
+        self._rank.start_segment(self.segment, self.elapsed_s, limit_s)
+        self.is_in_segment = True
+        if self.tracer is not None:
+            self.tracer.begin_segment()
+
+    def resume(self) -> None:
+        """Let the method go on after the end of a segment."""
+        self.peer.round, self._must_resume = self.round - self.origin, False
+        self.algorithm.resume(self.state, self.peer)
+
+    def serve(self) -> Step:
+        """Return the coroutine that answers neighbors after the node's last step of a segment."""
+        self._forget_lost_neighbors()
+        return self.algorithm.serve(self.state, self.peer)
+
+    def drain(self) -> None:
+        """Serve neighbors until all living nodes have stopped and no message is in flight; nothing between segments.
+
+        Raises:
+            LostNeighborError: another node is gone, or much slower than this one.
+            ExcludedNodeError: the others go on without this node, which comes back in `prepare`.
+        """
+        if not self.is_in_segment:
+            return
+        assert not self.is_running
+        self.is_in_segment = self._is_prepared = False
+        try:
+            self._rank.drain(self.serve if self.tracer is None else self.tracer.trace_serving(self.serve))
+        except BaseException as error:
+            self.abort(error)
+            raise
+        finally:
+            self.elapsed_s = self._rank.now_s()
+        self.segment, self._must_resume = self.segment + 1, True
+
+    def restart(self, keep: Mapping[str, Any] | None = None) -> None:
+        """Make the state that of a run that starts from the present model; or only the fields other than `keep`."""
+        self.peer.round = 0
+        self.state = self.algorithm.init(self.x, self.peer)
+        for name, value in (keep or {}).items():
+            setattr(self.state, name, value)
+        if keep is None:
+            self.origin = self.round
+            self._initial_x = None if self._initial_x is None else self.x.clone()
+
+    def reset(self) -> None:
+        """Make the state that of the run's start, as in a new process; its neighbors have forgotten this node."""
+        assert self._initial_x is not None
+        self.driver.take_losses(self.peer.node)  # the state is new
+        self.state = self.algorithm.init(self.x.copy_(self._initial_x), self.peer)
+
+    def hand_over(self) -> bytes:
+        """Return what a neighbor that comes back goes on from; between two steps."""
+        # Copies start from the initial model, which a new process draws otherwise if the user's model is not seeded.
+        initial_x = self._initial_x if self.algorithm.needs_common_init else None
+        elapsed_s = self._rank.now_s() if self.is_in_segment else self.elapsed_s
+        return Handover.build(self.state, initial_x, self.round, self.origin, elapsed_s, self.shared).to_bytes()
+
+    def take_over(self, content: bytes) -> None:
+        """Start anew from what a neighbor's `hand_over` has returned."""
+        handover = Handover.from_bytes(content)
+        self._initial_x = handover.read_initial_x(self._initial_x)
+        self.reset()
+        self.round, self.origin, self.elapsed_s = handover.restore(self.state, self.shared)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of the rounds and of the algorithm's state, without the model and the local optimizer."""
+        return {"round": self.round, "origin": self.origin, **save_fields(self.state)}
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> set[str]:
+        """Load what `state_dict` has returned; return the names of the state's fields that it has.
+
+        Raises:
+            ConfigError: it has fields that this state has not.
+        """
+        names = load_fields(self.state, saved)
+        self.round, self.origin = int(saved["round"]), saved.get("origin", 0)
+        self._must_resume = self.algorithm.is_asynchronous
+        return names
