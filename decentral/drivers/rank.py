@@ -267,7 +267,9 @@ class RankDriver(Driver):
         if not self.is_left_out:  # else the others have done this at the start; it will have a neighbor's model
             self._collectives.broadcast(x, patience_s)
 
-    def close(self) -> None:
+    def close(self, *, graceful: bool = True) -> None:
+        """Release links, threads and memory; if `graceful`, after the neighbors that send messages."""
+        self._failed |= not graceful
         self.watch.close()
         if self.membership is not None and self.is_left_out:
             self.membership.drop_all()  # without close frames: to its neighbors it has failed

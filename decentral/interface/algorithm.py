@@ -55,6 +55,9 @@ class Algorithm(ABC):
     survives: ClassVar[bool] = False
     """Whether the other nodes can go on if one fails, as `transport.survive` requires."""
 
+    can_rejoin: ClassVar[bool] = True
+    """Whether a node that has failed can come back, if the method survives that."""
+
     is_asynchronous: ClassVar[bool] = False
     """Whether nodes step at their own pace, without common rounds."""
 
@@ -96,8 +99,13 @@ class Algorithm(ABC):
 
     @property
     def needs_samples(self) -> bool:
-        """Whether a step awaits another `Computation` than `Gradient`, which the user's own loop cannot answer."""
+        """Whether a step needs more than gradients of minibatches, which is all that the user's own loop gives."""
         return False
+
+    @property
+    def has_idle_steps(self) -> bool:
+        """Whether a node computes no gradient in some steps, so that the user's loop must be `optimizer.steps`."""
+        return self.model_walks
 
     @property
     def needs_whole_model(self) -> bool:

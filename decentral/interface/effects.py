@@ -65,7 +65,8 @@ class Arrival(NamedTuple):
 class Computation(Effect[T]):
     """Work on the node's own model and samples, at the parameters `at`; in virtual time it takes as long as a gradient.
 
-    Drivers treat all kinds alike, so a method may define its own. The user's own training loop answers only `Gradient`.
+    Drivers treat all kinds alike, so a method may define its own. The user's own training loop answers only `Gradient`,
+    and `RepeatedGradient` by its closure.
     """
 
     at: Tensor  # (d,)

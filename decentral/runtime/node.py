@@ -69,10 +69,15 @@ class Node:
         self.before_wait: Callable[[], None] = lambda: None
         self.waits_since: float | None = None
         self._step: Step | None = None
-        self._is_prepared = self.is_in_segment = self._must_resume = False
+        self.is_prepared = self.is_in_segment = self._must_resume = False
         if isinstance(driver, RankDriver):
             self._rank = driver
             self.perform: Callable[[Effect[Any]], object] = driver.answer
+
+    @property
+    def survives(self) -> bool:
+        """Whether the node goes on when others fail."""
+        return self._initial_x is not None
 
     @property
     def is_running(self) -> bool:
@@ -85,7 +90,7 @@ class Node:
         Raises:
             LostNeighborError: a neighbor failed or timed out, or this node cannot come back.
         """
-        if not self._is_prepared:
+        if not self.is_prepared:
             self.prepare()
         if self.algorithm.is_asynchronous and not self.is_in_segment:
             self.start_segment()
@@ -121,7 +126,7 @@ class Node:
     def abort(self, error: BaseException) -> None:
         """Give up the step under way because of an error."""
         self.withdraw()
-        self._is_prepared = False
+        self.is_prepared = False
         self._rank.note_error(error)
 
     def _advance(self, answer: object) -> Computation[Any] | None:
@@ -157,7 +162,7 @@ class Node:
         Returns:
             Whether this node has come back, so that its round and its state may be others than before.
         """
-        self._is_prepared, has_returned = True, False
+        self.is_prepared, has_returned = True, False
         if self._initial_x is None:
             return False
         is_asynchronous = self.algorithm.is_asynchronous
@@ -188,7 +193,7 @@ class Node:
     def end_step(self, loss: Tensor) -> None:
         """Count a step that has ended; raise ConfigError if the method has broken its contract."""
         check_step(self.algorithm, self.state, self.x, loss)
-        self.round, self.loss, self._is_prepared = self.round + 1, loss, False
+        self.round, self.loss, self.is_prepared = self.round + 1, loss, False
 
     def start_segment(self, limit_s: float = inf) -> None:
         """Start a segment of an asynchronous run, without waiting for others; no wait of a step outlasts `limit_s`."""
@@ -219,7 +224,7 @@ class Node:
         if not self.is_in_segment:
             return
         assert not self.is_running
-        self.is_in_segment = self._is_prepared = False
+        self.is_in_segment = self.is_prepared = False
         try:
             self._rank.drain(self.serve if self.tracer is None else self.tracer.trace_serving(self.serve))
         except BaseException as error:

@@ -6,7 +6,7 @@ from types import TracebackType
 
 from torch import nn
 
-from decentral.errors import LostNeighborError
+from decentral.errors import ConfigError, LostNeighborError
 from decentral.launch.step_counts import StepCounts, choose_pause, raise_number, read_number
 from decentral.wrapping.wrapped_model import WrappedModel
 
@@ -26,6 +26,16 @@ def join(models: Sequence[WrappedModel], counts: StepCounts) -> None:
     Raises:
         LostNeighborError: a rank failed, or none of the others began a round within `timeout_s`.
     """
+    for model in models:
+        model.optimizer.loop.check_outside("decentral.finish_steps")
+        model.rounds.start_segment()  # also a rank without any step serves the others
+        model.rounds.drain()
+    models = [model for model in models if not model.rounds.is_asynchronous]
+    if models and models[0].world.transport.survive:
+        raise ConfigError(
+            "decentral.finish_steps needs every rank, so it cannot be combined with `survive`; let all ranks end "
+            "together by `for step in optimizer.steps(n)`"
+        )
     meetings = [_Meeting(model) for model in models]
     for meeting in meetings:
         meeting.enter()

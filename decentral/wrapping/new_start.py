@@ -65,6 +65,18 @@ class NewStart(RoundObserver):
         self._is_first, self._fingerprint, self._loaded_fields = self.rounds.round == 0, None, loaded_fields
         self._load, self._weights, self._is_stale = Load.NOTHING, None, False
 
+    def after_return(self) -> None:
+        self._is_first, self._load, self._weights, self._is_stale = False, Load.NOTHING, None, False
+        self._loaded_fields = None
+        self.loads.reset()
+
+    def before_loop(self) -> None:
+        if self.rounds.has_idle_steps and not self.rounds.is_running:  # no later place is common to all nodes
+            self.before_round()
+            self.before_gradient()
+            self._settle()
+            self.loads.reset()
+
     def before_round(self) -> None:
         self._look()
         if self._loaded_fields is not None:
@@ -79,18 +91,23 @@ class NewStart(RoundObserver):
             self._fingerprint = fingerprint(self.model.x)
 
     def before_step(self) -> bool:
+        return not self.rounds.has_idle_steps and self._settle()
+
+    def _settle(self) -> bool:
+        """Agree with the others on a new start, if one is due; return whether to leave the gradient out."""
         self._look()
         if not self._is_first and self._load is Load.NOTHING:
             return False
         self._is_first, self._load = False, Load.NOTHING
         is_changed = self._weights is not None
         weights = self.model.x.clone() if self._weights is None else self._weights
-        vote = Vote(self.world.rank, is_changed, self._is_stale, self.rounds.can_withdraw, repr(fingerprint(weights)))
+        vote = Vote(self.world.rank, is_changed, self._is_stale, self._can_withdraw, repr(fingerprint(weights)))
         self._weights, self._is_stale = None, False
-        with self.rounds.wait_since(monotonic()), self.rounds.commit():
-            votes = gather_votes(self.world, self.counts, self.number, self.rounds.step_count, vote)
-        if votes is not None:
-            return self._restart_together(votes, weights)
+        if not self.rounds.is_asynchronous:  # whose nodes wait for nobody, and need no common start
+            with self.rounds.wait_since(monotonic()), self.rounds.commit():
+                votes = gather_votes(self.world, self.counts, self.number, self.rounds.step_count, vote)
+            if votes is not None:
+                return self._restart_together(votes, weights)
         return vote.is_stale and self._restart_alone(weights)
 
     def after_round(self) -> None:
@@ -165,16 +182,22 @@ class NewStart(RoundObserver):
             self._set_weights(weights)
             self.rounds.renew_own_model()
 
-        return self._run_between_rounds(renew, self.rounds.can_withdraw)
+        return self._run_between_rounds(renew, self._can_withdraw)
+
+    @property
+    def _can_withdraw(self) -> bool:
+        return self.rounds.can_withdraw or (self.rounds.has_idle_steps and not self.rounds.is_running)
 
     def _run_between_rounds(self, action: Callable[[], None], can_withdraw: bool) -> bool:
         """Run an action before the round that has begun; or else after it, and return True."""
         if not can_withdraw:
             self._after_round = action
             return True
+        was_running = self.rounds.is_running
         self.rounds.withdraw()
         action()
-        self.rounds.begin()
+        if was_running:
+            self.rounds.begin()
         return False
 
     @torch.no_grad()

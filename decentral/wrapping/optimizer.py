@@ -1,17 +1,22 @@
 """The optimizer that a wrapped training loop steps: a torch optimizer whose `step` runs a round of the algorithm."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from decentral.double_precision import find_widest_dtype
 from decentral.errors import ConfigError
+from decentral.runtime.handover import Stateful
 from decentral.transport.devices import is_capturing_graph
+from decentral.wrapping.closures import RepeatableClosure
 from decentral.wrapping.distributed_checkpoint import is_creating_optimizer_state
 from decentral.wrapping.round_progress import RoundProgress
+from decentral.wrapping.shared_state import check_shareable
+from decentral.wrapping.step_loop import StepLoop
 from decentral.wrapping.user_optimizer import UserOptimizer
 
 
@@ -21,8 +26,8 @@ class GossipOptimizer(Optimizer):
     # Makes GradScaler call `step` even after an overflow; otherwise neighbors would wait for this node.
     _step_supports_amp_scaling = True
 
-    def __init__(self, inner: Optimizer, rounds: RoundProgress, local: UserOptimizer) -> None:
-        self.inner, self._rounds, self._local = inner, rounds, local
+    def __init__(self, inner: Optimizer, rounds: RoundProgress, local: UserOptimizer, loop: StepLoop) -> None:
+        self.inner, self._rounds, self._local, self.loop = inner, rounds, local, loop
         # Set what Optimizer.__init__ sets, except for groups and state, which are the inner optimizer's.
         hooks = {name: value for name, value in vars(inner).items() if "state_dict" in name}
         self.__setstate__({"defaults": inner.defaults, **hooks})
@@ -44,6 +49,58 @@ class GossipOptimizer(Optimizer):
     def local_optimizer(self) -> Optimizer | None:
         """The user's optimizer; None if the algorithm takes the local step itself."""
         return None if self._rounds.replaces_optimizer else self.inner
+
+    def steps(
+        self, steps: int | None = None, *, seconds: float | None = None, scheduler: LRScheduler | None = None
+    ) -> Iterator[int]:
+        """Yield the job's step whenever this node owes a gradient, until the job has spent a budget.
+
+        Each pass must call `step()` once. With most methods this is `range(steps)`. With token methods a node has a
+        pass for each visit. With asynchronous ones the step is that of the mean node: a fast rank has more passes,
+        and all ranks end together, with no message in flight.
+
+        Calls follow each other: the second `steps(100)` yields 100 to 199. Steps that are done are skipped, after
+        `decentral.load_state_dict` and in a script that comes back, so that a script can always run from its top.
+
+        Args:
+            steps: number of the job's steps.
+            seconds: duration, in place of `steps`.
+            scheduler: is kept at the job's step, whether the loop steps it or not.
+
+        Raises:
+            ConfigError: not exactly one budget is given, or a pass does not call `step()`.
+
+        Example:
+            >>> for step in optimizer.steps(1000, scheduler=scheduler):
+            ...     optimizer.zero_grad()
+            ...     compute_loss(model, next(batches)).backward()
+            ...     optimizer.step()
+        """
+        self.loop.check_arguments(steps, seconds, scheduler)
+        return self.loop.iterate(None if steps is None else int(steps), seconds, scheduler, [self, self.inner])
+
+    @property
+    def progress(self) -> float:
+        """The part of the budget of `steps` that the job has spent, from 0 to 1; for schedules by `seconds`."""
+        return self.loop.progress
+
+    def register_state(self, **holders: Stateful) -> None:
+        """Let a script that comes back take the state of these objects from a neighbor, as it takes the model.
+
+        All ranks register the same, before their first step. Schedulers of a loop of `steps` need no registration.
+
+        Args:
+            holders: objects with `state_dict` and `load_state_dict`, whose states consist of tensors and numbers.
+
+        Raises:
+            ConfigError: an object has no such state.
+
+        Example:
+            >>> optimizer.register_state(scaler=scaler, average=moving_average)
+        """
+        for name, holder in holders.items():
+            check_shareable(name, holder, self._rounds.state.x)
+            self._rounds.shared[f"registered.{name}"] = holder
 
     def begin_round(self) -> None:
         """Begin the next round now; needed if the loss is computed without calling the wrapped model itself."""
@@ -82,10 +139,12 @@ class GossipOptimizer(Optimizer):
             self._rounds.begin_late()
         else:
             self._rounds.begin()
+            closure = RepeatableClosure(closure, self._rounds.state.x.device)
             with torch.enable_grad():
                 loss = closure()
             if loss is None and self._local.needs_closure:
                 raise ConfigError(f"the closure returned None; {type(self.inner).__name__} needs the loss")
+        self._rounds.answer_total += 1
         value = torch.tensor(loss) if isinstance(loss, float) else loss
         self._rounds.answer_gradient(value if isinstance(value, Tensor) else None, closure, self._unscale_gradients())
         return loss

@@ -189,6 +189,11 @@ class Planner:
             )
         if method.needs_samples:
             refuse_samples(method)
+        if self._world.returns and not method.can_rejoin:
+            raise ConfigError(
+                f"node {self._world.rank} was started again, but nodes of {type(method).__name__} cannot rejoin; the "
+                "others go on without it"
+            )
         if method.needs_common_init and not synchronize and self._world.size > 1:
             raise ConfigError(
                 f"found synchronize=False; {type(method).__name__} assumes that all first models are equal: leave "

@@ -14,6 +14,7 @@ from decentral.errors import ConfigError, LostNeighborError
 from decentral.launch.step_counts import poll
 from decentral.launch.world import World
 from decentral.transport.devices import count_devices, gpu_uuid
+from decentral.wrapping.round_progress import RoundProgress
 
 PROGRESS = (
     ("step", "take the same number of steps on every node"),
@@ -112,14 +113,16 @@ def gather_sample_counts(world: World, driver: RankDriver, epoch: int, samples: 
     return list(json.loads(world.broadcast_text(f"samples/{epoch}", json.dumps(counts))))
 
 
-def compare_progress(driver: RankDriver, node: int, steps: int, optimizer: Optimizer, patience_s: float) -> None:
-    """Wait for all ranks, and warn if their numbers of steps or their learning rates differ."""
-    own = [float(steps), float(optimizer.param_groups[0].get("lr", 0.0))]
-    first, *others = driver.gather({node: own}, patience_s)
-    if node > 0:
+def compare_progress(
+    driver: RankDriver, node: int, rounds: RoundProgress, optimizer: Optimizer, patience_s: float
+) -> None:
+    """Wait for all living ranks, and warn if their numbers of steps or their learning rates differ."""
+    own = [float(rounds.round), float(optimizer.param_groups[0].get("lr", 0.0))]
+    rows = driver.gather({node: own}, patience_s)
+    first, *others = driver.living_nodes
+    if node != first or rounds.is_asynchronous:
         return
     for index, (name, advice) in enumerate(PROGRESS):
-        other = next((number for number, row in enumerate(others, 1) if row[index] != first[index]), None)
-        if other is not None:
-            found = f"node {other} is at {name} {others[other - 1][index]:g}, node 0 at {first[index]:g}"
+        if (other := next((number for number in others if rows[number][index] != own[index]), None)) is not None:
+            found = f"node {other} is at {name} {rows[other][index]:g}, node {first} at {own[index]:g}"
             warnings.warn(f"{found}; {advice}", stacklevel=4)

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import State
+from decentral.runtime.handover import Stateful
 from decentral.runtime.method_state import load_fields, save_fields
 from decentral.wrapping.step_log import StepLog
 from decentral.wrapping.user_optimizer import Closure
@@ -16,6 +17,12 @@ from decentral.wrapping.user_optimizer import Closure
 
 class RoundObserver:
     """Is told of the course of a model's rounds; this one does nothing."""
+
+    def before_loop(self) -> None:
+        """Act when all ranks begin a loop of `optimizer.steps`."""
+
+    def after_return(self) -> None:
+        """Act when the node has come back with a neighbor's model."""
 
     def before_round(self) -> None:
         """Act before a round begins, or begins again."""
@@ -38,6 +45,10 @@ class RoundProgress(ABC):
         round: number of rounds completed.
         origin: the round in which the algorithm last started anew; it counts its rounds from there.
         step_count: number of steps that this process has begun, whatever state it has loaded.
+        answer_total: number of gradients that the loop has given.
+        is_in_loop: True within a loop of `optimizer.steps`.
+        has_just_returned: True from the node's return to the job until it has taken a step with the others.
+        shared: see `Node`.
         state: the algorithm's.
         is_suspended: True while the model holds the average of all nodes and must not be trained.
         waits_since: `monotonic()` when the node began to communicate, if it does so now.
@@ -52,10 +63,12 @@ class RoundProgress(ABC):
     waits_since: float | None
     replaces_optimizer = False  # whether the algorithm takes the local step itself
     needs_one_start = False  # whether all nodes must start from the same model
-    needs_equal_models = False  # see `Algorithm`
+    needs_equal_models = is_asynchronous = has_idle_steps = False  # see `Algorithm`
 
     def __init__(self) -> None:
-        self.step_count, self.is_suspended = 0, False
+        self.step_count = self.answer_total = 0
+        self.is_suspended = self.is_in_loop = self.has_just_returned = False
+        self.shared: dict[str, Stateful] = {}
         self.observer, self._is_committed = RoundObserver(), False
         self.log: StepLog | None = None
         self._end_reason: str | None = None  # why no further round can begin
@@ -100,9 +113,31 @@ class RoundProgress(ABC):
         """True if no further round can begin."""
         return self._end_reason is not None
 
+    @property
+    def has_own_pace(self) -> bool:
+        """True if nodes compute different numbers of gradients."""
+        return self.is_asynchronous or self.has_idle_steps
+
     @abstractmethod
     def begin(self) -> None:
         """Begin a round, if none is under way."""
+
+    def begin_once(self) -> bool:
+        """Begin a round, if none is under way; return False if it has ended without a gradient."""
+        return True
+
+    def prepare(self) -> bool:
+        """See `Node.prepare`."""
+        return False
+
+    def admit_until(self, round: int) -> None:  # noqa: B027  only nodes that survive failures take others back
+        """Take no neighbor back for this round or a later one."""
+
+    def start_segment(self) -> None:  # noqa: B027  only asynchronous methods have segments
+        """Start a segment, unless one is under way."""
+
+    def drain(self) -> None:  # noqa: B027
+        """End a segment that is under way; all ranks call it together."""
 
     @abstractmethod
     def begin_late(self, action: str = "step") -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import fields
 from functools import partial
 from operator import attrgetter
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -17,15 +17,16 @@ from torch import Tensor
 from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.algorithms.gossip.hierarchical import Hierarchical
 from decentral.algorithms.gossip.sparta import Sparta
-from decentral.errors import ConfigError, LostNeighborError
+from decentral.errors import ConfigError, ExcludedNodeError, LostNeighborError
 from decentral.interface.algorithm import Algorithm, State
-from decentral.interface.peer import Computation, Gradient, LossAndGradient
+from decentral.interface.peer import Computation, Gradient, LossAndGradient, RepeatedGradient
 from decentral.launch.step_counts import StepCounts
 from decentral.runtime.method_state import get_own_fields
 from decentral.runtime.node import Node
 from decentral.training.bitwise_equality import is_bitwise_equal
 from decentral.training.sparsity import replaces_optimizer
 from decentral.training.state_serialization import pack
+from decentral.wrapping.closures import repeat_closure
 from decentral.wrapping.first_gradient import FirstGradientCheck
 from decentral.wrapping.flat_model import FlatModel
 from decentral.wrapping.needed_samples import refuse_samples
@@ -33,6 +34,7 @@ from decentral.wrapping.round_progress import RoundProgress
 from decentral.wrapping.rounded_messages import RoundedMessages
 from decentral.wrapping.user_optimizer import Closure, GradientAnswer, UserOptimizer
 
+T = TypeVar("T")
 MAX_ROUNDS_WITHOUT_GRADIENT = 1_000_000
 MEMORYLESS_ALGORITHMS = (DSGD, Hierarchical, Sparta)
 """Algorithms whose next round needs nothing of the State but the model."""
@@ -64,6 +66,8 @@ class RoundRunner(RoundProgress):
             node.perform = RoundedMessages(node.perform, model.x, model.dtype).answer
         node.before_wait = lambda: counts.publish() if counts.is_asked else None
         local.gather = lambda numbers: driver.gather({number: numbers})
+        self.is_asynchronous, self.has_idle_steps = algorithm.is_asynchronous, algorithm.has_idle_steps
+        self.shared = node.shared
         self.needs_equal_models = algorithm.needs_equal_models
         self.needs_one_start = algorithm.needs_common_init or algorithm.needs_equal_models
         self._gradients: list[Tensor] = []  # by Gradient effect of a step
@@ -101,6 +105,46 @@ class RoundRunner(RoundProgress):
             self._prepare()
             self._start()
 
+    def begin_once(self) -> bool:
+        if not self.is_running:
+            self._check_and_read()
+            self.observer.before_round()
+            self._start_once()
+        return self.is_running
+
+    def prepare(self) -> bool:
+        if not self.node.survives:
+            return False
+        self._check_and_read()
+        return self._prepare_node()
+
+    def _prepare_node(self) -> bool:
+        if not self.node.survives or not self._run(self.node.prepare):
+            return False
+        self._model.point_at(self._model.x)
+        self.has_just_returned = True
+        self.observer.after_return()
+        return True
+
+    def admit_until(self, round: int) -> None:
+        self.node.last_round = round
+
+    def start_segment(self) -> None:
+        if self.is_asynchronous and not self.node.is_in_segment:
+            self.node.start_segment()
+
+    def drain(self) -> None:
+        if not self.node.is_in_segment or self.has_failed:
+            return
+        if not self.withdraw():
+            self.finish_without_gradient()
+        self._model.read_parameters()
+        try:
+            self._run(self.node.drain, ExcludedNodeError)
+        finally:
+            self._model.point_at(self._model.x)
+        self.has_just_returned = False
+
     def begin_late(self, action: str = "step") -> None:
         """Begin a round after its loss was computed; `action` names the user's current action, for the message.
 
@@ -123,10 +167,21 @@ class RoundRunner(RoundProgress):
 
     def _prepare(self) -> None:
         """Check that a round can begin, and bring the vector up to date."""
+        self._check_and_read()
+        if self.has_idle_steps and not self.is_in_loop:
+            raise ConfigError(
+                f"with {type(self.algorithm).__name__} a node has no gradient to compute in some steps, which a loop "
+                "of its own length cannot know; write `for step in optimizer.steps(n)`, and run other passes with "
+                "model.eval() or torch.no_grad()"
+            )
+        if not self.node.is_prepared:
+            self._prepare_node()
+        self.observer.before_round()
+
+    def _check_and_read(self) -> None:
         self.check_can_begin()
         self._model.check_unchanged()
         self._model.read_parameters()
-        self.observer.before_round()
 
     @property
     def can_withdraw(self) -> bool:
@@ -171,14 +226,19 @@ class RoundRunner(RoundProgress):
 
     def _start(self) -> None:
         for _ in range(MAX_ROUNDS_WITHOUT_GRADIENT):
-            self._before, self._answer_count = self._observe_state(), 0
-            self._advance(self.node.begin)
+            self._start_once()
             if self.is_running:
-                self.observer.before_gradient()
                 return
         raise RuntimeError(
             f"{type(self.algorithm).__name__} requested no gradient in {MAX_ROUNDS_WITHOUT_GRADIENT} rounds"
         )
+
+    def _start_once(self) -> None:
+        self._before, self._answer_count = self._observe_state(), 0
+        self.step_count += self.has_idle_steps
+        self._advance(self.node.begin)
+        if self.is_running:
+            self.observer.before_gradient()
 
     def answer_gradient(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
         """Answer the pending gradient with the parameters' `grad`, and run the round to its end.
@@ -189,7 +249,7 @@ class RoundRunner(RoundProgress):
             skip: True if the gradients overflowed under GradScaler: the node communicates, but ignores its gradient.
         """
         skip |= self.observer.before_step()
-        self.step_count += 1
+        self.step_count += not self.has_idle_steps
         assert self.is_running
         self._model.read_parameters()  # the forward pass may have changed them, as by a limit on their norm
         gradient = self._next_gradient()
@@ -201,9 +261,25 @@ class RoundRunner(RoundProgress):
         loss = torch.zeros((), dtype=gradient.dtype) if loss is None else loss.detach()
         self._local.answer = GradientAnswer(gradient, gradient._version, skip, loss, closure)
         self._advance(partial(self.node.answer, LossAndGradient(loss, gradient)))
+        while isinstance(self.node.request, RepeatedGradient):
+            self._advance(partial(self.node.answer, self._repeat_gradient(closure, skip)))
         self._local.answer = None
         self._first_gradient.compare()
         self.log_round(self.node.driver.bytes_sent[self.node.peer.node])
+
+    def _repeat_gradient(self, closure: Closure | None, skip: bool) -> LossAndGradient:
+        """Return the gradient of the last minibatch at the point that the model has now."""
+        gradient = torch.zeros_like(self._model.x)
+        if skip:
+            return LossAndGradient(gradient.new_zeros(()), gradient)
+        if closure is None:
+            self._model.point_at(self._model.x)
+            self.end("an earlier step failed")
+            raise ConfigError(
+                f"{type(self.algorithm).__name__} needs a second gradient of each minibatch, at other weights; compute "
+                "loss and gradients in a function, and call optimizer.step(closure)"
+            )
+        return LossAndGradient(repeat_closure(closure, self._model, gradient), gradient)
 
     def finish_without_gradient(self) -> None:
         """Run the begun round to its end as one in which this node communicates, but takes no step of its own."""
@@ -234,20 +310,28 @@ class RoundRunner(RoundProgress):
 
     def _advance(self, proceed: Callable[[], Computation[Any] | None]) -> None:
         """Let the node proceed to its next request or the end of its step, and give the model the vector for that."""
+        request = self._run(proceed)
+        if request is not None and not isinstance(request, Gradient | RepeatedGradient):
+            self.end("an earlier step failed")
+            refuse_samples(self.algorithm, type(request).__name__)  # in a later round than the trial had
+        self._model.point_at(self._model.x if request is None else request.at)
+        if request is None:
+            self.has_just_returned = False
+            self.observer.after_round()
+
+    def _run(self, action: Callable[[], T], *passing: type[Exception]) -> T:
+        """Let the node act; an error ends all rounds, unless it is of one of the `passing` classes."""
         try:
             with torch.no_grad():
-                request = proceed()
-            if request is not None and not isinstance(request, Gradient):  # in a later round than the trial had
-                refuse_samples(self.algorithm, type(request).__name__)
+                return action()
+        except passing:
+            raise
         except BaseException as error:
             self._model.point_at(self._model.x)  # the node had the vector last
             self.end(f"round {self.round} failed ({type(error).__name__})")
-            if isinstance(error, LostNeighborError):
+            if isinstance(error, LostNeighborError) and not isinstance(error, ExcludedNodeError):
                 raise self._explain_loss(error) from error
             raise
-        self._model.point_at(self._model.x if request is None else request.at)
-        if request is None:
-            self.observer.after_round()
 
     def _next_gradient(self) -> Tensor:
         if self._answer_count == len(self._gradients):

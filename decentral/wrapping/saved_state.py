@@ -7,6 +7,7 @@
     weights                        checksums of the weights that the state belongs to (`load_detection`), or None
     algorithm, tree                tensors by name, and their structure (`state_serialization`), of the State's fields
                                    other than the model and the local optimizer, which have state dicts of their own
+    job_step                       only for asynchronous methods: the steps of the mean node
     unrounded                      only for parameters of 16 bits: the float32 vector whose rounding they are
 
 Version 1 has no `origin`, `layout`, `weights` and `tree`: its `algorithm` holds the fields themselves.

@@ -33,7 +33,9 @@ from decentral.wrapping.rank_agreement import check_own_device, compare_argument
 from decentral.wrapping.round_progress import RoundProgress
 from decentral.wrapping.settings import SectionSpec, prefix_errors_with_key
 from decentral.wrapping.sharded_model import check_shards
+from decentral.wrapping.shared_state import UntrainedTensors, check_shareable
 from decentral.wrapping.step_log import StepLog
+from decentral.wrapping.step_loop import StepLoop
 from decentral.wrapping.user_optimizer import UserOptimizer
 from decentral.wrapping.weight_matching import fit_matching
 from decentral.wrapping.wrapped_model import Buffers, WrappedModel
@@ -50,6 +52,7 @@ class Session:
     def __init__(self, world: World, epochs: Iterator[int] | None = None, log: StepLog | None = None) -> None:
         self.world, self._log = world, log
         self._run_numbers = count() if epochs is None else epochs
+        self._has_wrapped = False
         self._wrapped: list[ref[WrappedModel]] = []
         self._abandoned: list[RankDriver] = []  # of models that exist no more; see `_close_abandoned`
         self.counts = StepCounts(world.open_store("steps"), world.rank, self._list_rounds, world.transport.timeout_s)
@@ -73,6 +76,7 @@ class Session:
         """See `decentral.wrap`; `rate_factor` multiplies the optimizer's learning rates."""
         self._close_abandoned()
         self._check_arguments(model, optimizer, buffers, samples)
+        self._check_survival()
         if (shared_by := self.world.ranks_per_node) > 1:
             check_shards(model, self.world.rank * shared_by, shared_by)
         else:
@@ -107,13 +111,18 @@ class Session:
             if rounds.log is not None:
                 sender = rounds if isinstance(rounds, PlainRounds) else driver
                 rounds.log.describe(plan.description, lambda: sender.transports)
-            outer = GossipOptimizer(optimizer, rounds, local)
+            outer = GossipOptimizer(optimizer, rounds, local, StepLoop(world, driver, rounds, epoch))
+            if world.transport.survive:
+                for name, holder in {"model": UntrainedTensors(flat), "optimizer": optimizer}.items():
+                    check_shareable(name, holder, flat.x)
+                    rounds.shared[name] = holder
             wrapped = WrappedModel(world, driver, flat, rounds, outer, plan, buffers, epoch, self.counts)
             wrapped.matching = matching
         except BaseException:
             driver.close()
             raise
         self._wrapped.append(ref(wrapped))
+        self._has_wrapped = True
         finalize(wrapped, self._abandoned.append, driver).atexit = False
         if self.world.size > 1:
             self.counts.start()
@@ -127,7 +136,16 @@ class Session:
         if len(self._list_wrapped()) > 1:
             gc.collect()
         while self._abandoned:
-            self._abandoned.pop().close()
+            self._abandoned.pop().close(graceful=False)  # neighbors may still have their models
+
+    def _check_survival(self) -> None:
+        if self.world.transport.survive and self._has_wrapped:
+            raise ConfigError(
+                "found a second decentral.wrap with `survive`, under which a job trains one model; put the models "
+                "into one module with one optimizer, or leave `survive` out"
+            )
+        if self.world.transport.survive and self.world.ranks_per_node > 1:
+            raise ConfigError("`ranks_per_node` cannot be combined with `survive`: FSDP does not outlive a rank")
 
     def _list_rounds(self) -> dict[int, RoundProgress]:
         """Return the rounds of each model that still exists, by its number; called by other threads too."""

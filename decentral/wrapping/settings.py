@@ -9,7 +9,6 @@ from typing import Any
 
 import networkx as nx
 
-from decentral.config import Transport
 from decentral.config.document import format_key_path
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
@@ -36,24 +35,7 @@ def resolve_transport(transport: SectionSpec | None, **shorthands: Any) -> Any:
     """
     given = {key: value for key, value in shorthands.items() if value is not None}
     patience = dict.fromkeys(("timeout_s", "connect_timeout_s"), PATIENCE_S)
-    section = validate_sections(transport={**patience, **_to_mapping(transport or {}), **given}).transport
-    refuse_unsupported(transport=section)
-    return section
-
-
-def refuse_unsupported(method: Algorithm | None = None, name: str = "", transport: Transport | None = None) -> None:
-    """Raise ConfigError for a method or a transport that only experiments can run; `name` is the method's."""
-    if transport is not None and transport.survive:
-        raise ConfigError(
-            "a training loop does not support `transport.survive`; leave it out, or use `decentral train`"
-        )
-    if method is not None and method.model_walks:
-        raise ConfigError(
-            f"algorithm {name!r} moves the model from node to node, so a training loop has no model between visits; "
-            "run it by `decentral train`"
-        )
-    if method is not None and method.is_asynchronous:
-        raise ConfigError(f"algorithm {name!r} is asynchronous, with steps of its own pace; use `decentral train`")
+    return validate_sections(transport={**patience, **_to_mapping(transport or {}), **given}).transport
 
 
 @dataclass(frozen=True)
@@ -120,7 +102,6 @@ def resolve_algorithm(
         else:
             method = build_algorithm(validate_sections(algorithm=options).algorithm, local, Path())
     assert method is not None, "see resolve_plain_method"
-    refuse_unsupported(method, str(name))
     return method
 
 

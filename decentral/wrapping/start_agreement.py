@@ -7,6 +7,7 @@ from typing import NamedTuple
 from decentral.errors import LostNeighborError
 from decentral.launch.step_counts import LOOK_S, StepCounts, poll
 from decentral.launch.world import World
+from decentral.transport.liveness import Liveness
 
 
 class Vote(NamedTuple):
@@ -29,6 +30,12 @@ def gather_votes(world: World, counts: StepCounts, number: int, step: int, vote:
     Raises:
         LostNeighborError: a rank failed, or did not reach the step in time.
     """
+    liveness = Liveness(world.store)
+
+    def has_lost_ranks() -> bool:  # those that came back count their steps otherwise
+        ranks = range(world.size) if world.transport.survive else ()
+        return any(liveness.is_dead(rank, 0) for rank in ranks)
+
     store, began = world.run_store(number, f"start/{step}"), monotonic()
     store.append("votes", json.dumps(vote) + "\n")  # type: ignore[attr-defined]
     if store.add("ranks", 1) == world.size:
@@ -40,7 +47,7 @@ def gather_votes(world: World, counts: StepCounts, number: int, step: int, vote:
     if not poll(is_decided, LOOK_S):
         with counts.ask():
             while not poll(is_decided, LOOK_S):
-                if counts.read_steps(number) > step or counts.has_ended(number):
+                if counts.read_steps(number) > step or counts.has_ended(number) or has_lost_ranks():
                     store.compare_set("voters", "", "some")  # unless the last one has voted meanwhile
                 elif monotonic() - began > world.transport.timeout_s:
                     raise LostNeighborError(

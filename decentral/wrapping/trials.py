@@ -11,7 +11,7 @@ from torch import Tensor
 from decentral.errors import DecentralError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import TorchOptimizerFactory
-from decentral.interface.peer import Block, Layout
+from decentral.interface.peer import Block, Layout, RepeatedGradient
 from decentral.runtime.planning import NodePlan
 from decentral.training.method_loading import is_user_algorithm
 from decentral.training.method_trial import MAX_NUMBERS
@@ -58,8 +58,8 @@ def _check_computations(method: Algorithm, trial: Trial) -> None:
     """Refuse a method that awaits another computation than a gradient in a trial."""
     with suppress(DecentralError):  # a method need not work on the small model; `try_method` reports mistakes
         trial.run(method)
-    if trial.computations:
-        refuse_samples(method, " and ".join(sorted(trial.computations)))
+    if unanswered := trial.computations - {RepeatedGradient.__name__}:
+        refuse_samples(method, " and ".join(sorted(unanswered)))
 
 
 class _Recorder:

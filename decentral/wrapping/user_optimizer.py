@@ -96,13 +96,14 @@ class UserOptimizer:
 
     def decay_(self, gradient: Tensor) -> Tensor:
         """Add each group's weight decay; as in torch, not to parameters without a gradient."""
+        is_foreign = self.answer is None  # a hub steps with the gradients of others
         blocks = {
             id(parameter): block for parameter, block in zip(self._model.parameters, self._model.layout, strict=True)
         }
         for group in self._optimizer.param_groups:
             for parameter in group["params"]:
                 block = blocks.get(id(parameter))
-                if group["weight_decay"] and block is not None and parameter.grad is not None:
+                if group["weight_decay"] and block is not None and (is_foreign or parameter.grad is not None):
                     block.of(gradient).add_(block.of(self._model.x), alpha=group["weight_decay"])
         return gradient
 

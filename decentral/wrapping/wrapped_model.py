@@ -1,9 +1,10 @@
 """A wrapped model on this node: begins its rounds, and evaluates the average."""
 
+import logging
 import sys
 import warnings
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from time import monotonic
@@ -14,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from decentral.drivers.rank import RankDriver
-from decentral.errors import LostNeighborError
+from decentral.errors import ExcludedNodeError, LostNeighborError
 from decentral.launch.step_counts import SAME_NUMBER, StepCounts, poll
 from decentral.launch.world import World
 from decentral.nn.weight_matching import WeightMatching
@@ -41,6 +42,7 @@ from decentral.wrapping.saved_state import StateSaver
 from decentral.wrapping.step_guard import StepGuard
 from decentral.wrapping.weight_matching import check_same_matching, fit_matching, match_summand
 
+LOG = logging.getLogger("decentral")
 Buffers = Literal["local", "average"]
 ALLOWED_LAG_S = 5.0
 """Seconds that ranks may be apart before `use_average` asks whether they take different numbers of steps."""
@@ -139,13 +141,39 @@ class WrappedModel:
         """
         module = self.model.module
         matching = fit_matching(matching, self.model) or self.matching
-        self._wait_for_all()
+        self.optimizer.loop.check_outside("decentral.evaluate_averaged")
+        try:
+            self.rounds.drain()
+            is_alone = self.optimizer.loop.is_behind
+            average, own, mean = self._read_own_model() if is_alone else self._compute_average(matching)
+        except ExcludedNodeError:
+            is_alone, (average, own, mean) = True, self._read_own_model()
+        with self.model.use_vector(average), _use_values(own, mean), self.rounds.suspend():
+            torch.clear_autocast_cache()  # it holds casts of the node's own parameters
+            yield module
+        torch.clear_autocast_cache()
+        if not is_alone:
+            with suppress(ExcludedNodeError):  # the node comes back before its next step
+                compare_progress(self.driver, self.world.rank, self.rounds, self.optimizer, patience_s)
+
+    def _read_own_model(self) -> tuple[Tensor, list[Tensor], list[Tensor]]:
+        LOG.warning(
+            "node %d was not in the job when the others averaged their models, so it evaluates its own", self.world.rank
+        )
+        self.model.read_parameters()
+        with torch.inference_mode(False):
+            return self.model.x.clone(), [], []
+
+    def _compute_average(self, matching: WeightMatching | None) -> tuple[Tensor, list[Tensor], list[Tensor]]:
+        """Return the mean `(d,)` of the living nodes' models, the buffers that it changes, and their values."""
+        if not self.world.transport.survive:  # whose collectives wait for the living themselves
+            self._wait_for_all()
         check_same_matching(matching, self.driver)
         self.model.check_unchanged()
         self.model.read_parameters()
         with torch.inference_mode(False), torch.no_grad():
             summand, weight = self.rounds.averaging_weight()
-            values = buffers = dict(module.named_buffers())
+            values = buffers = dict(self.model.module.named_buffers())
             if matching is not None:
                 summand, values = match_summand(matching, self.model, self.driver, summand, weight)
             average = self._compute_mean(summand, weight)
@@ -153,12 +181,7 @@ class WrappedModel:
                 floating = {name: value for name, value in values.items() if value.is_floating_point()}
                 values = {name: self._compute_mean(b.reshape(-1)).view(b.shape) for name, b in floating.items()}
             changed = [name for name in values if values[name] is not buffers[name]]
-            own, mean = [buffers[name] for name in changed], [values[name] for name in changed]
-        with self.model.use_vector(average), _use_values(own, mean), self.rounds.suspend():
-            torch.clear_autocast_cache()  # it holds casts of the node's own parameters
-            yield module
-        torch.clear_autocast_cache()
-        compare_progress(self.driver, self.world.rank, self.rounds.round, self.optimizer, patience_s)
+            return average.to(self.model.x.dtype), [buffers[n] for n in changed], [values[n] for n in changed]
 
     def _wait_for_all(self) -> None:
         """Wait until all ranks call `use_average`: otherwise sums of training rounds could be added to the average."""
@@ -172,7 +195,11 @@ class WrappedModel:
             return
         with self.counts.ask() as read_begun, self.rounds.wait_since(began):
             while not is_complete(ALLOWED_LAG_S):
-                if read_begun(self.run_number) > steps and not is_complete(ALLOWED_LAG_S):
+                if (
+                    not self.rounds.is_asynchronous
+                    and read_begun(self.run_number) > steps
+                    and not is_complete(ALLOWED_LAG_S)
+                ):
                     raise LostNeighborError(
                         f"node {self.world.rank} is in decentral.evaluate_averaged after {steps} steps, and another "
                         f"node takes more; {SAME_NUMBER}"
@@ -204,31 +231,47 @@ class WrappedModel:
 
     def state_dict(self) -> dict[str, Any]:
         """See `decentral.state_dict`."""
-        return self._saver.save()
+        self._drain("decentral.state_dict")
+        job_step = {"job_step": self.optimizer.loop.job_step} if self.rounds.is_asynchronous else {}
+        return self._saver.save() | job_step
+
+    def _drain(self, action: str) -> None:
+        self.optimizer.loop.check_outside(action)
+        with suppress(ExcludedNodeError):  # the node comes back before its next step
+            self.rounds.drain()
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """See `decentral.load_state_dict`."""
+        self._drain("decentral.load_state_dict")
         self._saver.load(saved)
+        self.optimizer.loop.job_step = saved.get("job_step", self.rounds.round)
         self.counts.forget_rounds(self.run_number)
         self._loaded.add("algorithm")
 
     def close(self, why: str) -> None:
         """Remove the hooks from the model, which keeps its parameters, and close the links."""
+        has_crashed = getattr(sys, "last_value", None) is not None
+        is_graceful = not has_crashed and not isinstance(sys.exception(), Exception | KeyboardInterrupt)
+        if is_graceful:
+            try:
+                self.rounds.drain()
+            except LostNeighborError as error:
+                LOG.warning("messages that were in flight are lost: %s", error)
         self._warn_if_alone()
-        if not self.rounds.has_failed and getattr(sys, "last_value", None) is None:
+        if not self.rounds.has_failed and not has_crashed:
             self.counts.report_end(self.run_number, self.rounds.round)
         for handle in self._handles:
             handle.remove()
         self._guard.remove()
         CHECKPOINTED.discard(self)
         self.rounds.end(why)
-        self.driver.close()
+        self.driver.close(graceful=is_graceful)
 
     def _warn_if_alone(self) -> None:
         """Warn if nodes trained without ever exchanging anything, judging by node 0."""
         rounds, node = self.rounds, self.world.rank
         has_crashed = getattr(sys, "last_value", None) is not None
-        if node > 0 or self.world.size == 1 or rounds.is_plain:
+        if node > 0 or self.world.size == 1 or rounds.is_plain or self.world.returns:
             return
         if rounds.has_failed or has_crashed or self.driver.bytes_sent[node]:
             return

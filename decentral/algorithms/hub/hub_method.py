@@ -82,6 +82,10 @@ class HubMethod(AsynchronousMethod):
         return [options.name, graph, *(word.removeprefix("assign=").removeprefix("rule=") for word in words)]
 
     @property
+    def has_idle_steps(self) -> bool:
+        return True
+
+    @property
     def every(self) -> int:
         """Number of gradients per job."""
         return 1

@@ -46,10 +46,6 @@ class GTHSGD(GradientTracking):
     initial_batches: Annotated[int, Field(ge=1, le=1000)] = 1
     """b_0: minibatches of a node's first estimate; each takes the memory of one more gradient."""
 
-    @property
-    def needs_samples(self) -> bool:
-        return True
-
     def init(self, x: Tensor, peer: Peer) -> HybridState:
         return HybridState(
             x=x,
