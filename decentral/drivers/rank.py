@@ -177,6 +177,15 @@ class RankDriver(Driver):
         self._exchanges.end_round()
         self._messages.end_round()
 
+    def communicate(self, step: Step, round: int) -> Tensor:
+        """Run a step that computes no gradient, such as an agreement between two rounds; return its result."""
+        self.begin_round(round)
+        answer: object = None
+        while not isinstance(effect := advance_step(step, answer), FinishedStep):
+            answer = self.answer(effect)
+        self.end_round()
+        return effect.loss
+
     def answer(self, effect: Effect[Any]) -> object:
         """Answer one effect of the hosted node other than a computation."""
         self._check_communication_kind(effect)

@@ -299,7 +299,7 @@ def _report_lost_store(driver: Driver, on_store_lost: Callable[[str], None] | No
 def _train_with_ddp(
     world: World,
     prepared: PreparedRun,
-    driver: Driver,
+    driver: RankDriver,
     epoch: int,
     observe: EvaluationCallback,
     timeline: Timeline | None,

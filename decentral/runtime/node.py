@@ -167,8 +167,8 @@ class Node:
             return False
         is_asynchronous = self.algorithm.is_asynchronous
         while is_asynchronous or self.round < self.last_round:
-            place = (self.segment, None) if is_asynchronous else (self.round, self.last_round)
-            if (back := self.driver.rejoin(*place, self.hand_over)) is None:
+            number, end = (self.segment, None) if is_asynchronous else (self.round, self.last_round)
+            if (back := self.driver.rejoin(number, end, self.hand_over)) is None:
                 break
             if back.snapshot is not None:
                 self.take_over(back.snapshot)

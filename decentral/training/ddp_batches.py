@@ -3,7 +3,7 @@
 import torch
 from torch import Tensor, nn
 
-from decentral.drivers.driver import Driver
+from decentral.drivers.rank import RankDriver
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.topology.mixing import Row
 from decentral.training.adaptive_batches import AdaptiveBatches
@@ -18,7 +18,7 @@ class DDPBatches(AdaptiveBatches):
         bytes_sent: for agreement so far.
     """
 
-    def __init__(self, task: Task, module: nn.Module, driver: Driver) -> None:
+    def __init__(self, task: Task, module: nn.Module, driver: RankDriver) -> None:
         assert task.batch_policy is not None
         (node,) = driver.hosted_nodes
         parts, size = task.build_batches(node), task.batch_sizes[node]
@@ -37,7 +37,7 @@ class DDPBatches(AdaptiveBatches):
         if self.policy.find_turn(round) is not None:
             before = self._driver.bytes_sent[node]
             step = agree(None, Row(node, {node: 1.0}, ()), len(self._task.shards), self.wanted, self._task.device)
-            agreed = self._driver.advance({node: step}, round)[node]
+            agreed = self._driver.communicate(step, round)
             self.bytes_sent += self._driver.bytes_sent[node] - before
         self.resize(agreed)
         self.set_learning_rate(factory, optimizer, round)

@@ -2,7 +2,6 @@
 
 from time import monotonic
 
-from decentral.drivers.driver import FinishedStep, advance_step
 from decentral.errors import ConfigError
 from decentral.topology.mixing import Row
 from decentral.training.batch_agreement import agree, find_obstacle
@@ -28,11 +27,6 @@ def agree_between_steps(wrapped: WrappedModel, size: int) -> int:
     step = agree(algorithm, row, wrapped.world.size, size, wrapped.model.x.device)
     began = monotonic()
     with rounds.wait_since(began):
-        driver.begin_round(rounds.round)
-        answer = None
-        while not isinstance(effect := advance_step(step, answer), FinishedStep):
-            answer = driver.answer(effect)
-        largest = int(effect.loss)
-        driver.end_round()
+        largest = int(driver.communicate(step, rounds.round))
     rounds.waited_s += monotonic() - began
     return largest
