@@ -17,6 +17,7 @@ from decentral.topology.mixing import Row
 from decentral.transport.collectives import GlooGroup
 from decentral.transport.connect import Links
 from decentral.transport.frames import RunInfo
+from tests.contract.stepped_rank import SteppedRank
 
 LOSS = torch.zeros(())
 
@@ -30,7 +31,7 @@ def lockstep() -> Driver:
 
 
 def rank() -> Driver:
-    return RankDriver(RunInfo(1, 0, 0, 1, timeout_s=1.0), Links(), GlooGroup(lambda: None, 1))
+    return SteppedRank(RankDriver(RunInfo(1, 0, 0, 1, timeout_s=1.0), Links(), GlooGroup(lambda: None, 1)), no_gradient)  # type: ignore[return-value]
 
 
 DRIVERS = [lockstep, rank]
