@@ -6,6 +6,8 @@ from collections.abc import Generator
 
 import pytest
 
+from tests.combinations import mark_long_cases
+
 
 def pytest_configure() -> None:
     """A shell makes its background jobs ignore SIGINT, and the processes that tests interrupt would inherit that."""
@@ -23,6 +25,12 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     if report.skipped and isinstance(report.longrepr, tuple) and item.config.getoption("--no-skips"):
         report.outcome, report.longrepr = "failed", f"{report.longrepr[2]} (a failure, with --no-skips)"
     return report
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Runs after the hook of tests/contract, which is registered later, and before `-m` deselects."""
+    mark_long_cases(items)
 
 
 @pytest.hookimpl(wrapper=True)

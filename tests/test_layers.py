@@ -102,9 +102,13 @@ class Module:
     def tree(self) -> ast.Module:
         return ast.parse(self.path.read_bytes())
 
+    @cached_property
+    def import_statements(self) -> list[ast.AST]:
+        return [node for node in ast.walk(self.tree) if isinstance(node, ast.Import | ast.ImportFrom)]
+
     def imports(self) -> Iterator[tuple[str, int]]:
         """What it imports anywhere, under TYPE_CHECKING and inside functions too, with the line."""
-        for node in ast.walk(self.tree):
+        for node in self.import_statements:
             if isinstance(node, ast.Import):
                 yield from ((alias.name, node.lineno) for alias in node.names)
             elif isinstance(node, ast.ImportFrom):
@@ -303,10 +307,15 @@ def test_help_loads_nothing_that_computes_or_draws() -> None:
         for command in LIGHT_COMMANDS
     )
     assert "decentral.cli.main" in loaded_by(program)
+
+
+@pytest.mark.long
+def test_graphs_are_listed_without_torch_and_shown_without_matplotlib() -> None:
     assert "torch" not in loaded_by(run_as("topology", "list"))
     assert "matplotlib" not in loaded_by(run_as("topology", "show", "ring"))  # which draws with characters
 
 
+@pytest.mark.long
 def test_an_experiment_imports_the_methods_that_it_names_alone() -> None:
     """`launch FILE` checks the options of `algorithm:`, which a method's class declares, and that needs torch."""
     experiment = str(PACKAGE.parent / "launch" / "quickstart.yaml")
@@ -315,6 +324,7 @@ def test_an_experiment_imports_the_methods_that_it_names_alone() -> None:
     assert not [name for name in loaded if inside(name, "decentral.algorithms.tokens") or name.endswith(".choco")]
 
 
+@pytest.mark.long
 def test_a_short_simulation_loads_what_it_needs(tmp_path: Path) -> None:
     """numba takes a second, torch._dynamo as long as torch, and the others a part of a second each."""
     (tmp_path / "tiny.yaml").write_text(EXPERIMENT)
@@ -323,6 +333,7 @@ def test_a_short_simulation_loads_what_it_needs(tmp_path: Path) -> None:
     assert not loaded & {"numba", "torch._dynamo", "matplotlib", "sklearn", "jinja2", "rich.progress", "scipy.optimize"}
 
 
+@pytest.mark.long
 def test_the_lowest_layers_load_no_torch() -> None:
     """The syntax trees see our own imports; this sees what those import in turn."""
     names = [name for name in MODULES if layers_of(name)[0] in TORCH_FREE]

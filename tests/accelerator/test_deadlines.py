@@ -110,6 +110,7 @@ def ignore_headers(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("algorithm", EFFECTS)
+@pytest.mark.long_except("dsgd")
 def test_a_rank_that_has_joined_answers_one_that_waits_for_its_gpu(
     algorithm: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -130,6 +131,7 @@ def test_a_rank_that_has_joined_answers_one_that_waits_for_its_gpu(
 
 
 @pytest.mark.parametrize("algorithm", EFFECTS)
+@pytest.mark.long_except("dsgd")
 def test_a_frozen_neighbor_is_named_with_the_round(algorithm: str, monkeypatch: pytest.MonkeyPatch) -> None:
     ignore_headers(monkeypatch)
     monkeypatch.setattr(transfer_watch, "GRACE_S", 0.0)

@@ -166,6 +166,7 @@ rounding chooses the singular vectors of a gradient of low rank."""
 
 
 @pytest.mark.parametrize("name", mark_long_except(EXPERIMENTS, ("together-dpf",)))
+@pytest.mark.long
 def test_an_experiment_learns_resumes_and_exports_the_same(name: str, tmp_path: Path) -> None:
     (tmp_path / "rates.txt").write_text("0.5\n1\n0\n")
 

@@ -96,6 +96,7 @@ def run(finished: tuple[Place, Path], tmp_path: Path) -> tuple[Place, Path]:
     return Place(tmp_path), tmp_path / "run"
 
 
+@pytest.mark.long
 def test_a_kill_between_any_two_operations_leaves_the_checkpoint_before(
     finished: tuple[Place, Path], tmp_path: Path
 ) -> None:

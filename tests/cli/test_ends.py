@@ -93,6 +93,7 @@ def test_a_deleted_run_folder_is_named(small: Path) -> None:
 
 @pytest.mark.processes
 @pytest.mark.skipif(torch.version.cuda is not None, reason="torch for GPUs does not even load within the limit")
+@pytest.mark.long
 def test_too_little_memory_is_one_line(small: Path) -> None:
     limit = 1_100_000_000
     done = subprocess.run(

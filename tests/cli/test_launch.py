@@ -157,6 +157,7 @@ def test_real_ranks_start_from_what_is_written(decentral: Command, small: Path) 
 
 
 @pytest.mark.processes
+@pytest.mark.long
 def test_the_warning_before_the_time_limit_reaches_every_rank(decentral: Command, small: Path) -> None:
     """Slurm signals torchrun, whose ranks are in sessions of their own."""
     (small.parent / "decentral").mkdir()

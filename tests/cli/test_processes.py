@@ -109,6 +109,7 @@ def job(folder: Path, *arguments: str) -> Iterator[tuple[Process, list[int]]]:
         process.communicate()
 
 
+@pytest.mark.long
 def test_train_gives_the_models_of_simulate_bit_by_bit(small: Path, decentral: Command) -> None:
     three = ("-s", "nodes=3")
     code, _, err = finished(small.parent, "train", small.name, *three, "--nproc", "3", "--out", "real")

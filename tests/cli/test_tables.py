@@ -128,6 +128,14 @@ def test_tables_of_documents(name: str, capsys: pytest.CaptureFixture[str]) -> N
 
 
 @pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.long_except(
+    "topology list",
+    "topology explain exponential --nodes 16",
+    "topology population complete --nodes 10 --tokens 5 --steps 100 --kill 10:2",
+    "data show long.yaml",
+    "explain long.yaml",
+    "report run other",
+)
 def test_tables_of_commands(command: str, decentral: Command, tmp_path: Path) -> None:
     (tmp_path / "long.yaml").write_text(f"{SMALL}compare: [{{label: '{LONG}', topology: complete}}]\n")
     for folder in ("run", "other") if "report" in command else ():

@@ -59,6 +59,7 @@ def test_each_kernel_walks(decentral: Command, kernel: str) -> None:
 
 
 @pytest.mark.parametrize(("nodes", "graphs"), [(12, 2), (300, 0)])
+@pytest.mark.long_except("12-2")
 def test_the_picture(decentral: Command, tmp_path: Path, nodes: int, graphs: int) -> None:
     """Numbers in the nodes of a small graph, none where the nodes are ranked on an axis; the same file each time."""
     arguments = ("topology", "walk", "ring", "--nodes", str(nodes), "--steps", "500", "--tokens", "5", "-o")

@@ -145,6 +145,7 @@ def test_sums_over_all_rounds_are_in_float64(name: str) -> None:
 
 @pytest.mark.parametrize("size", [40, 1500])
 @pytest.mark.parametrize("name", ENTRIES)
+@pytest.mark.diagonal
 def test_delta_and_omega_are_as_stated(name: str, size: int) -> None:
     """The mean over many rounds of |C(x) - x|^2 / |x|^2, and of C(x) where it is unbiased, within 5 standard errors."""
     layout = tuple(LAYOUT_1500) if size == 1500 else ()

@@ -70,6 +70,7 @@ def test_the_first_number_beyond_a_format_is_refused(name: str, beyond: float, d
 
 @pytest.mark.parametrize("order", ["adapt-then-combine", "combine-then-adapt", "adapt-while-communicate"])
 @pytest.mark.parametrize(("name", "bits"), [("bf16", 8), ("fp16", 11)])
+@pytest.mark.diagonal
 def test_gossip_of_rounded_models_keeps_the_mean_and_agrees_up_to_rounding(order: str, name: str, bits: int) -> None:
     topology, starts = graph("ring-8"), torch.from_numpy(Quadratics.draw(8).starts())
     algorithm = DSGD(local=sgd(0.1), order=order, compression=name)  # type: ignore[arg-type]

@@ -31,6 +31,7 @@ def ring(nodes: int, schedule: str = "static") -> Topology:
 
 
 @pytest.mark.parametrize(("section", "tuned"), [(TOP, 0.04), (RANDOM, 0.01), (TOP | {"fraction": 0.1}, 0.34)])
+@pytest.mark.long_except("section2-0.34")
 def test_it_finds_what_was_tuned_by_hand_within_one_step_of_the_grid(section: dict[str, Any], tuned: float) -> None:
     nearest = int(np.abs(np.log(np.array(GRID) / tuned)).argmin())
     assert find_consensus_step(ring(9), section, WIDE).gamma in GRID[nearest - 1 : nearest + 2]

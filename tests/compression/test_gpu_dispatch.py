@@ -33,6 +33,7 @@ def test_so_do_all_for_float64_and_for_accelerators_without_cuda() -> None:
             check_gpu_support("sign", build_compressor("sign", Space(9, dtype)), device)
 
 
+@pytest.mark.long
 def test_triton_is_not_imported_for_main_memory_and_missed_where_it_is_needed() -> None:
     program = """
 import sys

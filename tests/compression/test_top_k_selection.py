@@ -35,6 +35,7 @@ def vectors(d: int, number: type) -> dict[str, np.ndarray]:
 
 @pytest.mark.parametrize("k", [1, 100, D // 100, D // 2, D])
 @pytest.mark.parametrize("kind", MASKS)
+@pytest.mark.diagonal
 def test_the_largest_are_found(kind: str, k: int) -> None:
     mask = MASKS[kind]
     number = np.float32 if "32" in kind else np.float64

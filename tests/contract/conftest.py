@@ -15,13 +15,13 @@ def _one_thread() -> Iterator[None]:
 
 
 CASES_OF = {
-    "test_bytes_are_known_before_the_run": {"name", "case"},
+    "test_bytes_are_known_before_the_run": {"name"},
     "test_it_computes_its_equations": {"name", "case"},
-    "test_no_answer_is_kept_beyond_its_step": {"name", "case"},
+    "test_no_answer_is_kept_beyond_its_step": {"name"},
     "test_one_node_alone_is_plain_torch": {"name", "case"},
     "test_real_ranks_give_the_same_bits": {"name", "case"},
     "test_the_mean_is_kept_whatever_is_compressed": {"compression"},
-    "test_the_mean_moves_by_the_mean_gradient": {"name", "case"},
+    "test_the_mean_moves_by_the_mean_gradient": {"name"},
     "test_the_mean_stays_whatever_is_compressed_and_however_it_diverges": {"compression"},
 }
 """Tests that cross cases with optimizers, types and graphs, and the parameters that make the case."""

@@ -81,6 +81,7 @@ def error(equations: Equations, problem: Quadratics, lr: float, rounds: int) -> 
         pytest.param(ec_sgd_diana(top, at_random(False, SIZE / 2), 0.1), 0, 1e-20, id="EC-SGD-DIANA, top-1"),
     ],
 )
+@pytest.mark.long
 def test_where_unequal_data_leave_it(equations: Equations, least: float, most: float) -> None:
     """With exact gradients and a fixed rate. In 20,000 rounds no more happens: it was 5e-29, 2.5, 5e-30 and 11 for
     targets b_i three times as far apart, whose squares these errors go with."""
@@ -193,6 +194,7 @@ CENTRAL = [
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 @pytest.mark.parametrize(("name", "label"), CENTRAL)
+@pytest.mark.diagonal
 def test_all_nodes_hold_the_same_bits(name: str, label: str, dtype: torch.dtype) -> None:
     """Although each node's local optimizer may have seen other gradients."""
     problem, rounds = Quadratics.draw(4, noisy_rounds=12), 12

@@ -63,6 +63,7 @@ def gossip(topology: Topology, rounds: int, gamma: float, compression: Any) -> R
 @pytest.mark.parametrize("start", ["model", "zero"])
 @pytest.mark.parametrize("order", ["adapt-then-combine", "adapt-while-communicate"])
 @pytest.mark.parametrize("on", ["ring-9", "matchings-6"])
+@pytest.mark.diagonal
 def test_without_compression_it_is_dsgd(on: str, order: Any, start: Any) -> None:
     topology = changing(on) if on in CHANGING else graph(on)
     problem = Quadratics.draw(topology.nodes, noisy_rounds=40)
@@ -126,6 +127,7 @@ def copies(run: Run, node: int) -> Any:
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("order", ["adapt-then-combine", "adapt-while-communicate"])
 @pytest.mark.parametrize("on", CHANGING)
+@pytest.mark.diagonal
 def test_both_ends_of_an_edge_have_the_same_copies(on: str, order: Any, wire: str) -> None:
     topology = changing(on)
     problem = Quadratics.draw(topology.nodes, noisy_rounds=20)

@@ -113,6 +113,7 @@ def test_it_computes_its_equations(on: str, relative: bool, target: float) -> No
 
 
 @every_method
+@pytest.mark.long_except(every=2)
 def test_nodes_stay_within_the_target_and_the_mean_is_the_methods_own(of: Algorithm) -> None:
     """After every round, by the exact distance; without control they do not."""
     topology = graph("ring-8")
@@ -128,6 +129,7 @@ def test_nodes_stay_within_the_target_and_the_mean_is_the_methods_own(of: Algori
 
 @every_method
 @pytest.mark.parametrize("target", [None, math.inf])
+@pytest.mark.diagonal
 def test_without_a_target_it_is_the_method_to_the_bit(of: Algorithm, target: float | None) -> None:
     topology = graph("ring-8")
     plain, wrapped = (run(algorithm, topology, 9) for algorithm in (of, controlled(of, topology, target)))
@@ -136,6 +138,7 @@ def test_without_a_target_it_is_the_method_to_the_bit(of: Algorithm, target: flo
 
 
 @every_method
+@pytest.mark.long_except(every=3)
 def test_a_target_that_is_never_reached_costs_its_watch_alone(of: Algorithm) -> None:
     """A model to each neighbor, and two numbers of each node as often as there are hops; as a dry run foretells."""
     topology = graph("ring-8")
@@ -167,6 +170,7 @@ def test_a_step_costs_no_more_models_than_the_look_before_it() -> None:
     assert kept.bytes_sent[0] == sum(2 * (64 + 8 * math.prod(shape)) for ((shape, _),) in posted)
 
 
+@pytest.mark.long
 def test_it_takes_few_more_steps_than_the_exact_distance_asks_for() -> None:
     """Nodes end near the target, not far below: one look a round would take 2.5 times the steps."""
     topology, target = graph("ring-16"), 0.3
@@ -198,6 +202,7 @@ CHANGING: dict[str, Topology] = {
 @pytest.mark.parametrize(
     "name", ["matcha", "Base-2", *(pytest.param(name, marks=pytest.mark.long) for name in list(CHANGING)[::2])]
 )
+@pytest.mark.long_except("Base-2")
 def test_on_graphs_that_change_it_gossips_by_their_mean_matrix(name: str) -> None:
     """The method's own turns are as they were, so a target that is never reached changes nothing."""
     of, topology = DSGD(local=LOCAL), CHANGING[name]
@@ -273,6 +278,7 @@ def test_real_ranks_give_the_same_bits(of: str, wire: str) -> None:
 
 
 @every_method
+@pytest.mark.long_except(every=3)
 def test_no_answer_is_kept_beyond_its_step(of: Algorithm) -> None:
     topology = graph("ring-8")
     problem, algorithm = Quadratics.draw(8, noisy_rounds=9), controlled(of, topology, 0.2, relative=True)

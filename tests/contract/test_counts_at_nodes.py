@@ -44,6 +44,7 @@ def outcome(run: Run) -> tuple[bytes, int, int]:
 
 @pytest.mark.parametrize("visits", [1, 60])
 @pytest.mark.parametrize(("name", "settings"), WALKS.values(), ids=WALKS)
+@pytest.mark.diagonal
 def test_one_token_makes_the_same_visits_and_ends_with_the_same_bits(
     name: str, settings: dict[str, Any], visits: int
 ) -> None:
@@ -102,6 +103,7 @@ CROWDS = [("lockstep", "social-15", "hdt"), ("lockstep", "path-2", "srrw"), ("gl
 
 
 @pytest.mark.parametrize(("driver", "on", "kernel"), CROWDS)
+@pytest.mark.long_except("lockstep-social-15-hdt", "lockstep-path-2-srrw")
 def test_holders_that_ask_each_other_at_once_do_not_wait_for_ever(driver: str, on: str, kernel: str) -> None:
     """Six tokens, on two nodes where each hop asks the other one, which as a rule holds a token and asks too; and where
     a token comes while another one's questions, which are to other nodes, wait for their answers."""

@@ -70,6 +70,7 @@ def effects(topology: Topology, algorithm: TokenMethod, node: int) -> int:
 
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("name", TOKEN_METHODS)
+@pytest.mark.diagonal
 def test_without_a_death_it_is_the_same_run(name: str, kernel: str) -> None:
     if name == "sa-srrw" and kernel not in REPELLED:
         kernel = "srrw"

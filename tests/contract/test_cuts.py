@@ -93,6 +93,7 @@ def test_no_mass_is_lost_at_a_cut(which: str, schedule: dict[str, Any], goals: l
 
 @settings(max_examples=3, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 @given(SCHEDULES, GOALS)
+@pytest.mark.long
 def test_a_hub_hands_out_as_many_jobs_again_and_each_comes_back_once(
     schedule: dict[str, Any], goals: list[int]
 ) -> None:

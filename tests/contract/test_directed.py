@@ -54,6 +54,7 @@ def label(value: object) -> str:
 
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize(("on", "algorithm"), [*DESCENDING, *COMPRESSED, *DE_BIASED, *PUSHING, *ADDRESSED], ids=label)
+@pytest.mark.long_except(every=5)
 def test_real_ranks_give_the_bits_of_lockstep(on: str, algorithm: Algorithm, wire: str) -> None:
     topology = directed(on)
     simulated = in_lockstep(algorithm, topology)

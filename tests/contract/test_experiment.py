@@ -109,6 +109,7 @@ VARIATIONS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("variation", VARIATIONS.values(), ids=VARIATIONS)
+@pytest.mark.long_except(every=2)
 def test_simulation_and_real_ranks_leave_the_same_bits(variation: dict[str, Any], wire: str, tmp_path: Path) -> None:
     ready, run = prepared(tmp_path, DIGITS, variation)
     (alike, observed), (real, observed_too) = simulated(ready), on_processes(ready, run, wire)
@@ -144,6 +145,7 @@ def test_all_reduce_agrees_up_to_the_order_of_its_sums(model: dict[str, Any], wi
         ),
     ],
 )
+@pytest.mark.long_except("diana")
 def test_centralized_methods_with_compressed_messages_leave_the_same_bits(name: str, tmp_path: Path) -> None:
     """Each at its defaults."""
     optimizer = {"lr": 0.1, "weight_decay": 1e-4} if name == "econtrol" else DIGITS["optimizer"]
@@ -161,6 +163,7 @@ def test_a_compressor_that_does_not_suit_its_method_is_found_before_the_run(tmp_
     assert refused.value.at == ("algorithm", "compression")
 
 
+@pytest.mark.long
 def test_all_reduce_finds_the_known_optimum(tmp_path: Path) -> None:
     ready, _ = prepared(tmp_path, QUADRATICS)
     models, _ = simulated(ready)

@@ -194,6 +194,7 @@ def test_a_buffer_for_all_of_nodes_that_are_equally_fast_is_fedavg_to_the_bit(ev
 
 @pytest.mark.parametrize("rule", ["constant", "mishchenko", "koloskova"])
 @pytest.mark.parametrize("share", [0.97, 1.03])
+@pytest.mark.diagonal
 def test_with_equally_fast_nodes_it_converges_just_below_the_exact_limit_and_diverges_just_above(
     share: float, rule: str
 ) -> None:
@@ -386,6 +387,7 @@ def check_schedule(which: str, rounds: int, down: int | None, **schedule: Any) -
 
 @settings(orders(8), derandomize=True)
 @given(SCHEDULES, st.integers(1, 7))
+@pytest.mark.long
 def test_no_order_of_events_stops_it(schedule: dict[str, Any], rounds: int) -> None:
     for which in EVERYONE:
         check_schedule(which, rounds, **schedule)

@@ -59,6 +59,14 @@ def served(which: str, wire: str, **until: Any) -> Steps:
     ("which", "wire"),
     [*((which, "gloo") for which in EVERYONE), ("async-sgd", "shared-memory"), ("fedfix", "shared-memory")],
 )
+@pytest.mark.long_except(
+    "async-sgd shuffled bounded-gloo",
+    "ringmaster-gloo",
+    "dc-asgd-gloo",
+    "fedasync-gloo",
+    "fedbuff-gloo",
+    "fedfix-shared-memory",
+)
 def test_a_run_on_links_ends_and_loses_nothing(which: str, wire: str) -> None:
     rounds = 6
     run = served(which, wire, rounds=rounds)

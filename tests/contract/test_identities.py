@@ -35,6 +35,7 @@ every_graph = pytest.mark.parametrize("on", GRAPHS)
 
 
 @pytest.mark.parametrize("weights", ["uniform", "metropolis"])
+@pytest.mark.long_except(every=2)
 def test_on_the_complete_graph_adapt_then_combine_is_all_reduce_sgd(weights: str) -> None:
     """W = J averages the steps of all nodes, which is a step with the averaged gradient; without momentum or with."""
     topology = Topology.static("complete", nx.complete_graph(8), weights)
@@ -48,6 +49,7 @@ def test_on_the_complete_graph_adapt_then_combine_is_all_reduce_sgd(weights: str
 
 @every_order
 @pytest.mark.parametrize("every", [1, 3])
+@pytest.mark.diagonal
 def test_without_edges_every_node_runs_alone(order: Order, every: int) -> None:
     problem, rounds = Quadratics.draw(5, noisy_rounds=20), 20
     algorithm = DSGD(local=sgd(0.05, momentum=0.9, weight_decay=0.1), order=order, every=every)
@@ -95,6 +97,7 @@ def disagreement(models: np.ndarray) -> np.ndarray:
 
 @every_order
 @every_graph
+@pytest.mark.diagonal
 def test_a_gossip_step_contracts_disagreement_by_rho_at_least(on: str, order: Order) -> None:
     topology = graph(on)
     rho = 1 - spectrum(topology.schedule.matrix(0)).gap
@@ -106,6 +109,7 @@ def test_a_gossip_step_contracts_disagreement_by_rho_at_least(on: str, order: Or
 
 @every_graph
 @pytest.mark.parametrize("which", [-2, 0], ids=["l_2", "l_n"])
+@pytest.mark.diagonal
 def test_an_eigenvector_shrinks_by_its_eigenvalue(on: str, which: int) -> None:
     """The slowest directions: V -> l^k V, with the sign of l_n."""
     topology, rounds = graph(on), 12
@@ -219,6 +223,7 @@ def test_the_bias_shrinks_almost_with_the_square_of_the_step() -> None:
     ids=["awc below", "awc above", "atc above", "cta above"],
 )
 @pytest.mark.parametrize("on", ["ring-8", "path-4"])
+@pytest.mark.long_except("ring-8-awc below", "path-4-awc above", "ring-8-atc above", "ring-8-cta above")
 def test_adapt_while_communicate_needs_eta_l_below_one_plus_l_n(
     on: str, order: Order, factor: float, converges: bool
 ) -> None:

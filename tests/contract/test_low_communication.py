@@ -123,6 +123,7 @@ AVERAGING: dict[str, tuple[type[AveragingMethod], dict[str, Any]]] = {
 
 @pytest.mark.parametrize("compression", ["bf16", "fp16"])
 @pytest.mark.parametrize("name", AVERAGING)
+@pytest.mark.diagonal
 def test_an_average_in_16_bits_costs_fewer_bytes_and_ends_where_the_whole_one_does(name: str, compression: Any) -> None:
     """A quarter of those of float64. A model sent whole would lose every change below 1/256 of its numbers."""
     method, settings = AVERAGING[name]
@@ -148,6 +149,7 @@ def test_gasloc_refuses_the_momentum_of_what_is_mixed_where_it_diverges(momentum
     assert GASLoC(local=LOCAL, outer_momentum=momentum).adapt_topology(graph("ring-8"))[1] == ""
 
 
+@pytest.mark.long
 def test_gasloc_warns_of_much_momentum_where_links_change() -> None:
     """And with reason: with 0.9 random pairs drift apart, by nothing but gossip."""
     drawn = Quadratics.draw(8)

@@ -74,6 +74,7 @@ def test_tensors_that_are_no_matrices_gossip_as_dsgd_does(on: str) -> None:
 
 
 @pytest.mark.parametrize("schedule", ["matchings", {"name": "matcha", "budget": 0.5}])
+@pytest.mark.long
 def test_gossip_on_a_changing_graph_reaches_the_mean(schedule: Any) -> None:
     topology, starts = changing(schedule), Quadratics.draw(6).starts()
     run = gossip(topology, starts, 80, LAYOUTS["many blocks"], iterations=2)

@@ -43,6 +43,7 @@ def alive(run: Run) -> list[int]:
 
 @pytest.mark.parametrize("visits", [1, 4])
 @pytest.mark.parametrize("on", ["ring-8", "social-15"])
+@pytest.mark.long_except("ring-8-4", "social-15-1")
 def test_all_nodes_agree_on_who_lives_in_every_round(on: str, visits: int) -> None:
     algorithm, changes = method("mcgd", on, visits=visits, **LIVELY), set()
     for rounds in (3, 20):
@@ -56,6 +57,7 @@ def test_all_nodes_agree_on_who_lives_in_every_round(on: str, visits: int) -> No
 
 
 @pytest.mark.parametrize(("name", "more"), [("mcgd", {}), ("sa-srrw", {"step_by": "adam"})])
+@pytest.mark.long_except("sa-srrw-more1")
 def test_the_clock_and_real_ranks_agree(name: str, more: dict[str, Any]) -> None:
     """Fates are decided by what was seen before the round, so timing has no part in them where visits is 1."""
     algorithm, rounds = method(name, "path-4", **LIVELY, **more), 30
@@ -95,6 +97,7 @@ def test_without_forks_all_are_lost_in_the_end_and_all_nodes_say_so() -> None:
         lockstep(algorithm, "ring-8", 100)
 
 
+@pytest.mark.long
 def test_the_last_one_does_not_drop() -> None:
     algorithm = method("mcgd", "path-2", tokens=20, fork_below=0.1, drop_above=0.4, visits=60)
     run = lockstep(algorithm, "path-2", 12)
@@ -111,6 +114,7 @@ def test_the_averaged_model_is_the_mean_of_those_that_live() -> None:
     np.testing.assert_allclose(mean, expected, rtol=1e-12)
 
 
+@pytest.mark.long
 def test_no_letter_is_kept_beyond_its_time() -> None:
     algorithm, problem = method("mcgd", "ring-8", **LIVELY), Quadratics.draw(8)
     clean, poisoned = (

@@ -73,7 +73,9 @@ def draw(count: int) -> Tensor:
     return torch.from_numpy(np.random.default_rng(3).standard_normal((count, 6)))
 
 
-@for_each(rule=[*RULES, *BUCKETED[:2], {"name": "clipping", "radius": 0.5}, {"name": "mean"}], name=ATTACKS)
+@pytest.mark.diagonal
+@pytest.mark.parametrize("name", ATTACKS)
+@pytest.mark.parametrize("rule", [*RULES, *BUCKETED[:2], {"name": "clipping", "radius": 0.5}, {"name": "mean"}])
 def test_each_rule_computes_its_equations_under_each_attack(rule: dict[str, Any], name: str) -> None:
     attack = {"name": name, "nodes": [0, 7]}
     assert_equations(robust(rule, attack), shipped("two_cliques", 11), oracle.adapt_then_combine, rule, attack)

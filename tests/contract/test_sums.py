@@ -192,6 +192,7 @@ def bias(form: Form, lr: float, rounds: int) -> float:
 
 
 @pytest.mark.parametrize("form", ["arrived", "own", "start"])
+@pytest.mark.long
 def test_unequal_data_leave_no_bias_where_models_are_relayed(form: Form) -> None:
     assert bias(form, 0.6, 160) <= 1e-25
 

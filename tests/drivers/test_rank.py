@@ -174,6 +174,7 @@ def test_a_neighbor_that_closes_its_link_is_named_without_waiting_for_the_timeou
     assert waited_s < PATIENCE_S / 2
 
 
+@pytest.mark.long
 def test_a_silent_neighbor_is_waited_for_once_and_costs_its_own_link_only() -> None:
     """A timeout in gloo closes every connection of its process group, the healthy ones too: hence one group per edge.
     And what the lost round left under way on the healthy link must not be taken for the next round's message.
@@ -237,6 +238,7 @@ def test_an_all_reduce_that_one_node_leaves_out_ends_within_the_timeout() -> Non
 
 
 @pytest.mark.parametrize("wire", WIRES)
+@pytest.mark.long_except("gloo")
 def test_a_group_is_made_once_and_its_loss_names_its_nodes(wire: str) -> None:
     done = Event()
 

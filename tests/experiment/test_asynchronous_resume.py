@@ -82,6 +82,17 @@ def test_everyone_is_stopped_and_resumed() -> None:
 
 
 @pytest.mark.parametrize("variation", VARIATIONS.values(), ids=VARIATIONS)
+@pytest.mark.long_except(
+    "swift down, for a time",
+    "ad-psgd",
+    "async-gradient-push bounded",
+    "async-sgd",
+    "ringmaster",
+    "dc-asgd",
+    "fedasync",
+    "fedbuff",
+    "fedfix for a time",
+)
 def test_it_goes_on_with_the_same_bits(variation: dict[str, Any], tmp_path: Path) -> None:
     """From its first checkpoint, and its last, where nothing is left to do: models, metrics and all events."""
     place = Place(tmp_path, **STEPS | variation)
@@ -140,6 +151,7 @@ def test_a_job_of_more_steps_than_lie_between_cuts_comes_to_its_end(tmp_path: Pa
 
 
 @pytest.mark.parametrize("algorithm", ["async-gradient-push", "fedasync"])
+@pytest.mark.long_except(every=2)
 def test_it_moves_between_ranks_and_the_simulator(algorithm: str, tmp_path: Path) -> None:
     """No bits are promised where time is real: each goes on from where the other was."""
     place = Place(tmp_path, **STEPS, topology="star", algorithm=algorithm)

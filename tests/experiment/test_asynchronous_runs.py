@@ -224,6 +224,7 @@ def test_bytes_are_foretold_for_nodes_that_are_equally_fast(algorithm: str, tmp_
         pytest.param({"name": "tree", "branching": 3}, marks=pytest.mark.long),
     ],
 )
+@pytest.mark.long_except("star")
 def test_bytes_of_pairs_are_foretold_in_the_mean(topology: Any, tmp_path: Path) -> None:
     """Nodes are nearly equally fast, which spreads their steps over time. A node of degree k is asked by each of its
     neighbors as often as that chooses it: the hub of a star by all in each step, and it answers all."""

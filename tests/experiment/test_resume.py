@@ -190,6 +190,8 @@ OPTIONS = {
     "every third round",
     "tracking, mixed",
     "tracking, atc",
+    "power gossip, awc",
+    "sgp, awc",
     "sgp, overlapped",
     "relay-sgd, updates",
     "relay-sgd, two trees",
@@ -312,6 +314,7 @@ def test_where_nothing_is_left_to_do_nothing_is_harmed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["allreduce", "own algorithm"])
+@pytest.mark.long_except("allreduce")
 def test_real_ranks_go_on_with_the_same_bits(name: str, tmp_path: Path) -> None:
     place = Place(tmp_path, **VARIATIONS[name])
     whole = place.on_ranks("whole")
@@ -330,6 +333,7 @@ def test_real_ranks_go_on_with_the_same_bits(name: str, tmp_path: Path) -> None:
         if name != "allreduce"
     ],
 )
+@pytest.mark.long_except("batch norm")
 def test_a_run_moves_between_ranks_and_the_simulator(name: str, tmp_path: Path) -> None:
     """The engine orders the sum of an all-reduce, so that baseline alone is not bitwise across transports."""
     place = Place(tmp_path, **VARIATIONS[name])

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import sys
 import torch
@@ -37,6 +39,7 @@ assert x.grad is None
 """
 
 
+@pytest.mark.long
 def test_steps_are_the_same_before_and_after_dynamo_is_imported() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr

@@ -45,7 +45,7 @@ def broken_mpi(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("raise ImportError('libmpi.so.40: cannot open shared object file')", "libmpi.so.40: cannot open"),
         ("import os, signal; os.kill(os.getpid(), signal.SIGSEGV)", "ended by SIGSEGV"),
         ("import os; os.abort()", "ended by SIGABRT"),
-        ("import time; time.sleep(600)", "no answer within 3 s"),
+        pytest.param("import time; time.sleep(600)", "no answer within 3 s", marks=pytest.mark.long),
         ("import sys; sys.exit(0)", "no answer"),
         ("import sys; sys.exit(7)", "exit code 7"),
         ("print('[1, 2]'); import sys; sys.exit(0)", "no answer"),
@@ -70,6 +70,7 @@ def test_an_mpi_that_is_not_there_is_missing_and_the_remedy_is_named(
     assert mpi_finding(run_probe("mpi")).text == "pip install mpi4py"
 
 
+@pytest.mark.long
 def test_what_was_asked_in_vain_leaves_no_process(tmp_path: Path) -> None:
     """mpirun's own children must not outlive the question."""
     child = "import os, sys, time; open(sys.argv[1], 'w').write(str(os.getpid())); time.sleep(600)"

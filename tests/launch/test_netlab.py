@@ -74,6 +74,7 @@ def alive(pids: Sequence[int]) -> list[int]:
 @pytest.mark.parametrize(
     "options", [pytest.param((), marks=pytest.mark.long), ("--latency", "3ms")], ids=["bridge", "router"]
 )
+@pytest.mark.long
 def test_tcp_runs_at_the_rate_and_the_latency_shows(options: tuple[str, ...]) -> None:
     done = netlab("check", "--hosts", "3", "--rate", "20mbit", *options, "--seconds", "1", "--json")
     assert done.returncode == 0, done.stderr

@@ -65,6 +65,7 @@ def test_another_number_of_ranks_than_nodes_is_refused_before_they_meet() -> Non
 
 
 @pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.long_except("1")
 def test_a_rank_that_nobody_meets_gives_up(meeting: str, rank: int) -> None:
     with pytest.raises(MissingEnvironmentError) as caught:
         join(rank, 2, timeout_s=1.0)
@@ -98,6 +99,7 @@ def test_the_first_report_stays(meeting: str) -> None:
     assert on_ranks(1, lambda world: world.first_fault(0)) == [None]
 
 
+@pytest.mark.long
 def test_a_report_survives_a_store_that_is_gone(meeting: str) -> None:
     """Rank 0 keeps the store. Where it died first, the others' reports must not hide why they end."""
     with ThreadPoolExecutor(2) as pool:
@@ -109,6 +111,7 @@ def test_a_report_survives_a_store_that_is_gone(meeting: str) -> None:
         second.broadcast_text("folder", "")
 
 
+@pytest.mark.long
 def test_a_port_of_another_program_is_named_on_every_rank(meeting: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It accepts connections and says nothing, for which torch would wait for ever."""
     monkeypatch.setattr("decentral.launch.meeting._PATIENCE_S", 0.5)

@@ -65,6 +65,7 @@ def draw_weights(size: int) -> Tensor:
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, pytest.param(torch.float16, marks=pytest.mark.long)], ids=str)
+@pytest.mark.long
 def test_mixing_loses_no_training(dtype: torch.dtype) -> None:
     def measure_progress(session: Session, name: str, dtype: torch.dtype, start: float) -> float:
         weights = torch.full((SIZE,), start, dtype=dtype)

@@ -9,7 +9,7 @@ than dsgd at any rate: they must be no worse than they are at a constant rate wi
 the full rate.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import cos, inf, pi
 from pathlib import Path
@@ -51,6 +51,9 @@ FURTHER: list[dict[str, Any]] = [
 ]
 """Options that use the rate by other code than a method's default."""
 
+SAFEGUARDS = {name: "rescale" for name in METHODS if issubclass(class_of(name), RescalingMethod)}
+SAFEGUARDS["econtrol"] = "by_peak_rate"
+
 
 def train_in_experiment(name: str, factors: Sequence[float], folder: Path, **settings: Any) -> float:
     """Return the last test loss of the worst model."""
@@ -71,10 +74,17 @@ def is_harmed(train: Callable[[Sequence[float]], float], factors: Sequence[float
     return not (loss <= MARGIN * dsgd_loss or any(loss <= MARGIN * train(rates) < inf for rates in constant_rates))
 
 
-@pytest.mark.parametrize("factors", [JUMPS, pytest.param(CYCLES, marks=pytest.mark.long)], ids=["jumps", "cycles"])
-def test_no_method_is_harmed_in_an_experiment(factors: list[float], tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("factors", "names"),
+    [
+        pytest.param(JUMPS, SAFEGUARDS, id="jumps, methods with a safeguard"),
+        pytest.param(JUMPS, METHODS, id="jumps", marks=pytest.mark.long),
+        pytest.param(CYCLES, METHODS, id="cycles", marks=pytest.mark.long),
+    ],
+)
+def test_no_method_is_harmed_in_an_experiment(factors: list[float], names: Iterable[str], tmp_path: Path) -> None:
     train = partial(train_in_experiment, folder=tmp_path)
-    cases = {name: partial(train, name) for name in METHODS if name not in EXCEPTIONS}
+    cases = {name: partial(train, name) for name in names if name not in EXCEPTIONS}
     cases |= {str(section): partial(train, section["name"], algorithm=section) for section in FURTHER}
     dsgd_loss = train("dsgd", factors)
     assert [case for case, train_case in cases.items() if is_harmed(train_case, factors, dsgd_loss)] == []
@@ -120,10 +130,6 @@ def test_quasi_global_momentum_beats_dsgd_with_a_warm_up_in_each_cycle_of_an_own
     """Its loss was 1.3e9, against 0.24."""
     factors = WARM_UP * 4
     assert train_in_own_loops("qg-dsgdm", factors) < train_in_own_loops("dsgd", factors)
-
-
-SAFEGUARDS = {name: "rescale" for name in METHODS if issubclass(class_of(name), RescalingMethod)}
-SAFEGUARDS["econtrol"] = "by_peak_rate"
 
 
 @pytest.mark.long

@@ -19,6 +19,7 @@ from tests.local_training.cases import REGULARIZERS, SECTIONS, build_place
 from tests.local_training.test_sparsity import assert_deployed
 
 
+@pytest.mark.long
 def test_all_parts_act_at_once_and_resume(tmp_path: Path) -> None:
     place = build_place(tmp_path, "together-matched")
     place.changes |= {"regularizers": REGULARIZERS, "rounds": 8}

@@ -46,6 +46,7 @@ def test_a_gossip_script_is_compared_with_ddp_in_turns(tmp_path: Path) -> None:
     assert json.loads((tmp_path / "script-comparison.json").read_text()) == found.model_dump(mode="json")
 
 
+@pytest.mark.long
 def test_a_target_counts_the_seconds_until_it_is_reached(tmp_path: Path) -> None:
     variants = [parse_variant(text) for text in ("script", "ddp", "late={algorithm: dsgd, lr: 0.1}")]
     found, _ = compare(tmp_path, variants=variants, target=Target.parse("accuracy=0.45"))
@@ -54,6 +55,7 @@ def test_a_target_counts_the_seconds_until_it_is_reached(tmp_path: Path) -> None
     assert "ddp reaches accuracy ≥ 0.45, and late does not." in build_headline(found)
 
 
+@pytest.mark.long
 def test_each_variant_gets_the_rate_at_which_it_arrives_first(tmp_path: Path) -> None:
     target = Target.parse("accuracy=0.9")
     found, order = compare(tmp_path, target=target, rates=["0.5", "3", "2"], repetitions=1)

@@ -59,6 +59,7 @@ def test_ddp_is_predicted_as_all_reduce(tmp_path: Path) -> None:
     assert ddp.steps_per_second == pytest.approx(2.0, rel=0.2), "as fast as the slowest"
 
 
+@pytest.mark.long
 def test_a_clock_twice_as_slow_predicts_half_the_steps(tmp_path: Path) -> None:
     found = predicted(tmp_path, [2 * each for each in CLOCK["gradient_s"]])
     errors = {name: (pace.error, seconds.error) for name, pace, seconds in compare_predictions(found)}

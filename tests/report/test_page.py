@@ -182,6 +182,7 @@ CASES: dict[str, dict[str, Any]] = {
         for case in CASES
     ],
 )
+@pytest.mark.long_except("usual", "no baseline", "a method failed", "regression")
 def test_page_and_terminal_say_every_number(case: str, tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, **CASES[case])
     page = checked(tmp_path, comparison)
@@ -253,6 +254,7 @@ def test_users_strings_stay_text(tmp_path: Path) -> None:
     assert page.count("&lt;script&gt;alert(1)&lt;/script&gt; $\\frac") >= 4 + 2  # each legend, the table, the heading
 
 
+@pytest.mark.long
 def test_failures_and_what_was_not_reached_are_said(tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, [DEAD, Sketch("half", topology="ring", fails_at={1: 100}), *EVERY])
     page, text = checked(tmp_path, comparison), printed(comparison, 240)
@@ -317,6 +319,7 @@ def test_runs_outside_the_folder_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("graph", [nx.star_graph(9), nx.complete_graph(90), nx.hypercube_graph(4), nx.path_graph(70)])
+@pytest.mark.long_except(every=4)
 def test_graphs_are_drawn_the_same_every_time(graph: nx.Graph) -> None:
     drawing = topology_svg(of(graph), prefix="a", label="b")
     assert drawing == topology_svg(of(graph), prefix="a", label="b")
@@ -328,6 +331,7 @@ def test_units() -> None:
     assert [format_value(in_seconds, time) for time in (0.0123, 9.996, 4321.0)] == ["12.3 ms", "10.0 s", "4,321 s"]
 
 
+@pytest.mark.long
 def test_a_seed_that_never_gets_there_is_the_worst_of_its_method(tmp_path: Path) -> None:
     """Left out, the two seeds that failed made the third one's speed-up that of the method, the best of all."""
     mostly = Sketch("mostly fails", topology="ring", rate=0.1, round_s=0.001, fails_at={0: 100, 1: 100})
@@ -375,6 +379,7 @@ def test_a_difference_is_claimed_only_where_the_seeds_show_one(tmp_path: Path) -
     assert build_rows(equal)[1].cells[-1].spread == ""  # the baseline beside itself
 
 
+@pytest.mark.long
 def test_the_caption_says_how_exactly_a_target_s_round_is_known(tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, evaluate_every=10)
     note = "Models are evaluated every 10 rounds: a target may have been reached up to 9 earlier."

@@ -78,6 +78,7 @@ def test_the_slowest_node_is_named_in_the_picture_where_it_stands_out(tmp_path: 
     assert "log scale<" not in near.partition("Staleness of what")[0]
 
 
+@pytest.mark.long
 def test_what_staleness_counts_is_said_for_each_method(tmp_path: Path) -> None:
     alone = section(checked(tmp_path / "one", told(tmp_path / "one")))
     assert "It counts a node&#39;s own steps since it arrived." in alone
@@ -111,6 +112,7 @@ CASES: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.long_except("a node died", "failed", "very old", "hostile", "no clock")
 def test_the_page_stays_whole(case: str, tmp_path: Path) -> None:
     found = section(checked(tmp_path, told(tmp_path, **CASES[case])))
     assert ("No run finished" in found) == (case in ("failed", "no clock"))

@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import networkx as nx
+import pytest
 
 from decentral.report.figures import Series
 from decentral.report.page import write_report
@@ -40,6 +41,7 @@ def table(text: str) -> list[list[str]]:
     return [re.findall(r"(?:</span>|<td[^>]*>)([^<]+)</t", row) for row in section.split("<tr")[1:]]
 
 
+@pytest.mark.long
 def test_errors_are_drawn_against_visits_and_bytes_and_what_alpha_gains_beside_the_formula(tmp_path: Path) -> None:
     walked(tmp_path, [0, 5])
     text = write_report(tmp_path).read_text()

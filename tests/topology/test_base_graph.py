@@ -1,5 +1,7 @@
 """Base-(k+1) graphs without idle nodes: the matrices of the authors' program, built from blocks in numpy."""
 
+from collections.abc import Iterable
+
 import numpy as np
 import pytest
 
@@ -78,8 +80,11 @@ def base(n: int, k: int) -> list[Floats]:
 
 
 @pytest.mark.parametrize("k", [1, 2, 3, 4])
-def test_they_are_those_of_the_authors_program(k: int) -> None:
-    for n in (*range(2, 34), 47, 60):
+@pytest.mark.parametrize(
+    "sizes", [range(2, 18), pytest.param((*range(18, 34), 47, 60), marks=pytest.mark.long)], ids=["small", "large"]
+)
+def test_they_are_those_of_the_authors_program(k: int, sizes: Iterable[int]) -> None:
+    for n in sizes:
         topology = load("base_k", n, k=k, idle=False)
         found, expected = turns(topology), base(n, k)
         assert len(found) == len(expected), n

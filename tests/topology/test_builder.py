@@ -65,6 +65,7 @@ def test_random_matchings_depend_on_seed_and_turn_alone() -> None:
     assert drawn(0, [0, 1, 2]) != drawn(1, [0, 1, 2])
 
 
+@pytest.mark.long
 def test_every_edge_is_drawn_some_time_and_given_weights_stay() -> None:
     W = np.mean([load("ring", 8, schedule=RANDOM).schedule.matrix(turn).to_dense() for turn in range(100)], axis=0)
     assert all(W[i, (i + 1) % 8] > 0.1 for i in range(8))
@@ -87,6 +88,7 @@ def test_matcha_has_a_weight_of_its_own() -> None:
     assert any(load("ring", 8, schedule="matcha").row(0, turn).sources == () for turn in range(20))
 
 
+@pytest.mark.long
 def test_the_published_weight_of_matcha() -> None:
     section = {"name": "matcha", "budget": 1, "weight": "published"}
     topology, bounded = load("star", 7, schedule=section), load("star", 7, schedule=section | {"weight": "nonnegative"})

@@ -81,6 +81,7 @@ def test_why(topology: Topology, method: str, reason: str) -> None:
     assert reason in verdicts(topology)[method].reason
 
 
+@pytest.mark.long
 def test_a_large_even_ring_is_on_the_bound_too() -> None:
     """Above 2,000 nodes the last eigenvalue is known to 1e-5 only, and must not look as if it were above -1/3."""
     assert not verdicts(named("ring", 2500))["D2"].admitted

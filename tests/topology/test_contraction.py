@@ -91,6 +91,7 @@ def test_a_drawn_schedule_is_judged_by_the_expected_square() -> None:
     assert "estimated from 256 turns" in found.gap_of
 
 
+@pytest.mark.long
 def test_a_directed_draw_is_judged_by_the_square_of_its_matrices() -> None:
     topology = random_shifts(9)
     turns = [topology.schedule.matrix(turn).to_dense() for turn in range(256)]

@@ -73,6 +73,7 @@ def test_the_page_stands_alone(found):
     assert linked == set(gallery.list_names()) <= set(ids)
 
 
+@pytest.mark.long
 def test_every_picture_has_words(found):
     pictures = [attributes for tag, attributes in Reader(render_page(found, NODES)).tags if tag == "svg"]
     assert len(pictures) == len(found)

@@ -125,6 +125,7 @@ def test_a_bridge_is_used_more_often_than_what_is_inside_cliques() -> None:
     assert found.probabilities[bridge] == found.probabilities.max() > 0.8
 
 
+@pytest.mark.long
 def test_turns_are_drawn_with_their_probabilities() -> None:
     found = of(nx.cycle_graph(7), 0.5, seed=3)
     mean = np.mean([found.draw_matrix(turn).to_dense() for turn in range(1500)], axis=0)
@@ -155,6 +156,7 @@ def told(turns: tuple[int, ...]) -> dict[int, str]:
     return dict(zip(turns, drawn.strip("]\n").split(", "), strict=True))
 
 
+@pytest.mark.long
 def test_two_processes_draw_the_same_in_whatever_order() -> None:
     one, other = told((0, 1, 2, 500)), told((500, 2, 0, 1))
     assert one == other

@@ -57,6 +57,7 @@ def test_per_second_few_messages_count() -> None:
     assert order(rank_topologies(("complete", "ring"), 32, None, far)[0]) == ["complete", "ring"]
 
 
+@pytest.mark.long
 def test_the_whole_gallery_can_be_ranked() -> None:
     """Each name is either ranked or left out with a reason, whatever its kind of matrix and schedule."""
     entries, omitted = rank_topologies(gallery.list_names(), 12, None, Criterion())

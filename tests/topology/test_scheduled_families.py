@@ -69,6 +69,7 @@ def neighbors(W: Floats) -> int:
 
 
 @pytest.mark.parametrize("k", [1, 2, 3, 4])
+@pytest.mark.long_except("2")
 def test_a_base_graph_comes_to_the_exact_mean(k: int) -> None:
     """Takezawa et al. 2023: for any number of nodes, in 2 log n / log(k + 1) + 2 turns, each of degree k or less."""
     for nodes in (*range(1, 34), 47, 60, 64, 81, 97, 99):
@@ -137,6 +138,7 @@ def test_equi_static_is_the_mean_of_its_offsets(nodes: int) -> None:
     assert neighbors(directed) <= count
 
 
+@pytest.mark.long
 def test_the_gap_of_equi_static_does_not_shrink_with_the_nodes() -> None:
     """Song et al. 2022, theorem 1: with M = 8 ln(2 n / p) / (3 e^2) the norm is below e with chance 1 - p."""
     for nodes in (16, 64, 256):
@@ -165,6 +167,7 @@ def test_directed_equi_dyn_halves_the_mean_square_at_every_size() -> None:
         np.testing.assert_allclose(mean, np.trace(mean) / (nodes - 1) * off, rtol=0, atol=1e-12)
 
 
+@pytest.mark.long
 def test_directed_equi_dyn_at_256_nodes() -> None:
     """The same from eigenvalues, all on one circle: 1 - eta + eta A(u)."""
     (W,) = (load("equi_dyn", 256, directed=True).schedule.matrix(turn).to_dense() for turn in (0,))

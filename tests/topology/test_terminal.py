@@ -37,6 +37,7 @@ def sizes(name):
         for number, name in enumerate(gallery.list_names())
     ],
 )
+@pytest.mark.long_except(every=2)
 def test_pictures_fit_and_number_the_nodes(name):
     for nodes in sizes(name):
         ascii = nodes in (2, 16, 100)

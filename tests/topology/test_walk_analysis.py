@@ -51,6 +51,7 @@ def test_the_variance_law_of_the_self_repellent_walk(alpha: float) -> None:
 
 
 @pytest.mark.parametrize("alpha", [1, 5])
+@pytest.mark.long
 def test_hdt_divides_the_variance_by_2_alpha_plus_1(alpha: float) -> None:
     """At 6000 visits it still lies up to 10 % above its limit."""
     base, repelled = measured(Walk("metropolis")), measured(Walk("hdt", alpha))

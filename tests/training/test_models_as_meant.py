@@ -83,6 +83,7 @@ def test_ddp_trains_with_dropout(tmp_path: Path) -> None:
     assert {has_dropout for _, has_gradient, has_dropout in PASSES if has_gradient} == {True}
 
 
+@pytest.mark.long
 def test_diagnostics_keep_to_the_batch_size_with_the_same_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

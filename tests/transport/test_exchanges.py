@@ -53,6 +53,7 @@ def test_in_one_direction_tickets_may_be_collected_in_a_later_round(wire: str) -
 
 @pytest.mark.parametrize("silent", [0, 2], ids=["receiver waits", "sender waits"])
 @pytest.mark.parametrize("wire", ["gloo", "shared-memory"])
+@pytest.mark.diagonal
 def test_whoever_waits_in_one_direction_names_both_ends(wire: str, silent: int) -> None:
     over = Event()
 

@@ -179,6 +179,7 @@ def test_another_message_is_refused(run_of: Callable[[int], int], round_of: Call
     assert on_ranks(2, work)[0] == f"{told} (Gather); start every node with the same experiment"
 
 
+@pytest.mark.long
 def test_a_node_that_does_not_come_ends_it_within_the_timeout() -> None:
     done = Event()
 

@@ -70,6 +70,7 @@ def test_what_the_dead_sent_over_shared_memory_is_read_although_they_left_someth
 
 
 @pytest.mark.parametrize(("degree", "store", "wire"), [(1, "memory", "gloo"), *((20, "tcp", wire) for wire in WIRES)])
+@pytest.mark.long_except("20-tcp-gloo")
 def test_nobody_there_is_told_within_the_time_to_connect(degree: int, store: str, wire: str) -> None:
     """Links are made eight at a time. Symptom: over a TCPStore twenty absent neighbors took eight times as long as one,
     for a wait in a store holds up every other thread that uses the same client, even one that is to set the key that
@@ -178,6 +179,7 @@ def test_silence_is_told_in_time(wire: str, largest: int) -> None:
 
 @pytest.mark.parametrize("size", [100, 1_200_000])
 @pytest.mark.parametrize(("wire", "ahead"), [(wire, False) for wire in WIRES] + [("gloo", True)])
+@pytest.mark.diagonal
 def test_each_exchange_uses_the_directions_that_both_ends_name(wire: str, ahead: bool, size: int) -> None:
     """Rank 0 sends alone three times, then both do, then rank 1 alone, then nobody ever again: whoever has received is
     done, though receives are posted ahead, and closes first or last.
@@ -206,6 +208,7 @@ def test_each_exchange_uses_the_directions_that_both_ends_name(wire: str, ahead:
 
 @pytest.mark.parametrize("sends", [True, False], ids=["sending", "receiving"])
 @every_kind
+@pytest.mark.diagonal
 def test_silence_in_one_direction_is_told_in_time(wire: str, largest: int, sends: bool) -> None:
     """A frame as large as this does not go through before somebody is there to receive it."""
     over, size = threading.Event(), 30_000_000

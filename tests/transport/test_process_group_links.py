@@ -501,6 +501,7 @@ def test_a_node_without_a_gpu_is_linked_through_the_host() -> None:
     assert [mean for _, mean in found] == [1.0, 1.0, 1.0]
 
 
+@pytest.mark.long
 def test_nccl_is_refused_beside_a_node_on_the_cpu() -> None:
     def work(world: World) -> str:
         placed = replace(world, backend=None) if world.rank else on(world, memory_id="GPU-0")

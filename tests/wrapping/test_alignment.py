@@ -62,6 +62,7 @@ def train(algorithm: Any) -> list[tuple[Tensor, Tensor, bool]]:
 
 
 @pytest.mark.parametrize("algorithm", CHOSEN.values(), ids=CHOSEN)
+@pytest.mark.long_except(every=2)
 def test_a_wrapped_loop_learns_the_same(algorithm: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = train(algorithm)
     monkeypatch.setattr(parameter_views, "needs_alignment", lambda _: True)

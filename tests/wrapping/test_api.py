@@ -27,6 +27,7 @@ pytestmark = pytest.mark.usefixtures("without_launcher")
 EXAMPLE = Path(__file__).parents[2] / "launch" / "examples" / "my_loop.py"
 
 
+@pytest.mark.long
 def test_the_import_is_light_and_the_names_are_told() -> None:
     assert "torch" not in loaded_by("import decentral\nassert 'wrap' in dir(decentral)")
     assert "torch" in loaded_by("import decentral\ndecentral.wrap")

@@ -70,6 +70,7 @@ def evaluated(model: nn.Module, inputs: Tensor, forward: Forward) -> None:
 @pytest.mark.filterwarnings("ignore:.*None of the inputs have requires_grad")
 @pytest.mark.parametrize("forward", FORWARDS.values(), ids=FORWARDS)
 @pytest.mark.parametrize("algorithm", [CTA, {"name": Drifting}], ids=["combine-then-adapt", "gradient elsewhere"])
+@pytest.mark.diagonal
 def test_a_checkpointed_loop_is_the_plain_one(forward: Forward, algorithm: Any) -> None:
     """Symptom: the round began when the backward pass repeated the forward, and mixed the model in between."""
     plain = trained_on_ranks(lambda model, inputs: model(inputs), algorithm)

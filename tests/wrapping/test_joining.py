@@ -44,6 +44,7 @@ def run_on_ranks(loop: Callable[[World, Session], object], timeout_s: float = 20
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 0.02])
+@pytest.mark.long_except(every=2)
 def test_who_has_joined_mixes_without_steps_of_its_own(pause_s: float) -> None:
     """Whatever the pace, all take as many rounds as the longest loop; the expected models are computed by matrices."""
 
@@ -107,6 +108,7 @@ def test_who_evaluates_while_others_train_is_told(monkeypatch: pytest.MonkeyPatc
     assert "evaluated" not in told
 
 
+@pytest.mark.long
 def test_a_long_wait_is_told_once(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     """Rank 0 may evaluate for minutes; a job that hangs looks the same, but for this line."""
     monkeypatch.setattr(step_counts, "NOTICE_S", 0.5)
@@ -147,6 +149,7 @@ def test_who_waits_for_a_node_that_has_ended_is_told(monkeypatch: pytest.MonkeyP
     assert re.fullmatch(f"node 1 waits in decentral.evaluate_averaged {reason}", str(averaged))
 
 
+@pytest.mark.long
 def test_the_thread_that_counts_keeps_no_model_alive(monkeypatch: pytest.MonkeyPatch) -> None:
     """Symptom: a search over models ran out of files, depending on when the thread had looked."""
     monkeypatch.setattr(step_counts, "LOOK_S", 0.001)

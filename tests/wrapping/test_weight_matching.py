@@ -53,6 +53,7 @@ def test_the_matched_average_of_permuted_copies_is_the_original(buffers: Any) ->
 
 
 @for_each(name=("dsgd", "fedavg"))
+@pytest.mark.long
 def test_permuted_nodes_learn_what_nodes_with_one_order_do_and_resume(name: str) -> None:
     """Momentum or running statistics in a wrong order would show."""
     copies, matching = build_copies()
