@@ -81,7 +81,7 @@ class RankDriver(Driver):
         self._pushes = Pushes(self._channel, self.bytes_sent, self.now_s)
         self._receiver = MessageReceiver(self._channel, self._messages, self._pushes, run.timeout_s)
         self._world_group, build_group = world_group, build_group or (lambda _: world_group)
-        on_excluded = partial(self._leave, "the others have measured without it")
+        on_excluded = partial(self.leave, "the others have measured without it")
         self._collectives = RankCollectives(run, world_group, build_group, self.bytes_sent, on_excluded, self.watch)
         self._began_s = perf_counter()
         self._failed = False
@@ -131,7 +131,8 @@ class RankDriver(Driver):
     def is_left_out(self) -> bool:
         return self.membership is not None and self.membership.is_excluded
 
-    def _leave(self, reason: str) -> None:
+    def leave(self, reason: str) -> None:
+        """Let the others go on without the node, which then comes back with a neighbor's model."""
         if self.membership is not None:
             self.membership.leave(reason)
 
@@ -225,7 +226,7 @@ class RankDriver(Driver):
         # At once, before a neighbor receives what comes of it. A token that has diverged would do so at any node.
         if isinstance(answer, LossAndGradient) and not isfinite(loss := answer.loss.item()):
             if not self._passes_tokens:
-                self._leave(f"its loss is {loss}")
+                self.leave(f"its loss is {loss}")
             raise DivergedError.at(self._node, self._neighbors.round, loss)
 
     def now_s(self) -> float:

@@ -7,13 +7,13 @@ from typing import Any
 import torch
 
 from decentral.algorithms.tokens.token import compute_digest
-from decentral.algorithms.tokens.token_backups import collect_stamps, recover_missing_tokens
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.drivers.driver import Driver
 from decentral.errors import LostMeetingError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Peer
 from decentral.results.comparison import TokenLocation
+from decentral.runtime.token_recovery import restore_lost_tokens
 from decentral.training.loop import FinalCallback
 
 
@@ -42,7 +42,7 @@ class TokenRecovery:
     def _recover_and_locate(self, states: Mapping[int, Any]) -> list[TokenLocation]:
         tokens: list[TokenLocation] = []
         while len(tokens) < self._algorithm.tokens:  # repeat if a node with a token failed meanwhile
-            self._restore_lost_tokens(states)
+            restore_lost_tokens(self._algorithm, self._driver, states, self._peers)
             rows = self._driver.gather({node: self._describe_held_tokens(state) for node, state in states.items()})
             tokens = [
                 TokenLocation(
@@ -55,17 +55,6 @@ class TokenRecovery:
                 if not math.isnan(visit) and visit >= 0
             ]
         return sorted(tokens, key=lambda token: token.number)
-
-    def _restore_lost_tokens(self, states: Mapping[int, Any]) -> None:
-        stamps = {node: collect_stamps(state.held, state.custody).flatten().tolist() for node, state in states.items()}
-        rows = self._driver.gather({node: [float(stamp) for stamp in own] for node, own in stamps.items()})
-        all_stamps = {
-            node: torch.tensor(rows[node], dtype=torch.float64).to(torch.int64).view(2, -1)
-            for node in self._driver.living_nodes
-        }
-        for node, state in states.items():
-            recover_missing_tokens(state.held, state.custody, all_stamps, self._peers[node])
-            self._algorithm.update_node_model(state)
 
     def _describe_held_tokens(self, state: Any) -> list[float]:
         """Return three numbers for each token: its visit, generation and digest; -1 if it is elsewhere."""

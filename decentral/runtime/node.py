@@ -44,6 +44,7 @@ class Node:
         request: the computation that the step under way awaits.
         loss: `()`, of the last step.
         shared: what a node that comes back takes from a neighbor besides model and local optimizer, by name.
+        needs_handover: whether a node that has only skipped rounds takes all that too, or keeps its own.
         open_step: returns the coroutine of a step.
         perform: answers an effect that communicates.
         before_wait: called before a step communicates for the first time.
@@ -69,7 +70,7 @@ class Node:
         self.before_wait: Callable[[], None] = lambda: None
         self.waits_since: float | None = None
         self._step: Step | None = None
-        self.is_prepared = self.is_in_segment = self._must_resume = False
+        self.is_prepared = self.is_in_segment = self._must_resume = self.needs_handover = False
         if isinstance(driver, RankDriver):
             self._rank = driver
             self.perform: Callable[[Effect[Any]], object] = driver.answer
@@ -172,6 +173,9 @@ class Node:
                 break
             if back.snapshot is not None:
                 self.take_over(back.snapshot)
+            elif self.needs_handover:
+                self._rank.leave("it has skipped rounds, and needs a neighbor's state")
+                continue
             if is_asynchronous:
                 self.segment, self.is_in_segment, self._must_resume = back.round, False, False
             else:

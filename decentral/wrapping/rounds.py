@@ -22,7 +22,8 @@ from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, Gradient, LossAndGradient, RepeatedGradient
 from decentral.launch.step_counts import StepCounts
 from decentral.runtime.method_state import get_own_fields
-from decentral.runtime.node import Node
+from decentral.runtime.node import NO_END, Node
+from decentral.runtime.token_recovery import complete_state
 from decentral.training.bitwise_equality import is_bitwise_equal
 from decentral.training.sparsity import replaces_optimizer
 from decentral.training.state_serialization import pack
@@ -128,6 +129,7 @@ class RoundRunner(RoundProgress):
 
     def admit_until(self, round: int) -> None:
         self.node.last_round = round
+        self.node.needs_handover = round != NO_END  # only its neighbors know how they have moved this limit
 
     def start_segment(self) -> None:
         if self.is_asynchronous and not self.node.is_in_segment:
@@ -293,7 +295,7 @@ class RoundRunner(RoundProgress):
 
     def averaging_weight(self) -> tuple[Tensor, float | None]:
         """Return the node's summand of the averaged model `(d,)` and its weight; None if all nodes weigh the same."""
-        return self.algorithm.weighted_model(self.state, self.node.peer) or (self._model.x, None)
+        return self.algorithm.weighted_model(complete_state(self.node), self.node.peer) or (self._model.x, None)
 
     def end(self, why: str) -> None:
         """Refuse all further rounds, for the reason `why`."""

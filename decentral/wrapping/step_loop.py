@@ -102,8 +102,6 @@ class StepLoop:
             )
         if scheduler is not None and not isinstance(scheduler, LRScheduler):
             raise ConfigError(f"found a {type(scheduler).__name__} as `scheduler`; required: a torch LRScheduler")
-        if is_time and self._world.transport.late == "skip" and not self._rounds.is_asynchronous:
-            raise ConfigError("`seconds` cannot be combined with `transport.late: skip`; give a number of steps")
 
     def iterate(
         self, steps: int | None, seconds: float | None, scheduler: LRScheduler | None, optimizers: list[Optimizer]
@@ -219,7 +217,7 @@ class StepLoop:
     def _pass(self) -> Iterator[int]:
         rounds = self._rounds
         answered, round = rounds.answer_total, rounds.round
-        yield self._follow()
+        yield self._follow(is_pass=True)
         if rounds.answer_total == answered:
             raise ConfigError(
                 "a pass of `optimizer.steps` ended without optimizer.step(), so the node still owes its gradient; "
@@ -234,9 +232,11 @@ class StepLoop:
         if self._total is not None:
             self._total.add_step()
 
-    def _follow(self) -> int:
+    def _follow(self, *, is_pass: bool = False) -> int:
         """Bring the schedulers to the job's step, and return that."""
         step = self.job_step
+        if is_pass and self._budget.seconds is None:  # other nodes may have spent the rest since the step began
+            step = min(step, self._budget.end - 1)
         for scheduler in self._schedulers:
             scheduler.follow(step)
         return step

@@ -39,9 +39,9 @@ def find_reason_to_leave_out(name: str) -> str | None:
     if name == "ddp":
         return "needs torch's default process group, which threads cannot have; see test_beside_torch"
     if name in NEED_SAMPLES or issubclass(method, ServerMethod):
-        return "wrap refuses it: it needs samples or a server"
+        return "it needs samples, a closure or a server; see test_whole_registry"
     if method.is_asynchronous or issubclass(method, TokenMethod):
-        return "wrap refuses it: it has no common rounds"
+        return "its loop or its results differ from rank to rank; see test_whole_registry"
     return None
 
 
@@ -99,8 +99,8 @@ class Loop:
         return self.weights
 
 
-def in_sessions(work: Callable[[Session], Any], nodes: int = NODES) -> list[Any]:
-    """Return `work(session)` of each rank."""
+def in_sessions(work: Callable[[Session], Any], nodes: int = NODES, **transport: Any) -> list[Any]:
+    """Return `work(session)` of each rank; `transport` are keywords of `on_ranks`."""
 
     def run(world: World) -> Any:
         session = Session(world)
@@ -110,4 +110,4 @@ def in_sessions(work: Callable[[Session], Any], nodes: int = NODES) -> list[Any]
             session.close()
 
     with patch("decentral.wrapping.session.gc"):  # its collections would take most of the time
-        return on_ranks(nodes, run)
+        return on_ranks(nodes, run, **transport)

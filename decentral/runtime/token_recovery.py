@@ -1,0 +1,44 @@
+"""Tokens whose holder has died since their last visit, restored from backups so that the averaged model has them."""
+
+from collections.abc import Mapping
+from copy import deepcopy
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from decentral.algorithms.tokens.token_backups import collect_stamps, recover_missing_tokens
+from decentral.algorithms.tokens.token_method import TokenMethod
+from decentral.drivers.driver import Driver
+from decentral.interface.algorithm import State
+from decentral.interface.peer import Peer
+from decentral.runtime.node import Node
+
+
+def restore_lost_tokens(
+    algorithm: TokenMethod, driver: Driver, states: Mapping[int, Any], peers: Mapping[int, Peer]
+) -> None:
+    """Restore missing tokens in the states of the hosted nodes; all living nodes call this together.
+
+    Raises:
+        LostNeighborError: a token was lost with all its backups.
+    """
+    stamps = {node: collect_stamps(state.held, state.custody).flatten().tolist() for node, state in states.items()}
+    rows = driver.gather({node: [float(stamp) for stamp in own] for node, own in stamps.items()})
+    all_stamps = {
+        node: torch.tensor(rows[node], dtype=torch.float64).to(torch.int64).view(2, -1) for node in driver.living_nodes
+    }
+    for node, state in states.items():
+        recover_missing_tokens(state.held, state.custody, all_stamps, peers[node])
+        algorithm.update_node_model(state)
+
+
+def complete_state(node: Node) -> State:
+    """Return a node's state, or a copy with the lost tokens that it can restore; all nodes call this together."""
+    state: Any = node.state
+    if not (isinstance(node.algorithm, TokenMethod) and node.algorithm.survive):
+        return node.state
+    number = node.peer.node
+    completed: State = replace(state, x=state.x.clone(), held=dict(state.held), custody=deepcopy(state.custody))
+    restore_lost_tokens(node.algorithm, node.driver, {number: completed}, {number: node.peer})
+    return completed

@@ -1,0 +1,122 @@
+"""Each method of the registry trains, saves and resumes through `wrap` with the results of its experiment.
+
+The experiment is simulated; other tests show that `decentral train` has the simulator's bits.
+"""
+
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+from torch.optim.lr_scheduler import LambdaLR
+
+from decentral.errors import ConfigError
+from decentral.experiment.preparation import PreparedRun
+from decentral.experiment.run import simulate
+from decentral.registry import METHODS, class_of
+from decentral.training.objective import flat_parameters
+from decentral.wrapping.session import Session
+from tests.laws.methods import NODES, build_settings, prepare_run
+from tests.wrapping.every_method import in_sessions
+from tests.wrapping.test_saved_state import write_and_read
+
+SAVED_AT, ROUNDS = 5, 12
+WIRE = "shared-memory"  # whose all-reduce adds in the order of the simulator
+NEEDS_SAMPLES, NEEDS_SERVER = "needs more of the samples", "needs a server"
+REFUSALS = {
+    **dict.fromkeys(("lead-lsvrg", "mime", "mime-lite", "fedga", "gradalign"), NEEDS_SAMPLES),  # full gradients
+    **dict.fromkeys(("trust-distillation", "feddf"), NEEDS_SAMPLES),  # predictions for samples that all share
+    **dict.fromkeys(("dp-sgd", "diff2", "curriculum"), NEEDS_SAMPLES),  # the gradient or loss of each sample
+    **dict.fromkeys(("scaffold", "fedspeed", "fedaware"), f"{NEEDS_SERVER}|{NEEDS_SAMPLES}"),
+}
+"""Methods that `wrap` does not take, with the reason that they declare."""
+ELSEWHERE = {"ddp": "needs torch's default process group, which threads cannot have; see test_beside_torch"}
+
+
+def choose_settings(name: str) -> dict[str, Any]:
+    settings = build_settings(name, rounds=ROUNDS)
+    schedule = {"name": "cosine", "rounds": ROUNDS + 1}
+    unwrappable = ("participation", "order", "regularizers", "sparsity", "batch_policy")
+    settings = {key: value for key, value in settings.items() if key not in unwrappable}
+    return settings | {"optimizer": {"lr": 0.05, "weight_decay": 0.01, "schedule": schedule}}
+
+
+class Script:
+    """What a user would write for the experiment, on one rank."""
+
+    def __init__(self, session: Session, prepared: PreparedRun, settings: dict[str, Any]) -> None:
+        task, rank, factory = prepared.training_task, session.world.rank, prepared.optimizer_factory
+        self.model, self.loss = task.build_module(), task.data.loss
+        self.batches = task.build_batches(rank)
+        arguments = {key: settings[key] for key in ("algorithm", "topology")}
+        samples = len(task.shards[rank]) or 1
+        optimizer = factory.constructor(self.model.parameters(), **factory.options)
+        _, self.optimizer = session.wrap(self.model, optimizer, seed=task.seed, samples=samples, **arguments)
+        assert factory.lr_factor is not None
+        self.scheduler = LambdaLR(self.optimizer, factory.lr_factor)
+        self.wrapped = session.find_wrapped(self.model)
+        self.parts: list[Any] = [self.model, self.optimizer, self.scheduler, self.wrapped]
+
+    def train(self, steps: int) -> None:
+        for _ in self.optimizer.steps(steps, scheduler=self.scheduler):
+            inputs, targets = self.batches.next()
+
+            def closure(inputs: Tensor = inputs, targets: Tensor = targets) -> Tensor:
+                self.optimizer.zero_grad()
+                loss = self.loss(self.model(inputs), targets)
+                loss.backward()  # type: ignore[no-untyped-call]
+                return loss
+
+            self.optimizer.step(closure)
+
+    def average(self) -> Tensor:
+        with self.wrapped.use_average(patience_s=20.0):
+            return flat_parameters(self.model)
+
+
+def train_with_a_restart(prepared: PreparedRun, settings: dict[str, Any]) -> list[tuple[Tensor, Tensor, int]]:
+    """Return each rank's model, the averaged one and the job's step, of a job that was saved, ended and started again."""
+
+    def first_job(session: Session) -> Any:
+        script = Script(session, prepared, settings)
+        script.train(SAVED_AT)
+        return write_and_read([[part.state_dict() for part in script.parts], script.batches.taken])
+
+    saved = in_sessions(first_job, NODES, wire=WIRE)
+
+    def second_job(session: Session) -> tuple[Tensor, Tensor, int]:
+        script = Script(session, prepared, settings)
+        states, script.batches.taken = saved[session.world.rank]
+        for part, state in zip(script.parts, states, strict=True):
+            part.load_state_dict(state)
+        script.train(ROUNDS)
+        return flat_parameters(script.model), script.average(), script.scheduler.last_epoch
+
+    return in_sessions(second_job, NODES, wire=WIRE)
+
+
+@pytest.mark.parametrize("name", [name for name in METHODS if name not in REFUSALS | ELSEWHERE])
+def test_a_method_trains_saves_and_resumes_as_in_an_experiment(name: str) -> None:
+    settings = choose_settings(name)
+    prepared = prepare_run(settings)
+    simulated = simulate(prepared, lambda *_: None)
+    expected = [flat_parameters(simulated[node]) for node in range(NODES)]
+    models, averages, steps = zip(*train_with_a_restart(prepared, settings), strict=True)
+    assert set(steps) == {ROUNDS}
+    assert all(torch.equal(average, averages[0]) for average in averages)
+    if not class_of(name).is_asynchronous:
+        assert all(map(torch.equal, models, expected))
+        return
+    # The order of messages depends on timing, so the step from the start is only about the simulated one.
+    start = prepared.task.initial_vector()
+    is_hub = prepared.algorithm is not None and prepared.algorithm.has_idle_steps
+    ours, theirs = averages[0] - start, (expected[0] if is_hub else torch.stack(expected).mean(0)) - start
+    assert torch.cosine_similarity(ours, theirs, dim=0) > 0.2
+    assert 0.1 < ours.norm() / theirs.norm() < 5
+
+
+@pytest.mark.parametrize("name", REFUSALS)
+def test_the_other_methods_say_why_they_cannot(name: str, session: Session) -> None:
+    model = torch.nn.Linear(2, 2)
+    with pytest.raises(ConfigError, match=REFUSALS[name]):
+        session.wrap(model, torch.optim.SGD(model.parameters(), 0.1), algorithm=build_settings(name)["algorithm"])
