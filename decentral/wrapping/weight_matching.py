@@ -32,10 +32,11 @@ def fit_matching(matching: object, flat: FlatModel) -> WeightMatching | None:
 def check_same_matching(matching: WeightMatching | None, driver: RankDriver) -> None:
     """Raise ConfigError if ranks differ in their matching, and would so enter different collectives."""
     digests = driver.gather({driver.hosted_nodes[0]: [float(crc32(repr(matching).encode()))]})
-    if others := [node for node, digest in enumerate(digests) if digest != digests[0]]:
+    first, *rest = driver.living_nodes
+    if others := [node for node in rest if digests[node] != digests[first]]:
         raise ConfigError(
-            f"found another weight_matching at rank {others[0]} than at rank 0; give decentral.evaluate_averaged the "
-            "same on every rank"
+            f"found another weight_matching at rank {others[0]} than at rank {first}; give decentral.evaluate_averaged "
+            "the same on every rank"
         )
 
 
