@@ -75,7 +75,7 @@ class Script:
 
 
 def train_with_a_restart(prepared: PreparedRun, settings: dict[str, Any]) -> list[tuple[Tensor, Tensor, int]]:
-    """Return each rank's model, the averaged one and the job's step, of a job that was saved, ended and started again."""
+    """Return each rank's model, the averaged one and the job's step, of a job that was saved and restarted."""
 
     def first_job(session: Session) -> Any:
         script = Script(session, prepared, settings)
