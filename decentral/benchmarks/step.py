@@ -1,4 +1,4 @@
-"""Time one step of several subjects on the same ranks: bare computation, gossip, DDP and decent-dp.
+"""Time one step of several subjects on the same ranks: bare computation, gossip, DDP, decent-dp, `wrap`.
 
 In each repetition every subject takes a few steps, in a rotated order, and all ranks begin together. The time of a step
 is the slowest rank's and includes the wait for the last communication. A drift of the machine thus affects all subjects
@@ -9,10 +9,12 @@ Each measurement is compared with the cost model's prediction from the bare step
 rates. In the network lab, the link's rate is measured first, while all hosts send at once.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+import warnings
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass, replace
 from importlib.util import find_spec
+from itertools import count
 from statistics import median
 from time import perf_counter
 
@@ -21,11 +23,12 @@ import torch
 
 from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.benchmarks.baselines import BASELINES, PLAIN_DDP, Step, build_ddp_method, do_nothing
+from decentral.benchmarks.own_loop import UNWRAPPED, build_own_loop, select_wrapped
 from decentral.config import Experiment
 from decentral.config.resolved_methods import resolve_methods
 from decentral.drivers.driver import Driver, all_reduce_bytes
 from decentral.drivers.rank import RankDriver
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, Notice
 from decentral.experiment.local_training.batch_sizes import report_first_size
 from decentral.experiment.preparation import PreparedRun, prepare_all
 from decentral.experiment.run import build_driver, experiment_digest
@@ -43,11 +46,13 @@ from decentral.training.ddp import ddp_group
 from decentral.training.ddp_communication import describe_torch_backend
 from decentral.training.hosted_nodes import HostedNodes
 from decentral.transport.devices import synchronize
+from decentral.wrapping.session import Session
 
 WARMUP = 1
 UNTIMED_STEPS = 2  # at the start of each turn
 STEPS = 4
 BARE = "bare computation"
+BARE_STEPS = BARE, UNWRAPPED
 NEVER = 2**31
 LINK_TRIAL_BYTES, LINK_TRIAL_ROUNDS = 4 << 20, 7  # to measure the links' rate
 
@@ -60,7 +65,7 @@ class Timing:
     median_ms: float
     min_ms: float
     max_ms: float
-    efficiency: float  # the bare step's median over this one's
+    efficiency: float  # the bare step's median over this one's; the bare step of a wrapped loop is UNWRAPPED
     over_bare: float  # median step over the bare step's
     over_ddp: float | None  # median step over DDP's
     overhead_ms: float  # median minus that of the bare step
@@ -81,7 +86,13 @@ class Subject:
 
 
 def bench_step(
-    world: World, experiment: Experiment, repetitions: int, steps: int = STEPS, with_baselines: bool = True
+    world: World,
+    experiment: Experiment,
+    repetitions: int,
+    steps: int = STEPS,
+    with_baselines: bool = True,
+    only: Collection[str] = (),
+    report: Callable[[str], None] = lambda _: None,
 ) -> dict[str, object]:
     """Time all methods of an experiment on this rank. Return a document: machine, set-up and a `Timing` per subject.
 
@@ -89,11 +100,18 @@ def bench_step(
         repetitions: turns of each subject.
         steps: timed steps per turn.
         with_baselines: whether to time the installed BASELINES too.
+        only: names of the subjects to time beside their bare steps; all if empty.
+        report: called between turns with a line on the progress.
+
+    Raises:
+        ConfigError: nodes have different models, or `only` has a name of no subject.
     """
     world = replace(world, on_linked=None)  # links of the first driver, which only synchronizes, would be described
     prepared = prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], ConsensusSteps(world))
     if prepared[0].task.groups:
         raise ConfigError("found different models; bench step times one against DDP: give one model", ("model",))
+    names = _select_subjects(prepared, with_baselines, only)
+    report(f"preparing {len(names)} rows")
     warm_up(prepared[0].task.dtype)  # as before training: gossip is timed with its compiled loops
     with ExitStack() as stack:
         ring = None if read_network() is None else Topology.static("ring", nx.cycle_graph(world.size), "metropolis")
@@ -101,13 +119,16 @@ def bench_step(
         driver.gather({world.rank: [0.0]})
         machine = probe_machine(world.size, experiment.threads, prepared[0].meta_vector().nbytes, alone=False)
         carried = None if ring is None else _measure_ring_rate(driver, world.rank, ring)
-        subjects = _subjects(stack, world, prepared, experiment_digest(experiment), with_baselines)
-        measured = _time_interleaved(subjects, world, driver, repetitions, steps, prepared[0].task.device)
-        transports = {name: _name_transport(subject, driver) for name, subject in subjects.items() if name != BARE}
+        subjects = _subjects(stack, world, prepared, experiment_digest(experiment), names)
+        measured = _time_interleaved(subjects, world, driver, repetitions, steps, prepared[0].task.device, report)
+        unnamed = (*BARE_STEPS, *select_wrapped(prepared))  # a wrapped loop has the links of its method
+        transports = {name: _name_transport(subjects[name], driver) for name in subjects if name not in unnamed}
     sent = {name: subject.bytes_per_step for name, subject in subjects.items()}
-    ddp = next((method.label for method in prepared if method.algorithm is None), None)
+    timed = [method for method in prepared if method.label in subjects]
+    ddp = next((method.label for method in timed if method.algorithm is None), None)
     setting = _setting(world, prepared[0], machine, 1e-3 * median(measured[BARE]), carried)
-    predictions = {} if setting is None else {method.label: predict_step(method, setting) for method in prepared}
+    predictions = {} if setting is None else {method.label: predict_step(method, setting) for method in timed}
+    predicted_ms = {label: 1e3 * cost.step_s for label, cost in predictions.items()}
     return {
         "nodes": experiment.nodes,
         "parameters": prepared[0].task.parameter_count,
@@ -122,12 +143,23 @@ def bench_step(
         "carried_bytes_s": carried,
         "predictions": {label: asdict(prediction) for label, prediction in predictions.items()},
         "subjects": [
-            vars(timing)
-            for timing in compute_timings(
-                measured, ddp, sent, {label: 1e3 * cost.step_s for label, cost in predictions.items()}
-            )
+            vars(timing) for timing in compute_timings(measured, ddp, sent, predicted_ms, select_wrapped(prepared))
         ],
     }
+
+
+def _select_subjects(prepared: Sequence[PreparedRun], with_baselines: bool, only: Collection[str]) -> list[str]:
+    """Return the names of the subjects to time."""
+    # The own loop and that of decent-dp have neither sparsity nor regularizers, and would win by doing less.
+    is_plain = prepared[0].task.sparsity is None and not prepared[0].task.local_training.regularizers
+    has_decent_dp = is_plain and find_spec("decent_dp") is not None
+    baselines = [name for name in BASELINES if with_baselines and (has_decent_dp or not name.startswith("decent-dp"))]
+    wrapped = select_wrapped(prepared) if is_plain else {}
+    names = [BARE, *(method.label for method in prepared), *baselines, *([UNWRAPPED] if wrapped else []), *wrapped]
+    if unknown := [name for name in only if name not in names]:
+        raise ConfigError(f"found no row {unknown[0]!r} to time; give `--only` one of {', '.join(map(repr, names))}")
+    bare_steps = BARE_STEPS if wrapped.keys() & {*only} else (BARE,)
+    return [name for name in names if not only or name in only or name in bare_steps]
 
 
 def _name_transport(subject: Subject, driver: Driver) -> str | None:
@@ -137,7 +169,13 @@ def _name_transport(subject: Subject, driver: Driver) -> str | None:
 
 
 def _time_interleaved(
-    subjects: Mapping[str, Subject], world: World, driver: Driver, repetitions: int, steps: int, device: torch.device
+    subjects: Mapping[str, Subject],
+    world: World,
+    driver: Driver,
+    repetitions: int,
+    steps: int,
+    device: torch.device,
+    report: Callable[[str], None],
 ) -> dict[str, list[float]]:
     """Return the milliseconds per step of each subject, one number per turn: that of the slowest rank.
 
@@ -149,6 +187,8 @@ def _time_interleaved(
         offset = repetition % len(subjects)
         # Each repetition begins with another subject, so that none always follows the same one.
         for name, subject in [*subjects.items()][offset:] + [*subjects.items()][:offset]:
+            stage = "warming up" if repetition < WARMUP else f"repeat {repetition - WARMUP + 1} of {repetitions}"
+            report(f"{stage}: {name}")
             first = repetition * (UNTIMED_STEPS + steps)
             for step in range(first, first + UNTIMED_STEPS):
                 subject.step(step)
@@ -191,29 +231,44 @@ def _setting(
 
 
 def _subjects(
-    stack: ExitStack, world: World, prepared: Sequence[PreparedRun], run: int, with_baselines: bool
+    stack: ExitStack, world: World, prepared: Sequence[PreparedRun], run: int, names: Collection[str]
 ) -> dict[str, Subject]:
     subjects = {BARE: _gossip(stack, world, _remove_communication(prepared[0]), 1, run)}
     for epoch, method in enumerate(prepared, start=2):
-        if method.algorithm is not None:
+        if method.algorithm is not None and method.label in names:
             subjects[method.label] = _gossip(stack, world, method, epoch, run)
-    own = [method for method in prepared if method.algorithm is None]
-    baselines = [*BASELINES] if with_baselines else []
+    own = [method for method in prepared if method.algorithm is None and method.label in names]
+    baselines = [name for name in BASELINES if name in names]
     averager = stack.enter_context(ddp_group(world, 1)) if own or baselines else None
-    if own and averager is None and baselines:
+    if own and averager is None and PLAIN_DDP in baselines:
         baselines.remove(PLAIN_DDP)  # the experiment's own is the same
     for method in own:
         step_and_finish, transport = build_ddp_method(method, world.rank, averager)
         subjects[method.label] = Subject(*step_and_finish, bytes_per_round(method, world.rank), transport)
     torch_backend = describe_torch_backend() if baselines else None
-    # The loop of decent-dp has neither sparsity nor regularizers, and would win by doing less.
-    is_plain = prepared[0].task.sparsity is None and not prepared[0].task.local_training.regularizers
     for name in baselines:
-        if not name.startswith("decent-dp") or (is_plain and find_spec("decent_dp") is not None):
-            step, finish = BASELINES[name](prepared[0], world.rank)
-            nbytes = all_reduce_bytes(prepared[0].meta_vector(), world.size)
-            known = nbytes if name.startswith("ddp") and "fp16" not in name else None
-            subjects[name] = Subject(step, finish, known, torch_backend)
+        step, finish = BASELINES[name](prepared[0], world.rank)
+        nbytes = all_reduce_bytes(prepared[0].meta_vector(), world.size)
+        known = nbytes if name.startswith("ddp") and "fp16" not in name else None
+        subjects[name] = Subject(step, finish, known, torch_backend)
+    return subjects | (_own_loops(stack, world, prepared, names) if UNWRAPPED in names else {})
+
+
+def _own_loops(
+    stack: ExitStack, world: World, prepared: Sequence[PreparedRun], names: Collection[str]
+) -> dict[str, Subject]:
+    subjects = {UNWRAPPED: Subject(build_own_loop(prepared[0], world.rank), bytes_per_step=0)}
+    session = stack.enter_context(closing(Session(world, count(2 + len(prepared)))))
+    for name, method in select_wrapped(prepared).items():
+        if name not in names:
+            continue
+        try:
+            step = build_own_loop(method, world.rank, session)
+        except ConfigError as error:
+            if world.rank == 0:
+                warnings.warn(f"{method.label} is not timed in a wrapped loop: {error}", Notice, stacklevel=1)
+            continue
+        subjects[name] = Subject(step, bytes_per_step=bytes_per_round(method, method.busiest_node))
     return subjects
 
 
@@ -222,20 +277,26 @@ def compute_timings(
     ddp: str | None,
     sent: Mapping[str, float | None] | None = None,
     predicted_ms: Mapping[str, float] | None = None,
+    wrapped: Collection[str] = (),
 ) -> list[Timing]:
-    """Compute medians and ratios from the milliseconds of each subject, one of which is BARE."""
+    """Compute medians and ratios from the milliseconds of each subject, one of which is BARE.
+
+    Args:
+        wrapped: subjects that are compared with UNWRAPPED instead.
+    """
     predictions = predicted_ms or {}
     medians = {name: median(values) for name, values in measured.items()}
+    bare = {name: medians[UNWRAPPED if name in (UNWRAPPED, *wrapped) else BARE] for name in measured}
     return [
         Timing(
             name=name,
             median_ms=medians[name],
             min_ms=min(values),
             max_ms=max(values),
-            efficiency=medians[BARE] / medians[name],
-            over_bare=medians[name] / medians[BARE],
+            efficiency=bare[name] / medians[name],
+            over_bare=medians[name] / bare[name],
             over_ddp=medians[name] / medians[ddp] if ddp else None,
-            overhead_ms=medians[name] - medians[BARE],
+            overhead_ms=medians[name] - bare[name],
             bytes_per_step=(sent or {}).get(name),
             predicted_ms=predictions.get(name),
             predicted_over_measured=predictions[name] / medians[name] if name in predictions else None,

@@ -1,12 +1,14 @@
 """`decentral bench step` and `startup`: compare the times of one step of each method, and of short programs."""
 
 import json as jsonlib
+from math import inf
 from pathlib import Path
+from time import monotonic
 from typing import Annotated
 
 import typer
 
-from decentral.cli.console import print_json
+from decentral.cli.console import LINE_EVERY_S, print_json, print_stderr
 from decentral.cli.options import AsJson, File, Jitter, Latency, Loss, Netlab, Out, Overrides, Rate
 from decentral.report.console import print_table, stdout
 
@@ -25,6 +27,9 @@ def step(
     repetitions: Annotated[int, typer.Option("--repetitions", min=1, metavar="N", help="Repeats per method.")] = 20,
     steps: Annotated[int, typer.Option("--steps", min=1, metavar="N", help="Steps per repeat.")] = 4,
     rivals: Annotated[bool, typer.Option(help="Also time decent-dp and other settings of DDP.")] = True,
+    only: Annotated[
+        list[str] | None, typer.Option("--only", metavar="NAME", help="Row to time; can be given several times.")
+    ] = None,
     out: Out = None,
     json: AsJson = False,
     netlab: Netlab = None,
@@ -33,7 +38,7 @@ def step(
     jitter: Jitter = None,
     loss: Loss = None,
 ) -> None:
-    """Time one step of each method against the bare computation and against DDP.
+    """Time one step of each method against the bare computation and against DDP, also in a wrapped loop.
 
     FILE is by default the shipped experiment bench_step.
     """
@@ -48,12 +53,22 @@ def step(
     lab = build_lab(netlab, rate=rate, latency=latency, jitter=jitter, loss=loss)
     loaded = load_experiment(file, overrides)
 
+    shown_s = -inf
+
+    def report(line: str) -> None:
+        nonlocal shown_s
+        if monotonic() - shown_s >= LINE_EVERY_S:
+            print_stderr(line)
+            shown_s = monotonic()
+
     def work(world: World, folder: Path) -> None:
-        document = bench_step(world, loaded.experiment, repetitions, steps, rivals)
+        on_progress = report if world.rank == 0 else lambda _: None
+        document = bench_step(world, loaded.experiment, repetitions, steps, rivals, only or (), on_progress)
         if world.rank == 0:
             write_json(folder / "bench.json", document)
 
     more = ["--repetitions", str(repetitions), "--steps", str(steps), "--rivals" if rivals else "--no-rivals"]
+    more += [word for name in only or () for word in ("--only", name)]
     invocation = ranks.Invocation("bench step", file, overrides, more)
     folder = ranks.run_on_ranks(invocation, loaded, work, out=out, lab=lab)
     if folder is not None:
@@ -97,14 +112,15 @@ def _print(document: dict[str, object], folder: Path) -> None:
 
     subjects: list[dict[str, float]] = document["subjects"]  # type: ignore[assignment]
     titles = ("one step", "median", "from, to", "efficiency", "over DDP", "overhead", "sent", "predicted", "ratio")
+    digits = 2 if subjects[0]["median_ms"] < 10 else 1
     rows = [
         (
             str(row["name"]),
-            f"{row['median_ms']:.1f}",
-            f"{row['min_ms']:.1f}, {row['max_ms']:.1f}",
+            f"{row['median_ms']:.{digits}f}",
+            f"{row['min_ms']:.{digits}f}, {row['max_ms']:.{digits}f}",
             f"{row['efficiency']:.2f}",
             "-" if row["over_ddp"] is None else f"{row['over_ddp']:.2f}x",
-            f"{row['overhead_ms']:+.1f}",
+            f"{row['overhead_ms']:+.{digits}f}",
             format_value(in_bytes, row["bytes_per_step"]),
             *(("-", "-") if row["predicted_ms"] is None else _prediction_cells(row)),
         )

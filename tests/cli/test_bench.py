@@ -15,10 +15,15 @@ def test_each_method_is_timed_and_foretold(small: Path) -> None:
     """No time is asserted; that the figures belong together is."""
     options = ("-s", "nodes=2", "--repetitions", "1", "--steps", "1", "--no-rivals", "--json")
     result = Result(*finished(small.parent, "bench", "step", str(small), *options))
-    assert (result.code, result.complaints) == (0, "")
+    assert result.code == 0
+    first, *later = result.complaints.splitlines()
+    assert first == "decentral: preparing 6 rows"
+    assert all(line.startswith(("decentral: warming up: ", "decentral: repeat 1 of 1: ")) for line in later)
     document = result.json
     assert document["machine"]["memory_bytes_s"] > 0 < document["machine"]["loopback_bytes_s"]
-    bare, *timed = document["subjects"]
+    bare, *timed, unwrapped, wrapped = document["subjects"]
+    assert (unwrapped["name"], wrapped["name"]) == ("own loop, not wrapped", "own loop, dsgd ring")
+    assert wrapped["efficiency"] == pytest.approx(unwrapped["median_ms"] / wrapped["median_ms"])
     assert (bare["name"], bare["predicted_ms"]) == ("bare computation", None)
     assert [row["name"] for row in timed] == ["dsgd ring", "allreduce", "ddp"] == list(document["predictions"])
     for row in timed:
@@ -30,3 +35,14 @@ def test_each_method_is_timed_and_foretold(small: Path) -> None:
         assert parts["latency_s"] == 0  # on one host
         assert parts["wire_s"] == 0  # in shared memory
     assert document["transports"] == dict.fromkeys(document["predictions"], "shared memory")
+
+
+@pytest.mark.long
+def test_only_the_chosen_rows_are_timed_beside_their_bare_steps(small: Path) -> None:
+    command = ("bench", "step", str(small), "-s", "nodes=2", "--repetitions", "1", "--json", "--only")
+    result = Result(*finished(small.parent, *command, "own loop, dsgd ring"))
+    rows = [row["name"] for row in result.json["subjects"]]
+    assert rows == ["bare computation", "own loop, not wrapped", "own loop, dsgd ring"]
+    result = Result(*finished(small.parent, *command, "dsgd"))
+    assert result.code == 2
+    assert "found no row 'dsgd' to time; give `--only` one of 'bare computation', 'dsgd ring'" in result.complaints
