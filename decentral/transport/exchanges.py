@@ -9,14 +9,7 @@ from torch import Tensor
 
 from decentral.interface.peer import ExchangeMessages, Mix, Payload, Ticket, first_tensors, weighted_sum
 from decentral.transport.connect import LinkGroup
-from decentral.transport.frames import (
-    HEADER_BYTES,
-    FrameError,
-    Header,
-    payload_bytes,
-    payload_views,
-    signature,
-)
+from decentral.transport.frames import FrameError, Header, payload_bytes, payload_views, signature
 from decentral.transport.links import BrokenLinkError, Finish, FramePool, Link, WrongSizeError
 from decentral.transport.neighbors import Neighbors, Operation
 from decentral.transport.payload_checks import check_alike, check_untouched, copy_views, versions
@@ -39,6 +32,7 @@ class _Posted:
     messages: ExchangeMessages
     stamp: Header
     sends_in_place: bool  # as in `Exchanges.post`
+    is_in_main_memory: bool
     outgoing: list[_Outgoing] = field(default_factory=list)  # one for each payload and each frame pool
     unsent: tuple[tuple[int, ...], Payload] | None = None  # if there are no receivers: versions, and copies of views
     finishers: dict[int, Finish] = field(default_factory=dict)  # by neighbor
@@ -99,7 +93,9 @@ class Exchanges:
         ticket = Ticket(self._tickets)
         for receiver, payload in messages.to.items():
             check_alike(payload, messages.like, self._node, receiver)
-        self._posted[ticket] = posted = _Posted(messages, self._build_header(messages.like), sends_in_place)
+        is_in_main_memory = all([tensor.is_cpu for tensor in messages.like])  # noqa: C419  faster than a generator
+        posted = _Posted(messages, self._build_header(messages.like), sends_in_place, is_in_main_memory)
+        self._posted[ticket] = posted
         if not messages.to:
             posted.unsent = versions(messages.like), copy_views(messages.like)
         self._neighbors.begin_exchange((posted.stamp.round, posted.stamp.sequence))
@@ -136,7 +132,8 @@ class Exchanges:
         if frame is None:
             frame = frame_pool.acquire(posted.stamp.frame_bytes)
         posted.outgoing.append(_Outgoing(frame_pool, frame, payload, versions(payload)))
-        self._pinned_memory.pin(frame, payload)
+        if not posted.is_in_main_memory:
+            self._pinned_memory.pin(frame, payload)
         frame_pool.write_frame(frame, posted.stamp, payload)
         return frame
 
@@ -158,7 +155,7 @@ class Exchanges:
         for neighbor in sorted(posted.finishers.keys() - self._lost):
             try:
                 if (payload := self._wait_for_payload(neighbor, posted, (began, deadline))) is not None:
-                    received[neighbor] = self._pinned_memory.move_to_devices(payload, like)
+                    received[neighbor] = payload
             except (FrameError, WrongSizeError) as error:
                 refused[neighbor] = str(error)
                 if not self._run.survive:
@@ -171,8 +168,9 @@ class Exchanges:
             before, copy = posted.unsent
             check_untouched(like, before, self._node, copy)
         for outgoing in posted.outgoing:
-            sent = payload_views(outgoing.frame, outgoing.payload)
-            check_untouched(outgoing.payload, outgoing.versions, self._node, sent)
+            if versions(outgoing.payload) != outgoing.versions:
+                sent = payload_views(outgoing.frame, outgoing.payload)
+                check_untouched(outgoing.payload, outgoing.versions, self._node, sent)
         del self._posted[ticket]
         self._sent += posted.outgoing
         return received
@@ -182,28 +180,28 @@ class Exchanges:
         x, row = effect.x, effect.row
         messages = ExchangeMessages.broadcast((x,), row.to, row.sources)
         ticket = self.post(messages, overlapped=False, sends_in_place=True)
-        is_sent = bool(self._posted[ticket].outgoing)
+        is_sent, stamp = bool(self._posted[ticket].outgoing), self._posted[ticket].stamp
         received = self.collect(ticket, "Mix")
         row = row.without(self._lost) if self._lost else row
         if not is_sent and not received and row.weights[self._node] == 1:
             return
         vectors, weights = first_tensors(self._node, x, received), row.weights
         # Neighbors may still read x in its shared frame, so the sum goes to another frame, which becomes x's memory.
-        out = self._allocate_shared(x) if is_sent else None
+        out = self._allocate_shared(x, stamp) if is_sent else None
         if out is None:
             weighted_sum(weights, vectors, out=x)
         else:
             x.set_(weighted_sum(weights, vectors, out=out))  # type: ignore[call-overload]
 
-    def _allocate_shared(self, x: Tensor) -> Tensor | None:
+    def _allocate_shared(self, x: Tensor, stamp: Header) -> Tensor | None:
         """Return memory for a vector like `x: (d,)` that all neighbors can read in place; None if they cannot."""
         # A view must keep its memory, which is a part of another vector.
-        if len(self._neighbors.link_groups) != 1 or x.device.type != "cpu" or x._is_view():
+        if len(self._neighbors.link_groups) != 1 or not x.is_cpu or x._is_view():
             return None
         (link_group,) = self._neighbors.link_groups
         if not isinstance(link_group.frame_pool, SharedFramePool):
             return None
-        return payload_views(link_group.frame_pool.acquire(HEADER_BYTES + payload_bytes((x,))), (x,))[0]
+        return link_group.frame_pool.acquire_payload(stamp, (x,))[0]
 
     def _wait_for_payload(self, neighbor: int, posted: _Posted, period: tuple[float, float]) -> Payload | None:
         """Wait until a neighbor's part of an exchange is complete; return what it has sent, if anything."""
@@ -212,11 +210,12 @@ class Exchanges:
         if frame is None:
             return None
         self._received_frames.append((link, frame))
-        link.check(frame, stamp._replace(sender=neighbor))
-        self._pinned_memory.pin(frame, like)
-        payload = payload_views(frame, like)
+        payload = link.read(frame, Header(stamp.run, stamp.epoch, neighbor, *stamp[3:]), like)
         self._neighbors.check_payload(payload, like)
-        return payload
+        if posted.is_in_main_memory and frame.is_cpu:
+            return payload
+        self._pinned_memory.pin(frame, like)
+        return self._pinned_memory.move_to_devices(payload, like)
 
     def synchronize(self) -> None:
         """Wait until all collected exchanges are complete and checked.

@@ -6,6 +6,7 @@ states what the sender has sent; both must agree.
 """
 
 from dataclasses import dataclass
+from functools import lru_cache
 from struct import Struct
 from typing import NamedTuple
 from zlib import crc32
@@ -88,7 +89,8 @@ def check_header(header: bytes, expected: Header) -> None:
     Raises:
         FrameError: not a frame, torn, or not the expected one; names the first field that differs.
     """
-    check_fields(read_header(header), expected)
+    if header != expected.pack():
+        check_fields(read_header(header), expected)
 
 
 def read_header(header: bytes) -> Header:
@@ -119,7 +121,12 @@ def check_fields(found: Header, expected: Header) -> None:
 
 def signature(payload: Payload) -> int:
     """Return a CRC of the payload's shapes and dtypes."""
-    return crc32(repr([(tuple(tensor.shape), str(tensor.dtype)) for tensor in payload]).encode())
+    return _sign(*[(tensor.shape, tensor.dtype) for tensor in payload])
+
+
+@lru_cache(maxsize=1 << 8)
+def _sign(*kinds: tuple[torch.Size, torch.dtype]) -> int:
+    return crc32(repr([(tuple(shape), str(dtype)) for shape, dtype in kinds]).encode())
 
 
 def padded_size(nbytes: int) -> int:
@@ -144,6 +151,11 @@ def payload_views(frame: Tensor, like: Payload) -> Payload:
 def write_frame(frame: Tensor, header: Header, payload: Payload) -> None:
     """Write header and payload into a frame; tensors that already lie in the frame are not copied."""
     frame[:HEADER_BYTES] = torch.frombuffer(bytearray(header.pack()), dtype=torch.uint8)
-    for view, tensor in zip(payload_views(frame, payload), payload, strict=True):
+    copy_payload(payload_views(frame, payload), payload)
+
+
+def copy_payload(views: Payload, payload: Payload) -> None:
+    """Copy a payload to its views in a frame, unless it lies there."""
+    for view, tensor in zip(views, payload, strict=True):
         if view.data_ptr() != tensor.data_ptr():
             view.copy_(tensor)

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from decentral.interface.peer import Payload
 from decentral.transport.devices import allocate_frame
-from decentral.transport.frames import HEADER_BYTES, Header, check_header, write_frame
+from decentral.transport.frames import HEADER_BYTES, Header, check_header, payload_views, write_frame
 from decentral.transport.mpi_windows import Window
 from decentral.transport.transfer_watch import Transfer
 
@@ -104,6 +104,11 @@ class Link(ABC):
             FrameError: this frame, or an earlier one, is not the expected one.
         """
         check_header(frame[:HEADER_BYTES].numpy().tobytes(), expected)
+
+    def read(self, frame: Tensor, expected: Header, like: Payload) -> Payload:
+        """Check a received frame, and return its payload as views with the shapes and dtypes of `like`."""
+        self.check(frame, expected)
+        return payload_views(frame, like)
 
     def synchronize(self, timeout_s: float) -> None:  # noqa: B027  most links leave nothing under way
         """Wait until all exchanges are complete and checked, if the link performs them in the background.

@@ -7,32 +7,32 @@ one exchange ahead of the other, whose memory then stays bounded. The kernel wak
 a process that ends, and frees memory that no process uses: nothing is left behind, even if a process is killed.
 """
 
-import mmap
 import os
 import secrets
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
+from select import POLLIN, poll
 from struct import Struct
 from threading import Lock
 from time import monotonic
-from typing import Any
 from uuid import uuid4
 
-import torch
 from torch import Tensor
 
-from decentral.transport.frames import HEADER_BYTES, padded_size
+from decentral.interface.peer import Payload
+from decentral.transport.frames import HEADER_BYTES, Header, check_header, copy_payload, padded_size
 from decentral.transport.links import CLOSED, NO_ANSWER, BrokenLinkError, Finish, FramePool, Link, WrongSizeError
-from decentral.transport.memory_files import create_shared_file, find_sharing_obstacle, has_fixed_size
+from decentral.transport.memory_files import find_sharing_obstacle
+from decentral.transport.shared_slots import REMOVED, MappedSlot, OwnSlot
 
-FLAGS_BYTES = 1 << 12
-"""Start of a slot: one byte for each reader, 1 once it has read the frame. A page, so frames are aligned."""
-
-_REMOVED = FLAGS_BYTES - 1  # the last flag: 1 once the slot is not used again, so that its readers unmap it
 _NOTIFICATION = Struct("<IIQ")  # slot, the reader's flag, bytes of the frame
 _EMPTY_NOTIFICATION = _NOTIFICATION.pack(0, 0, 0)
+_FILE = Struct("i")
+_FILE_SPACE = socket.CMSG_LEN(_FILE.size)
+_NO_WAIT = int(socket.MSG_DONTWAIT)
+_LONGEST_POLL_S = 2e6  # milliseconds must fit 31 bits
 _KEPT = 4
 """Pushed frames that a neighbor may keep: one that it reads, one unread, and two in flight."""
 _HELLO = Struct("<16sI")  # the secret, the caller's node
@@ -54,50 +54,6 @@ def memory_domain() -> str | None:
         return None
 
 
-class _Slot:
-    """One outgoing frame in shared memory."""
-
-    def __init__(self, number: int, size: int, name: str) -> None:
-        self.number = number
-        self.file = create_shared_file(name, FLAGS_BYTES + size)
-        self.flags, self.frame = _split_slot(map_shared_file(self.file, FLAGS_BYTES + size, mmap.MAP_POPULATE))
-        self.readers: list[int] = []  # flags of the frame's receivers
-        self.taken = True
-        self.is_abandoned = False  # by a reader that will not release it
-
-    @property
-    def is_free(self) -> bool:
-        return not self.taken and all(self.flags[reader] for reader in self.readers)
-
-    def take(self) -> Tensor:
-        self.flags[self.readers] = 0
-        self.readers.clear()
-        self.taken = True
-        return self.frame
-
-
-def map_shared_file(file: int, size: int, flags: int = 0) -> Tensor:
-    """Return the memory of a file of this process, `(size,)` uint8."""
-    return torch.frombuffer(mmap.mmap(file, size, flags=mmap.MAP_SHARED | flags), dtype=torch.uint8)
-
-
-def map_received_file(file: int, size: int, flags: int = 0) -> Tensor:
-    """Map another process's file and close it, unless its owner could shrink it: reading past its end would end this
-    process.
-    """
-    try:
-        if not has_fixed_size(file, size):
-            raise BrokenLinkError("its memory file is not sealed, or not of the size that it should have")
-        return map_shared_file(file, size, flags)
-    finally:
-        os.close(file)
-
-
-def _split_slot(memory: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the flags and the frame of a mapped slot."""
-    return memory[:FLAGS_BYTES], memory[FLAGS_BYTES:]
-
-
 class SharedFramePool(FramePool):
     """Outgoing frames of a node, in slots that its neighbors map; /proc/PID/maps shows their memory files by `name`."""
 
@@ -105,30 +61,45 @@ class SharedFramePool(FramePool):
         self._name = name
         self._created, self._lock = 0, Lock()  # a returning neighbor is answered by another thread
         self._readers: set[int] = set()
-        self._slots: list[_Slot] = []
-        self._by_address: dict[int, _Slot] = {}
+        self._slots: list[OwnSlot] = []
+        self._by_address: dict[int, OwnSlot] = {}
 
     def add_reader(self) -> int:
         """Return the index of a new link's flag in the slots."""
         with self._lock:
-            reader = next(index for index in range(_REMOVED) if index not in self._readers)
+            reader = next(index for index in range(REMOVED) if index not in self._readers)
             self._readers.add(reader)
             return reader
 
     def acquire(self, size: int) -> Tensor:
+        return self._take_slot(size).frame
+
+    def acquire_payload(self, header: Header, like: Payload) -> Payload:
+        """Acquire a frame for a message with this header, and return the memory of its payload."""
+        return self._take_slot(header.frame_bytes).view_payload(header, like)
+
+    def _take_slot(self, size: int) -> OwnSlot:
         with self._lock:
             for slot in self._slots:
-                if slot.frame.numel() == size and slot.is_free:
-                    return slot.take()
-            slot = _Slot(self._created, size, self._name)
+                if slot.size == size and slot.is_free:
+                    slot.take()
+                    return slot
+            slot = OwnSlot(self._created, size, self._name)
             self._created += 1
             self._slots.append(slot)
             self._by_address[slot.frame.data_ptr()] = slot
-            return slot.frame
+            return slot
+
+    def write_frame(self, frame: Tensor, header: Header, payload: Payload) -> None:
+        if (slot := self._by_address.get(frame.data_ptr())) is None:  # the pool is closed
+            super().write_frame(frame, header, payload)
+            return
+        slot.write_header(header)
+        copy_payload(slot.view_payload(header, payload), payload)
 
     def find_frame(self, x: Tensor) -> Tensor | None:
         slot = self._by_address.get(x.data_ptr() - HEADER_BYTES)
-        return slot.frame if slot is not None and slot.frame.numel() == HEADER_BYTES + padded_size(x.nbytes) else None
+        return slot.frame if slot is not None and slot.size == HEADER_BYTES + padded_size(x.nbytes) else None
 
     def release(self, frame: Tensor) -> None:
         with self._lock:
@@ -148,13 +119,14 @@ class SharedFramePool(FramePool):
                     if not slot.taken:
                         self._remove(slot)
 
-    def _remove(self, slot: _Slot) -> None:
-        slot.flags[[_REMOVED, *(self._readers - {*slot.readers})]] = 1
+    def _remove(self, slot: OwnSlot) -> None:
+        for flag in (REMOVED, *(self._readers - {*slot.readers})):
+            slot.flags[flag] = 1
         self._slots.remove(slot)
         del self._by_address[slot.frame.data_ptr()]
         os.close(slot.file)
 
-    def slot_of(self, frame: Tensor) -> _Slot:
+    def slot_of(self, frame: Tensor) -> OwnSlot:
         """Return the slot that contains a frame of this pool."""
         return self._by_address[frame.data_ptr()]
 
@@ -184,28 +156,32 @@ class SharedLink(Link):
         self._connection, self.frame_pool, self._reader = connection, frame_pool, frame_pool.add_reader()
         self._lock = Lock()  # a thread may send while another closes
         self._known: set[int] = set()  # slots of this node whose descriptor the neighbor has
-        self._slots: dict[int, tuple[Tensor, Tensor]] = {}  # the neighbor's slots: flags and frame
-        self._release_flags: dict[int, Tensor] = {}  # by a frame's address, the flag that releases it
+        self._slots: dict[int, MappedSlot] = {}  # the neighbor's
+        self._unreleased: dict[int, tuple[MappedSlot, int]] = {}  # by a frame's address: its slot, and this end's flag
+        # A timeout of the socket's own would cost two more system calls for each frame, and one for each notification.
+        connection.settimeout(None)
+        self._poll = poll()
+        self._poll.register(connection, POLLIN)
         self._arrived: dict[int, Tensor | None] = {}  # frames by exchange, not waited for yet
         self._started, self._taken = 0, 0  # exchanges begun, and notifications received
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  transfers need no calls to progress
         try:
             if outgoing is None:
-                self._connection.send(_EMPTY_NOTIFICATION)
+                self._connection.send(_EMPTY_NOTIFICATION, _NO_WAIT)
             else:
-                self._notify(outgoing)
+                self._notify(outgoing, _NO_WAIT)
         except OSError as error:
             raise BrokenLinkError(describe_socket_error(error)) from error
         self._started += 1
         return partial(self._finish, self._started - 1, incoming)
 
-    def _notify(self, outgoing: Tensor) -> None:
+    def _notify(self, outgoing: Tensor, flags: int = 0) -> None:
         slot = self.frame_pool.slot_of(outgoing)
-        notification = _NOTIFICATION.pack(slot.number, self._reader, outgoing.numel())
+        notification = _NOTIFICATION.pack(slot.number, self._reader, slot.size)
         with self._lock:
             if slot.number in self._known:
-                self._connection.send(notification)
+                self._connection.send(notification, flags)
             else:
                 socket.send_fds(self._connection, [notification], [slot.file])
                 self._known.add(slot.number)
@@ -238,8 +214,7 @@ class SharedLink(Link):
 
     def _receive_frame(self, timeout_s: float | None) -> Tensor | None:
         try:
-            self._connection.settimeout(timeout_s)
-            notification, files, _, _ = self._receive_notification()
+            notification, files = self._receive_notification(timeout_s)
         except OSError as error:
             raise BrokenLinkError(describe_socket_error(error)) from error
         if len(notification) < _NOTIFICATION.size:
@@ -249,25 +224,36 @@ class SharedLink(Link):
             return None
         for file in files:
             self._slots = {
-                key: slot for key, slot in self._slots.items() if not (slot[0][_REMOVED] and slot[0][reader])
+                key: slot for key, slot in self._slots.items() if not (slot.flags[REMOVED] and slot.flags[reader])
             }
-            self._slots[number] = _split_slot(map_received_file(file, FLAGS_BYTES + size, mmap.MAP_POPULATE))
+            self._slots[number] = MappedSlot.receive(file, size)
         if (slot := self._slots.get(number)) is None:
             raise BrokenLinkError("it named memory that it has not shared")
-        flags, frame = slot
-        self._release_flags[frame.data_ptr()] = flags[reader : reader + 1]
-        return frame
+        self._unreleased[slot.address] = slot, reader
+        return slot.frame
 
-    def _receive_notification(self) -> tuple[bytes, list[int], int, Any]:
+    def _receive_notification(self, timeout_s: float | None) -> tuple[bytes, list[int]]:
+        """Return the next notification, and the file descriptor that came with it, if any."""
         while True:
+            is_open = self._connection.fileno() >= 0  # the number of a closed socket is used again
+            if timeout_s is not None and is_open and not self._poll.poll(1e3 * min(timeout_s, _LONGEST_POLL_S)):
+                raise TimeoutError
             try:
-                return socket.recv_fds(self._connection, _NOTIFICATION.size, 1)
+                notification, extras, _, _ = self._connection.recvmsg(_NOTIFICATION.size, _FILE_SPACE)
             except ConnectionResetError:
                 continue  # raised once if the neighbor ended before it read all; its own frames are still there
+            return notification, [_FILE.unpack(data)[0] for _, _, data in extras if len(data) == _FILE.size]
+
+    def read(self, frame: Tensor, expected: Header, like: Payload) -> Payload:
+        if (unreleased := self._unreleased.get(frame.data_ptr())) is None:  # the link is closed
+            return super().read(frame, expected, like)
+        check_header(unreleased[0].read_header(), expected)
+        return unreleased[0].view_payload(expected, like)
 
     def release(self, frame: Tensor) -> None:
-        if (flag := self._release_flags.pop(frame.data_ptr(), None)) is not None:  # unless the link is closed
-            flag.fill_(1)
+        if (unreleased := self._unreleased.pop(frame.data_ptr(), None)) is not None:  # unless the link is closed
+            slot, reader = unreleased
+            slot.flags[reader] = 1
 
     def close(self) -> None:
         with suppress(OSError):  # the neighbor may be gone; a reader thread that sleeps in the socket wakes
@@ -277,13 +263,13 @@ class SharedLink(Link):
                 self._connection.close()
                 self.frame_pool.remove_reader(self._reader)
         self._slots = {}
-        self._release_flags.clear()
+        self._unreleased.clear()
         self._arrived.clear()
 
 
 def describe_socket_error(error: OSError) -> str:
     """Describe in a few words how a connection within a host failed."""
-    if isinstance(error, TimeoutError):
+    if isinstance(error, TimeoutError | BlockingIOError):
         return NO_ANSWER
     if isinstance(error, BrokenPipeError | ConnectionError) or error.errno == 9:  # EBADF
         return CLOSED

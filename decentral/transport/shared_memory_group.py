@@ -28,10 +28,9 @@ from decentral.transport.shared_memory import (
     LocalListener,
     connect_locally,
     describe_socket_error,
-    map_received_file,
-    map_shared_file,
     memory_domain,
 )
+from decentral.transport.shared_slots import map_received_file, map_shared_file
 
 PIECE_BYTES = 1 << 25
 """Bytes of a vector that a rank writes before a barrier; a bucket of DDP's usual size is one piece. Shorter pieces stay
