@@ -10,6 +10,7 @@ from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.interface.lazy_dynamo import defer_exclusion, take_step
+from decentral.interface.moved_views import MovedViews
 from decentral.interface.peer import Block, Layout
 
 defer_exclusion()
@@ -100,7 +101,9 @@ class FlatOptimizer:
     layout: Layout
     _gradient: Tensor | None = None
     _address: int = 0
-    _blocks: list[tuple[Tensor, Tensor]] = field(default_factory=list)  # for bare SGD on the CPU: x's and gradient's
+    _gradient_address: int = 0
+    _blocks: list[Tensor] = field(default_factory=list)  # of x
+    _moved: MovedViews = field(default_factory=MovedViews)
 
     @property
     def lr(self) -> float:
@@ -128,29 +131,31 @@ class FlatOptimizer:
         """Take one step in place with the flat gradient `(d,)`, which some optimizers overwrite: clone it to keep."""
         if self.x.is_meta:  # a dry run has no values to update
             return
-        if self.x.data_ptr() != self._address or gradient is not self._gradient or self.factory.unused:
-            self._point_at(gradient)
-        if not self._blocks:
+        self._point_at(gradient)
+        if not (self.factory.is_bare_sgd and self.x.is_cpu):
             take_step(self.optimizer)
             return
         # Same arithmetic as torch.optim.SGD, bit for bit, without its overhead of a dozen times the update itself.
         lr, decay = (self.optimizer.param_groups[0][option] for option in ("lr", "weight_decay"))
-        for x, of_gradient in self._blocks:
-            x.add_(of_gradient.add(x, alpha=decay) if decay else of_gradient, alpha=-lr)
+        for x, parameter in zip(self._blocks, self.parameters, strict=True):
+            if (of_gradient := parameter.grad) is not None:
+                x.add_(of_gradient.add(x, alpha=decay) if decay else of_gradient, alpha=-lr)
 
     def _point_at(self, gradient: Tensor) -> None:
         """Make the parameters views of x, and their gradients views of `gradient: (d,)`."""
         if self.x.data_ptr() != self._address:  # mixing moves x to other memory
-            for parameter, block in zip(self.parameters, self.layout, strict=True):
-                parameter.data = block.of(self.x)
+            self._blocks = self._moved.find(self.x, self._split) if self._address else self._split(self.x)
+            for parameter, view in zip(self.parameters, self._blocks, strict=True):
+                parameter.data = view
             self._address = self.x.data_ptr()
-        without_gradient = self._list_without_gradient(gradient)
-        for parameter, block in zip(self.parameters, self.layout, strict=True):
-            parameter.grad = None if block in without_gradient else block.of(gradient)
-        self._gradient = gradient
-        if self.factory.is_bare_sgd and self.x.device.type == "cpu":
-            grads = [parameter.grad for parameter in self.parameters]
-            self._blocks = [(p.data, grad) for p, grad in zip(self.parameters, grads, strict=True) if grad is not None]
+        if gradient is not self._gradient or gradient.data_ptr() != self._gradient_address or self.factory.unused:
+            without_gradient = self._list_without_gradient(gradient)
+            for parameter, block in zip(self.parameters, self.layout, strict=True):
+                parameter.grad = None if block in without_gradient else block.of(gradient)
+            self._gradient, self._gradient_address = gradient, gradient.data_ptr()
+
+    def _split(self, x: Tensor) -> list[Tensor]:
+        return [block.of(x).data for block in self.layout]
 
 
 def describe_beyond_sgd(optimizer: torch.optim.Optimizer) -> str:

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor, nn
 
+from decentral.interface.moved_views import MovedViews
 from decentral.interface.peer import Block, Layout
 from decentral.transport.devices import needs_alignment
 
@@ -49,16 +50,21 @@ class ParameterViews:
         self._strides = [_find_dense_strides(parameter) for parameter in parameters]
         self._copied: dict[int, Tensor] = {}  # by the parameter's position in the layout
         self._copies: ParameterCopies | None = None
+        self._moved = MovedViews()
 
     def point_at(self, vector: Tensor) -> None:
         """Make the parameters hold the values of `vector: (d,)`. Call it again once the vector has changed."""
         if self.vector is None:
             self._choose_copies(vector, range(len(self._layout)))
-        # Compare the address too: mixing moves a vector to other memory.
-        if vector is not self.vector or vector.data_ptr() != self._address:
-            for position, parameter in enumerate(self._parameters):
-                parameter.data = self._find_memory(vector, position)
-            self.vector, self._address = vector, vector.data_ptr()
+        memories: Sequence[Tensor] = ()
+        if vector is not self.vector:
+            self._moved.clear()
+            memories = self._list_memories(vector)
+        elif vector.data_ptr() != self._address:  # mixing moves a vector to other memory
+            memories = self._moved.find(vector, self._list_memories)
+        for parameter, memory in zip(self._parameters, memories, strict=False):
+            parameter.data = memory
+        self.vector, self._address = vector, vector.data_ptr()
         if self._copies is not None:
             self._copies.write(vector)
 
@@ -67,7 +73,6 @@ class ParameterViews:
         if self._copies is not None and self.vector is not None:
             self._copies.read(self.vector.data)  # which keeps the vector's version, as a write to a view does
 
-    @torch.no_grad()
     def adopt_moved(self) -> str | None:
         """Copy the values of parameters that were given other memory since the last `point_at`, and point them back.
 
@@ -89,8 +94,12 @@ class ParameterViews:
             if (strides := _find_dense_strides(parameter)) != self._strides[position]:
                 self._strides[position] = strides
                 self._choose_copies(vector, [position])
-            parameter.data = self._find_memory(vector, position).copy_(parameter.data)
+            with torch.no_grad():
+                parameter.data = self._find_memory(vector, position).copy_(parameter.data)
         return None
+
+    def _list_memories(self, vector: Tensor) -> list[Tensor]:
+        return [self._find_memory(vector, position) for position in range(len(self._parameters))]
 
     def _find_memory(self, vector: Tensor, position: int) -> Tensor:
         copy = self._copied.get(position)
@@ -98,6 +107,7 @@ class ParameterViews:
 
     def _choose_copies(self, vector: Tensor, positions: Iterable[int]) -> None:
         """Give memory of their own to those of these parameters that cannot be views."""
+        self._moved.clear()
         for position in positions:
             block, strides = self._layout[position], self._strides[position]
             is_misaligned = needs_alignment(vector.device) and block.start * vector.element_size() % ALIGNMENT

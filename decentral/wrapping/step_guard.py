@@ -27,12 +27,12 @@ class StepGuard:
     def _check(self, optimizer: Optimizer) -> None:
         """Raise ConfigError if a step of `optimizer` would change the model outside of a round."""
         own = self._optimizer
-        if optimizer is own or own.is_stepping_locally or _contains(optimizer, own):
+        if optimizer is own or own.is_stepping_locally:
             return
         shared = self._model.count_trained(
             parameter for group in optimizer.param_groups for parameter in group["params"]
         )
-        if not shared:
+        if not shared or _contains(optimizer, own):
             return
         name, usage = type(optimizer).__name__, "model, optimizer = decentral.wrap(model, optimizer)"
         if optimizer is own.inner:
