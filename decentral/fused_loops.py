@@ -4,6 +4,7 @@ from typing import Any
 
 import numba
 import numpy as np
+from llvmlite import ir
 from numba import types
 from numba.extending import intrinsic
 
@@ -11,6 +12,10 @@ from decentral.compiled import jit
 
 CHUNK = 1 << 10
 """Numbers processed at a time: a chunk fits into the core's own cache."""
+STREAMED_BYTES = 1 << 24
+"""A result of this size does not stay in the cache, so it is written past it, which saves reading its old content."""
+_STREAMED_CHUNK = 1 << 7  # short, so that reading and writing overlap
+_LINE_BYTES = 64
 
 
 @intrinsic  # type: ignore[untyped-decorator]
@@ -24,11 +29,53 @@ def _pointer_at(typing_context: Any, address: Any, like: Any) -> Any:  # noqa: A
     return types.CPointer(like.dtype)(types.uintp, like), generate
 
 
+@intrinsic  # type: ignore[untyped-decorator]
+def _stream_line(typing_context: Any, to: Any, source: Any) -> Any:  # noqa: ARG001  numba's signature
+    """Copy a cache line to an aligned address by non-temporal stores, which `_fence` must follow."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> None:  # noqa: ARG001
+        line = ir.VectorType(ir.IntType(32), _LINE_BYTES // 4).as_pointer()
+        target, origin = (builder.inttoptr(address, line) for address in arguments)
+        store = builder.store(builder.load(origin, align=4), target, align=_LINE_BYTES)
+        store.set_metadata("nontemporal", builder.module.add_metadata([ir.IntType(32)(1)]))
+
+    return types.void(types.uintp, types.uintp), generate
+
+
+@intrinsic  # type: ignore[untyped-decorator]
+def _fence(typing_context: Any) -> Any:  # noqa: ARG001  numba's signature
+    """Make all earlier stores visible to other cores before any later one."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> None:  # noqa: ARG001
+        builder.fence("seq_cst")
+
+    return types.void(), generate
+
+
+@jit
+def _stream_sum(out: Any, weights: Any, addresses: Any) -> Any:
+    """Do the work of `sum_into` for two or three vectors, past the cache; return how many numbers are done."""
+    staged, done, last = np.empty(_STREAMED_CHUNK, out.dtype), out.size - out.size % _STREAMED_CHUNK, addresses.size - 1
+    s, v, w = weights[0], weights[1], weights[2] if last == 2 else out.dtype.type(0)
+    for offset in range(0, done * out.itemsize, staged.nbytes):
+        a = _pointer_at(addresses[0] + np.uintp(offset), out)
+        b = _pointer_at(addresses[1] + np.uintp(offset), out)
+        c = _pointer_at(addresses[2 if last == 2 else 0] + np.uintp(offset), out)
+        for i in range(staged.size):
+            staged[i] = s * a[i] - (v * (a[i] - b[i]) + w * (a[i] - c[i]))
+        for line in range(0, staged.nbytes, _LINE_BYTES):
+            _stream_line(out.ctypes.data + np.uintp(offset + line), staged.ctypes.data + np.uintp(line))
+    _fence()
+    return done
+
+
 @jit
 def sum_into(out: Any, weights: Any, addresses: Any) -> None:
     count, partial_sums, staged = addresses.size, np.empty(CHUNK, out.dtype), np.empty(CHUNK, out.dtype)
     is_in_place, s, zero = out.ctypes.data in addresses, weights[0], out.dtype.type(0)
-    for start in range(0, out.size, CHUNK):
+    is_large = out.nbytes >= STREAMED_BYTES and out.ctypes.data % _LINE_BYTES == 0
+    done = _stream_sum(out, weights, addresses) if is_large and 2 <= count <= 3 and not is_in_place else 0
+    for start in range(done, out.size, CHUNK):
         stop = min(start + CHUNK, out.size)
         # A loop that writes what it reads through another pointer is not vectorized.
         target, total = staged[: stop - start] if is_in_place else out[start:stop], partial_sums[: stop - start]

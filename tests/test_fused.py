@@ -8,7 +8,7 @@ import torch
 
 from decentral import fused
 from decentral.fused import add_differences_, add_weighted_differences, discard_rounding, is_fusible, sum_into, warm_up
-from decentral.fused_loops import CHUNK
+from decentral.fused_loops import CHUNK, STREAMED_BYTES
 from decentral.interface.peer import weighted_sum
 from tests.combinations import for_each
 
@@ -40,6 +40,17 @@ def test_a_sum_is_rounded_as_numpy_rounds_it(dtype: torch.dtype, size: int, coun
         out = torch.empty(size, dtype=dtype) if target is None else own[target]
         sum_into(out, weights, own)
         assert out.numpy().tobytes() == expected.tobytes(), target
+
+
+@for_each(count=[2, 3], dtype=DTYPES)
+def test_a_sum_that_is_written_past_the_cache_has_the_same_bits(dtype: torch.dtype, count: int) -> None:
+    size, weights = STREAMED_BYTES // dtype.itemsize + 133, [0.5, 0.2, 0.3][:count]
+    vectors = [torch.linspace(-j, 1, size, dtype=dtype) for j in range(count)]
+    out = torch.full((size + 1,), 7, dtype=dtype)
+    sum_into(out[:size], weights, vectors)
+    sum_into(vectors[0], weights, vectors)  # in place, so through the cache
+    assert torch.equal(out[:size], vectors[0])
+    assert out[size] == 7
 
 
 @pytest.mark.parametrize("dtype", DTYPES)

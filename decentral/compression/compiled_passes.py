@@ -21,19 +21,57 @@ LANES = 64
 def mask_at_least(typing_context: Any, keys: Any, start: Any, threshold: Any) -> Any:  # noqa: ARG001  numba's signature
     """Compare 64 unsigned numbers: bit j of the result is set if `keys[start + j] >= threshold`."""
 
-    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        array = context.make_array(signature.args[0])(context, builder, arguments[0])
-        number = context.get_value_type(keys.dtype)
-        vector = ir.VectorType(number, 64)
-        address = builder.bitcast(builder.gep(array.data, [arguments[1]]), vector.as_pointer())
-        loaded = builder.load(address)
-        loaded.align = keys.dtype.bitwidth // 8
-        first = builder.insert_element(ir.Constant(vector, ir.Undefined), arguments[2], ir.IntType(32)(0))
-        zeros = ir.Constant(ir.VectorType(ir.IntType(32), 64), [0] * 64)
-        limit = builder.shuffle_vector(first, ir.Constant(vector, ir.Undefined), zeros)
-        return builder.bitcast(builder.icmp_unsigned(">=", loaded, limit), ir.IntType(64))
+    def generate(context: Any, builder: Any, _signature: Any, arguments: Any) -> Any:
+        loaded = _load_block(context, builder, keys, *arguments[:2])
+        return builder.bitcast(builder.icmp_unsigned(">=", loaded, _repeat(builder, arguments[2])), ir.IntType(64))
 
     return types.uint64(keys, types.intp, keys.dtype), generate
+
+
+@intrinsic  # type: ignore[untyped-decorator]
+def mask_differences(_typing: Any, x: Any, _i: Any, y: Any, _k: Any, key_bits: Any, _threshold: Any) -> Any:
+    """Compare 64 differences: bit j is set if the `key_bits` of `x[i + j] - y[k + j]` are at least the threshold."""
+
+    def generate(context: Any, builder: Any, _signature: Any, arguments: Any) -> Any:
+        first, second = (_load_block(context, builder, x, *arguments[at : at + 2]) for at in (0, 2))
+        kept, least = _repeat(builder, arguments[4]), _repeat(builder, arguments[5])
+        keys = builder.and_(builder.bitcast(builder.fsub(first, second), kept.type), kept)
+        return builder.bitcast(builder.icmp_unsigned(">=", keys, least), ir.IntType(64))
+
+    return types.uint64(x, types.intp, y, types.intp, key_bits, key_bits), generate
+
+
+@intrinsic  # type: ignore[untyped-decorator]
+def prefetch_block(_typing: Any, array: Any, _start: Any) -> Any:
+    """Begin to load `array[start : start + 64]` into the cache; it may lie past the end."""
+
+    def generate(context: Any, builder: Any, _signature: Any, arguments: Any) -> None:
+        pointer, number = ir.IntType(8).as_pointer(), ir.IntType(32)
+        kind = ir.FunctionType(ir.VoidType(), [pointer, number, number, number])
+        prefetch = builder.module.declare_intrinsic("llvm.prefetch", [pointer], kind)
+        first = builder.bitcast(_locate(context, builder, array, *arguments), pointer)
+        for offset in range(0, 8 * array.dtype.bitwidth, 64):  # each cache line: to read, into all caches, as data
+            builder.call(prefetch, [builder.gep(first, [number(offset)]), number(0), number(3), number(1)])
+
+    return types.void(array, types.intp), generate
+
+
+def _locate(context: Any, builder: Any, kind: Any, array: Any, index: Any) -> Any:
+    return builder.gep(context.make_array(kind)(context, builder, array).data, [index])
+
+
+def _load_block(context: Any, builder: Any, kind: Any, array: Any, start: Any) -> Any:
+    """Emit the load of `array[start : start + 64]` as one vector."""
+    vector = ir.VectorType(context.get_value_type(kind.dtype), 64)
+    address = builder.bitcast(_locate(context, builder, kind, array, start), vector.as_pointer())
+    return builder.load(address, align=kind.dtype.bitwidth // 8)
+
+
+def _repeat(builder: Any, number: Any) -> Any:
+    """Emit a vector of 64 times a number."""
+    undefined = ir.Constant(ir.VectorType(number.type, 64), ir.Undefined)
+    first = builder.insert_element(undefined, number, ir.IntType(32)(0))
+    return builder.shuffle_vector(first, undefined, ir.Constant(ir.VectorType(ir.IntType(32), 64), [0] * 64))
 
 
 @intrinsic  # type: ignore[untyped-decorator]

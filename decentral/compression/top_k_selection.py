@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decentral.compiled import jit
-from decentral.compression.compiled_passes import load_difference, mask_at_least, trailing_zeros
+from decentral.compression.compiled_passes import load_difference, mask_differences, prefetch_block, trailing_zeros
 from decentral.compression.compressor import Array, Source
 from decentral.compression.random_key import random_bits
 from decentral.fused_loops import CHUNK
@@ -116,38 +116,36 @@ def _find_kth_largest(keys: Any, k: Any) -> Any:
 @jit
 def _gather(x: Any, reference: Any, threshold: Any, ties: Any, mask: Any, indices: Any, values: Any) -> Any:
     """Gather numbers with keys above the threshold, and up to `ties` at it; the count includes those without room."""
-    u, keys = np.empty(CHUNK, x.dtype), np.empty(CHUNK, mask.dtype)
-    number, bits, room, count, unfit = mask.dtype.type, u.view(mask.dtype), indices.size, 0, 0
-    infinity = number(0x7FF0000000000000 if mask.itemsize == 8 else 0x7F800000)
+    number, zeros, rest = mask.dtype.type, np.zeros(64, x.dtype), np.zeros(64, x.dtype)
+    words, value = np.empty(CHUNK // 64, np.uint64), np.empty(1, x.dtype)
+    bits, room, count, unfit = value.view(mask.dtype), indices.size, 0, 0
+    infinity, key_bits = number(0x7FF0000000000000 if mask.itemsize == 8 else 0x7F800000), mask[0]
+    least = min(threshold[0], infinity)  # so the numbers that are not finite are looked at
+    whole, other, stride = x.size - x.size % 64, reference if reference.size else zeros, 1 if reference.size else 0
+    load_difference(rest[: x.size - whole], x, reference, whole)
     for start in range(0, x.size, CHUNK):
-        size = min(CHUNK, x.size - start)
-        load_difference(u[:size], x, reference, start)
-        top = number(0)
-        for i in range(size):
-            keys[i] = bits[i] & mask[0]
-        for i in range(size):
-            top = max(top, keys[i])
-        if top >= infinity:
-            for i in range(size):
-                unfit += keys[i] >= infinity
-        if top < threshold[0]:
-            continue
-        for i in range(size, CHUNK):
-            keys[i] = 0
-        for begin in range(0, size, 64):
-            word = mask_at_least(keys, begin, threshold[0])
+        stop = min(start + CHUNK, x.size)
+        for begin in range(start, min(stop, whole), 64):
+            words[(begin - start) >> 6] = mask_differences(x, begin, other, stride * begin, key_bits, least)
+        if stop > whole:
+            inside = (np.uint64(1) << np.uint64(stop - whole)) - np.uint64(1)
+            words[(whole - start) >> 6] = mask_differences(rest, 0, zeros, 0, key_bits, least) & inside
+        for begin in range(start, stop, 64):
+            word = words[(begin - start) >> 6]
+            prefetch_block(x, begin + CHUNK)  # the next chunk travels from memory meanwhile
+            prefetch_block(other, stride * (begin + CHUNK))
             while word:
                 i = begin + trailing_zeros(word)
                 word &= word - np.uint64(1)
-                if i >= size:
-                    break
-                if keys[i] == threshold[0]:
+                value[0] = x[i] - other[stride * i]
+                key = bits[0] & key_bits
+                unfit += key >= infinity
+                if key == least:
                     if ties == 0:
                         continue
                     ties -= 1
                 if count < room:
-                    indices[count] = start + i
-                    values[count] = u[i]
+                    indices[count], values[count] = i, value[0]
                 count += 1
     return count, unfit
 
