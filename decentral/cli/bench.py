@@ -8,8 +8,9 @@ from typing import Annotated
 
 import typer
 
-from decentral.cli.console import LINE_EVERY_S, print_json, print_stderr
+from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, File, Jitter, Latency, Loss, Netlab, Out, Overrides, Rate
+from decentral.notices import print_stderr
 from decentral.report.console import print_table, stdout
 
 app = typer.Typer(help="Run benchmarks with interleaved measurements.", no_args_is_help=True)
@@ -46,6 +47,7 @@ def step(
     from decentral.config.loading import load_experiment
     from decentral.experiment.jobs import ranks
     from decentral.experiment.jobs.netlab import build_lab
+    from decentral.experiment.progress import LINE_EVERY_S
     from decentral.launch.world import World
     from decentral.results.run_folder import write_json
 

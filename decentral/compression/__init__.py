@@ -2,7 +2,7 @@
 
 import warnings
 from collections.abc import Mapping
-from functools import cache
+from functools import cache, lru_cache
 from typing import Annotated, Any
 
 import torch
@@ -50,9 +50,13 @@ def build_compressor(compression: CompressorSpec, space: Space) -> Compressor:
     Raises:
         ConfigError: options that exclude each other.
     """
+    return _build_compressor(to_section(compression), space)
+
+
+@lru_cache(maxsize=32)  # methods ask for theirs in each step
+def _build_compressor(section: Any, space: Space) -> Compressor:
     from decentral.compression.registry import COMPRESSORS
 
-    section = to_section(compression)
     return COMPRESSORS[section.name](space, section)
 
 

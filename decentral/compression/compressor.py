@@ -48,6 +48,9 @@ class Space:
     dtype: torch.dtype
     layout: Layout = ()  # positions of the parameter tensors; one tensor (d,) if empty
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "layout", tuple(self.layout))  # a space is the key of a cache
+
     @classmethod
     def of(cls, x: Tensor, layout: Layout = ()) -> "Space":
         """Return the space of `x: (d,)`."""
