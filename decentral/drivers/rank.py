@@ -84,7 +84,7 @@ class RankDriver(Driver):
         on_excluded = partial(self.leave, "the others have measured without it")
         self._collectives = RankCollectives(run, world_group, build_group, self.bytes_sent, on_excluded, self.watch)
         self._began_s = perf_counter()
-        self._failed = False
+        self._failed, self._last_round = False, -1
 
     def note_error(self, error: BaseException) -> None:
         """Note why a step was given up: after a failure, `close` waits for no neighbor."""
@@ -166,8 +166,10 @@ class RankDriver(Driver):
         self._neighbors.round = round
         if self.membership is not None:
             self.membership.activity.set_stepping(True)
-        if not self._channel.is_asynchronous:
+        # A round that is begun again goes on with the numbers of its collectives.
+        if not self._channel.is_asynchronous and round != self._last_round:
             self._world_group.begin_round(round)
+        self._last_round = round
         self._exchanges.begin_round()
         self._collectives.begin_round(round)
 

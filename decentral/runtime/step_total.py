@@ -1,6 +1,5 @@
 """The number of steps that all nodes of an asynchronous run have made together, without a wait in any step."""
 
-from contextlib import suppress
 from threading import Event, Thread
 
 from decentral.launch.world import World
@@ -17,9 +16,10 @@ class StepTotal:
         known: steps that all nodes have made already, as far as this one knows.
     """
 
-    def __init__(self, world: World, run_index: int, name: str, known: int = 0) -> None:
+    def __init__(self, world: World, run_index: int, name: str, nodes: int, known: int = 0) -> None:
         self._store, self._name = world.run_store(run_index, "step totals"), name
-        self._own = 0
+        self._own, self._nodes = 0, nodes
+        self._factor = 1  # on own steps that are not reported
         self._reported = 0, known  # own steps in the store, and its total then
         self._has_news, self._is_closed = Event(), Event()
         self._has_news.set()
@@ -30,7 +30,7 @@ class StepTotal:
     def total(self) -> int:
         """The steps of all nodes, as far as this one knows."""
         own_reported, total = self._reported
-        return total + self._own - own_reported
+        return total + self._factor * (self._own - own_reported)
 
     def add_step(self) -> None:
         """Count a step of this node."""
@@ -38,17 +38,20 @@ class StepTotal:
         self._has_news.set()
 
     def _report(self) -> None:
-        with suppress(RuntimeError):  # the store is gone: this node counts its own steps alone
-            while self._has_news.wait() and not self._is_closed.is_set():
-                self._has_news.clear()
-                self.update()
-                self._is_closed.wait(PAUSE_S)
+        while self._has_news.wait() and not self._is_closed.is_set():
+            self._has_news.clear()
             self.update()
+            self._is_closed.wait(PAUSE_S)
+        self.update()
 
     def update(self) -> None:
         """Report this node's new steps and read the total; from outside only after `close`."""
         own = self._own
-        self._reported = own, self._store.add(self._name, own - self._reported[0])
+        try:
+            self._reported = own, self._store.add(self._name, own - self._reported[0])
+        except RuntimeError:  # the store is gone: the others are taken to be as fast as this node
+            self._factor = self._nodes
+            self._is_closed.set()
 
     def close(self, timeout_s: float) -> None:
         """Report the last steps, and end the thread."""

@@ -47,7 +47,7 @@ class RoundProgress(ABC):
         step_count: number of steps that this process has begun, whatever state it has loaded.
         answer_total: number of gradients that the loop has given.
         is_in_loop: True within a loop of `optimizer.steps`.
-        has_just_returned: True from the node's return to the job until it has taken a step with the others.
+        has_just_returned: True from the node's return to the job until it begins a round with the others.
         shared: see `Node`.
         state: the algorithm's.
         is_suspended: True while the model holds the average of all nodes and must not be trained.

@@ -5,6 +5,7 @@ its gradient is done by then: combine-then-adapt mixes, adapt-while-communicate 
 Between rounds, the model is the state's x and no message is under way: evaluate, save and load the model there.
 """
 
+import logging
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import fields
 from functools import partial
@@ -17,7 +18,7 @@ from torch import Tensor
 from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.algorithms.gossip.hierarchical import Hierarchical
 from decentral.algorithms.gossip.sparta import Sparta
-from decentral.errors import ConfigError, ExcludedNodeError, LostNeighborError
+from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, LostNeighborError
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, Gradient, LossAndGradient, RepeatedGradient
 from decentral.launch.step_counts import StepCounts
@@ -36,6 +37,7 @@ from decentral.wrapping.rounded_messages import RoundedMessages
 from decentral.wrapping.user_optimizer import Closure, GradientAnswer, UserOptimizer
 
 T = TypeVar("T")
+LOG = logging.getLogger("decentral")
 MAX_ROUNDS_WITHOUT_GRADIENT = 1_000_000
 MEMORYLESS_ALGORITHMS = (DSGD, Hierarchical, Sparta)
 """Algorithms whose next round needs nothing of the State but the model."""
@@ -142,7 +144,9 @@ class RoundRunner(RoundProgress):
             self.finish_without_gradient()
         self._model.read_parameters()
         try:
-            self._run(self.node.drain, ExcludedNodeError)
+            self._run(self.node.drain, ExcludedNodeError, LostMeetingError)
+        except LostMeetingError as error:
+            LOG.warning("%s", error)
         finally:
             self._model.point_at(self._model.x)
         self.has_just_returned = False
@@ -238,6 +242,7 @@ class RoundRunner(RoundProgress):
     def _start_once(self) -> None:
         self._before, self._answer_count = self._observe_state(), 0
         self.step_count += self.has_idle_steps
+        self.has_just_returned = False  # the others count on it from the beginning of its first round
         self._advance(self.node.begin)
         if self.is_running:
             self.observer.before_gradient()
@@ -318,7 +323,6 @@ class RoundRunner(RoundProgress):
             refuse_samples(self.algorithm, type(request).__name__)  # in a later round than the trial had
         self._model.point_at(self._model.x if request is None else request.at)
         if request is None:
-            self.has_just_returned = False
             self.observer.after_round()
 
     def _run(self, action: Callable[[], T], *passing: type[Exception]) -> T:

@@ -7,6 +7,7 @@ is done already, after a load or a return, is skipped, so a script can always ru
 import logging
 import warnings
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import asdict, dataclass
 from math import isfinite, isnan
@@ -18,7 +19,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from decentral.drivers.rank import RankDriver
-from decentral.errors import ConfigError, ExcludedNodeError, Notice
+from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, Notice
 from decentral.launch.world import World
 from decentral.runtime.node import NO_END
 from decentral.runtime.step_total import StepTotal
@@ -192,7 +193,9 @@ class StepLoop:
         budget, round = self._budget, self._rounds.round
         if budget.seconds is not None and round >= budget.end:
             # All nodes must end in one round: they compare clocks whenever about half of the time left has passed.
-            rows = self._driver.gather({self._world.rank: [monotonic() - self._began]})
+            rows = [[monotonic() - self._began]]
+            with suppress(LostMeetingError):  # then each node ends by its own clock
+                rows = self._driver.gather({self._world.rank: rows[0]})
             spent_s, made = max(row[0] for row in rows if not isnan(row[0])), round - budget.first
             if spent_s < budget.seconds:
                 budget.end = round + max(1, min(made, int(made * (budget.seconds / spent_s - 1) / 2)))
@@ -201,7 +204,7 @@ class StepLoop:
     def _has_own_step(self) -> bool:
         budget = self._budget
         if self._total is None:
-            self._total = StepTotal(self._world, self._run_index, str(budget.call), budget.total)
+            self._total = StepTotal(self._world, self._run_index, str(budget.call), self._nodes, budget.total)
         self._rounds.start_segment()
         if self.job_step < budget.end if budget.seconds is None else monotonic() - self._began < budget.seconds:
             return True

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from decentral.drivers.rank import RankDriver
-from decentral.errors import ExcludedNodeError, LostNeighborError
+from decentral.errors import ExcludedNodeError, LostMeetingError, LostNeighborError
 from decentral.launch.step_counts import SAME_NUMBER, StepCounts, poll
 from decentral.launch.world import World
 from decentral.nn.weight_matching import WeightMatching
@@ -146,20 +146,18 @@ class WrappedModel:
             self.rounds.drain()
             is_alone = self.optimizer.loop.is_behind
             average, own, mean = self._read_own_model() if is_alone else self._compute_average(matching)
-        except ExcludedNodeError:
+        except (ExcludedNodeError, LostMeetingError):
             is_alone, (average, own, mean) = True, self._read_own_model()
         with self.model.use_vector(average), _use_values(own, mean), self.rounds.suspend():
             torch.clear_autocast_cache()  # it holds casts of the node's own parameters
             yield module
         torch.clear_autocast_cache()
         if not is_alone:
-            with suppress(ExcludedNodeError):  # the node comes back before its next step
+            with suppress(ExcludedNodeError, LostMeetingError):  # the node trains on, or comes back
                 compare_progress(self.driver, self.world.rank, self.rounds, self.optimizer, patience_s)
 
     def _read_own_model(self) -> tuple[Tensor, list[Tensor], list[Tensor]]:
-        LOG.warning(
-            "node %d was not in the job when the others averaged their models, so it evaluates its own", self.world.rank
-        )
+        LOG.warning("node %d cannot average with the others here, so it evaluates its own model", self.world.rank)
         self.model.read_parameters()
         with torch.inference_mode(False):
             return self.model.x.clone(), [], []

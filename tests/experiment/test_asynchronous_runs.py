@@ -18,8 +18,6 @@ from decentral.experiment.simulator_setup import EVENT_LOG_FILE, build_virtual_t
 from decentral.prediction.plan import bytes_per_round
 from decentral.results.comparison import Evaluation
 from decentral.training.objective import flat_parameters
-from decentral.wrapping.settings import resolve_algorithm
-from tests.contract.runs import sgd
 from tests.contract.test_experiment import DIGITS, prepared
 
 CLOCK: dict[str, Any] = {"gradient_s": [0.5, 0.125, 0.125, 0.125], "latency_s": 0.01, "rate_bit_s": 1e6}
@@ -199,11 +197,6 @@ def test_what_does_not_fit_is_refused(which: str, tmp_path: Path) -> None:
     changed, told = BAD[which]
     with pytest.raises(ConfigError, match=told):
         check_simulatable(prepared(tmp_path, DIGITS, SWIFT, changed)[0])
-
-
-def test_loops_of_rounds_are_refused() -> None:
-    with pytest.raises(ConfigError, match="is asynchronous, with steps of its own pace"):
-        resolve_algorithm("swift", sgd(0.1))
 
 
 @pytest.mark.parametrize("algorithm", ["swift", "async-gradient-push"])

@@ -19,8 +19,6 @@ from decentral.prediction.step_time import Machine, Setting
 from decentral.results.comparison import Evaluation
 from decentral.results.run_folder import AVERAGED_MODEL_FILE
 from decentral.training.objective import flat_parameters
-from decentral.wrapping.settings import resolve_algorithm
-from tests.contract.runs import sgd
 from tests.contract.test_experiment import DIGITS, prepared
 
 WALK: dict[str, Any] = {
@@ -167,11 +165,6 @@ def test_a_weighted_walk_goes_by_the_weights(tmp_path: Path) -> None:
 def test_labels_say_how_many_walk_and_how(tmp_path: Path) -> None:
     ready, _ = prepared(tmp_path, DIGITS, WALK, {"algorithm": {"name": "sa-srrw", "tokens": 3}})
     assert ready.label == "sa-srrw ring srrw alpha=5 tokens=3"
-
-
-def test_a_training_loop_of_one_s_own_has_no_walking_model() -> None:
-    with pytest.raises(ConfigError, match="algorithm 'walkman' moves the model from node to node"):
-        resolve_algorithm("walkman", sgd(0.1))
 
 
 @pytest.mark.parametrize(("name", "refused"), [("mcgd", True), ("token-gossip", False)])

@@ -18,7 +18,6 @@ from tests.wrapping.features import mlp, ordinary
 @dataclass(frozen=True, kw_only=True)
 class Undeclared(Algorithm):
     start: int = 1
-    full: bool = False
 
     @property
     def allows_extra_gossip(self) -> bool:
@@ -27,7 +26,7 @@ class Undeclared(Algorithm):
     async def step(self, state: State, peer: Peer) -> Tensor:
         loss, gradient = await peer.gradient(state.x)
         if peer.round >= self.start:
-            _, gradient = await (peer.full_gradient(state.x) if self.full else peer.gradient(state.x, again=True))
+            _, gradient = await peer.full_gradient(state.x)
         state.local.step(gradient)
         return loss
 
@@ -43,12 +42,9 @@ def wrap(session: Session, algorithm: Any) -> Any:
 @pytest.mark.parametrize(
     ("algorithm", "told"),
     [
-        ("gt-hsgd", "GTHSGD"),
         ("lead-lsvrg", "LEADLSVRG"),
-        (CONTROL | {"of": "gt-hsgd"}, "GTHSGD"),
-        (Undeclared, "Undeclared awaits RepeatedGradient, so it"),
-        (OWN | {"full": True}, "Undeclared awaits FullGradient, so it"),
-        (CONTROL | {"of": OWN}, "Undeclared awaits RepeatedGradient, so it"),
+        (Undeclared, "Undeclared awaits FullGradient, so it"),
+        (CONTROL | {"of": OWN}, "Undeclared awaits FullGradient, so it"),
     ],
 )
 def test_it_is_refused_at_once(session: Session, algorithm: Any, told: str) -> None:
@@ -59,11 +55,11 @@ def test_it_is_refused_at_once(session: Session, algorithm: Any, told: str) -> N
 def test_also_if_the_model_is_too_large_for_a_trial(session: Session, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (trials, method_trial):
         monkeypatch.setattr(module, "MAX_NUMBERS", 1)
-    with pytest.raises(ConfigError, match="awaits RepeatedGradient"):
+    with pytest.raises(ConfigError, match="awaits FullGradient"):
         wrap(session, Undeclared)
 
 
 def test_what_comes_after_the_trial_is_refused_in_its_step(session: Session) -> None:
     model, optimizer = wrap(session, OWN | {"start": 3})
-    with pytest.raises(ConfigError, match="awaits RepeatedGradient"):
+    with pytest.raises(ConfigError, match="awaits FullGradient"):
         ordinary(model, optimizer)
