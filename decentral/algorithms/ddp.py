@@ -1,4 +1,4 @@
-"""torch's DistributedDataParallel in its own training loop (`training.ddp`), as a centralized baseline."""
+"""torch's DistributedDataParallel (`runtime.ddp_node`), as a centralized baseline."""
 
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Literal
@@ -11,7 +11,7 @@ from decentral.interface.algorithm import Algorithm
 
 @dataclass(frozen=True, kw_only=True)
 class DDP(Algorithm):
-    """Centralized baseline: torch's DistributedDataParallel in its own training loop. It needs real processes."""
+    """Centralized baseline: torch's DistributedDataParallel. It needs real processes."""
 
     centralized: ClassVar[bool] = True
 

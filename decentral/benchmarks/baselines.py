@@ -6,17 +6,20 @@ between ranks, and hangs or aborts (tried with torch 2.13).
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from torch import Tensor, nn
+from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 
+from decentral.drivers.driver import Driver
 from decentral.experiment.preparation import PreparedRun
-from decentral.training.ddp_communication import DDPCommunication
+from decentral.runtime.ddp_node import PlainStep
+from decentral.training.ddp import HostedDDP, ModulePasses
 from decentral.training.ddp_shared_memory import GradientAverager
-from decentral.training.ddp_step import DDPStep
+from decentral.training.objective import Objective
 
 Step = Callable[[int], object]
 """Runs one step; the argument is its round."""
@@ -25,25 +28,28 @@ StepAndFinish = tuple[Step, Callable[[], None]]
 """The step function of a baseline, and a function that waits for communication that its steps have begun."""
 
 
-def build_ddp(prepared: PreparedRun, node: int, **settings: Any) -> StepAndFinish:
-    """Build an ordinary training loop with DistributedDataParallel, which receives the settings."""
-    return _loop(prepared, node, DistributedDataParallel(prepared.task.build_module(), **settings))
+def build_ddp(prepared: PreparedRun, node: int, hook: Any = None, **settings: Any) -> StepAndFinish:
+    """Build an ordinary training loop with DistributedDataParallel, which receives the hook and the settings."""
+    objective, local = _build_objective(prepared, node), prepared.optimizer_factory
+    model = DistributedDataParallel(objective.module, **settings)
+    if hook is not None:
+        model.register_comm_hook(None, hook)
+    passes = ModulePasses(objective, local.constructor(model.parameters(), **local.options))
+    return lambda _round: passes.run(model).step_optimizer(), do_nothing
 
 
 def build_ddp_method(
-    prepared: PreparedRun, node: int, averager: GradientAverager | None
+    prepared: PreparedRun, driver: Driver, averager: GradientAverager | None
 ) -> tuple[StepAndFinish, str | None]:
-    """Build the training loop of an experiment's `ddp`, with its options; return also what carries its gradients."""
-    communication = DDPCommunication(prepared.method.algorithm, prepared.task, prepared.nodes)
-    model = communication.build(prepared.task.build_module(), None, averager)
-    return _loop(prepared, node, model, communication.every), communication.transport
-
-
-def build_ddp_fp16(prepared: PreparedRun, node: int) -> StepAndFinish:
-    """Build a DDP training loop that sends gradients in half precision, by torch's own hook."""
-    model = DistributedDataParallel(prepared.task.build_module())
-    model.register_comm_hook(None, fp16_compress_hook)
-    return _loop(prepared, node, model)
+    """Build the node of an experiment's `ddp`, with its options; return also what carries its gradients."""
+    (node,), communication = driver.hosted_nodes, prepared.build_ddp_communication()
+    communication.averager = averager
+    peers, objectives = {node: prepared.build_peer(node)}, {node: _build_objective(prepared, node)}
+    hosted = HostedDDP(
+        PlainStep(local=prepared.optimizer_factory), driver, peers, objectives, communication=communication
+    )
+    timed = hosted.build({node: prepared.task.initial_vector()})[node]
+    return (lambda _round: hosted.run_step(timed), do_nothing), communication.transport
 
 
 def build_decent_dp(prepared: PreparedRun, node: int, topology: str) -> StepAndFinish:
@@ -74,9 +80,8 @@ def _bucket_optimizer(prepared: PreparedRun, named: Iterable[tuple[str, Tensor]]
     return prepared.optimizer_factory.constructor([tensor for _, tensor in named], **prepared.optimizer_factory.options)
 
 
-def _loop(prepared: PreparedRun, node: int, model: nn.Module, every: int = 1) -> StepAndFinish:
-    optimizer = prepared.optimizer_factory.constructor(model.parameters(), **prepared.optimizer_factory.options)
-    return DDPStep(prepared.task, model, optimizer, prepared.task.build_batches(node), every), do_nothing
+def _build_objective(prepared: PreparedRun, node: int) -> Objective:
+    return replace(prepared.task, batch_policy=None).build_objective(node)
 
 
 def do_nothing() -> None:
@@ -88,7 +93,7 @@ BASELINES: dict[str, Callable[[PreparedRun, int], StepAndFinish]] = {
     PLAIN_DDP: build_ddp,
     "ddp bucket view": partial(build_ddp, gradient_as_bucket_view=True),
     "ddp static graph": partial(build_ddp, gradient_as_bucket_view=True, static_graph=True),
-    "ddp fp16": build_ddp_fp16,
+    "ddp fp16": partial(build_ddp, hook=fp16_compress_hook),
     "decent-dp ring": partial(build_decent_dp, topology="ring"),
     "decent-dp one-peer exponential": partial(build_decent_dp, topology="one-peer-exp"),
 }

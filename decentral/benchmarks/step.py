@@ -17,6 +17,7 @@ from importlib.util import find_spec
 from itertools import count
 from statistics import median
 from time import perf_counter
+from typing import cast
 
 import networkx as nx
 import torch
@@ -243,7 +244,7 @@ def _subjects(
     if own and averager is None and PLAIN_DDP in baselines:
         baselines.remove(PLAIN_DDP)  # the experiment's own is the same
     for method in own:
-        step_and_finish, transport = build_ddp_method(method, world.rank, averager)
+        step_and_finish, transport = build_ddp_method(method, cast(Driver, subjects[BARE].driver), averager)
         subjects[method.label] = Subject(*step_and_finish, bytes_per_round(method, world.rank), transport)
     torch_backend = describe_torch_backend() if baselines else None
     for name in baselines:

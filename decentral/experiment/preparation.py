@@ -34,6 +34,7 @@ from decentral.topology import gallery
 from decentral.topology.topology import Topology
 from decentral.training.consensus_step import ConsensusSteps
 from decentral.training.cpu_share import create_cgroup
+from decentral.training.ddp_communication import DDPCommunication
 from decentral.training.loop import TrainingSchedule
 from decentral.training.method_loading import (
     build_algorithm,
@@ -128,6 +129,10 @@ class PreparedRun:
     def build_peer(self, node: int) -> Peer:
         """Build the peer through which the algorithm accesses a node's data and neighbors."""
         return self.plan.build_peer(node, self.task.for_node(node).layout, self.training_task.relative_samples(node))
+
+    def build_ddp_communication(self) -> DDPCommunication:
+        """Build what the options of `ddp` describe."""
+        return DDPCommunication(self.method.algorithm, self.task.layout, self.task.dtype, self.nodes)
 
     def meta_vector(self, node: int | None = None) -> Tensor:
         """Return a flat vector `(d,)` on the device `meta`, which stores no numbers: a node's, or the largest."""

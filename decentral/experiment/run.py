@@ -1,6 +1,6 @@
 """Run one prepared method at one seed: on real processes, or in the lockstep simulator."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -16,7 +16,7 @@ from decentral.checkpoint.asynchronous_policy import open_segment_checkpointer
 from decentral.checkpoint.checkpointers import open_checkpointer
 from decentral.checkpoint.policy import CheckpointPolicy
 from decentral.config import Experiment
-from decentral.drivers.driver import Driver, GradientFunction
+from decentral.drivers.driver import Driver
 from decentral.drivers.rank import RankDriver
 from decentral.drivers.traced_steps import StepTracer
 from decentral.errors import (
@@ -42,21 +42,20 @@ from decentral.experiment.transport_names import gather_transports
 from decentral.fused import warm_up
 from decentral.launch.world import World
 from decentral.results.round_log import log_link
+from decentral.runtime.ddp_node import PlainStep
 from decentral.timeline import Timeline
 from decentral.tracing.recording import TraceSettings, record_timeline
 from decentral.training.asynchronous_loop import train_asynchronously
 from decentral.training.averaged_model import TrainedModules, load_buffers
 from decentral.training.cpu_share import limit_cpu
-from decentral.training.ddp import train_ddp
-from decentral.training.ddp_batches import DDPBatches
-from decentral.training.ddp_communication import DDPCommunication
+from decentral.training.ddp import HostedDDP, ddp_group
 from decentral.training.hosted_nodes import HostedNodes
 from decentral.training.initial_model import broadcast_initial_model
 from decentral.training.loop import EvaluateFunction, train
 from decentral.training.objective import Objective
 from decentral.training.running_statistics import StatisticsEstimator
 from decentral.training.segments import read_progress
-from decentral.training.traced_objective import TracedGradient, trace_ddp, trace_optimizer
+from decentral.training.traced_objective import TracedGradient, trace_optimizer
 from decentral.user_code import describe_error
 
 
@@ -92,7 +91,9 @@ def simulate(
             surviving = prepared.topology if prepared.survives else None
             driver = build_simulator(gradients, prepared.algorithm, time, clock.starving, surviving)
         with wrap_user_errors(prepared):
-            return _train_and_evaluate(prepared, driver, objectives, observe, policy)
+            peers = {node: prepared.build_peer(node) for node in objectives}
+            hosted = HostedNodes(prepared.algorithm, driver, peers, objectives)
+            return _train_and_evaluate(prepared, hosted, observe, policy)
 
 
 def run_rank(
@@ -140,21 +141,18 @@ def _run_on(
 ) -> TrainedModules:
     world, epoch, timeline = rank_run.world, rank_run.epoch, rank_run.timeline
     check_same_inputs(world, prepared, epoch)
-    objective, gradient = _build_objective(prepared, world.rank, timeline)
+    objective = prepared.training_task.build_objective(world.rank)
     driver = build_driver(world, prepared, run, epoch, timeline)
     try:
         patience_s = world.transport.connect_timeout_s
         for model in prepared.task.initial_models:
             copies = [objective.module] if model is prepared.task.for_node(world.rank).initial_model else []
             broadcast_initial_model(driver, model, *copies, patience_s=patience_s)
-        if prepared.algorithm is None:
-            with limit_node_cpu(prepared, world.rank):
-                return _train_with_ddp(world, prepared, driver, epoch, observe, timeline)
-        if timeline is not None:
-            local = trace_optimizer(prepared.optimizer_factory, timeline)
-            prepared = replace(prepared, algorithm=replace(prepared.algorithm, local=local))
-        with limit_node_cpu(prepared, world.rank), wrap_user_errors(prepared):
-            return _train_and_evaluate(prepared, driver, {world.rank: objective}, observe, policy, rank_run, gradient)
+        with limit_node_cpu(prepared, world.rank), _host_node(rank_run, prepared, driver, objective) as hosted:
+            trained = _train_and_evaluate(prepared, hosted, observe, policy, rank_run)
+        if not world.transport.survive:
+            trained.transport = gather_transports(driver, hosted.transports)
+        return trained
     except PreemptedError:
         raise
     except DecentralError as error:
@@ -182,12 +180,29 @@ def wrap_user_errors(prepared: PreparedRun) -> Iterator[None]:
         raise ConfigError(f"{prepared.method.algorithm.name} failed: {describe_error(error)}") from error
 
 
-def _build_objective(prepared: PreparedRun, node: int, timeline: Timeline | None) -> tuple[Objective, GradientFunction]:
-    """Return a node's objective, and its gradient function: traced, and slowed down if the node is a straggler."""
-    traced = None if timeline is None else TracedGradient(prepared.training_task, node, timeline)
-    objective = prepared.training_task.build_objective(node) if traced is None else traced.objective
-    gradient, straggler = traced or objective.gradient, prepared.build_straggler(node)
-    return objective, gradient if straggler is None else straggler.slow_gradient(gradient)
+@contextmanager
+def _host_node(
+    rank_run: _RankRun, prepared: PreparedRun, driver: RankDriver, objective: Objective
+) -> Iterator[HostedNodes]:
+    """Host this process's node within the context: traced, and slowed down if it is a straggler."""
+    node, timeline, tracer = rank_run.world.rank, rank_run.timeline, None
+    algorithm, straggler = (
+        prepared.algorithm or PlainStep(local=prepared.optimizer_factory),
+        prepared.build_straggler(node),
+    )
+    if timeline is not None:
+        algorithm = replace(algorithm, local=trace_optimizer(prepared.optimizer_factory, timeline))
+        tracer = StepTracer(timeline)
+    parts = algorithm, driver, {node: prepared.build_peer(node)}, {node: objective}
+    if prepared.algorithm is None:
+        communication = prepared.build_ddp_communication()
+        with ddp_group(rank_run.world, rank_run.epoch) as averager:
+            communication.averager, communication.straggler = averager, straggler
+            yield HostedDDP(*parts, tracer=tracer, communication=communication, timeline=timeline)
+        return
+    gradient = objective.gradient if timeline is None else TracedGradient(objective, timeline)
+    with wrap_user_errors(prepared):
+        yield HostedNodes(*parts, gradient if straggler is None else straggler.slow_gradient(gradient), tracer)
 
 
 def limit_node_cpu(prepared: PreparedRun, node: int) -> AbstractContextManager[None]:
@@ -217,18 +232,15 @@ def build_driver(
 
 def _train_and_evaluate(
     prepared: PreparedRun,
-    driver: Driver,
-    objectives: Mapping[int, Objective],
+    hosted: HostedNodes,
     observe: EvaluationCallback,
     policy: CheckpointPolicy | None,
     rank_run: _RankRun | None = None,
-    gradient: GradientFunction | None = None,
 ) -> TrainedModules:
-    assert prepared.algorithm is not None
     world, epoch = (rank_run.world, rank_run.epoch) if rank_run else (None, 0)
-    peers = {node: prepared.build_peer(node) for node in objectives}
+    driver, peers, objectives = hosted.driver, hosted.peers, hosted.objectives
     modules = {node: objective.module for node, objective in objectives.items()}
-    algorithm, schedule = prepared.algorithm, prepared.training_schedule
+    algorithm, schedule = hosted.algorithm, prepared.training_schedule
     meter = BatchMeter(driver, {node: own.adaptive_batches for node, own in objectives.items()}, observe)
     observe = omit_withheld_loss(algorithm, meter.observe)
     hub = HUB if isinstance(algorithm, HubMethod | ServerMethod) else None
@@ -247,9 +259,7 @@ def _train_and_evaluate(
         evaluate = rank_run.timeline.time_calls("evaluate", evaluate)
     if rank_run and rank_run.world.transport.survive:
         evaluate = _evaluate_until_store_lost(evaluate, driver, rank_run.on_store_lost)
-    tracer = StepTracer(rank_run.timeline) if rank_run and rank_run.timeline is not None else None
-    start, hosted = prepared.task.initial_vector(), HostedNodes(algorithm, driver, peers, objectives, gradient, tracer)
-    saved = policy.snapshots if policy else None
+    start, saved = prepared.task.initial_vector(), policy.snapshots if policy else None
     if algorithm.is_asynchronous:
         with open_segment_checkpointer(policy, driver.hosted_nodes, world, epoch) as segments:
             report = partial(_report_lost_store, driver, rank_run.on_store_lost if rank_run else None)
@@ -264,8 +274,6 @@ def _train_and_evaluate(
     for node, x in models.items():
         load_buffers(trained[node], objectives[node].estimate_statistics(x, schedule.rounds))
     trained.averaged_model = evaluator.averaged_model
-    if rank_run and not rank_run.world.transport.survive:
-        trained.transport = gather_transports(driver, driver.transports)
     return trained
 
 
@@ -294,41 +302,6 @@ def _report_lost_store(driver: Driver, on_store_lost: Callable[[str], None] | No
     # Node 0 kept the store, so the first of the other nodes reports the loss.
     if on_store_lost and driver.hosted_nodes[0] == next((node for node in driver.living_nodes if node), None):
         on_store_lost(text)
-
-
-def _train_with_ddp(
-    world: World,
-    prepared: PreparedRun,
-    driver: RankDriver,
-    epoch: int,
-    observe: EvaluationCallback,
-    timeline: Timeline | None,
-) -> TrainedModules:
-    module, node = prepared.task.build_module(), world.rank
-    task, local = prepared.task, prepared.optimizer_factory
-    adaptive = DDPBatches(task, module, driver) if task.batch_policy else None
-    meter = BatchMeter(driver, {node: adaptive}, observe)
-    evaluator = Evaluator(
-        task, driver, {node: module}, meter.observe, prepared.diagnostics, schedule=prepared.training_schedule
-    )
-    evaluate = meter.gather_before(evaluator)
-    if timeline is not None:
-        evaluate = timeline.time_calls("evaluate", evaluate)
-        task, local = trace_ddp(task, local, module, timeline)
-    communication = DDPCommunication(prepared.method.algorithm, prepared.task, world.size)
-
-    def measure(round: int, *args: Any) -> None:
-        driver.bytes_sent[node] = communication.count_bytes(round) + (adaptive.bytes_sent if adaptive else 0)
-        evaluate(round, *args)
-
-    straggler = prepared.build_straggler(node)
-    train_ddp(
-        module, task, local, world, epoch, prepared.training_schedule, measure, communication, straggler, adaptive
-    )
-    trained = TrainedModules({node: module})
-    trained.averaged_model = evaluator.averaged_model
-    trained.transport = gather_transports(driver, [communication.transport] if communication.transport else [])
-    return trained
 
 
 def _add_first_cause(error: DecentralError, first: tuple[int, str] | None) -> DecentralError:

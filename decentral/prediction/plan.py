@@ -11,7 +11,6 @@ from decentral.experiment.local_training.batch_sizes import report_first_size
 from decentral.experiment.preparation import DRY_ROUNDS, PreparedRun
 from decentral.prediction import token_traffic
 from decentral.prediction.step_time import Prediction, Setting, predict_ddp, predict_rounds
-from decentral.training.ddp_communication import DDPCommunication
 from decentral.training.optimizer import count_state_vectors
 from decentral.transport.frames import HEADER_BYTES, payload_bytes
 
@@ -25,7 +24,7 @@ def bytes_per_round(prepared: PreparedRun, node: int) -> float:
     For an asynchronous method, return those of one step of the node if all nodes are equally fast.
     """
     if prepared.algorithm is None:
-        communication = DDPCommunication(prepared.method.algorithm, prepared.task, prepared.nodes)
+        communication = prepared.build_ddp_communication()
         every = prepared.task.batch_policy and prepared.task.batch_policy.agree_every
         sizes = all_reduce_bytes(torch.empty(prepared.nodes), prepared.nodes) / every if every else 0
         return communication.count_bytes(DRY_ROUNDS * communication.every) / (DRY_ROUNDS * communication.every) + sizes

@@ -1,77 +1,107 @@
-"""The DDP baseline: torch's DistributedDataParallel in an ordinary PyTorch loop, without effects or drivers."""
+"""The DDP baseline in experiments: torch's process group, and the passes that answer the requests of a `DDPNode`."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, replace
 from datetime import timedelta
-from time import perf_counter
+from typing import ClassVar
 
 import torch
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from decentral.errors import ConfigError, LostNeighborError
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.launch.world import World
-from decentral.training.ddp_batches import DDPBatches
+from decentral.nn.sparse_training import SparseTraining
+from decentral.runtime.ddp_node import BackwardPass, DDPNode
+from decentral.runtime.node import Node
+from decentral.timeline import Timeline
 from decentral.training.ddp_communication import DDPCommunication
 from decentral.training.ddp_shared_memory import GradientAverager
-from decentral.training.ddp_step import DDPStep
-from decentral.training.loop import EvaluateFunction, PendingLosses, TrainingSchedule
-from decentral.training.objective import flat_parameters
-from decentral.training.stragglers import Straggler
-from decentral.training.task import Task
-from decentral.transport.devices import synchronize
+from decentral.training.hosted_nodes import HostedNodes
+from decentral.training.objective import Objective, flat_parameters
+from decentral.training.traced_objective import TracedGradient
 from decentral.transport.gloo import describe_connection_error
 from decentral.transport.links import BrokenLinkError
 
 _UNUSED_PARAMETERS = "Expected to have finished reduction"
 
 
-def train_ddp(
-    module: nn.Module,
-    task: Task,
-    local: TorchOptimizerFactory,
-    world: World,
-    epoch: int,
-    schedule: TrainingSchedule,
-    measure: EvaluateFunction,
-    communication: DDPCommunication,
-    straggler: Straggler | None = None,
-    adaptive: DDPBatches | None = None,
-) -> None:
-    """Train one rank's module with DDP, on the samples of the node with the same number.
+class ModulePasses:
+    """The passes of an ordinary PyTorch loop, with the loss, precision, regularizers and sparsity of an objective.
 
-    Raises:
-        ConfigError: DDP cannot train the model.
-        DivergedError: this rank's loss is not finite.
-        LostNeighborError: another rank failed or timed out.
+    Args:
+        optimizer: of the parameters of the objective's module.
     """
-    node = world.rank
-    batches = adaptive or task.build_batches(node)
-    torch.manual_seed(batches.integer_seed("forward"))  # dropout draws from torch's global generator
-    with ddp_group(world, epoch) as averager:
-        model = communication.build(module, straggler, averager)
-        optimizer = local.constructor(model.parameters(), **local.options)
-        step = DDPStep(task, model, optimizer, batches, communication.every)
-        seconds = 0.0
-        pending_losses = PendingLosses(on_gpu=task.device.type != "cpu")
-        measure(0, seconds, {node: flat_parameters(module)}, {})
-        for round in range(schedule.rounds):
-            schedule.on_round(round)
-            began = perf_counter()
-            local.begin_round(optimizer, round)
-            if adaptive is not None:
-                adaptive.begin_round(local, optimizer, round)
-            with straggler.slow_step() if straggler else nullcontext():
-                loss = step(round)
-            pending_losses.add(round, {node: loss.detach()})
-            if schedule.is_evaluation_due(round):
-                synchronize(task.device)
-                pending_losses.check()
-            seconds += perf_counter() - began
-            if schedule.is_evaluation_due(round):
-                measure(round + 1, seconds, {node: flat_parameters(module)}, {node: loss.detach()})
-    step.deploy()
+
+    def __init__(self, objective: Objective, optimizer: Optimizer) -> None:
+        self._objective, self._optimizer, sparsity = objective, optimizer, objective.sparsity
+        self._sparse = None if sparsity is None else SparseTraining(objective.module, optimizer, sparsity.rule)
+
+    def run(self, model: nn.Module) -> BackwardPass:
+        """Add the gradients of the next minibatch to the parameters' `grad`; `model` is a DDP around the module."""
+        objective, precision = self._objective, self._objective.precision
+        penalty = objective.penalty() if objective.penalty else None  # of the dense weights
+        with nullcontext() if self._sparse is None else self._sparse.training():
+            inputs, targets = objective.batches.next()
+            if objective.adaptive_batches is not None:
+                objective.adaptive_batches.observe(objective.module)
+            with precision.autocast(inputs.device):
+                loss = objective.loss(model(inputs), targets)
+            precision.run_backward(loss if penalty is None else loss + penalty)
+        return BackwardPass(loss.detach(), self._step_optimizer)
+
+    def _step_optimizer(self) -> None:
+        module, precision = self._objective.module, self._objective.precision
+        if precision.loss_scale != 1:
+            precision.unscale_([parameter.grad for parameter in module.parameters() if parameter.grad is not None])
+        self._optimizer.step()
+        self._optimizer.zero_grad()
+
+
+@dataclass(kw_only=True)
+class HostedDDP(HostedNodes):
+    """The one `DDPNode` of this process. It trains the objective's module, and its `x` follows when it is read."""
+
+    communication: DDPCommunication
+    timeline: Timeline | None = None
+    mixes: ClassVar[bool] = False
+
+    @property
+    def transports(self) -> frozenset[str]:
+        return frozenset({str(self.communication.transport)})
+
+    def _build_node(self, number: int, start: Tensor) -> Node:
+        objective, local = self.objectives[number], self.algorithm.local
+        assert isinstance(local, TorchOptimizerFactory)
+        module = objective.module
+        optimizer = local.constructor(module.parameters(), **local.options)
+        # The node sets the learning rates of this optimizer, and gets none for `x`.
+        algorithm = replace(self.algorithm, local=replace(local, constructor=lambda *_, **__: optimizer))
+        trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
+        node = DDPNode(algorithm, start.clone(), self.peers[number], self.driver, trained)
+        torch.manual_seed(objective.batches.integer_seed("forward"))  # dropout draws from torch's global generator
+        node.connect(self.communication, module)
+        passes, node.tracer = ModulePasses(objective, optimizer), self.tracer
+        if objective.adaptive_batches is not None:
+            node.open_step = objective.adaptive_batches.step
+
+        def run_passes(*_: object) -> BackwardPass:
+            with node.accumulate():
+                return passes.run(node.model)
+
+        self.gradient = run_passes if self.timeline is None else TracedGradient(objective, self.timeline, run_passes)
+        return node
+
+    def run_step(self, node: Node) -> Tensor:
+        straggler = self.communication.straggler
+        with nullcontext() if straggler is None else straggler.slow_step():
+            return super().run_step(node)
+
+    def read_models(self, nodes: Mapping[int, Node]) -> dict[int, Tensor]:
+        return {n: node.x.copy_(flat_parameters(self.objectives[n].module)) for n, node in nodes.items()}
 
 
 @contextmanager

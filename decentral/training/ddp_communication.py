@@ -12,9 +12,9 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from torch.nn.parallel import DistributedDataParallel
 
 from decentral.errors import ConfigError
+from decentral.interface.peer import Layout
 from decentral.training.ddp_shared_memory import GradientAverager
 from decentral.training.stragglers import Straggler
-from decentral.training.task import Task
 from decentral.transport import nccl
 from decentral.transport.collectives import GlooGroup
 
@@ -32,37 +32,39 @@ class DDPCommunication:
 
     Args:
         options: the section of the method.
-        task: with the model.
+        layout, dtype: of the trained parameters.
+
+    Attributes:
+        straggler: delays each bucket.
+        averager: averages gradients in place of torch's process group, if the compression allows it.
+        transport: what carries the gradients, once DDP is built.
     """
 
-    def __init__(self, options: Any, task: Task, nodes: int) -> None:
+    def __init__(self, options: Any, layout: Layout, dtype: torch.dtype, nodes: int) -> None:
         self.every: int = options.every
         self._options, self._nodes = options, nodes
-        self._shapes = [block.shape for block in task.layout]
-        self._itemsize = task.dtype.itemsize
+        self._warm_up_bytes = self._step_bytes = sum(prod(block.shape) for block in layout) * dtype.itemsize
+        if options.compression in _SENT_DTYPES:
+            self._warm_up_bytes = self._step_bytes = self._warm_up_bytes * 2 // dtype.itemsize
+        elif options.compression == "low-rank":
+            self._step_bytes = sum(self._count_low_rank(block.shape) for block in layout) * dtype.itemsize
+        self.straggler: Straggler | None = None
+        self.averager: GradientAverager | None = None
         self.transport: str | None = None
-        """What carries the gradients, once DDP is built."""
 
-    def build(
-        self, module: nn.Module, straggler: Straggler | None, averager: GradientAverager | None = None
-    ) -> DistributedDataParallel:
-        """Return the module within DDP.
-
-        Args:
-            straggler: delays each bucket.
-            averager: averages gradients in place of torch's process group, if the compression allows it.
-        """
+    def build(self, module: nn.Module) -> DistributedDataParallel:
+        """Return the module within DDP."""
         if next(module.parameters()).is_mps and os.environ.get(_MPS_FALLBACK) != "1":
             raise ConfigError(
                 "found `ddp` with a model on mps, where torch has no all-reduce; use the method `allreduce`, or set "
                 f"{_MPS_FALLBACK}=1"
             )
         model = DistributedDataParallel(module, bucket_cap_mb=self._options.bucket_mb)
-        averager = None if self._options.compression in _NEEDS_TORCH_GROUP else averager
+        averager = None if self._options.compression in _NEEDS_TORCH_GROUP else self.averager
         self.transport = describe_torch_backend() if averager is None else averager.name
         hook, state = self._choose_hook(averager)
-        if straggler is not None:
-            hook, state = _delay(hook or allreduce_hook, state, straggler), None
+        if self.straggler is not None:
+            hook, state = _delay(hook or allreduce_hook, state, self.straggler), None
         if hook is not None:
             model.register_comm_hook(state, hook)
         return model
@@ -83,13 +85,7 @@ class DDPCommunication:
     def count_bytes(self, rounds: int) -> int:
         """Return the bytes that each node sends in so many rounds, with a ring all-reduce."""
         steps = rounds // self.every
-        whole = sum(map(prod, self._shapes)) * self._itemsize
-        sent = steps * whole
-        if self._options.compression in ("bf16", "fp16"):
-            sent = steps * whole * 2 // self._itemsize
-        elif self._options.compression == "low-rank":
-            compressed = sum(map(self._count_low_rank, self._shapes)) * self._itemsize
-            sent = min(steps, WARM_UP) * whole + max(steps - WARM_UP, 0) * compressed
+        sent = min(steps, WARM_UP) * self._warm_up_bytes + max(steps - WARM_UP, 0) * self._step_bytes
         return round(2 * (self._nodes - 1) / self._nodes * sent)
 
     def _count_low_rank(self, shape: tuple[int, ...]) -> int:

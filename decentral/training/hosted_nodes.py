@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import ClassVar
 
 from torch import Tensor
 
@@ -15,7 +16,7 @@ from decentral.training.objective import Objective
 from decentral.training.snapshot import SharedObjective, Snapshot, restore
 
 
-@dataclass(frozen=True)
+@dataclass
 class HostedNodes:
     """The nodes that this process trains; peers and objectives are by node.
 
@@ -29,6 +30,12 @@ class HostedNodes:
     objectives: Mapping[int, Objective]
     gradient: GradientFunction | None = None
     tracer: StepTracer | None = None
+    mixes: ClassVar[bool] = True  # by the compiled sums of `fused`
+
+    @property
+    def transports(self) -> frozenset[str]:
+        """Names of what has carried the nodes' messages."""
+        return self.driver.transports
 
     def build(self, starts: Mapping[int, Tensor]) -> dict[int, Node]:
         """Return the nodes before their first step, given the initial model `(d,)` of each."""
@@ -57,6 +64,10 @@ class HostedNodes:
         for number, node in nodes.items():
             node.end_step(losses.get(number, NO_LOSS))
         return losses
+
+    def read_models(self, nodes: Mapping[int, Node]) -> dict[int, Tensor]:
+        """Return the model `(d,)` of each node."""
+        return {number: node.x for number, node in nodes.items()}
 
     def restore(self, nodes: Mapping[int, Node], saved: Mapping[int, Snapshot]) -> None:
         """Restore the nodes from their snapshots."""

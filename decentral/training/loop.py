@@ -87,7 +87,7 @@ def train(
         DivergedError: a node's loss is not finite.
         LostNeighborError: a neighbor failed or timed out.
     """
-    if start.is_cpu and is_worth_compiling(hosted.driver, start, schedule):
+    if start.is_cpu and hosted.mixes and is_worth_compiling(hosted.driver, start, schedule):
         warm_up(start.dtype)
     driver, nodes = hosted.driver, hosted.build(own_starts or dict.fromkeys(hosted.peers, start))
     first, clock, pending_losses = nodes[driver.hosted_nodes[0]], _TrainingClock(), PendingLosses(not start.is_cpu)
@@ -121,7 +121,7 @@ def train(
         if schedule.is_evaluation_due(round):
             evaluate(losses)
     boundary(schedule.rounds, snapshots)
-    return {number: node.x for number, node in nodes.items()}
+    return hosted.read_models(nodes)
 
 
 def _prepare_all(driver: Driver, nodes: Mapping[int, Node]) -> bool:
@@ -150,7 +150,7 @@ def _evaluate(
     concluded = {} if conclude is None else conclude({number: node.state for number, node in living.items()})
     weighted = {number: algorithm.weighted_model(node.state, node.peer) for number, node in living.items()}
     shares = {number: share for number, share in weighted.items() if share is not None}
-    first, models = living[min(living)], {number: node.x for number, node in living.items()}
+    first, models = living[min(living)], hosted.read_models(living)
     notes = algorithm.metrics(first.state)
     keywords = ({"notes": notes} if notes else {}) | concluded
     measure(first.round, seconds, models, losses, *([shares] if shares else []), **keywords)

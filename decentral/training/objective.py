@@ -63,7 +63,7 @@ class Objective:
         unlabeled: Callable[[], UnlabeledSamples] | None = None,
     ) -> None:
         self.layout = build_layout(module)
-        self.module, self.loss, self.batches, self._precision = module, loss, batches, precision
+        self.module, self.loss, self.batches, self.precision = module, loss, batches, precision
         self.penalty: Callable[[], Tensor] | None = None
         self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._forward_seed = batches.integer_seed("forward") >> 1
@@ -116,7 +116,7 @@ class Objective:
     def predict(self, at: Tensor, inputs: Tensor) -> Any:
         module = self.module_at(at)
         try:
-            with use_evaluation_mode(module), torch.no_grad(), self._precision.autocast(at.device):
+            with use_evaluation_mode(module), torch.no_grad(), self.precision.autocast(at.device):
                 return module(inputs)
         except Exception as error:
             raise ConfigError(f"the model failed in a prediction: {describe_error(error)}") from error
@@ -139,15 +139,15 @@ class Objective:
         with GLOBAL_GENERATOR_LOCK:  # another node may initialize its model
             seed_generators(at.device, batch.seed)
         try:
-            with self._precision.autocast(at.device):
+            with self.precision.autocast(at.device):
                 value = (loss or self.loss)(module(batch.inputs), batch.targets)
-            self._precision.run_backward(value if penalty is None else value + penalty)
+            self.precision.run_backward(value if penalty is None else value + penalty)
         except Exception as error:
             raise ConfigError(f"the model failed in training: {describe_error(error)}") from error
         for parameter, block in zip(self._parameters, blocks, strict=True):
             if parameter.grad is not None and not parameter.is_contiguous():
                 block.add_(parameter.grad)
-        self._precision.unscale_([gradient])
+        self.precision.unscale_([gradient])
         for name, buffer in module.named_buffers() if statistics else ():  # the forward pass may have replaced one
             if name in statistics and buffer.shape == statistics[name].shape:  # not a cache that has grown
                 buffer.copy_(statistics[name])

@@ -5,14 +5,15 @@ from time import perf_counter_ns
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
+from decentral.drivers.driver import GradientFunction
 from decentral.interface.local_problem import LossFunction
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Computation
 from decentral.interface.sample_weights import SampleWeights
 from decentral.timeline import Timeline
-from decentral.training.task import Task
+from decentral.training.objective import Objective
 
 
 class TimedLoss:
@@ -32,14 +33,13 @@ class TimedLoss:
 class TracedGradient:
     """Computes one node's gradients and records both passes; the forward pass includes drawing the minibatch."""
 
-    def __init__(self, task: Task, node: int, timeline: Timeline) -> None:
-        self._loss, self._timeline = TimedLoss(task.for_node(node).data.loss), timeline
-        self.objective = task.build_objective(node)
-        self.objective.loss = self._loss
+    def __init__(self, objective: Objective, timeline: Timeline, gradient: GradientFunction | None = None) -> None:
+        self._loss, self._timeline, self._gradient = TimedLoss(objective.loss), timeline, gradient or objective.gradient
+        objective.loss = self._loss
 
     def __call__(self, at: Tensor, computation: Computation[Any] | None = None) -> Any:
         began = self._loss.computed_ns = perf_counter_ns()  # a computation may have another loss
-        answer = self.objective.gradient(at, computation)
+        answer = self._gradient(at, computation)
         ended = perf_counter_ns()
         self._timeline.record("forward", began, self._loss.computed_ns)
         self._timeline.record("backward", self._loss.computed_ns, ended)
@@ -66,35 +66,3 @@ def _trace_steps(optimizer: torch.optim.Optimizer, timeline: Timeline) -> None:
 
     optimizer.register_step_pre_hook(before)
     optimizer.register_step_post_hook(lambda *_: timeline.record("local step", began, perf_counter_ns()))
-
-
-def trace_ddp(
-    task: Task, local: TorchOptimizerFactory, module: nn.Module, timeline: Timeline
-) -> tuple[Task, TorchOptimizerFactory]:
-    """Return a task and a local optimizer that record DDP's training loop on a timeline, without changing the loop.
-
-    A round lasts from the forward pass of `module` to the optimizer's step, both included; the backward pass includes
-    DDP's all-reduce.
-    """
-    began, loss = 0, TimedLoss(task.data.loss)
-
-    def begin(*_: Any) -> None:
-        nonlocal began
-        if not module.training:  # adaptive batches measure
-            return
-        timeline.begin_round(timeline.rounds_seen)
-        began = perf_counter_ns()
-
-    def record_passes(*_: Any) -> None:
-        timeline.record("forward", began, loss.computed_ns)
-        timeline.record("backward", loss.computed_ns, perf_counter_ns())
-
-    def construct(*parameters: Any, **options: Any) -> torch.optim.Optimizer:
-        optimizer = local.constructor(*parameters, **options)
-        optimizer.register_step_pre_hook(record_passes)
-        _trace_steps(optimizer, timeline)
-        optimizer.register_step_post_hook(lambda *_: timeline.record("round", began, perf_counter_ns()))
-        return optimizer
-
-    module.register_forward_pre_hook(begin)
-    return replace(task, data=replace(task.data, loss=loss)), replace(local, constructor=construct)

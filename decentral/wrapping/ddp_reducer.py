@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from decentral.errors import ConfigError
 from decentral.launch.world import World
+from decentral.runtime.ddp_node import DDPNode, fill_gradients
 from decentral.training.ddp_communication import DDPCommunication
 from decentral.training.ddp_shared_memory import GradientAverager
 from decentral.wrapping.gradient_watch import GradientWatch
@@ -32,7 +33,7 @@ class _Nothing(nn.Module):
 
 
 class DDPReducer:
-    """Averages the gradients of a model over all nodes.
+    """Connects a node to DDP, and prepares its reducer for the backward passes of the user's loop.
 
     A step may need the gradients of several forward and backward passes. Each is averaged in the first step, and then
     only their sum in the last pass, as with DDP's `no_sync`. Which pass is the last is a guess from the step before. So
@@ -45,13 +46,13 @@ class DDPReducer:
         on_wait: called after DDP has waited for the others; with NCCL only the GPU has, and may still do so.
 
     Attributes:
-        waits_since: `monotonic()` at the latest gradient, until the backward pass ends.
-        waited_s: seconds from the last gradient of each backward pass to its end.
+        waits_since: `monotonic()` at the latest gradient, until the backward pass ends; the node counts that wait.
         has_begun: True if this node has begun to communicate for the next step.
     """
 
     def __init__(
         self,
+        node: DDPNode,
         communication: DDPCommunication,
         module: nn.Module,
         world: World,
@@ -65,10 +66,11 @@ class DDPReducer:
         self._has_buffers = next(module.buffers(), None) is not None
         group = world.build_gradient_group(number) if world.size > 1 and self._parameters[0].is_cpu else None
         self._averager = None if group is None else GradientAverager(group, world.size, world.transport.timeout_s)
-        self._ddp = communication.build(_Nothing(module), None, self._averager)
+        self._node, communication.averager = node, self._averager
+        node.connect(communication, _Nothing(module))
         self._always, self._on_begin, self._on_wait = always, on_begin, on_wait
         self.waits_since: float | None = None
-        self.waited_s, self.has_begun = 0.0, False
+        self.has_begun = False
         self._arrived: set[int] = set()  # ids of parameters with a gradient since `_prepare`
         self._is_prepared = self._is_averaged = self._is_in_backward = self._has_seen_forward = False
         self._is_finishing = False
@@ -102,7 +104,7 @@ class DDPReducer:
             self._begin()
             self.waits_since = monotonic()
         with torch.enable_grad():
-            self._ddp()
+            self._node.model()
         self._end_wait()
 
     def _begin(self) -> None:
@@ -135,15 +137,8 @@ class DDPReducer:
             self._watch.stop()
         elif self._passes and not self._is_finishing:
             # Clipping lists the gradients before it uses one, and must not miss those that only other nodes have.
-            self._watch.start(self._fill_gradients())
-
-    def _fill_gradients(self) -> list[Tensor]:
-        """Return the gradients of all parameters; those without one get zeros."""
-        for parameter in self._parameters:
-            if parameter.grad is None:
-                parameter.grad = torch.zeros_like(parameter)
-                self._zeroed.add(id(parameter))
-        return [parameter.grad for parameter in self._parameters if parameter.grad is not None]
+            self._zeroed.update(id(parameter) for parameter in self._parameters if parameter.grad is None)
+            self._watch.start(fill_gradients(self._parameters))
 
     def _average_before_use(self) -> None:
         key = f"{self._steps}/{self._passes}"
@@ -155,7 +150,7 @@ class DDPReducer:
 
     def _end_wait(self) -> None:
         if self.waits_since is not None:
-            self.waited_s += monotonic() - self.waits_since
+            self._node.waited_s += monotonic() - self.waits_since
             self.waits_since = None
             if self.has_begun:
                 self._on_wait()
@@ -185,7 +180,7 @@ class DDPReducer:
         if self._steps == 0 and not self._is_prepared:
             # Ranks agree on new buckets once. In the next forward pass, where DDP would do it, one may have joined.
             self.waits_since = monotonic()
-            self._ddp.reducer._rebuild_buckets()
+            self._node.model.reducer._rebuild_buckets()
             self._end_wait()
         self._expected_passes, self._passes = max(self._passes, 1), 0
         self._is_averaged = self.has_begun = self._others_are_done = False

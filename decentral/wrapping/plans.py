@@ -16,6 +16,7 @@ from decentral.launch.node_group import build_sum_over_ranks
 from decentral.launch.step_counts import StepCounts
 from decentral.launch.world import World
 from decentral.nn.weight_matching import WeightMatching
+from decentral.runtime.ddp_node import DDPNode, PlainStep
 from decentral.runtime.node import Node
 from decentral.runtime.planning import MethodKeys, NodePlan, plan_node
 from decentral.training.consensus_step import ConsensusSteps
@@ -88,9 +89,14 @@ class PlainPlan(Plan):
         self.description, self.options = str(method), method.options
 
     def build_rounds(self, context: RoundContext) -> PlainRounds:
-        options, world, driver = self._method.options, context.world, context.driver
+        world, driver, flat = context.world, context.driver, self._flat
         context.counts.follow(context.number, driver.watch, range(world.size))
-        return PlainRounds(options, world, driver, self._flat, self._local, context.counts, context.number)
+        peer = self.node_plan.build_peer(world.rank, flat.layout)
+        node = DDPNode(PlainStep(local=self._local), flat.x, peer, driver, flat.parameters)
+        rounds = PlainRounds(node, flat, self._local, context.counts)
+        if self.options is not None:
+            rounds.connect(self.options, world, driver.watch, context.number)
+        return rounds
 
 
 class GossipPlan(Plan):

@@ -24,7 +24,7 @@ def task(small: Path) -> Task:
 
 
 def build(task: Task, **options: object) -> DDPCommunication:
-    return DDPCommunication(method_section("ddp")(name="ddp", **options), task, NODES)
+    return DDPCommunication(method_section("ddp")(name="ddp", **options), task.layout, task.dtype, NODES)
 
 
 def test_what_powersgd_sends_is_what_torch_decides(task: Task) -> None:
