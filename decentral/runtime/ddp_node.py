@@ -82,7 +82,7 @@ class DDPNode(Node):
 
     def accumulate(self) -> AbstractContextManager[None]:
         """Return the context of this round's passes through `model`, which communicate only before a step."""
-        return nullcontext() if self.takes_step else self.model.no_sync()  # type: ignore[no-untyped-call]
+        return nullcontext() if self.takes_step else self.model.no_sync()
 
     def restore_gradients(self) -> None:
         """Give the parameters the kept gradients, which may come from a checkpoint."""

@@ -19,7 +19,6 @@ from decentral.wrapping.first_gradient import NO_GRADIENT
 from decentral.wrapping.flat_model import FlatModel
 from decentral.wrapping.recomputation import is_in_backward
 from decentral.wrapping.round_progress import RoundProgress
-from decentral.wrapping.rounds import _forward
 from decentral.wrapping.user_optimizer import Closure, UserOptimizer
 
 
@@ -30,11 +29,11 @@ class PlainRounds(RoundProgress):
         transports: names of what carries the gradients.
     """
 
-    state, round, origin, waited_s = map(_forward, ("state", "round", "origin", "waited_s"))
+    node: DDPNode
 
     def __init__(self, node: DDPNode, model: FlatModel, local: UserOptimizer, counts: StepCounts) -> None:
-        super().__init__()
-        self.node, self._model, self._local, self._counts = node, model, local, counts
+        super().__init__(node)
+        self._model, self._local, self._counts = model, local, counts
         self._reducer: DDPReducer | None = None
         self.transports: frozenset[str] = frozenset()
 
@@ -58,10 +57,6 @@ class PlainRounds(RoundProgress):
     def _publish(self) -> None:
         if self._counts.is_asked:
             self._counts.publish()
-
-    @property
-    def is_running(self) -> bool:
-        return self.node.is_running
 
     @property
     def is_plain(self) -> bool:

@@ -3,14 +3,14 @@
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
+from operator import attrgetter
 from typing import Any
 
 from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import State
-from decentral.runtime.handover import Stateful
-from decentral.runtime.method_state import load_fields, save_fields
+from decentral.runtime.node import Node
 from decentral.wrapping.step_log import StepLog
 from decentral.wrapping.user_optimizer import Closure
 
@@ -38,6 +38,11 @@ class RoundObserver:
         """Act when a round has ended."""
 
 
+def _forward(name: str) -> Any:
+    """Return a property that stands for an attribute of the node."""
+    return property(attrgetter(f"node.{name}"), lambda self, value: setattr(self.node, name, value))
+
+
 class RoundProgress(ABC):
     """The rounds of one wrapped model on this node.
 
@@ -56,27 +61,27 @@ class RoundProgress(ABC):
         log: times the steps, if `decentral compare` started this rank.
     """
 
-    state: State
-    round: int
-    origin: int
-    waited_s: float
-    waits_since: float | None
+    state: State = _forward("state")
+    round: int = _forward("round")
+    origin: int = _forward("origin")
+    waited_s: float = _forward("waited_s")
+    waits_since: float | None = _forward("waits_since")
     replaces_optimizer = False  # whether the algorithm takes the local step itself
     needs_one_start = False  # whether all nodes must start from the same model
     needs_equal_models = is_asynchronous = has_idle_steps = False  # see `Algorithm`
 
-    def __init__(self) -> None:
+    def __init__(self, node: Node) -> None:
+        self.node, self.shared = node, node.shared
         self.step_count = self.answer_total = 0
         self.is_suspended = self.is_in_loop = self.has_just_returned = False
-        self.shared: dict[str, Stateful] = {}
         self.observer, self._is_committed = RoundObserver(), False
         self.log: StepLog | None = None
         self._end_reason: str | None = None  # why no further round can begin
 
     @property
-    @abstractmethod
     def is_running(self) -> bool:
         """True from the beginning of a round to its end."""
+        return self.node.is_running
 
     @property
     @abstractmethod
@@ -184,13 +189,11 @@ class RoundProgress(ABC):
 
     def state_dict(self) -> dict[str, Any]:
         """See `Node.state_dict`."""
-        return {"round": self.round, "origin": self.origin, **save_fields(self.state)}
+        return self.node.state_dict()
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> set[str]:
         """See `Node.load_state_dict`."""
-        names = load_fields(self.state, saved)
-        self.round, self.origin = int(saved["round"]), saved.get("origin", 0)
-        return names
+        return self.node.load_state_dict(saved)
 
     def end(self, why: str) -> None:
         """Refuse all further rounds, for the reason `why`."""

@@ -6,10 +6,9 @@ Between rounds, the model is the state's x and no message is under way: evaluate
 """
 
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from dataclasses import fields
 from functools import partial
-from operator import attrgetter
 from typing import Any, TypeVar
 
 import torch
@@ -43,11 +42,6 @@ MEMORYLESS_ALGORITHMS = (DSGD, Hierarchical, Sparta)
 """Algorithms whose next round needs nothing of the State but the model."""
 
 
-def _forward(name: str) -> Any:
-    """Return a property that stands for an attribute of the node."""
-    return property(attrgetter(f"node.{name}"), lambda self, value: setattr(self.node, name, value))
-
-
 class RoundRunner(RoundProgress):
     """The rounds of a node whose requests the user's loop answers."""
 
@@ -60,8 +54,8 @@ class RoundRunner(RoundProgress):
         counts: StepCounts,
         explain_loss: Callable[[LostNeighborError], LostNeighborError],
     ) -> None:
-        super().__init__()
-        self.node, self._model, self._local = node, model, local
+        super().__init__(node)
+        self._model, self._local = model, local
         self._first_gradient, self._explain_loss = first_gradient, explain_loss
         algorithm, driver, number = node.algorithm, node.driver, node.peer.node
         self.replaces_optimizer = replaces_optimizer(algorithm)
@@ -70,27 +64,15 @@ class RoundRunner(RoundProgress):
         node.before_wait = lambda: counts.publish() if counts.is_asked else None
         local.gather = lambda numbers: driver.gather({number: numbers})
         self.is_asynchronous, self.has_idle_steps = algorithm.is_asynchronous, algorithm.has_idle_steps
-        self.shared = node.shared
         self.needs_equal_models = algorithm.needs_equal_models
         self.needs_one_start = algorithm.needs_common_init or algorithm.needs_equal_models
         self._gradients: list[Tensor] = []  # by Gradient effect of a step
         self._answer_count = 0
         self._before: list[object] = []  # what `_observe_state` returned when the step began
 
-    state = _forward("state")
-    round = _forward("round")
-    origin = _forward("origin")
-    waited_s = _forward("waited_s")
-    waits_since = _forward("waits_since")
-
     @property
     def algorithm(self) -> Algorithm:
         return self.node.algorithm
-
-    @property
-    def is_running(self) -> bool:
-        """True from the beginning of a round to its end."""
-        return self.node.is_running
 
     @property
     def committed(self) -> int:
@@ -308,12 +290,6 @@ class RoundRunner(RoundProgress):
         self.node.withdraw()
         super().end(why)
         self._model.point_at(self._model.x)
-
-    def state_dict(self) -> dict[str, Any]:
-        return self.node.state_dict()
-
-    def load_state_dict(self, saved: Mapping[str, Any]) -> set[str]:
-        return self.node.load_state_dict(saved)
 
     def _advance(self, proceed: Callable[[], Computation[Any] | None]) -> None:
         """Let the node proceed to its next request or the end of its step, and give the model the vector for that."""
