@@ -1,6 +1,7 @@
 """Options and hooks of all tests."""
 
 import gc
+import logging
 import signal
 from collections.abc import Generator
 
@@ -13,6 +14,15 @@ def pytest_configure() -> None:
     """A shell makes its background jobs ignore SIGINT, and the processes that tests interrupt would inherit that."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture(autouse=True)
+def _unconfigured_logging(request: pytest.FixtureRequest) -> Generator[None, None, None]:
+    """Let events be printed, as for a user who has no handlers, unless the test reads pytest's."""
+    with pytest.MonkeyPatch.context() as patch:
+        if "caplog" not in request.fixturenames:
+            patch.setattr(logging.getLogger("decentral"), "hasHandlers", lambda: False)
+        yield
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

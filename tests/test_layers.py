@@ -21,6 +21,7 @@ LAYERS = {
         "decentral",
         "decentral.compiled",
         "decentral.errors",
+        "decentral.events",
         "decentral.missing_packages",
         "decentral.notices",
         "decentral.operating_system",

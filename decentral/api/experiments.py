@@ -14,6 +14,7 @@ from decentral.api.settings import ExperimentSource, load, write_experiment
 from decentral.checkpoint.store import METRICS_FILE
 from decentral.config.loading import LoadedExperiment
 from decentral.errors import ConfigError
+from decentral.events import log_consensus_step
 from decentral.experiment.jobs.ranks import format_command
 from decentral.experiment.resume import ResumePoint
 from decentral.experiment.simulation import Output, compare_experiment, simulate_experiment
@@ -48,7 +49,7 @@ def simulate(
         write_experiment(loaded, folder) as (file, overrides),
         show_progress(loaded.experiment.rounds) as progress,
     ):
-        output = Output(folder, format_command("simulate", file, overrides), progress, print_stderr)
+        output = Output(folder, format_command("simulate", file, overrides), progress, log_consensus_step)
         simulate_experiment(loaded, output, None if resume is None else ResumePoint(folder))
     return RunResult(folder)
 
@@ -108,7 +109,7 @@ def speedup(
         show_progress(loaded.experiment.rounds) as progress,
     ):
         command = format_command("speedup", file, overrides, ["--simulated", *(["--tune"] if tune else [])])
-        compare_experiment(loaded, Output(folder, command, progress, print_stderr), tune)
+        compare_experiment(loaded, Output(folder, command, progress, log_consensus_step), tune)
     return ComparisonResult(folder)
 
 

@@ -8,6 +8,7 @@ import typer
 from decentral.cli.console import print_json, report_error
 from decentral.cli.options import AsJson, File, Out, Overrides
 from decentral.errors import JobFailedError
+from decentral.events import log_consensus_step
 from decentral.notices import print_stderr
 from decentral.report.console import print_table, stdout
 
@@ -54,7 +55,7 @@ def chaos(
     loaded = load_experiment(file, overrides)
     experiment = loaded.experiment
     with loaded.document.locate_errors(), ranks.check_before_launch(None, experiment):
-        steps = load_consensus_steps(None, log=print_stderr)
+        steps = load_consensus_steps(None, log=log_consensus_step)
         prepared = prepare_main_method(experiment, steps)
         check_transport_support(prepared, experiment.transport)
     folder = create_run_folder(out, experiment.name)

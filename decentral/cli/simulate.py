@@ -4,8 +4,8 @@ from decentral.cli.console import print_json
 from decentral.cli.imports import import_without_collection
 from decentral.cli.options import AsJson, File, From, Out, Overrides, Resume
 from decentral.cli.privacy import print_run_privacy
+from decentral.events import log_consensus_step
 from decentral.experiment.progress import show_progress
-from decentral.notices import print_stderr
 from decentral.report.console import stdout
 
 
@@ -29,7 +29,7 @@ def simulate(
     loaded = load_experiment(file, overrides)
     ranks.warn_of_separate(None, ranks.ONE_SIMULATOR_REMEDY)
     with show_progress(loaded.experiment.rounds) as progress:
-        output = Output(out, ranks.format_command("simulate", file, overrides), progress, print_stderr)
+        output = Output(out, ranks.format_command("simulate", file, overrides), progress, log_consensus_step)
         folder = simulate_experiment(loaded, output, resuming.parse_resume_point(resume, from_, out))
     if json:
         print_json(read_comparison(folder / COMPARISON_FILE).model_dump(mode="json"))

@@ -24,8 +24,8 @@ from decentral.cli.options import (
     Tune,
 )
 from decentral.errors import ConfigError
+from decentral.events import log_consensus_step
 from decentral.experiment.progress import show_progress
-from decentral.notices import print_stderr
 from decentral.report.console import print_captioned, stdout
 
 if TYPE_CHECKING:
@@ -119,7 +119,7 @@ def _simulate(file: Path, loaded: "LoadedExperiment", overrides: list[str], out:
     ranks.warn_of_separate(None, ranks.ONE_SIMULATOR_REMEDY)
     command = ranks.format_command("speedup", file, overrides, ["--simulated", *(["--tune"] if tune else [])])
     with show_progress(loaded.experiment.rounds) as progress:
-        return compare_experiment(loaded, Output(out, command, progress, print_stderr), tune)
+        return compare_experiment(loaded, Output(out, command, progress, log_consensus_step), tune)
 
 
 def report_comparison(folder: Path, json: bool) -> None:

@@ -5,7 +5,6 @@ supervises one, so the launcher sees no failure; and so does `decentral join`. t
 host when one fails, so each rank gets its own context of that launcher.
 """
 
-import logging
 import os
 import signal
 import sys
@@ -20,6 +19,7 @@ from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, PContext
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
 from decentral.errors import DivergedError, LostNeighborError
+from decentral.events import disable_logging
 from decentral.launch.admission import count_refusals
 from decentral.launch.detection import RETURNS
 from decentral.launch.first_fault import has_reported
@@ -98,9 +98,9 @@ class Supervisor:
 
     def run_command(self, command: Sequence[str], environment: Mapping[str, str]) -> JobOutcome:
         """Run a command as the claimed ranks, and wait until each has ended."""
-        logging.disable(logging.CRITICAL)  # torch's own messages; the ranks report their errors themselves
         signal.signal(signal.SIGUSR1, forward_signal)
-        with use_environment(environment), TemporaryDirectory(prefix="decentral-") as logs:
+        # Without torch's own messages: the ranks report their errors themselves.
+        with disable_logging(), use_environment(environment), TemporaryDirectory(prefix="decentral-") as logs:
             try:
                 with self.run_ranks(command, Path(logs)):
                     return self.wait()

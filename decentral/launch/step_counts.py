@@ -5,7 +5,7 @@ asks in the store how many rounds others have begun. A thread of each rank looks
 for a neighbor, also on the GPU, and else every few seconds: the loop may wait in a collective of its own.
 """
 
-import sys
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -17,6 +17,7 @@ from typing import Protocol
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import LostNeighborError
+from decentral.events import log_event
 from decentral.transport.transfer_watch import TransferWatch
 
 LOOK_S = 0.25
@@ -112,10 +113,11 @@ class StepCounts:
             return
         self._reported = since
         if self._store.add(f"notices/{number}", 1) == 1:
-            sys.stderr.write(
-                f"decentral: node {self._node} has waited {waited_s:.0f} s for a neighbor in step {number}, and fails "
-                f"after {self._timeout_s:g} s (timeout_s of decentral.init)\n"
+            line = (
+                f"node {self._node} has waited {waited_s:.0f} s for a neighbor in step {number}, and fails "
+                f"after {self._timeout_s:g} s (timeout_s of decentral.init)"
             )
+            log_event(logging.WARNING, "long_wait", line, node=self._node, round=number, waited_s=waited_s)
 
     def publish(self) -> None:
         """Publish the counts of all models, if another rank asks for them."""

@@ -1,7 +1,6 @@
 """Start the ranks of this machine with torchrun's own launcher, and read how they ended."""
 
 import json
-import logging
 import os
 import signal
 import sys
@@ -19,6 +18,7 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, P
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
 from decentral.errors import INTERRUPTED, LostNeighborError
+from decentral.events import disable_logging
 from decentral.launch.process_settings import use_environment
 from decentral.launch.stores import LOOPBACK, StoreAddress, host_store
 
@@ -35,8 +35,8 @@ class JobOutcome(NamedTuple):
 
 def start_ranks(nproc: int, arguments: Sequence[str], environment: Mapping[str, str]) -> JobOutcome:
     """Run `python -m decentral ARGUMENTS` as `nproc` ranks on this machine and wait for their end."""
-    logging.disable(logging.CRITICAL)  # torchrun's own messages; the ranks report their errors themselves
-    with use_environment(environment), TemporaryDirectory(prefix="decentral-") as logs:
+    # Without torchrun's own messages: the ranks report their errors themselves.
+    with disable_logging(), use_environment(environment), TemporaryDirectory(prefix="decentral-") as logs:
         return _launch_ranks(nproc, arguments, logs)
 
 

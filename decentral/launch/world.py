@@ -15,6 +15,7 @@ from decentral.config import Transport
 from decentral.drivers.rank import RankDriver
 from decentral.drivers.traced_links import trace_links
 from decentral.errors import ConfigError, DecentralError, LostNeighborError
+from decentral.events import log_membership
 from decentral.launch.admission import admit
 from decentral.launch.detection import SUPERVISED_ALONE, TORCHRUN, LaunchedRank
 from decentral.launch.first_fault import end_rank, read_first_fault, report_fault
@@ -57,7 +58,7 @@ class World:
     ranks_per_node: int = 1  # ranks that share one model; this world then has one rank of each node
     lasting_store: Store | None = None  # for checkpoints, if another store than `store`
     on_linked: Callable[[str], None] | None = None  # called with a description of the first run's links
-    notify: Callable[[str], None] = lambda _: None  # called with a line about a node that fails or comes back
+    notify: Callable[[str], None] = log_membership  # called with a line about a node that fails or comes back
     returns: bool = False  # whether this process comes to a running job, whose agreements it only reads
 
     @classmethod

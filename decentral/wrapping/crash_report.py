@@ -3,6 +3,7 @@
 Under `decentral supervise`, only the first rank with an error prints it, and tells the supervisors to end the job.
 """
 
+import logging
 import os
 import sys
 import traceback
@@ -11,6 +12,7 @@ from time import sleep
 from types import TracebackType
 
 from decentral.errors import INTERRUPTED, DecentralError, DivergedError, LostNeighborError
+from decentral.events import log_event
 from decentral.launch.detection import BY_HAND, SUPERVISED_SCRIPT, detect_launcher
 from decentral.launch.guarded_collectives import BrokenCollectiveError
 from decentral.launch.roster import Roster
@@ -111,10 +113,11 @@ def _advise_supervisor() -> None:
     """Say how to survive under a launcher that ends all ranks when one of them dies."""
     if (launched := detect_launcher()) is not None and launched.launcher != BY_HAND.launcher:
         start = {"torchrun": "torchrun ... -m", "srun": "srun ..."}.get(launched.launcher, "mpirun ...")
-        sys.stderr.write(
-            f"decentral: under {launched.launcher} alone, a rank that dies may end the job in spite of `survive`, and "
-            f"is not started again; start the script with `{start} decentral supervise {sys.argv[0]}`\n"
+        line = (
+            f"under {launched.launcher} alone, a rank that dies may end the job in spite of `survive`, and "
+            f"is not started again; start the script with `{start} decentral supervise {sys.argv[0]}`"
         )
+        log_event(logging.WARNING, "unsupervised", line)
 
 
 def summarize_error(error: BaseException) -> str:

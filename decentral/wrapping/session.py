@@ -1,7 +1,6 @@
 """The connection of this process to the other ranks, and the models that it has wrapped."""
 
 import gc
-import sys
 import warnings
 from collections.abc import Iterator, Sequence
 from hashlib import sha256
@@ -16,6 +15,7 @@ from torch.optim import Optimizer
 
 from decentral.drivers.rank import RankDriver
 from decentral.errors import ConfigError, Notice
+from decentral.events import log_consensus_step
 from decentral.fused import warm_up
 from decentral.interface.algorithm import Algorithm
 from decentral.launch.step_counts import StepCounts
@@ -57,7 +57,7 @@ class Session:
         self._wrapped: list[ref[WrappedModel]] = []
         self._abandoned: list[RankDriver] = []  # of models that exist no more; see `_close_abandoned`
         self.counts = StepCounts(world.open_store("steps"), world.rank, self._list_rounds, world.transport.timeout_s)
-        self._planner = Planner(world, ConsensusSteps(world, log=_print_notice if world.rank == 0 else None))
+        self._planner = Planner(world, ConsensusSteps(world, log=log_consensus_step if world.rank == 0 else None))
 
     def wrap(
         self,
@@ -231,10 +231,6 @@ class Session:
             wrapped.close("decentral.shutdown() was called")
         self._wrapped.clear()
         self._close_abandoned()
-
-
-def _print_notice(line: str) -> None:
-    sys.stderr.write(f"decentral: {line}\n")
 
 
 def _digest(*parts: object) -> int:

@@ -20,13 +20,12 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from decentral.drivers.rank import RankDriver
 from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, Notice
+from decentral.events import log_event
 from decentral.launch.world import World
 from decentral.runtime.node import NO_END
 from decentral.runtime.step_total import StepTotal
 from decentral.wrapping.round_progress import RoundProgress
 from decentral.wrapping.schedulers import FollowedScheduler, find_schedulers
-
-LOG = logging.getLogger("decentral")
 
 
 @dataclass
@@ -271,11 +270,9 @@ class StepLoop:
         """Go on from where a neighbor is, unless that is still in an earlier loop."""
         budget = Budget(**state_dict["budget"])
         if self._calls == 0 and self._world.returns and budget.call == 0:
-            LOG.warning(
-                "node %d comes back in a loop that counts its own steps, and will outlast the others; write "
-                "`for step in optimizer.steps(n)`",
-                self._world.rank,
-            )
+            line = f"node {self._world.rank} comes back in a loop that counts its own steps"
+            line += ", and will outlast the others; write `for step in optimizer.steps(n)`"
+            log_event(logging.WARNING, "own_step_count", line, node=self._world.rank)
         if budget.call < self._calls:
             return
         self._budget, self._began = budget, monotonic() - state_dict["spent_s"]

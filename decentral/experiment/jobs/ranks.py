@@ -22,6 +22,7 @@ from decentral.errors import (
     PreemptedError,
     build_error,
 )
+from decentral.events import log_consensus_step, log_links
 from decentral.experiment.jobs.netlab import NetworkLab, current_lab_options
 from decentral.launch.admission import publish_terms
 from decentral.launch.detection import STARTED_BY, SUPERVISED_ALONE, LaunchedRank, advise_unset, detect_launcher
@@ -164,7 +165,7 @@ def run_on_ranks(
             raise ConfigError(f"survive is for train, not for {invocation.verb}; leave survive out", at)
         if this is None:
             with check_before_launch(nproc, experiment, lab):
-                steps = load_consensus_steps(None, log=print_stderr)
+                steps = load_consensus_steps(None, log=log_consensus_step)
                 for prepared in prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], steps):
                     check_transport_support(prepared, experiment.transport)
                     check_cpu_limits(prepared)
@@ -271,8 +272,8 @@ def reports_results(this: LaunchedRank | None) -> bool:
 
 
 def choose_log_callback(world: World) -> Callable[[str], None] | None:
-    """Return `print_stderr` on the rank that prints the job's messages: rank 0, unless our launcher prints them."""
-    return print_stderr if world.rank == 0 and not is_launched_by_decentral() else None
+    """Return the log of the rank that prints the job's messages: rank 0, unless our launcher prints them."""
+    return log_consensus_step if world.rank == 0 and not is_launched_by_decentral() else None
 
 
 def join_world(this: LaunchedRank, experiment: Experiment, digest: int) -> World:
@@ -296,7 +297,7 @@ def join_world(this: LaunchedRank, experiment: Experiment, digest: int) -> World
             warnings.warn(notice, Notice, stacklevel=2)
     with advise_if_left_over():
         world = World.join(this, experiment.transport, experiment.nodes, digest, device)
-    return replace(world, notify=print_stderr, on_linked=print_stderr if world.rank == 0 else None)
+    return replace(world, on_linked=log_links if world.rank == 0 else None)
 
 
 @contextmanager

@@ -3,11 +3,14 @@
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
+from logging import WARNING
 from pathlib import Path
 
 from decentral.config import Experiment
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
+from decentral.events import log_consensus_step, log_event
 from decentral.experiment.compare import Recording
 from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
 from decentral.experiment.jobs import ranks, resuming
@@ -21,7 +24,6 @@ from decentral.experiment.resume import ResumePoint, build_checkpoint_policy, se
 from decentral.experiment.run import experiment_digest
 from decentral.experiment.unused_settings import warn_unused_settings
 from decentral.launch.detection import LaunchedRank, detect_launcher
-from decentral.notices import print_stderr
 from decentral.results.comparison import COMPARISON_FILE
 from decentral.results.run_folder import create_run_folder, lock_run_folder
 
@@ -95,7 +97,7 @@ class _TrainingJob:
         resumed = resume_point.run_folder if resume_point else None
         experiment, command = keep_table_rules(self.experiment, resumed), self.invocation.command
         with ranks.check_before_launch(self.nproc, experiment, lab):
-            steps = load_consensus_steps(resumed, log=print_stderr)
+            steps = load_consensus_steps(resumed, log=log_consensus_step)
             prepared = prepare_main_method(experiment, steps)
             check_transport_support(prepared, experiment.transport)
             check_cpu_limits(prepared)
@@ -142,5 +144,6 @@ class _TrainingJob:
         ):
             recording = Recording(folder, experiment, self.invocation.command, progress, writes=world.rank == 0)
             log = ranks.choose_log_callback(world)
-            run_main_method(world, recording, resume_point, traced_rounds, log, print_stderr)
+            on_store_lost = partial(log_event, WARNING, "store_lost")
+            run_main_method(world, recording, resume_point, traced_rounds, log, on_store_lost)
         return folder

@@ -1,0 +1,52 @@
+"""Each event reaches the user once: on stderr if logging is not configured, else in the handlers."""
+
+import logging
+import subprocess
+import sys
+
+import pytest
+
+from decentral.events import disable_logging, log_membership
+
+LEFT_OUT = "node 2 is left out in round 7: 100% of its messages are late"
+BACK = "node 2 is back, with its own model"
+SCRIPT = f"""
+import logging, sys
+from decentral.events import log_membership
+{{setup}}
+log_membership({LEFT_OUT!r})
+log_membership({BACK!r})
+logging.getLogger("decentral").warning("node %d", 3)
+"""
+HANDLER = "logging.getLogger('decentral').addHandler(logging.StreamHandler())"
+
+
+@pytest.mark.parametrize(
+    ("setup", "expected"),
+    [
+        ("", [f"decentral: {LEFT_OUT}", f"decentral: {BACK}", "decentral: node 3"]),
+        ("logging.basicConfig(format='%(message)s')", [LEFT_OUT, "node 3"]),
+        ("logging.basicConfig(format='%(levelname)s', level='INFO')", ["WARNING", "INFO", "WARNING"]),
+        (HANDLER, [LEFT_OUT, "node 3"]),
+        ("logging.getLogger('decentral').setLevel('WARNING')", [f"decentral: {LEFT_OUT}", "decentral: node 3"]),
+        ("logging.getLogger('decentral').setLevel('ERROR')", []),
+        ("logging.disable()", []),
+    ],
+)
+def test_an_event_is_told_once(setup: str, expected: list[str]) -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", SCRIPT.format(setup=setup)], capture_output=True, text=True, check=True
+    )
+    assert done.stderr.splitlines() == expected
+
+
+def test_an_unknown_line_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    log_membership("something new")
+    assert [(record.levelname, vars(record)["event"]) for record in caplog.records] == [("WARNING", "membership")]
+
+
+def test_logging_works_again_after_a_launch() -> None:
+    with pytest.raises(KeyError), disable_logging():  # noqa: PT012
+        assert not logging.getLogger("torch").isEnabledFor(logging.CRITICAL)
+        raise KeyError
+    assert logging.getLogger("decentral").isEnabledFor(logging.WARNING)
