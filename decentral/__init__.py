@@ -35,6 +35,7 @@ _MODULES = {
         "shutdown",
         "size",
         "state_dict",
+        "stats",
         "wrap",
     ),
 }

@@ -26,6 +26,7 @@ from decentral.wrapping.api import rank as rank
 from decentral.wrapping.api import shutdown as shutdown
 from decentral.wrapping.api import size as size
 from decentral.wrapping.api import state_dict as state_dict
+from decentral.wrapping.api import stats as stats
 from decentral.wrapping.api import wrap as wrap
 
 __version__: str

@@ -10,7 +10,7 @@ returned; one that was posted, once it is collected.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from decentral.fused import is_fusible, sum_into, sum_weights
+from decentral.interface.distance_meter import DistanceMeter
 from decentral.interface.effects import (
     FINAL_PUSH,
     SENDER_DIED,
@@ -119,6 +120,8 @@ class Peer:
         survives: True if the run goes on when nodes fail.
         lost: neighbors that have failed. The answer to an exchange in which one fails lacks it, and so does `row` from
             then on.
+        meter: of the distance to the neighbors, for `decentral.stats`. It sees by itself where `state.x` is exchanged;
+            a method that sends something else may tell it.
     """
 
     node: int
@@ -132,6 +135,7 @@ class Peer:
     compute_norm: Callable[..., Tensor] = torch.linalg.vector_norm
     survives: bool = False
     lost: Collection[int] = ()
+    meter: DistanceMeter = field(default_factory=DistanceMeter)
 
     def row(self, turn: int | None = None) -> Row:
         """Return this node's row of the mixing matrix in a turn of the schedule; the current round's by default.

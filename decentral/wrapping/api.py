@@ -1,7 +1,7 @@
 """The public functions of `import decentral`, with one session per process, under any launcher."""
 
 import atexit
-import sys
+import logging
 import warnings
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
@@ -14,6 +14,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError
+from decentral.events import log_event
 from decentral.interface.algorithm import Algorithm
 from decentral.launch.default_group import DefaultGroup, adopt_ranks
 from decentral.launch.detection import detect_launcher
@@ -148,7 +149,7 @@ def wrap(
     }
     session = _get_session()
     if session.world.rank == 0 and (change := _overrides.describe(arguments)):
-        sys.stderr.write(f"decentral: {change}\n")
+        log_event(logging.WARNING, "overridden", change)
     return session.wrap(model, optimizer, **_overrides.apply(arguments, optimizer))
 
 
@@ -232,6 +233,32 @@ def load_state_dict(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
         ConfigError: the state is of another rank, number of ranks or method, or a round is under way.
     """
     _get_session().find_wrapped(optimizer).load_state_dict(saved)
+
+
+def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
+    """Return numbers about this node's run so far; any rank may call it at any time, and it waits for no other.
+
+    The keys are the same for all methods:
+
+    - `steps`, `bytes_sent`, `waited_s`: this node's completed steps, its bytes, and its seconds in communication.
+    - `mean_staleness`, `max_staleness`: in steps, of what an asynchronous method has used; 0 for others.
+    - `neighbors`, `living_neighbors`: how many the node has, and how many of them it has not lost.
+    - `neighbor_distance`: the Euclidean distance from its model to the weighted mean of its neighbors' models in its
+      last exchange, as they were sent; of the public copies, if a method has them. For a model of more than 4,096
+      numbers it is estimated from a sample. It is -1 before the first exchange, and where a node never sees its
+      neighbors' models: at a hub, and with tokens, relay-sgd, power-gossip and alone.
+
+    Args:
+        optimizer: the optimizer that `wrap` returned, or the model.
+
+    Raises:
+        ConfigError: it is not wrapped.
+
+    Example:
+        >>> for name, value in decentral.stats(optimizer).items():
+        ...     writer.add_scalar(f"decentral/{name}", value, step)
+    """
+    return _get_session().find_wrapped(optimizer).read_statistics()
 
 
 def rank() -> int:

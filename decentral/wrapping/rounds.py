@@ -18,11 +18,13 @@ from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.algorithms.gossip.hierarchical import Hierarchical
 from decentral.algorithms.gossip.sparta import Sparta
 from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, LostNeighborError
+from decentral.events import log_event
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, Gradient, LossAndGradient, RepeatedGradient
 from decentral.launch.step_counts import StepCounts
 from decentral.runtime.method_state import get_own_fields
 from decentral.runtime.node import NO_END, Node
+from decentral.runtime.statistics import measure_distances
 from decentral.runtime.token_recovery import complete_state
 from decentral.training.bitwise_equality import is_bitwise_equal
 from decentral.training.sparsity import replaces_optimizer
@@ -36,7 +38,6 @@ from decentral.wrapping.rounded_messages import RoundedMessages
 from decentral.wrapping.user_optimizer import Closure, GradientAnswer, UserOptimizer
 
 T = TypeVar("T")
-LOG = logging.getLogger("decentral")
 MAX_ROUNDS_WITHOUT_GRADIENT = 1_000_000
 MEMORYLESS_ALGORITHMS = (DSGD, Hierarchical, Sparta)
 """Algorithms whose next round needs nothing of the State but the model."""
@@ -61,6 +62,7 @@ class RoundRunner(RoundProgress):
         self.replaces_optimizer = replaces_optimizer(algorithm)
         if model.is_rounded:
             node.perform = RoundedMessages(node.perform, model.x, model.dtype).answer
+        measure_distances(node)
         node.before_wait = lambda: counts.publish() if counts.is_asked else None
         local.gather = lambda numbers: driver.gather({number: numbers})
         self.is_asynchronous, self.has_idle_steps = algorithm.is_asynchronous, algorithm.has_idle_steps
@@ -128,7 +130,7 @@ class RoundRunner(RoundProgress):
         try:
             self._run(self.node.drain, ExcludedNodeError, LostMeetingError)
         except LostMeetingError as error:
-            LOG.warning("%s", error)
+            log_event(logging.WARNING, "store_lost", str(error))
         finally:
             self._model.point_at(self._model.x)
         self.has_just_returned = False

@@ -16,10 +16,12 @@ from torch.utils.hooks import RemovableHandle
 
 from decentral.drivers.rank import RankDriver
 from decentral.errors import ExcludedNodeError, LostMeetingError, LostNeighborError
+from decentral.events import log_event
 from decentral.launch.step_counts import SAME_NUMBER, StepCounts, poll
 from decentral.launch.world import World
 from decentral.nn.weight_matching import WeightMatching
 from decentral.optim.state import iterate_state_tensors
+from decentral.runtime.statistics import Statistics, build_statistics, read_statistics
 from decentral.training.averaged_model import average_vectors, to_summation_dtype
 from decentral.transport.devices import is_capturing_graph
 from decentral.wrapping.data_parallel import check_not_within_ddp
@@ -38,11 +40,11 @@ from decentral.wrapping.plans import Plan
 from decentral.wrapping.rank_agreement import compare_progress
 from decentral.wrapping.recomputation import is_in_backward, will_be_recomputed
 from decentral.wrapping.round_progress import RoundProgress
+from decentral.wrapping.rounds import RoundRunner
 from decentral.wrapping.saved_state import StateSaver
 from decentral.wrapping.step_guard import StepGuard
 from decentral.wrapping.weight_matching import check_same_matching, fit_matching, match_summand
 
-LOG = logging.getLogger("decentral")
 Buffers = Literal["local", "average"]
 ALLOWED_LAG_S = 5.0
 """Seconds that ranks may be apart before `use_average` asks whether they take different numbers of steps."""
@@ -157,7 +159,8 @@ class WrappedModel:
                 compare_progress(self.driver, self.world.rank, self.rounds, self.optimizer, patience_s)
 
     def _read_own_model(self) -> tuple[Tensor, list[Tensor], list[Tensor]]:
-        LOG.warning("node %d cannot average with the others here, so it evaluates its own model", self.world.rank)
+        line = f"node {self.world.rank} cannot average with the others here, so it evaluates its own model"
+        log_event(logging.WARNING, "not_averaged", line, node=self.world.rank)
         self.model.read_parameters()
         with torch.inference_mode(False):
             return self.model.x.clone(), [], []
@@ -227,6 +230,14 @@ class WrappedModel:
                 tensor.copy_(mean.view(tensor.shape))
         self.model.point_at(self.model.x)
 
+    def read_statistics(self) -> Statistics:
+        """See `decentral.stats`."""
+        rounds, graph, rank = self.rounds, self.plan.node_plan.topology, self.world.rank
+        if isinstance(rounds, RoundRunner):
+            return read_statistics(rounds.node, () if graph is None else graph.neighbors(rank))
+        neighbors = self.world.size - 1 if rounds.has_one_model else 0
+        return build_statistics(rounds.round, self.driver.bytes_sent[rank], rounds.waited_s, neighbors)
+
     def state_dict(self) -> dict[str, Any]:
         """See `decentral.state_dict`."""
         self._drain("decentral.state_dict")
@@ -254,7 +265,7 @@ class WrappedModel:
             try:
                 self.rounds.drain()
             except LostNeighborError as error:
-                LOG.warning("messages that were in flight are lost: %s", error)
+                log_event(logging.WARNING, "messages_lost", f"messages that were in flight are lost: {error}")
         self._warn_if_alone()
         if not self.rounds.has_failed and not has_crashed:
             self.counts.report_end(self.run_number, self.rounds.round)

@@ -136,6 +136,7 @@ class ADPSGD(AsynchronousMethod):
             del state.late[sender]
         moves = sender not in state.late
         if message.kind == REPLY:
+            peer.meter.record([(-2, message.payload[0])])
             if moves:
                 state.x.sub_(message.payload[0])
             self._finish_request(state, peer)
@@ -143,6 +144,7 @@ class ADPSGD(AsynchronousMethod):
         is_crossing = sender == state.asked
         mine = state.offered if is_crossing else state.x
         weighted_sum({own: -0.5, sender: 0.5}, {own: mine, sender: message.payload[0]}, out=state.change)
+        peer.meter.record([(2, state.change)])
         if moves:
             state.x.add_(state.change)
         if is_crossing:

@@ -41,9 +41,9 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.asynchronous.asynchronous_method import AsynchronousMethod, AsynchronousState
-from decentral.algorithms.directed.push_sum import divide_sums_, weigh_step_
+from decentral.algorithms.directed.push_sum import divide_sums_, record_distance, weigh_step_
 from decentral.double_precision import find_widest_dtype
-from decentral.interface.peer import Arrival, Payload, Peer
+from decentral.interface.peer import FINAL_PUSH, Arrival, Payload, Peer
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.sum_conditions import check_push_sum
@@ -164,6 +164,8 @@ class AsyncGradientPush(AsynchronousMethod):
         pushes = max((max(state.count_steps(*arrival, peer)) for arrival in arrivals.items()), default=0)
         row = peer.rows(peer.round).weights  # with senders that have failed since
         shares = {peer.node: own_weight} | {sender: row[sender] for sender in arrivals}
+        stepping = {j: arrival.payload for j, arrival in arrivals.items() if arrival.step != FINAL_PUSH}
+        record_distance(peer, {j: row[j] for j in stepping}, {peer.node: own} | stepping)
         payloads = {peer.node: own} | self._record_payloads(state, arrivals, peer)
         state.weight = divide_sums_(state.x, shares, payloads, pushes)
         return pushes

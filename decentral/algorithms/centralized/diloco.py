@@ -51,10 +51,12 @@ class DiLoCo(AveragingMethod):
         state.local.step(gradient)
         if (peer.round + 1) % self.every == 0:
             if self.compression == "none":
-                mean = discard_rounding(await peer.all_reduce(state.x), state.anchor, peer.nodes, out=state.x)
+                with peer.meter.follow(state.x, 1 - 1 / peer.nodes):
+                    mean = discard_rounding(await peer.all_reduce(state.x), state.anchor, peer.nodes, out=state.x)
                 change = torch.sub(state.anchor, mean)
             else:
                 change = await self.average(state.anchor - state.x, peer)
+                peer.meter.record([(1, state.anchor), (-1, change), (-1, state.x)], 1 - 1 / peer.nodes)
             state.momentum.mul_(self.outer_momentum).add_(change)
             state.anchor.add_(change, alpha=-self.outer_lr)
             state.anchor.add_(state.momentum, alpha=-self.outer_lr * self.outer_momentum)

@@ -57,7 +57,8 @@ class FedAvg(AveragingMethod):
         loss, gradient = await peer.gradient(state.x)
         state.local.step(gradient)
         if (peer.round + 1) % self.every == 0:
-            await self._average_models(state, peer)
+            with peer.meter.follow(state.x, 1 - peer.samples / peer.nodes):
+                await self._average_models(state, peer)
         return loss
 
     async def _average_models(self, state: FedAvgState, peer: Peer) -> None:

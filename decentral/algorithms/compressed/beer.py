@@ -107,6 +107,7 @@ class BEER(Algorithm):
         loss, gradient = await peer.gradient(state.x)
         received = await peer.collect(ticket)
         state.models.receive(received, compressor, peer)
+        state.models.record_distance(peer)
         if isinstance(state.directions, EdgeLaplacian):
             state.directions.correct_(state.correction, gamma, received, compressor, peer)
         else:

@@ -99,6 +99,7 @@ class Choco(Algorithm):
             loss = await self._local_step(state, peer)
             received = await peer.collect(ticket)
         state.copies.receive(received, compressor, peer)
+        state.copies.record_distance(peer, turn)
         state.copies.pull_(state.x, check_consensus_step(self.consensus_step), peer, turn)
         return loss
 

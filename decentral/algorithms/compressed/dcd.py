@@ -86,4 +86,5 @@ class DCD(Algorithm):
             received = await peer.exchange_each(state.edges.encode_messages(state.x, compressor, peer))
         state.x.copy_(state.copies.own)
         (state.edges or state.copies).receive(received, compressor, peer)
+        (state.edges or state.copies).record_distance(peer)
         return loss

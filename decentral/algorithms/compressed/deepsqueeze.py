@@ -23,6 +23,7 @@ from decentral.algorithms.compressed.payload_decoding import decode_messages
 from decentral.algorithms.compressed.public_copy import build_contractive_compressor
 from decentral.compression import CompressorSpec, RandomKey, Space, build_compressor
 from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.distance_meter import sum_neighbor_weights
 from decentral.interface.peer import Payload, Peer
 
 
@@ -66,5 +67,6 @@ class DeepSqueeze(Algorithm):
         received = await peer.exchange((state.packed,))
         weights = {j: self.consensus_step * weight for j, weight in peer.row().weights.items()}
         packed = {peer.node: state.packed} | {sender: payload[0] for sender, payload in received.items()}
-        compressor.add_differences(state.x, weights, packed, key)
+        with peer.meter.follow(state.x, self.consensus_step * sum_neighbor_weights(peer.row())):
+            compressor.add_differences(state.x, weights, packed, key)
         return loss

@@ -28,6 +28,7 @@ from decentral.algorithms.compressed.payload_decoding import decode_messages
 from decentral.algorithms.compressed.public_copy import build_compiled_compressor
 from decentral.compression import Compressor, CompressorSpec, RandomKey, Space, build_compressor
 from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.distance_meter import sum_neighbor_weights
 from decentral.interface.peer import Payload, Peer, weighted_sum
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.topology import Topology
@@ -105,6 +106,7 @@ class ECD(Algorithm):
         weights = {j: 2 / t * weight for j, weight in peer.row().weights.items()}
         packed = {peer.node: state.packed} | {sender: payload[0] for sender, payload in received.items()}
         compressor.add(state.estimate.mul_(1 - 2 / t), weights, packed, key)
+        peer.meter.record([(1, state.estimate), (-1, x)], sum_neighbor_weights(peer.row()))
         return loss
 
     async def _step_by_edge(self, state: ECDState, compressor: Compressor, peer: Peer) -> Tensor:
@@ -125,4 +127,6 @@ class ECD(Algorithm):
             edge = edges[j]
             compressor.add(edge.model.mul_(1 - 2 / edge.t), {j: 2 / edge.t}, {j: packed}, key)
             edge.t += 1
+        share = sum(row.weights[j] for j in received)
+        peer.meter.record([(-share, x), *((row.weights[j], edges[j].model) for j in received)], share)
         return loss

@@ -42,6 +42,7 @@ from decentral.compression import CompressorSpec, Space, build_compressor
 from decentral.config.compression import QSGD
 from decentral.double_precision import find_widest_dtype
 from decentral.interface.algorithm import State, buffer
+from decentral.interface.distance_meter import sum_neighbor_weights
 from decentral.interface.peer import LossAndGradient, Payload, Peer
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.stochastic_matrices import MatrixKind
@@ -108,12 +109,14 @@ class LEAD(RescalingMethod):
         if isinstance(state.copy, EdgeLaplacian):
             messages = state.copy.encode_messages(state.ahead, compressor, peer, self.copy_step)
             state.copy.correct_(state.dual, share, await peer.exchange_each(messages), compressor, peer, self.copy_step)
+            state.copy.copies.record_distance(peer)
         else:
             packed = state.copy.encode_message(state.ahead, compressor, peer, self.copy_step)
             received = await peer.exchange((packed,))
             state.dual.add_(state.copy.flow, alpha=share)
             state.copy.add_(state.dual, share, received, compressor, peer)
             state.copy.receive(received, compressor, peer, self.copy_step)
+            peer.meter.record([(1, state.copy.flow)], sum_neighbor_weights(peer.row()))
         state.x.add_(state.dual, alpha=-lr)
         return loss
 

@@ -35,6 +35,7 @@ from decentral.compression import (
     warm_up,
 )
 from decentral.errors import ConfigError
+from decentral.interface.distance_meter import sum_neighbor_weights
 from decentral.interface.peer import Payload, Peer
 
 ConsensusStep = Literal["auto"] | Annotated[float, Field(gt=0, le=1)]
@@ -79,6 +80,10 @@ class PublicCopy:
     def pull_(self, x: Tensor, gamma: float, peer: Peer, turn: int | None = None) -> Tensor:  # noqa: ARG002  as above
         """Add `gamma sum_j w_ij (h_j - h_i)` to `x`, in place."""
         return add_difference_(x, gamma, self.mixed, self.own)
+
+    def record_distance(self, peer: Peer, turn: int | None = None) -> None:
+        """Show the peer's meter the copies, which must be those of models."""
+        peer.meter.record([(1, self.mixed), (-1, self.own)], sum_neighbor_weights(peer.row(turn)))
 
 
 @dataclass(slots=True)
@@ -139,6 +144,12 @@ class EdgeCopies:
             if j in self.own:  # the two copies of an unused edge are equal
                 add_difference_(x, gamma * weight, self.theirs[j], self.own[j])
         return x
+
+    def record_distance(self, peer: Peer, turn: int | None = None) -> None:
+        """Show the peer's meter the copies on this turn's edges, which must be those of models."""
+        weights = {j: weight for j, weight in peer.row(turn).weights.items() if j in self.own}
+        terms = [term for j, w in weights.items() for term in ((w, self.theirs[j]), (-w, self.own[j]))]
+        peer.meter.record(terms, sum(weights.values()))
 
 
 def build_contractive_compressor(

@@ -6,12 +6,18 @@ import torch
 from torch import Tensor
 
 from decentral.fused import discard_rounding
-from decentral.interface.peer import Payload, weighted_sum
+from decentral.interface.peer import Payload, Peer, weighted_sum
 
 
 def weigh_step_(before: Tensor, after: Tensor, weight: Tensor) -> Tensor:
     """Overwrite the model z `(d,)` before a local step with `w z + (z' - z)`; that is z' to the bit if w is 1."""
     return before.sub_(after).mul_(weight - 1).addcmul_(after, weight)
+
+
+def record_distance(peer: Peer, shares: Mapping[int, float], payloads: Mapping[int, Payload]) -> None:
+    """Show the peer's meter the arguments of `divide_sums_`."""
+    others = [(share, payloads[j]) for j, share in shares.items() if j != peer.node]
+    peer.meter.record_sums(payloads[peer.node], others)
 
 
 def divide_sums_(x: Tensor, shares: Mapping[int, float], payloads: Mapping[int, Payload], terms: int = 0) -> Tensor:

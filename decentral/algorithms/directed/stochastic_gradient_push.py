@@ -43,7 +43,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.directed.push_sum import divide_sums_, weigh_step_
+from decentral.algorithms.directed.push_sum import divide_sums_, record_distance, weigh_step_
 from decentral.double_precision import find_widest_dtype
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State
@@ -104,6 +104,7 @@ class StochasticGradientPush(Algorithm):
         loss = await self._half_step(state, peer)
         own = state.told[0]
         payloads = {peer.node: own, **await peer.exchange(own)}
+        record_distance(peer, peer.row().weights, payloads)
         _add_up(state, peer.row().weights, payloads)
         return loss
 
@@ -116,6 +117,7 @@ class StochasticGradientPush(Algorithm):
         before.copy_(state.x)
         state.local.step(gradient)
         payloads = {peer.node: own, **await peer.collect(ticket)}
+        record_distance(peer, peer.row().weights, payloads)
         local_step = state.x.sub_(before)
         state.weight = divide_sums_(before, peer.row().weights, payloads)
         local_step.div_(state.weight).add_(before)
@@ -141,6 +143,7 @@ class StochasticGradientPush(Algorithm):
         late = {j: weight for j, weight in peer.row(due).weights.items() if j in received} if received else {}
         own = state.told[peer.round % len(state.told)]
         payloads = {peer.node: own} | {j: received[j] for j in late}
+        record_distance(peer, late, payloads)
         if due >= 0 and peer.lost:
             late[_TAKEN_BACK] = peer.row(due).weights[peer.node] - peer.rows(due).weights[peer.node]
             payloads[_TAKEN_BACK] = state.told[due % len(state.told)]

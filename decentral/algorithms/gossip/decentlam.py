@@ -54,7 +54,7 @@ class DecentLaM(RescalingMethod):
         loss, gradient = await peer.gradient(x)
         lr = self.follow_rate_(state, m)
         torch.add(x, state.local.decay_(gradient), alpha=-state.local.lr, out=state.half)
-        await peer.mix_(state.half)
+        await peer.mix_(peer.meter.mark(state.half))
         change = x.sub_(state.half)  # eta gt
         torch.add(state.half, m, alpha=-lr * self.momentum, out=state.half)
         m.mul_(self.momentum).add_(change, alpha=1 / lr)

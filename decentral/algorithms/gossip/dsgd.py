@@ -27,6 +27,7 @@ from decentral.algorithms.compressed.payload_decoding import decode_messages
 from decentral.compression import Compressor, CompressorSpec, RandomKey, Space, build_compressor, to_section, warm_up
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.distance_meter import sum_neighbor_weights
 from decentral.interface.peer import Payload, Peer
 
 ROUNDING_COMPRESSORS = ("none", "bf16", "fp16")
@@ -133,7 +134,8 @@ class DSGD(Algorithm):
         weights = {node: self._mixing_factor * weight for node, weight in peer.row(turn).weights.items()}
         messages = {peer.node: state.message} | {sender: payload[0] for sender, payload in received.items()}
         key = RandomKey(peer.seed, peer.round, peer.node)
-        self._compressor(state.x, peer).add_differences(state.x, weights, messages, key)
+        with peer.meter.follow(state.x, self._mixing_factor * sum_neighbor_weights(peer.row(turn))):
+            self._compressor(state.x, peer).add_differences(state.x, weights, messages, key)
 
     async def _adapt_while_communicating(self, state: DSGDState, peer: Peer, turn: int) -> Tensor:
         if state.message is not None:

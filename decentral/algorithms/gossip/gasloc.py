@@ -110,6 +110,7 @@ class GASLoC(Algorithm):
     async def _outer_step(self, state: GASLoCState, peer: Peer) -> None:
         turn, gamma = peer.round // self.every, self.outer_momentum
         torch.lerp(state.anchor, state.x.to(state.anchor.dtype), self.outer_lr, out=state.ahead)
+        peer.meter.mark(state.ahead)
         if self.momentum_of == "own":
             torch.sub(state.ahead, state.before, out=state.anchor)
             state.before.copy_(state.ahead)

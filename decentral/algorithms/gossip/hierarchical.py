@@ -106,7 +106,7 @@ class Hierarchical(Algorithm):
             return state.x
         own = state.x[self._own_slice(state.x, peer)]
         state.part[: own.numel()] = own
-        return state.part
+        return peer.meter.mark(state.part)
 
     def _own_slice(self, x: Tensor, peer: Peer) -> slice:
         """Return the slice of the spread result that this node contributes."""

@@ -76,7 +76,7 @@ class NoLoCo(Algorithm):
         gamma = self.outer_lr if self.pull is None else self.pull
         scaled = state.anchor * gamma  # rounded once, so that it cancels to the bit where no model has changed
         torch.sub(state.x, state.anchor, out=state.sent).mul_(self.outer_lr).add_(scaled)
-        await peer.mix_(state.sent, peer.round // self.every)
+        await peer.mix_(peer.meter.mark(state.sent, gamma), peer.round // self.every)
         state.momentum.mul_(self.outer_momentum).add_(state.sent.sub_(scaled))
         state.anchor.add_(state.momentum)
         state.x.copy_(state.anchor)

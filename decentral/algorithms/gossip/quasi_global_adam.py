@@ -90,7 +90,7 @@ class QuasiGlobalAdam(Algorithm):
         second = (state.second * beta2).addcmul_(g, g, value=1 - beta2)
         denominator = second.div_(1 - beta2**t).sqrt_().add_(self.epsilon)
         torch.addcdiv(x, first, denominator, value=-state.local.lr / (1 - beta1**t), out=state.half)
-        await peer.mix_(state.half)
+        await peer.mix_(peer.meter.mark(state.half))
         change = x.sub_(state.half)
         change.div_(peer.compute_norm(change) + TINY)
         if self.variant != "local":

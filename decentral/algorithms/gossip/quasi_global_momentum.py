@@ -69,7 +69,7 @@ class QuasiGlobalMomentum(RescalingMethod):
         else:
             direction.add_(mhat, alpha=beta)
         torch.add(x, direction, alpha=-state.local.lr, out=state.half)
-        await peer.mix_(state.half)
+        await peer.mix_(peer.meter.mark(state.half))
         mhat.mul_(self.mu).add_(x.sub_(state.half), alpha=(1 - self.mu) / lr)
         x.copy_(state.half)
         return loss

@@ -122,5 +122,6 @@ class SparseLoCo(Algorithm):
         drifts = {peer.node: state.packed} | {j: drift for j, (drift, _) in received.items()}
         compressor.add(z, weights, drifts, key)
         state.copies.receive({j: (copy,) for j, (_, copy) in received.items()}, compressor, peer)
+        state.copies.record_distance(peer, turn)
         state.copies.pull_(z, check_consensus_step(self.consensus_step), peer, turn)
         state.x.copy_(z)

@@ -57,6 +57,7 @@ class Sparta(Algorithm):
 
     async def step(self, state: SpartaState, peer: Peer) -> Tensor:
         indices = self._draw_indices(state, peer)
+        peer.meter.mark(state.part)
         if self.order == "adapt-then-combine":
             loss = await self._local_step(state, peer)
             torch.index_select(state.x, 0, indices, out=state.part)

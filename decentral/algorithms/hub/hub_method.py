@@ -178,6 +178,7 @@ class HubMethod(AsynchronousMethod):
 
     async def _receive_job(self, state: HubState, peer: Peer) -> None:
         message = await peer.receive(state.kinds())
+        peer.meter.record([(1, message.payload[0]), (-1, state.x)])
         state.x.copy_(message.payload[0])
         state.start.copy_(message.payload[0])
         state.done = 0

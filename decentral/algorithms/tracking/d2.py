@@ -74,7 +74,7 @@ class D2(Algorithm):
         loss, gradient = await peer.gradient(state.x)
         state.local.step(gradient)
         torch.add(state.x, state.correction, out=state.half)
-        received = await peer.exchange((state.half,))
+        received = await peer.exchange((peer.meter.mark(state.half),))
         add_correction_(state.correction, state.flows, peer, state.half, received)
         state.x.add_(state.correction)
         return loss

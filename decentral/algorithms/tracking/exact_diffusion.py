@@ -55,7 +55,7 @@ class ExactDiffusion(Algorithm):
         loss, gradient = await peer.gradient(state.x)
         state.local.step(gradient)  # x is psi+ now
         torch.add(state.x, state.correction, out=state.phi)
-        received = await peer.exchange((state.phi,))
+        received = await peer.exchange((peer.meter.mark(state.phi),))
         # Combining changes phi and x - psi by the same amount.
         add_correction_(state.correction, state.flows, peer, state.phi, received, share=0.5)
         state.x.add_(state.correction)

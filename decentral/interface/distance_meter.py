@@ -1,0 +1,156 @@
+"""Estimates how far a node's model is from its neighbors', from what the method receives anyway.
+
+With x_j the models of an exchange, as they were sent, the distance of node i is
+
+    || sum_j w_ij x_j / sum_j w_ij - x_i ||        both sums over the neighbors j that it has heard from
+
+An exchange only copies a fixed sample of coordinates, some of every parameter tensor; the rest is done when somebody
+asks. The sample of a model of up to SAMPLE_SIZE numbers is the whole model.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from decentral.topology.mixing import Row
+
+SAMPLE_SIZE = 4096
+MIN_TENSOR_SAMPLE = 8
+UNKNOWN = -1.0
+"""Stands for a distance that is not known; NaN would be no valid JSON."""
+
+Terms = Sequence[tuple[float, Tensor]]
+
+
+def sum_neighbor_weights(row: Row) -> float:
+    """Return the share of the neighbors in a gossip step."""
+    return sum(row.weights.values()) - row.weights[row.node]
+
+
+class CoordinateSample:
+    """Coordinates of a vector that consists of tensors of these sizes: one from each of a tensor's equal pieces."""
+
+    def __init__(self, sizes: Sequence[int], device: torch.device) -> None:
+        self.length = sum(sizes)
+        self._indices: Tensor | None = None
+        self._counts: Tensor | float = 1.0  # how many coordinates each one stands for
+        if self.length <= SAMPLE_SIZE:
+            return
+        quota, starts = max(SAMPLE_SIZE // len(sizes), MIN_TENSOR_SAMPLE), np.cumsum([0, *sizes])
+        bounds = [start + np.arange(quota + 1) * size // quota for start, size in zip(starts, sizes, strict=False)]
+        edges = np.unique(np.concatenate(bounds))
+        indices = np.random.default_rng(0).integers(edges[:-1], edges[1:])
+        self._indices = torch.from_numpy(indices).to(device, non_blocking=True)
+        self._counts = torch.from_numpy(np.diff(edges)).float().to(device, non_blocking=True)
+
+    def take(self, vector: Tensor) -> Tensor:
+        """Return a copy `(k,)` of the sample of `vector: (d,)`."""
+        return vector.clone() if self._indices is None else vector.index_select(0, self._indices)
+
+    def estimate_norm(self, values: Tensor) -> Tensor:
+        """Return the estimated norm `()` of the vector whose sample is `values: (k,)`."""
+        return (values.square() * self._counts).sum().sqrt()
+
+
+class DistanceMeter:
+    """Keeps what is needed for the distance at a node's last exchange. Without a model it does nothing.
+
+    A vector that is shorter than the model is taken for a random part of it.
+
+    Args:
+        x: `(d,)`, the node's model.
+        sizes: of its parameter tensors.
+
+    Example:
+        >>> await peer.mix_(peer.meter.mark(state.half))
+    """
+
+    def __init__(self, x: Tensor | None = None, sizes: Sequence[int] = ()) -> None:
+        self._x, self._marked, self._marked_scale = x, x, 1.0
+        self._samples: dict[int, CoordinateSample] = {}  # by the vector's length
+        self._compute: Callable[[], Tensor | float] = lambda: UNKNOWN
+        self._pending: tuple[Tensor, Any] | None = None  # a distance on its way from a GPU, and its CUDA event
+        if x is not None and sum(sizes) == len(x):
+            self._samples[len(x)] = CoordinateSample(sizes, x.device)
+
+    def mark(self, vector: Tensor, scale: float = 1.0) -> Tensor:
+        """Note that a vector that is sent in place of `state.x` is `scale` times the model, and return it."""
+        if self._x is not None:
+            self._marked, self._marked_scale = vector, scale
+        return vector
+
+    def find_scale(self, vector: Tensor) -> float:
+        """Return 1 for the model, the scale of a marked vector, and 0 for any other."""
+        return 1.0 if vector is self._x else self._marked_scale if vector is self._marked else 0.0
+
+    def record(self, terms: Terms, share: float = 1.0) -> None:
+        """Record vectors `(d,)` with factors, whose sum is `share` times the way from the model to its neighbors."""
+        if self._x is not None and terms and share > 0:
+            sample = self._get_sample(terms[0][1])
+            self._keep(sample, partial(_add_up, [(factor / share, sample.take(vector)) for factor, vector in terms]))
+
+    @contextmanager
+    def follow(self, x: Tensor, share: float | Callable[[], float]) -> Iterator[None]:
+        """Record a context that moves `x: (d,)` by `share` of the way to its neighbors; a function is called after."""
+        if self._x is None:
+            yield
+            return
+        sample = self._get_sample(x)
+        before = sample.take(x)
+        yield
+        if (moved := share() if callable(share) else share) > 0:
+            self._keep(sample, partial(_add_up, [(1 / moved, sample.take(x)), (-1 / moved, before)]))
+
+    def record_sums(self, own: tuple[Tensor, ...], others: Sequence[tuple[float, tuple[Tensor, ...]]]) -> None:
+        """Record push-sum's pairs of a sum `(d,)` and its weight `()`: the node's, and its neighbors' with factors."""
+        if self._x is None or not others:
+            return
+        sample = self._get_sample(own[0])
+        sums = [(factor, sample.take(total)) for factor, (total, _) in others]
+        masses = [(factor, mass.clone()) for factor, (_, mass) in others]
+        own_sum, own_mass = sample.take(own[0]), own[1].clone()
+        self._keep(sample, lambda: _add_up(sums) / _add_up(masses) - own_sum / own_mass, masses)
+
+    def read(self) -> float:
+        """Return the distance; UNKNOWN before the first. On a GPU it is the last one that has reached the host."""
+        pending = self._pending
+        return float(pending[0] if pending is not None and pending[1].query() else self._compute())
+
+    def _get_sample(self, vector: Tensor) -> CoordinateSample:
+        if len(vector) not in self._samples:
+            self._samples[len(vector)] = CoordinateSample([len(vector)], vector.device)
+        return self._samples[len(vector)]
+
+    def _keep(self, sample: CoordinateSample, compute_offset: Callable[[], Tensor], masses: Terms = ()) -> None:
+        x = self._x
+        assert x is not None
+
+        def compute() -> Tensor:
+            distance = sample.estimate_norm(compute_offset()) * (len(x) / sample.length) ** 0.5
+            return torch.where(_add_up(masses) > 0, distance, UNKNOWN) if masses else distance
+
+        if not x.is_cuda:
+            self._compute = compute
+        elif self._pending is None or self._pending[1].query():
+            last = self.read()
+            self._compute, self._pending = lambda: last, _start_copy_to_host(compute())
+
+
+def _start_copy_to_host(number: Tensor) -> tuple[Tensor, Any]:
+    host = torch.empty((), dtype=number.dtype, device="cpu", pin_memory=True).copy_(number, non_blocking=True)
+    arrived = torch.cuda.Event()  # type: ignore[no-untyped-call]
+    arrived.record(torch.cuda.current_stream(number.device))
+    return host, arrived
+
+
+def _add_up(terms: Terms) -> Tensor:
+    return torch.stack([factor * _widen(vector) for factor, vector in terms]).sum(0)
+
+
+def _widen(vector: Tensor) -> Tensor:
+    return vector.to(torch.float64 if vector.is_cpu else torch.promote_types(vector.dtype, torch.float32))

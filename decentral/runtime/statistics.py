@@ -1,0 +1,90 @@
+"""Numbers that describe a node's run so far. Reading them needs neither another node nor the store."""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from math import prod
+from typing import Any
+
+from decentral.interface.distance_meter import UNKNOWN, DistanceMeter, sum_neighbor_weights
+from decentral.interface.peer import Collect, Effect, Exchange, Mix, Payload, Peer, Poll, Post, Ticket
+from decentral.runtime.node import Node
+
+Statistics = dict[str, int | float]
+
+
+def build_statistics(
+    steps: int,
+    bytes_sent: int,
+    waited_s: float,
+    neighbors: int,
+    lost: int = 0,
+    staleness: Sequence[int] = (),
+    distance: float = 0.0,
+) -> Statistics:
+    """Return the dict of `decentral.stats`; `staleness` is a histogram, and `lost` a number of neighbors."""
+    ages = {age: count for age, count in enumerate(staleness) if count}
+    return {
+        "steps": int(steps),
+        "bytes_sent": int(bytes_sent),
+        "waited_s": float(waited_s),
+        "mean_staleness": sum(age * count for age, count in ages.items()) / max(sum(ages.values()), 1),
+        "max_staleness": max(ages, default=0),
+        "neighbors": neighbors,
+        "living_neighbors": neighbors - lost,
+        "neighbor_distance": distance,
+    }
+
+
+def read_statistics(node: Node, neighbors: Collection[int]) -> Statistics:
+    """Return the statistics of a node; under a centralized method, all other nodes are its neighbors."""
+    algorithm, peer, driver = node.algorithm, node.peer, node.driver
+    count = peer.nodes - 1 if algorithm.centralized else len(neighbors)
+    lost = count if driver.is_left_out else sum(neighbor in peer.lost for neighbor in neighbors)
+    distance = peer.meter.read()
+    if count == 0 or (distance == UNKNOWN and algorithm.centralized and algorithm.needs_equal_models):
+        distance = 0.0
+    staleness = algorithm.staleness(node.state)
+    return build_statistics(node.round, driver.bytes_sent[peer.node], node.waited_s, count, lost, staleness, distance)
+
+
+def measure_distances(node: Node) -> None:
+    """Let a node keep the distance to its neighbors from now on."""
+    node.peer.meter = DistanceMeter(node.x, [prod(block.shape) for block in node.peer.layout])
+    node.perform = MeteredMessages(node.perform, node.peer).answer
+
+
+class MeteredMessages:
+    """Answers effects as `perform` does, and shows the peer's meter the models that they bring.
+
+    A neighbor's model is what arrives in the place where this node sends its own. Methods that send anything else tell
+    the meter themselves.
+    """
+
+    def __init__(self, perform: Callable[[Effect[Any]], Any], peer: Peer) -> None:
+        self._perform, self._peer, self._meter = perform, peer, peer.meter
+        self._posted: dict[Ticket, Payload] = {}
+
+    def answer(self, effect: Effect[Any]) -> object:
+        """Answer one effect."""
+        if isinstance(effect, Mix) and (scale := self._meter.find_scale(effect.x)):
+            row, lost = effect.row, self._peer.lost  # to which the exchange may add
+            with self._meter.follow(effect.x, lambda: scale * sum_neighbor_weights(row.without(lost) if lost else row)):
+                return self._perform(effect)
+        answer = self._perform(effect)
+        match effect:
+            case Exchange():
+                self._compare(effect.messages.like, answer)
+            case Post():
+                self._posted[answer] = effect.messages.like
+            case Collect():
+                self._compare(self._posted.pop(effect.ticket), answer)
+            case Poll():
+                self._compare(effect.like, {j: arrival.payload for j, arrival in answer.items()})
+        return answer
+
+    def _compare(self, own: Payload, received: Mapping[int, Payload]) -> None:
+        for place, vector in enumerate(own if received else ()):
+            if scale := self._meter.find_scale(vector):
+                row = self._peer.row().weights  # of another turn, if the method counts its own
+                weights = {j: row[j] if received.keys() <= row.keys() else 1.0 for j in received}
+                share, terms = sum(weights.values()), [(weights[j], received[j][place]) for j in received]
+                self._meter.record([*terms, (-share, vector)], scale * share)
