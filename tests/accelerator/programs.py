@@ -19,6 +19,7 @@ from decentral.errors import ConfigError
 from tests.accelerator import device
 from tests.experiment import test_resume
 from tests.wrapping import test_against_simulator as wrapped
+from tests.wrapping import test_survival
 
 OTHER_SUMS = {"nadam", "batch norm"}
 """Torch computes them in another order of operations on accelerators."""
@@ -75,8 +76,16 @@ def run_without_float64(folder: Path) -> dict[str, bool]:
     return found
 
 
+def survive_in_wrapped_loops(_: Path) -> dict[str, bool]:
+    """Kill and restart a rank of each method that survives, over gloo; the models need not be those of the CPU."""
+    for name in test_survival.SURVIVING:
+        test_survival.check_survival(name, device.NAME, "gloo")
+    return dict.fromkeys(test_survival.SURVIVING, True)
+
+
 PROGRAMS: dict[str, Callable[[Path], dict[str, bool]]] = {
     "wrapped": run_wrapped_loops,
+    "surviving": survive_in_wrapped_loops,
     "resumed": resume_runs,
     "without float64": run_without_float64,
 }

@@ -49,12 +49,13 @@ class Outcome:
     steps: list[int]
 
 
-def run_script(world: World, name: str, is_back: Event, dies: bool) -> Outcome:
+def run_script(world: World, name: str, is_back: Event, device: str, dies: bool) -> Outcome:
     """Train in epochs, with an evaluation after each, until one epoch after the killed rank is back."""
     session = Session(world)
     generator = torch.Generator().manual_seed(world.rank + 10 * world.returns)
     model = nn.Linear(6, 1)
     model.bias.requires_grad_(False).uniform_(-0.01, 0.01, generator=generator)
+    model.to(device)
     _, optimizer = session.wrap(model, torch.optim.SGD([model.weight], 0.03), **build_wrap_arguments(name))
     wrapped, counter, steps = session.find_wrapped(model), Counter(), []
     scheduler = ExponentialLR(optimizer, 0.999)
@@ -69,14 +70,14 @@ def run_script(world: World, name: str, is_back: Event, dies: bool) -> Outcome:
             for step in optimizer.steps(EPOCH, scheduler=scheduler):
                 if dies and epoch >= 1:
                     raise KilledError
-                inputs = torch.randn(16, 6, generator=generator)
+                inputs = torch.randn(16, 6, generator=generator).to(device)
                 optimizer.zero_grad()
                 optimizer.step(lambda inputs=inputs: compute_loss(inputs).backward())  # type: ignore[misc, no-untyped-call]
                 steps.append(step)
                 sleep(0.002)
             counter.epochs += 1
             with wrapped.use_average(20.0), torch.no_grad():
-                average, loss = model.weight.clone(), float(compute_loss(torch.eye(6)))
+                average, loss = model.weight.cpu().clone(), float(compute_loss(torch.eye(6).to(device)))
             if optimizer.loop.is_behind:
                 continue
             if world.returns:
@@ -92,28 +93,32 @@ def run_script(world: World, name: str, is_back: Event, dies: bool) -> Outcome:
         Liveness(world.store).declare_dead(world.rank)  # as its supervisor does
         raise
     session.close()
-    return Outcome(average, model.bias.clone(), loss, scheduler.get_last_lr()[0], counter.epochs, steps)
+    return Outcome(average, model.bias.cpu(), loss, scheduler.get_last_lr()[0], counter.epochs, steps)
 
 
 @pytest.mark.parametrize(
     "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.long) for name in SURVIVING]
 )
 def test_the_others_go_on_and_a_restarted_script_takes_over_from_a_neighbor(name: str) -> None:
+    check_survival(name, "cpu", "shared-memory")
+
+
+def check_survival(name: str, device: str, wire: str) -> None:
     is_back, can_rejoin = Event(), class_of(name).can_rejoin
 
     def work(world: World) -> Outcome | None:
         try:
-            return run_script(world, name, is_back, dies=world.rank == KILLED)
+            return run_script(world, name, is_back, device, dies=world.rank == KILLED)
         except KilledError:
             sleep(0.1)
         if can_rejoin:
-            return run_script(replace(world, returns=True), name, is_back, dies=False)
+            return run_script(replace(world, returns=True), name, is_back, device, dies=False)
         with pytest.raises(ConfigError, match="cannot rejoin"):
-            run_script(replace(world, returns=True), name, is_back, dies=False)
+            run_script(replace(world, returns=True), name, is_back, device, dies=False)
         is_back.set()
         return None
 
-    first, *others = [outcome for outcome in on_ranks(3, work, wire="shared-memory", survive=True) if outcome]
+    first, *others = [outcome for outcome in on_ranks(3, work, wire=wire, survive=True) if outcome]
     assert len(others) == 1 + can_rejoin
     assert first.loss < 0.3
     assert first.rate == pytest.approx(0.03 * 0.999 ** (EPOCH * first.epochs))
