@@ -61,6 +61,9 @@ class Algorithm(ABC):
     is_asynchronous: ClassVar[bool] = False
     """Whether nodes step at their own pace, without common rounds."""
 
+    works_on_request: ClassVar[bool] = False
+    """Whether a node computes when a token or a job reaches it, so that the user's loop must be `optimizer.steps`."""
+
     weighs_samples: ClassVar[bool] = False
     """Whether nodes are weighted by their number of training samples; most methods weight all nodes equally."""
 
@@ -101,11 +104,6 @@ class Algorithm(ABC):
     def needs_samples(self) -> bool:
         """Whether a step needs more than gradients of minibatches, which is all that the user's own loop gives."""
         return False
-
-    @property
-    def has_idle_steps(self) -> bool:
-        """Whether a node computes no gradient in some steps, so that the user's loop must be `optimizer.steps`."""
-        return self.model_walks
 
     @property
     def needs_whole_model(self) -> bool:

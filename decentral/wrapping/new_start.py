@@ -71,7 +71,7 @@ class NewStart(RoundObserver):
         self.loads.reset()
 
     def before_loop(self) -> None:
-        if self.rounds.has_idle_steps and not self.rounds.is_running:  # no later place is common to all nodes
+        if self.rounds.works_on_request and not self.rounds.is_running:  # no later place is common to all nodes
             self.before_round()
             self.before_gradient()
             self._settle()
@@ -91,7 +91,7 @@ class NewStart(RoundObserver):
             self._fingerprint = fingerprint(self.model.x)
 
     def before_step(self) -> bool:
-        return not self.rounds.has_idle_steps and self._settle()
+        return not self.rounds.works_on_request and self._settle()
 
     def _settle(self) -> bool:
         """Agree with the others on a new start, if one is due; return whether to leave the gradient out."""
@@ -186,7 +186,7 @@ class NewStart(RoundObserver):
 
     @property
     def _can_withdraw(self) -> bool:
-        return self.rounds.can_withdraw or (self.rounds.has_idle_steps and not self.rounds.is_running)
+        return self.rounds.can_withdraw or (self.rounds.works_on_request and not self.rounds.is_running)
 
     def _run_between_rounds(self, action: Callable[[], None], can_withdraw: bool) -> bool:
         """Run an action before the round that has begun; or else after it, and return True."""

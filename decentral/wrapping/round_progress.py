@@ -68,7 +68,7 @@ class RoundProgress(ABC):
     waits_since: float | None = _forward("waits_since")
     replaces_optimizer = False  # whether the algorithm takes the local step itself
     needs_one_start = False  # whether all nodes must start from the same model
-    needs_equal_models = is_asynchronous = has_idle_steps = False  # see `Algorithm`
+    needs_equal_models = is_asynchronous = works_on_request = False  # see `Algorithm`
 
     def __init__(self, node: Node) -> None:
         self.node, self.shared = node, node.shared
@@ -121,7 +121,7 @@ class RoundProgress(ABC):
     @property
     def has_own_pace(self) -> bool:
         """True if nodes compute different numbers of gradients."""
-        return self.is_asynchronous or self.has_idle_steps
+        return self.is_asynchronous or self.works_on_request
 
     @abstractmethod
     def begin(self) -> None:

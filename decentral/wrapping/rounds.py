@@ -65,7 +65,7 @@ class RoundRunner(RoundProgress):
         measure_distances(node)
         node.before_wait = lambda: counts.publish() if counts.is_asked else None
         local.gather = lambda numbers: driver.gather({number: numbers})
-        self.is_asynchronous, self.has_idle_steps = algorithm.is_asynchronous, algorithm.has_idle_steps
+        self.is_asynchronous, self.works_on_request = algorithm.is_asynchronous, algorithm.works_on_request
         self.needs_equal_models = algorithm.needs_equal_models
         self.needs_one_start = algorithm.needs_common_init or algorithm.needs_equal_models
         self._gradients: list[Tensor] = []  # by Gradient effect of a step
@@ -158,9 +158,9 @@ class RoundRunner(RoundProgress):
     def _prepare(self) -> None:
         """Check that a round can begin, and bring the vector up to date."""
         self._check_and_read()
-        if self.has_idle_steps and not self.is_in_loop:
+        if self.works_on_request and not self.is_in_loop:
             raise ConfigError(
-                f"with {type(self.algorithm).__name__} a node has no gradient to compute in some steps, which a loop "
+                f"with {type(self.algorithm).__name__} a node computes when a token or a job reaches it, which a loop "
                 "of its own length cannot know; write `for step in optimizer.steps(n)`, and run other passes with "
                 "model.eval() or torch.no_grad()"
             )
@@ -225,7 +225,7 @@ class RoundRunner(RoundProgress):
 
     def _start_once(self) -> None:
         self._before, self._answer_count = self._observe_state(), 0
-        self.step_count += self.has_idle_steps
+        self.step_count += self.works_on_request
         self.has_just_returned = False  # the others count on it from the beginning of its first round
         self._advance(self.node.begin)
         if self.is_running:
@@ -240,7 +240,7 @@ class RoundRunner(RoundProgress):
             skip: True if the gradients overflowed under GradScaler: the node communicates, but ignores its gradient.
         """
         skip |= self.observer.before_step()
-        self.step_count += not self.has_idle_steps
+        self.step_count += not self.works_on_request
         assert self.is_running
         self._model.read_parameters()  # the forward pass may have changed them, as by a limit on their norm
         gradient = self._next_gradient()

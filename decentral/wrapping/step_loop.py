@@ -153,9 +153,9 @@ class StepLoop:
             self._schedulers = [FollowedScheduler(given, step, True)]
         elif rounds.has_own_pace or self._world.transport.survive:
             self._schedulers = [FollowedScheduler(each, step, None) for each in find_schedulers(optimizers)]
-            if self._schedulers and rounds.has_idle_steps and not self._has_warned:
+            if self._schedulers and rounds.works_on_request and not self._has_warned:
                 self._warn(
-                    "with this method a node has no pass in many steps, so its scheduler may lag; if that is stepped "
+                    "with this method a node may have no pass in a step, so its scheduler may lag; if that is stepped "
                     "in each pass, give it to the loop: optimizer.steps(n, scheduler=scheduler)"
                 )
         else:

@@ -130,7 +130,7 @@ def read_after_exchange(nodes: int, rate: float, steps: int, survive: bool = Fal
         model, optimizer = wrap(session, rate, **arguments)
         wrapped, numbers, models = session.find_wrapped(model), [read(session, model)], [copy_model(model)]
         assert numbers[0]["steps"] == numbers[0]["bytes_sent"] == 0
-        if wrapped.rounds.has_idle_steps:
+        if wrapped.rounds.works_on_request:
             for _ in optimizer.steps(4):
                 numbers.append(read(session, model))
                 take_step(model, optimizer)

@@ -35,6 +35,8 @@ ELSEWHERE = {"ddp": "needs torch's default process group, which threads cannot h
 
 def choose_settings(name: str) -> dict[str, Any]:
     settings = build_settings(name, rounds=ROUNDS)
+    if isinstance(settings["algorithm"], dict) and settings["algorithm"].get("visits", 1) > 1:
+        settings["algorithm"] = settings["algorithm"] | {"tokens": 1}  # which of several comes first is up to timing
     schedule = {"name": "cosine", "rounds": ROUNDS + 1}
     unwrappable = ("participation", "order", "regularizers", "sparsity", "batch_policy")
     settings = {key: value for key, value in settings.items() if key not in unwrappable}
@@ -109,7 +111,7 @@ def test_a_method_trains_saves_and_resumes_as_in_an_experiment(name: str) -> Non
         return
     # The order of messages depends on timing, so the step from the start is only about the simulated one.
     start = prepared.task.initial_vector()
-    is_hub = prepared.algorithm is not None and prepared.algorithm.has_idle_steps
+    is_hub = prepared.algorithm is not None and prepared.algorithm.works_on_request
     ours, theirs = averages[0] - start, (expected[0] if is_hub else torch.stack(expected).mean(0)) - start
     assert torch.cosine_similarity(ours, theirs, dim=0) > 0.2
     assert 0.1 < ours.norm() / theirs.norm() < 5

@@ -56,6 +56,7 @@ class HubMethod(AsynchronousMethod):
     """A method in which the hub hands out jobs to all other nodes."""
 
     mixing: ClassVar[MatrixKind] = "symmetric"
+    works_on_request: ClassVar[bool] = True
     uses_weights: ClassVar[bool] = False
     staleness_counts: ClassVar[str] = "updates of the hub's model since it handed out the job"
     keeps_start_models: ClassVar[bool] = False
@@ -80,10 +81,6 @@ class HubMethod(AsynchronousMethod):
         )
         words = given(options, *(key for key in known if key not in ("name", "importance")))
         return [options.name, graph, *(word.removeprefix("assign=").removeprefix("rule=") for word in words)]
-
-    @property
-    def has_idle_steps(self) -> bool:
-        return True
 
     @property
     def every(self) -> int:

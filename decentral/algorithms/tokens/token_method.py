@@ -59,6 +59,7 @@ class TokenMethod(Algorithm):
     mixing: ClassVar[MatrixKind] = "column-stochastic"  # any, since it is not used
     replaces_optimizer: ClassVar[bool] = True
     survives: ClassVar[bool] = True
+    works_on_request: ClassVar[bool] = True
     can_rejoin: ClassVar[bool] = False
     model_walks: ClassVar[bool] = True
 
