@@ -68,14 +68,14 @@ class CrashReport:
         code, summary = error.exit_code if isinstance(error, DecentralError) else 1, summarize_error(error)
         write_error_file(summary)
         if self._goes_on_without_node(error):
-            self._print(error)
+            self._print(error, as_line=isinstance(error, DecentralError))
             return code
         if not isinstance(error, LostNeighborError):
             self._counts.report_failure(summary)
         elif not isinstance(error, BrokenCollectiveError):
             sleep(LINGER_S)  # the supervisor of the lost rank knows more, and ends this one
         if self._claim_report(code):
-            self._print(error)
+            self._print(error, as_line=isinstance(error, LostNeighborError))
             with suppress(RuntimeError):  # now, since the script's threads may keep this process alive
                 self._roster.end_job(JobOutcome(code, f"node {self._node} failed: {summary}"))
         else:
@@ -95,8 +95,8 @@ class CrashReport:
             return self._roster.claim_report(code)
         return True
 
-    def _print(self, error: BaseException) -> None:
-        if isinstance(error, LostNeighborError):
+    def _print(self, error: BaseException, *, as_line: bool = False) -> None:
+        if as_line:
             sys.stderr.write(f"decentral: {error}\n")
             return
         lines = "".join(traceback.format_exception(error)).splitlines()
