@@ -126,7 +126,7 @@ def bench_step(
         transports = {name: _name_transport(subjects[name], driver) for name in subjects if name not in unnamed}
     sent = {name: subject.bytes_per_step for name, subject in subjects.items()}
     timed = [method for method in prepared if method.label in subjects]
-    ddp = next((method.label for method in timed if method.algorithm is None), None)
+    ddp = next((method.label for method in timed if method.is_ddp), None)
     setting = _setting(world, prepared[0], machine, 1e-3 * median(measured[BARE]), carried)
     predictions = {} if setting is None else {method.label: predict_step(method, setting) for method in timed}
     predicted_ms = {label: 1e3 * cost.step_s for label, cost in predictions.items()}
@@ -236,9 +236,9 @@ def _subjects(
 ) -> dict[str, Subject]:
     subjects = {BARE: _gossip(stack, world, _remove_communication(prepared[0]), 1, run)}
     for epoch, method in enumerate(prepared, start=2):
-        if method.algorithm is not None and method.label in names:
+        if not method.is_ddp and method.label in names:
             subjects[method.label] = _gossip(stack, world, method, epoch, run)
-    own = [method for method in prepared if method.algorithm is None and method.label in names]
+    own = [method for method in prepared if method.is_ddp and method.label in names]
     baselines = [name for name in BASELINES if name in names]
     averager = stack.enter_context(ddp_group(world, 1)) if own or baselines else None
     if own and averager is None and PLAIN_DDP in baselines:

@@ -102,6 +102,11 @@ class PreparedRun:
         return self.method.label
 
     @property
+    def is_ddp(self) -> bool:
+        """Whether torch's DDP averages the gradients, in place of an algorithm's messages."""
+        return self.algorithm is None
+
+    @property
     def run_name(self) -> str:
         """Name of the run among those of other methods and seeds."""
         return f"{self.label} seed {self.task.seed}"

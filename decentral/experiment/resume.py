@@ -145,11 +145,11 @@ def is_checkpointed(experiment: Experiment, prepared: PreparedRun, clock: ClockK
         ConfigError: one of these is to be checkpointed or resumed, or the interval has the wrong unit.
     """
     section = experiment.checkpoint
-    if prepared.algorithm is not None:
+    if not prepared.is_ddp:
         _check_interval_unit(section, prepared)
     if clock == "wall" and experiment.transport.survive and not (resumes or section.every or section.every_s):
         return False
-    if prepared.algorithm is None:
+    if prepared.is_ddp:
         if section.every is not None or section.every_s is not None or resumes:
             problem = "DDP runs are neither checkpointed nor resumed; remove this, or use algorithm: allreduce"
             raise ConfigError(problem, section.path or prepared.method.algorithm.path)

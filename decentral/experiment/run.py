@@ -194,7 +194,7 @@ def _host_node(
         algorithm = replace(algorithm, local=trace_optimizer(prepared.optimizer_factory, timeline))
         tracer = StepTracer(timeline)
     parts = algorithm, driver, {node: prepared.build_peer(node)}, {node: objective}
-    if prepared.algorithm is None:
+    if prepared.is_ddp:
         communication = prepared.build_ddp_communication()
         with ddp_group(rank_run.world, rank_run.epoch) as averager:
             communication.averager, communication.straggler = averager, straggler

@@ -23,7 +23,7 @@ def bytes_per_round(prepared: PreparedRun, node: int) -> float:
 
     For an asynchronous method, return those of one step of the node if all nodes are equally fast.
     """
-    if prepared.algorithm is None:
+    if prepared.is_ddp:
         communication = prepared.build_ddp_communication()
         every = prepared.task.batch_policy and prepared.task.batch_policy.agree_every
         sizes = all_reduce_bytes(torch.empty(prepared.nodes), prepared.nodes) / every if every else 0
@@ -51,7 +51,7 @@ def _bytes_of_pairs(algorithm: ADPSGD, prepared: PreparedRun, node: int) -> floa
 def predict_step(prepared: PreparedRun, setting: Setting) -> Prediction:
     """Predict the time of a step: of the slowest node in each round, beyond `MAX_DRY_RUNS` nodes of the busiest one."""
     report_first_size(prepared.task)
-    if prepared.algorithm is None:
+    if prepared.is_ddp:
         return _predict_ddp(prepared, setting)
     if token_traffic.is_token_method(prepared):
         return predict_rounds([token_traffic.build_token_round(prepared)], setting)
@@ -94,7 +94,7 @@ def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
 
 def _state_and_frame_bytes(prepared: PreparedRun, node: int) -> tuple[int, int]:
     """Return the bytes of the State without model and optimizer, after every edge's use, and of the largest message."""
-    if prepared.algorithm is None:
+    if prepared.is_ddp:
         return 0, 0
     if token_traffic.is_token_method(prepared):
         parts, largest = token_traffic.state_and_largest_frame(prepared, node)

@@ -70,7 +70,7 @@ def run_pilot(prepared: PreparedRun, norm: Norm, progress: Progress) -> list[flo
 
 def _check_pilot(prepared: PreparedRun) -> None:
     section = prepared.method.algorithm
-    if prepared.algorithm is None:
+    if prepared.is_ddp:
         raise ConfigError("a pilot is simulated, and DDP cannot be; refine with -s algorithm=allreduce", section.path)
     if isinstance(prepared.algorithm, PrivateMethod):
         problem = f"a refined schedule tells of exact gradients, which the privacy of {section.name} does not cover"
