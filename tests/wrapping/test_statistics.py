@@ -135,7 +135,8 @@ def read_after_exchange(nodes: int, rate: float, steps: int, survive: bool = Fal
                 numbers.append(read(session, model))
                 take_step(model, optimizer)
             return Result([*numbers, read(session, model)][1], models, wrapped.plan.node_plan.topology)
-        while len(numbers) <= steps or (not numbers[-1]["bytes_sent"] and len(numbers) < 5):
+        most = steps if wrapped.rounds.is_asynchronous else 4  # the bytes of a push count once a thread has sent it
+        while len(numbers) <= steps or (not numbers[-1]["bytes_sent"] and len(numbers) <= most):
             take_step(model, optimizer)
             numbers.append(read(session, model))
             models.append(copy_model(model))
