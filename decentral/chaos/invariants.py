@@ -10,7 +10,7 @@ from decentral.interface.algorithm import Algorithm
 from decentral.results.comparison import Evaluation
 from decentral.results.round_log import read_link_logs
 from decentral.results.run_folder import read_metrics
-from decentral.transport.liveness import LinkRecord
+from decentral.transport.edges import LinkRecord
 
 
 def find_violations(run_folder: Path, logs: Path, algorithm: Algorithm | None, pids: Iterable[int]) -> list[str]:

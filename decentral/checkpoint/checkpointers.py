@@ -237,8 +237,8 @@ class SurvivorCheckpointer(Checkpointer):
     def __init__(self, policy: CheckpointPolicy, hosted: Sequence[int], world: World, epoch: int) -> None:
         super().__init__(policy, Signals(), hosted)
         self._rank, self._patience_s = world.rank, world.transport.connect_timeout_s
-        self._store = world.run_store(epoch, "checkpoint")
-        self._group = world.build_survival(epoch).build_group(self._store)
+        survival, store = world.build_survival(epoch), world.run_store(epoch, "checkpoint")
+        self._store, self._group = survival.guard(store), survival.build_group(store)
 
     def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:
         entries = self._checkpoints.write(round, snapshots, None)

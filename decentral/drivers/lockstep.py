@@ -5,7 +5,7 @@ Messages between two nodes match if they belong to the same exchange: the n-th t
 in the header of a real frame.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -24,11 +24,9 @@ from decentral.drivers.driver import (
     mixed_communication_error,
     resolve_members,
 )
-from decentral.drivers.fault_injection import FaultInjector
 from decentral.drivers.simulated_messages import SimulatedMessages, changed_payload_error
 from decentral.errors import DecentralError
 from decentral.interface.peer import (
-    SENDER_DIED,
     AllReduce,
     Collect,
     Computation,
@@ -37,7 +35,6 @@ from decentral.interface.peer import (
     ExchangeMessages,
     Gather,
     LossAndGradient,
-    Message,
     Mix,
     Payload,
     Post,
@@ -77,18 +74,9 @@ class LockstepDriver(Simulator):
     Args:
         gradients: for each node, the function that answers `Gradient`.
         poison: overwrite every answer with NaN once its step has ended, to catch a method that keeps an alias.
-        deaths: by failing node, the number of the effect, counted from 0 over all rounds, that it awaits last and that
-            is not performed. The node takes no further step, and `advance` returns no loss for it.
-        neighbors: by failing node, the neighbors that receive a message about its failure. Exchanges go on without it.
     """
 
-    def __init__(
-        self,
-        gradients: Sequence[GradientFunction],
-        poison: bool = False,
-        deaths: Mapping[int, int] | None = None,
-        neighbors: Mapping[int, Sequence[int]] | None = None,
-    ) -> None:
+    def __init__(self, gradients: Sequence[GradientFunction], poison: bool = False) -> None:
         self.hosted_nodes = tuple(range(len(gradients)))
         self.bytes_sent = dict.fromkeys(self.hosted_nodes, 0)
         self._gradients = gradients
@@ -102,34 +90,6 @@ class LockstepDriver(Simulator):
         self._tickets = 0
         self._mixing: dict[int, Ticket] = {}  # by node, the exchange of its Mix
         self._messages = SimulatedMessages(self.hosted_nodes, poison)
-        self._fault_injector = FaultInjector(deaths or {}, neighbors or {})
-        self._lost: dict[int, set[int]] = {node: set() for node in self.hosted_nodes}
-        self._losses: dict[int, list[int]] = {node: [] for node in self.hosted_nodes}
-        self.lost_neighbors = self._lost
-
-    @property
-    def dead_nodes(self) -> set[int]:
-        """Nodes that have failed so far."""
-        return self._fault_injector.dead_nodes
-
-    def take_losses(self, node: int) -> list[int]:
-        losses, self._losses[node] = self._losses[node], []
-        return losses
-
-    def cut(self, node: int, neighbor: int) -> None:
-        """Let two nodes go on without each other, between two rounds."""
-        self._go_on_without(node, neighbor)
-        self._go_on_without(neighbor, node)
-
-    def readmit(self, node: int) -> None:
-        """Let a node that has failed take part again, with the neighbors that live."""
-        self._fault_injector.revive(node)
-        for other in self.hosted_nodes:
-            if other not in (node, *self.dead_nodes):
-                if node not in self._lost[other]:  # its failure has not been noticed yet
-                    self._losses[other].append(node)
-                self._lost[node].discard(other)
-                self._lost[other].discard(node)
 
     def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
         try:
@@ -148,14 +108,12 @@ class LockstepDriver(Simulator):
         self._round, self._exchanges = round, dict.fromkeys(self.hosted_nodes, 0)
         losses: dict[int, Tensor] = {}
         waiting: dict[int, Effect[Any]] = {}
-        answers: dict[int, object] = dict.fromkeys(sorted(steps.keys() - self.dead_nodes))
+        answers: dict[int, object] = dict.fromkeys(sorted(steps))
         while answers:
             for node, answer in answers.items():
                 effect = advance_step(steps[node], answer)
                 if isinstance(effect, FinishedStep):
                     losses[node] = effect.loss
-                elif self._fault_injector.should_fail(node):
-                    self._remove_dead(node, steps[node])
                 else:
                     waiting[node] = self._begin(node, effect)
             answers = self._answers(waiting)
@@ -165,23 +123,6 @@ class LockstepDriver(Simulator):
                 del waiting[node]
         self._check_all_received()
         return losses
-
-    def _remove_dead(self, node: int, step: Step) -> None:
-        step.close()
-        for neighbor in self._fault_injector.living_neighbors(node):
-            self._messages.deliver(neighbor, Message(node, SENDER_DIED, ()))
-        self._drop_in_flight(lambda _, receiver: receiver == node)
-
-    def _go_on_without(self, node: int, neighbor: int) -> None:
-        if neighbor not in self._lost[node]:
-            self._losses[node].append(neighbor)
-        self._lost[node].add(neighbor)
-        self._drop_in_flight(lambda sender, receiver: (sender, receiver) == (neighbor, node))
-
-    def _drop_in_flight(self, is_dropped: Callable[[int, int], bool]) -> None:
-        for sender, receiver, exchange_id in [*self._in_flight]:
-            if is_dropped(sender, receiver):
-                del self._in_flight[sender, receiver, exchange_id]
 
     def _begin(self, node: int, effect: Effect[Any]) -> Effect[Any]:
         """Send the messages of an exchange, and return the effect that remains to be answered."""
@@ -229,8 +170,6 @@ class LockstepDriver(Simulator):
         if self._tickets:
             raise mixed_communication_error(node)
         message, nbytes = self._messages.build_message(node, effect)
-        if effect.to in self.dead_nodes:
-            return
         self._messages.deliver(effect.to, message)
         self.bytes_sent[node] += nbytes
 
@@ -241,9 +180,6 @@ class LockstepDriver(Simulator):
         self._exchanges[node] += 1
         for receiver, payload in messages.to.items():
             check_alike(payload, messages.like, node, receiver)
-            if receiver in self.dead_nodes:
-                self._go_on_without(node, receiver)
-                continue
             self._in_flight[node, receiver, exchange_id] = tuple(tensor.clone() for tensor in payload)
         self.bytes_sent[node] += len(messages.to) * (HEADER_BYTES + payload_bytes(messages.like))
         self._tickets += 1
@@ -256,15 +192,12 @@ class LockstepDriver(Simulator):
 
     def _collect(self, node: int, ticket: Ticket) -> Any:
         posted = self._posted[ticket]
-        if missing := self._missing(node, posted):
-            if not self.dead_nodes.issuperset(missing):
-                return _PENDING
-            for sender in missing:
-                self._go_on_without(node, sender)
+        if self._missing(node, posted):
+            return _PENDING
         for offered in posted.offered:
             check_untouched(offered.payload, offered.versions, node, offered.copy)
         del self._posted[ticket]
-        sources = sorted({*posted.messages.sources} - self._lost[node])
+        sources = sorted({*posted.messages.sources})
         received = {sender: self._in_flight.pop((sender, node, posted.exchange_id)) for sender in sources}
         for sender, payload in received.items():
             check_alike(payload, posted.messages.like, sender, node)
@@ -276,8 +209,7 @@ class LockstepDriver(Simulator):
         received = self._collect(node, self._mixing[node])
         if received is _PENDING:
             return _PENDING
-        row = effect.row.without(self._lost[node]) if self._lost[node] else effect.row
-        weighted_sum(row.weights, first_tensors(node, effect.x, received), out=effect.x)
+        weighted_sum(effect.row.weights, first_tensors(node, effect.x, received), out=effect.x)
         return None
 
     def _check_all_received(self) -> None:
@@ -295,9 +227,7 @@ class LockstepDriver(Simulator):
 
     def _missing(self, node: int, posted: _Posted) -> list[int]:
         return [
-            sender
-            for sender in posted.messages.sources
-            if sender not in self._lost[node] and (sender, node, posted.exchange_id) not in self._in_flight
+            sender for sender in posted.messages.sources if (sender, node, posted.exchange_id) not in self._in_flight
         ]
 
     def _answer_all_reduces(self, waiting: Mapping[int, Effect[Any]]) -> dict[int, object]:

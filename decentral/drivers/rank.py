@@ -42,10 +42,10 @@ from decentral.transport.connect import Links
 from decentral.transport.exchanges import Exchanges
 from decentral.transport.frames import RunInfo
 from decentral.transport.liveness import Return
-from decentral.transport.membership import Membership
 from decentral.transport.messages import NodeMessages
 from decentral.transport.neighbors import Neighbors
 from decentral.transport.pushes import Pushes
+from decentral.transport.surviving_neighbors import SurvivingNeighbors
 from decentral.transport.transfer_watch import TransferWatch
 
 
@@ -66,7 +66,7 @@ class RankDriver(Driver):
         links: Links,
         world_group: WorldGroup,
         build_group: BuildGroup | None = None,
-        membership: Membership | None = None,
+        membership: SurvivingNeighbors | None = None,
         watch: TransferWatch | None = None,
     ) -> None:
         self._run, self._node = run, run.node
@@ -165,7 +165,7 @@ class RankDriver(Driver):
         """Begin a round, whose effects `answer` answers and whose answers `end_round` releases."""
         self._neighbors.round = round
         if self.membership is not None:
-            self.membership.activity.set_stepping(True)
+            self.membership.set_stepping(True)
         # A round that is begun again goes on with the numbers of its collectives.
         if not self._channel.is_asynchronous and round != self._last_round:
             self._world_group.begin_round(round)
@@ -176,7 +176,7 @@ class RankDriver(Driver):
     def end_round(self) -> None:
         """Release the memory of the round's answers, which must not be read any more."""
         if self.membership is not None:
-            self.membership.activity.set_stepping(False)
+            self.membership.set_stepping(False)
         self._exchanges.end_round()
         self._messages.end_round()
 

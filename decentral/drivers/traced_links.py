@@ -31,7 +31,6 @@ class TracedLink(Link):
 
     def __init__(self, link: Link, neighbor: int, timeline: Timeline) -> None:
         self.name, self.supports_messages, self.needs_polling = link.name, link.supports_messages, link.needs_polling
-        self.can_wait_again = link.can_wait_again
         self._link, self._neighbor, self._timeline = link, neighbor, timeline
         self._round, self._sequence = -1, -1
         self._total_bytes = 0

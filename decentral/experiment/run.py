@@ -226,7 +226,7 @@ def build_driver(
     x, layout = prepared.meta_vector(), prepared.task.for_node(world.rank).layout
     driver = prepared.plan.connect(world, x, layout, experiment_digest=run, run_index=epoch, timeline=timeline)
     if driver.membership is not None:
-        driver.membership.on_link_closed = log_link
+        driver.membership.recorder.log_link = log_link
     return driver
 
 
@@ -280,20 +280,19 @@ def _train_and_evaluate(
 def _evaluate_until_store_lost(
     evaluate: EvaluateFunction, driver: Driver, on_store_lost: Callable[[str], None] | None
 ) -> EvaluateFunction:
-    """Let training go on without evaluations once the store is lost, and without one that leaves out this node."""
-    over = False
+    """Let training go on without evaluations while the store is lost, and without one that leaves out this node."""
+    is_reported = False
 
     def measure(*args: Any, **kwargs: Any) -> None:
-        nonlocal over
-        if over:
-            return
+        nonlocal is_reported
         try:
             evaluate(*args, **kwargs)
         except ExcludedNodeError:
             return  # this node comes back before its next round
         except LostMeetingError as error:
-            over = True
-            _report_lost_store(driver, on_store_lost, str(error))
+            if not is_reported:
+                _report_lost_store(driver, on_store_lost, str(error))
+            is_reported = True
 
     return measure
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from decentral import config
 from decentral.algorithms.tokens.token_method import TokenMethod
-from decentral.config.experiment import Transport
 from decentral.drivers.driver import Driver, GradientFunction
 from decentral.drivers.lockstep import LockstepDriver
 from decentral.errors import ConfigError
@@ -157,5 +156,5 @@ def build_simulator(
         return MessageSimulator(gradients, time)
     if surviving is not None and time.outages:
         neighbors = [surviving.neighbors(node) for node in range(surviving.nodes)]
-        return SurvivingRoundSimulator(gradients, time, Scenario(neighbors, Transport(max_magnitude=None)))
+        return SurvivingRoundSimulator(gradients, time, Scenario(neighbors))
     return ExchangeSimulator(LockstepDriver(gradients), time)

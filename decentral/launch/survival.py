@@ -1,22 +1,29 @@
 """Build what a rank needs to go on without others: the membership of its neighbors, and groups of the living ranks."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cached_property
+from threading import Lock
+from time import monotonic
 from typing import Any
 
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.topology.topology import Topology
+from decentral.transport.activity import RESPONSE_S
 from decentral.transport.connect import Connector, Links
-from decentral.transport.failure_detector import RESPONSE_S, Activity, FailureDetector
+from decentral.transport.control_links import RankEdge
+from decentral.transport.failure_detector import FailureDetector, Responder
 from decentral.transport.fault_tolerant_group import FaultTolerantGroup
 from decentral.transport.frames import RunInfo
 from decentral.transport.gloo import create_gloo_group
-from decentral.transport.liveness import Liveness, announce_linked
-from decentral.transport.membership import Membership, SurvivingJob
+from decentral.transport.liveness import Liveness, Recorder, announce_linked
+from decentral.transport.membership import Membership
 from decentral.transport.readmission import Readmission
 from decentral.transport.relinking import Relinker
+from decentral.transport.surviving_neighbors import SurvivingNeighbors
+from decentral.transport.timed_store import StoreCalls
 
 
 @dataclass(frozen=True)
@@ -37,37 +44,65 @@ class Survival:
     notify: Callable[[str], None]
     has_failed: Callable[[], bool]
 
-    def build_membership(self, run: RunInfo, topology: Topology, links: Links, returns: bool) -> Membership:
+    def build_membership(self, run: RunInfo, topology: Topology, links: Links, returns: bool) -> SurvivingNeighbors:
         """Build the membership of the node's neighbors; from now on the others go on without the node if it fails.
 
         Args:
             links: to the neighbors that take part from the start.
             returns: whether this process comes to a run that has begun.
         """
-        liveness, store = Liveness(self.store, self.notify), PrefixStore("readmission", self.connector.store)
-        relinker = Relinker(self.connector, links.groups[0].frame_pool, max(run.patience_s, RESPONSE_S))
-        readmission = Readmission(run, topology.neighbors(run.node), store, liveness, relinker)
-        activity = Activity(self._questions, run.node, self.transport)
-        job = SurvivingJob(self.transport, topology, liveness, self._build_detector(), activity, self.has_failed)
-        membership = Membership(run, links, job, readmission, returns)
+        connector = replace(self.connector, store=PrefixStore("control", self.connector.store), backend=None)
+        controls = connector.connect(links.by_neighbor) if links.by_neighbor else connector.connect_nobody()
+        recorder, lock = Recorder(run.node, self.store, self._calls, self.notify, self.has_failed), Lock()
+        membership = Membership[RankEdge](run.node, topology.directed_graph, self.transport, monotonic, recorder)
+        if returns:
+            membership.incarnation = recorder.incarnation = self._liveness.find_last_number(run.node)
+        else:
+            membership.start(RankEdge(j, link, controls.by_neighbor[j]) for j, link in links.by_neighbor.items())
+
+        def leave(incarnation: int) -> None:
+            with lock:
+                if incarnation == membership.incarnation:
+                    membership.leave("the others have gone on without it")
+
+        recorder.on_dead = leave
+        pools, store = [each.groups[0].frame_pool for each in (links, controls)], self._open_store("readmission")
+        relinker = Relinker(self.connector, store, pools, max(self.transport.patience_s, RESPONSE_S))
+        readmission = Readmission(run, membership, lock, store, self._liveness, relinker)
+        responder = Responder(self._open_store("questions"), membership, lock)
+        neighbors = SurvivingNeighbors(run, links, self.transport, readmission, recorder, responder)
         announce_linked(self.store, run.node)
-        return membership
+        return neighbors
 
     def build_group(self, store: Store) -> FaultTolerantGroup:
         """Build a process group of all ranks that live, for one purpose, which has its own store."""
         rank, device = self.connector.node, self.connector.device
 
+        guarded = self.guard(store)
+
         def make(name: str, members: tuple[int, ...], patience_s: float) -> Any:
             # A client of its own, since a wait in the store blocks all users of the same one.
-            group = PrefixStore(f"group/{name}", store.clone())  # type: ignore[attr-defined]
+            group = PrefixStore(f"group/{name}", guarded.clone())  # type: ignore[attr-defined]
             return create_gloo_group(group, members.index(rank), len(members), device, patience_s)
 
-        liveness = Liveness(self.store, self.notify)
-        return FaultTolerantGroup(rank, self.size, store, liveness, make, self.has_failed, self._build_detector())
+        def has_failed() -> bool:
+            return self._calls.call(self.has_failed)
 
-    @property
-    def _questions(self) -> Store:
-        return PrefixStore("questions", self.connector.store)
+        detector = FailureDetector(self._open_store("questions"), rank, self.transport)
+        return FaultTolerantGroup(rank, self.size, guarded, self._liveness, make, has_failed, detector)
 
-    def _build_detector(self) -> FailureDetector:
-        return FailureDetector(self._questions, self.connector.node, self.transport)
+    def guard(self, store: Store) -> Store:
+        """Return a store whose calls raise RuntimeError if it does not answer."""
+        return self._calls.guard(store)
+
+    def _open_store(self, name: str) -> Store:
+        return self.guard(PrefixStore(name, self.connector.store))
+
+    @cached_property
+    def _calls(self) -> StoreCalls:
+        # Half, so that the neighbors of a rank that waits for the store do not take it for stuck.
+        return StoreCalls(max(self.transport.timeout_s / 2, RESPONSE_S))
+
+    @cached_property
+    def _liveness(self) -> Liveness:
+        return Liveness(self.guard(self.store), self.notify)

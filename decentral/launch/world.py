@@ -231,12 +231,15 @@ class World:
             self.on_linked(self._describe_links(links))
         if timeline is not None:
             links = trace_links(links, timeline)
-        world_group = self.build_world_group(epoch)
-        build_group = partial(world.build_group, epoch, world_group)
         transport, membership = self.transport, None
-        info = RunInfo(run, epoch, self.rank, self.size, transport.timeout_s, transport.survive, transport.patience_s)
+        info = RunInfo(run, epoch, self.rank, self.size, transport.timeout_s, transport.survive)
         if transport.survive and topology is not None:
-            membership = self.build_survival(epoch).build_membership(info, topology, links, returns)
+            survival = self.build_survival(epoch)  # one for both, so that collectives find what was decided
+            world_group: WorldGroup = survival.build_group(self.run_store(epoch, "all"))
+            membership = survival.build_membership(info, topology, links, returns)
+        else:
+            world_group = self.build_world_group(epoch)
+        build_group = partial(world.build_group, epoch, world_group)
         stream = None if world.backend is None else world.backend.stream
         watch = TransferWatch(info, stream, partial(end_rank, self.store, epoch, self.rank))
         return RankDriver(info, links, world_group, build_group, membership, watch)

@@ -9,7 +9,7 @@ from time import time
 import numpy as np
 from numpy.typing import NDArray
 
-from decentral.transport.liveness import LinkRecord
+from decentral.transport.edges import LinkRecord
 
 FOLDER_VARIABLE = "DECENTRAL_ROUND_LOG"
 """Folder in which ranks log their rounds; they do not if it is not set."""

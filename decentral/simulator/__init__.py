@@ -13,10 +13,10 @@ The `surviving` simulators go on without nodes that fail, over a `network` with 
 """
 
 from decentral.simulator.asynchronous import AsynchronousSimulator
+from decentral.simulator.cluster import Scenario
 from decentral.simulator.durations import SimulatedLink, VirtualTime
 from decentral.simulator.event_log import EventLog, RecordedRun
 from decentral.simulator.exchanges import ExchangeSimulator
-from decentral.simulator.membership import Scenario
 from decentral.simulator.messages import MessageSimulator
 from decentral.simulator.outages import Intervals, Outages, Slowdowns
 from decentral.simulator.surviving_asynchronous import SurvivingAsynchronousSimulator

@@ -81,6 +81,9 @@ class Observer:
     def on_link(self, node: int, neighbor: int) -> None:
         """A node begins to use a new link to a neighbor."""
 
+    def on_close(self, node: int, neighbor: int) -> None:
+        """A node's end of its link to a neighbor has closed."""
+
     def on_fault(self, kind: str, node: int) -> None:
         """A fault has had an effect at a node."""
 

@@ -1,8 +1,8 @@
 """Links that break and are made anew, over a network that delays, loses, duplicates and damages messages.
 
 Each end of a link passes messages on once and in the order of their numbers, until it is closed. The other end closes a
-latency later, and what has not arrived by then is dropped. A partition holds messages back; if it lasts longer than
-`patience_s`, both ends close. A link joins two incarnations, and takes no message of earlier ones.
+latency later, and what has not arrived by then is dropped. A partition holds messages back. A link takes no message of
+an earlier one between the same nodes.
 
 Every event concerns one node, so nodes may be simulated ahead of each other.
 """
@@ -26,7 +26,7 @@ class LinkEnd:
 
     node: int
     neighbor: int
-    incarnations: tuple[int, int]  # of the lower and the higher node
+    number: int  # of the link
     is_open: bool = True
     is_admitted: bool = False  # until then, messages wait
     sent: int = 0
@@ -38,9 +38,9 @@ class LinkEnd:
         """Whether a copy of a message has arrived before."""
         return number < self.due or number in self.arrived
 
-    def is_outdated(self, incarnations: tuple[int, int]) -> bool:
+    def is_outdated(self, link: int) -> bool:
         """Whether a message was sent over an earlier link."""
-        return incarnations != self.incarnations
+        return link != self.number
 
 
 @dataclass
@@ -56,28 +56,25 @@ class FaultyNetwork:
     time: VirtualTime
     queue: EventQueue
     faults: NetworkFaults
-    patience_s: float
     observer: Observer
     deliver: Callable[[Packet], None]
     on_close: Callable[[int, int], None]
     ends: dict[tuple[int, int], LinkEnd] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self._random = Random(self.faults.seed)
+        self._random, self._links = Random(self.faults.seed), 0
         self._corruptions = [*self.faults.corruptions]
         self._partitions = sorted(self.faults.partitions, key=lambda partition: partition.from_s)
 
-    def connect(self, node: int, neighbor: int, at_s: float) -> None:
-        """Link the present incarnations of two nodes, in place of any earlier link."""
-        low, high = (self.queue.incarnations[each] for each in sorted((node, neighbor)))
+    def connect(self, node: int, neighbor: int, at_s: float) -> tuple[LinkEnd, LinkEnd]:
+        """Link two nodes, in place of any earlier link; return their ends."""
+        self._links += 1
         for edge in ((node, neighbor), (neighbor, node)):
             if edge in self.ends:
                 self._close_end(self.ends[edge], at_s)
-            end = self.ends[edge] = LinkEnd(*edge, (low, high))
+            self.ends[edge] = LinkEnd(*edge, self._links)
             self.observer.on_connect(*edge)
-            for each in self._partitions:
-                if each.separates(*edge) and at_s <= each.from_s < each.until_s - self.patience_s:
-                    self._schedule(each.from_s + self.patience_s, end.node, partial(self._give_up, end))
+        return self.ends[node, neighbor], self.ends[neighbor, node]
 
     def admit(self, end: LinkEnd) -> None:
         """Begin to use a new link at one end."""
@@ -85,11 +82,11 @@ class FaultyNetwork:
         self.observer.on_link(end.node, end.neighbor)
         self._pass_on(end)
 
-    def close(self, node: int, neighbor: int, at_s: float) -> None:
-        """Close a node's end of a link, which the neighbor notices later."""
-        self._close_end(self.ends[node, neighbor], at_s)
-        noticed_s = self.reachable_s(node, neighbor, at_s + self.time.link(node, neighbor).latency_s)
-        self._schedule(noticed_s, neighbor, partial(self._close_end, self.ends[neighbor, node]))
+    def close(self, end: LinkEnd, other: LinkEnd, at_s: float) -> None:
+        """Close one end of a link, and later the other one."""
+        self._close_end(end, at_s)
+        noticed_s = self.reachable_s(end.node, other.node, at_s + self.time.link(end.node, other.node).latency_s)
+        self._schedule(noticed_s, other.node, partial(self._close_end, other))
 
     def reachable_s(self, node: int, other: int, at_s: float) -> float:
         """Return the first time from `at_s` on at which no partition separates two nodes."""
@@ -117,7 +114,7 @@ class FaultyNetwork:
         found = self.time.transfer(sender, receiver, nbytes, at_s)
         for _ in range(found.tries - len(found.arrivals_s)):
             self.observer.on_fault("loss", receiver)
-        arrive = partial(self._arrive, packet, own.incarnations, own.sent)
+        arrive = partial(self._arrive, packet, own.number, own.sent)
         for arrival_s in self._disturb([*found.arrivals_s], receiver, at_s):
             if (held_s := self.reachable_s(sender, receiver, arrival_s)) > arrival_s:
                 self.observer.on_fault("partition", receiver)
@@ -152,11 +149,11 @@ class FaultyNetwork:
         packet.payload = payload
         self._corruptions.remove(due)
 
-    def _arrive(self, packet: Packet, incarnations: tuple[int, int], number: int, _at_s: float) -> None:
+    def _arrive(self, packet: Packet, link: int, number: int, _at_s: float) -> None:
         end = self.ends[packet.receiver, packet.sender]
         if not end.is_open:
             return
-        if end.is_outdated(incarnations):
+        if end.is_outdated(link):
             self.observer.on_fault("old incarnation", end.node)
         elif end.is_duplicate(number):
             self.observer.on_fault("duplication", end.node)
@@ -171,11 +168,6 @@ class FaultyNetwork:
             end.due += 1
             end.expected.pop(number, None)
             self.deliver(end.arrived.pop(number))
-
-    def _give_up(self, end: LinkEnd, at_s: float) -> None:
-        if end.is_open:
-            self.observer.on_fault("silent link", end.node)
-            self._close_end(end, at_s)
 
     def _close_end(self, end: LinkEnd, _at_s: float) -> None:
         if not end.is_open:

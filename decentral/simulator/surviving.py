@@ -11,10 +11,10 @@ from torch import Tensor
 from decentral.drivers.driver import FinishedStep, GradientFunction, Simulator, Step, advance_step
 from decentral.drivers.lockstep import DeadlockError
 from decentral.interface.peer import Computation, Effect, Message, Payload, Receive, Send
+from decentral.simulator.cluster import Cluster, Scenario
 from decentral.simulator.durations import VirtualTime
 from decentral.simulator.event_queue import Event, Phase
 from decentral.simulator.faults import Packet
-from decentral.simulator.membership import Scenario, SimulatedMembership
 from decentral.simulator.watchdog import describe_waiting
 from decentral.transport.payload_checks import kind_of
 
@@ -31,12 +31,12 @@ class SurvivingSimulator(Simulator):
         self._gradients, self._observer = gradients, scenario.observer
         self._steps: dict[int, Step] = {}  # that are running
         self._waiting: dict[int, tuple[Effect[Any], float]] = {}  # what for, and since when
-        self.membership = SimulatedMembership(scenario, time, self._wake, self._stop)
-        self.lost_neighbors = self.membership.lost
-        self._time, self._queue = self.membership.time, self.membership.queue
+        self.cluster = Cluster(scenario, time, self._wake, self._stop)
+        self.lost_neighbors = self.cluster.lost
+        self._time, self._queue = self.cluster.time, self.cluster.queue
 
     def take_losses(self, node: int) -> list[int]:
-        return self.membership.take_losses(node)
+        return self.cluster.memberships[node].pop_lost_neighbors()
 
     @abstractmethod
     def _end_step(self, node: int, loss: Tensor, at_s: float) -> None:
@@ -48,7 +48,11 @@ class SurvivingSimulator(Simulator):
 
     def _start_step(self, node: int, step: Step, at_s: float) -> None:
         self._steps[node] = step
-        self._queue.schedule(at_s, Phase.RESUME, node, partial(self._resume, node, None))
+        self._queue.schedule(at_s, Phase.RESUME, node, partial(self._begin_step, node))
+
+    def _begin_step(self, node: int, at_s: float) -> None:
+        self.cluster.memberships[node].activity.set_stepping(True)
+        self._resume(node, None, at_s)
 
     def _resume(self, node: int, answer: object, at_s: float) -> None:
         while not isinstance(effect := advance_step(self._steps[node], answer), FinishedStep):
@@ -61,6 +65,7 @@ class SurvivingSimulator(Simulator):
                 self._waiting[node] = effect, at_s
                 return
         del self._steps[node]
+        self.cluster.memberships[node].activity.set_stepping(False)
         self._time.now_s[node] = at_s
         self._observer.on_step(node)
         self._end_step(node, effect.loss, at_s)
@@ -81,13 +86,13 @@ class SurvivingSimulator(Simulator):
     def _send(self, node: int, payloads: Mapping[int, Payload], tag: tuple[int, ...], at_s: float) -> None:
         for receiver, payload in payloads.items():
             packet = Packet(node, receiver, tag, tuple([tensor.clone() for tensor in payload]))
-            self.bytes_sent[node] += self.membership.network.send(packet, at_s)
+            self.bytes_sent[node] += self.cluster.network.send(packet, at_s)
 
     def _receive(self, node: int) -> Message | None:
-        self.membership.notice_all(node)
-        if not (inbox := self.membership.inboxes[node]):
+        self.cluster.notice_all(node)
+        if not (inbox := self.cluster.inboxes[node]):
             return None
-        if self.membership.take(packet := inbox[0], None):
+        if self.cluster.take(packet := inbox[0], None):
             return Message(packet.sender, packet.tag[0], packet.payload)
         return self._receive(node)
 

@@ -32,7 +32,7 @@ class SurvivingAsynchronousSimulator(SurvivingSimulator):
         try:
             for node in self.hosted_nodes:
                 self._begin(node, 0.0)
-            while (event := self._queue.pop()) is not None:
+            while (event := self.cluster.pop_event()) is not None:
                 while event.at_s > (due_s := run.next_snapshot_s()):
                     run.snapshot_models(due_s)
                 self._process(event)
@@ -43,11 +43,13 @@ class SurvivingAsynchronousSimulator(SurvivingSimulator):
             self.close()
 
     def _begin(self, node: int, at_s: float) -> None:
-        self.membership.admit_links(node)
+        self.cluster.admit(node, 0, None)
+        self.cluster.repair(node, lambda _: at_s)
         for neighbor in sorted(self.lost_neighbors[node]):  # what is read after `forget` would outlast the neighbor
-            self.membership.drop_unread(node, neighbor)
+            self.cluster.drop_unread(node, neighbor)
         if (step := self._run.begin_step(node, at_s)) is None:
             self._serving.add(node)
+            self.cluster.stop_admitting(node)
             step = self._run.serve(node)
         self._start_step(node, step, at_s)
 
@@ -55,7 +57,8 @@ class SurvivingAsynchronousSimulator(SurvivingSimulator):
         if node in self._serving:
             return
         self._run.end_step(node, loss, at_s)
-        for returned, _, _ in self.membership.bring_back(lambda j: None if j in self._serving else at_s):
+        for returned, _, _ in self.cluster.bring_back(lambda _: at_s, 0):
+            self.cluster.admit(returned, 0, None)  # so that it has a neighbor to take the model of
             if (found := self._run.rejoin(returned, at_s)) is not None:
                 self.bytes_sent[found[0]] += found[1]
             self._serving.discard(returned)
@@ -63,7 +66,7 @@ class SurvivingAsynchronousSimulator(SurvivingSimulator):
         self._begin(node, at_s)
 
     def _wake(self, node: int) -> None:
-        self.membership.notice_all(node)  # also in the middle of a step, as the threads of a rank do
+        self.cluster.notice_all(node)  # also in the middle of a step, as the threads of a rank do
         super()._wake(node)
 
     def _answer(self, node: int, effect: Effect[Any], at_s: float) -> object:
@@ -72,15 +75,15 @@ class SurvivingAsynchronousSimulator(SurvivingSimulator):
                 self._send(node, effect.to, (effect.step, effect.adds), at_s)
                 return None
             case Poll():
-                return PENDING if effect.wait and not self.membership.inboxes[node] else self._poll(node, effect, at_s)
+                return PENDING if effect.wait and not self.cluster.inboxes[node] else self._poll(node, effect, at_s)
             case Now():
                 return at_s
         return super()._answer(node, effect, at_s)
 
     def _poll(self, node: int, effect: Poll, at_s: float) -> dict[int, Arrival]:
         taken: dict[int, Arrival] = {}
-        while inbox := self.membership.inboxes[node]:
-            if self.membership.take(packet := inbox[0], effect.like) and not packet.is_death_notice:
+        while inbox := self.cluster.inboxes[node]:
+            if self.cluster.take(packet := inbox[0], effect.like) and not packet.is_death_notice:
                 (step, adds), payload = packet.tag, packet.payload
                 if adds and packet.sender in taken:
                     payload = tuple(a + b for a, b in zip(taken[packet.sender].payload, payload, strict=True))

@@ -6,7 +6,7 @@ ended the last, and events at a node that has ended its round are put off until 
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from math import nan
+from math import inf, nan
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -25,8 +25,8 @@ from decentral.interface.peer import (
     first_tensors,
     weighted_sum,
 )
+from decentral.simulator.cluster import Scenario
 from decentral.simulator.durations import VirtualTime
-from decentral.simulator.membership import Scenario
 from decentral.simulator.surviving import PENDING, SurvivingSimulator
 from decentral.transport.payload_checks import check_alike
 
@@ -41,7 +41,8 @@ class SurvivingRoundSimulator(SurvivingSimulator):
 
     def __init__(self, gradients: Sequence[GradientFunction], time: VirtualTime, scenario: Scenario) -> None:
         super().__init__(gradients, time, scenario)
-        self._round, self._tickets = 0, 0
+        self._round, self._tickets = -1, 0
+        self._timeout_s = scenario.transport.timeout_s
         self._exchanges: Counter[int] = Counter()  # begun by each node in this round
         self._posted: list[dict[Ticket | Effect[Any], _Posted]] = [{} for _ in gradients]
         self._losses: dict[int, Tensor] = {}
@@ -52,21 +53,28 @@ class SurvivingRoundSimulator(SurvivingSimulator):
 
     @property
     def living_nodes(self) -> tuple[int, ...]:
-        return tuple(node for node in self.hosted_nodes if node not in self.membership.down)
+        return tuple(node for node in self.hosted_nodes if node not in self.cluster.down)
 
     def gather(self, values: Mapping[int, list[float]], patience_s: float = 0.0) -> list[list[float]]:  # noqa: ARG002
         missing = [nan] * len(values[self.living_nodes[0]])
-        return [missing if node in self.membership.down else values[node] for node in self.hosted_nodes]
+        return [missing if node in self.cluster.down else values[node] for node in self.hosted_nodes]
 
     def bring_back(self, take_snapshot: Callable[[int], bytes]) -> Iterator[tuple[int, bytes]]:
         """Yield each node that comes back before the next round, with the snapshot of a neighbor."""
-        for node, linked, at_s in self.membership.bring_back(self._time.now_s.__getitem__):
-            for neighbor in linked:
-                self.membership.admit_links(neighbor)
-            snapshot = take_snapshot(linked[0])
-            found = self._time.transfer(linked[0], node, len(snapshot), at_s)
-            self.bytes_sent[linked[0]] += len(snapshot) * found.tries
-            self._starts_s[node], self._time.now_s[node] = found.arrivals_s[0], at_s
+        cluster, read_clock, returns = self.cluster, self._time.now_s.__getitem__, []
+        for node, neighbor, at_s in cluster.bring_back(read_clock, self._round + 1):
+            cluster.admit(node, self._round, inf)  # so that it is where the others are
+            self._time.now_s[node] = at_s
+            returns.append((node, neighbor, at_s))
+        for node in self.living_nodes:
+            cluster.repair(node, read_clock)
+        for node in self.living_nodes:
+            cluster.admit(node, self._round + 1, inf)
+        for node, neighbor, at_s in returns:
+            snapshot = take_snapshot(neighbor)
+            found = self._time.transfer(neighbor, node, len(snapshot), at_s)
+            self.bytes_sent[neighbor] += len(snapshot) * found.tries
+            self._starts_s[node] = found.arrivals_s[0]
             yield node, snapshot
 
     def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
@@ -94,7 +102,7 @@ class SurvivingRoundSimulator(SurvivingSimulator):
     def _process_round(self) -> None:
         later = []
         while self._steps:
-            if (event := self._queue.pop()) is None:
+            if (event := self.cluster.pop_event()) is None:
                 raise self._deadlock_error(sorted(self._steps))
             if event.node in self._losses:
                 later.append(event)
@@ -135,21 +143,32 @@ class SurvivingRoundSimulator(SurvivingSimulator):
         if key not in self._posted[node]:
             posted = self._posted[node][key] = _Posted(messages, (self._round, self._exchanges[node]))
             self._exchanges[node] += 1
+            self.cluster.memberships[node].begin_exchange(posted.exchange_id)
             self._send(node, messages.to, posted.exchange_id, at_s)
 
     def _collect(self, node: int, key: Ticket | Effect[Any]) -> dict[int, Payload] | None:
         """End an exchange, or return None if it has to wait. As on ranks, only here does a node lose neighbors."""
-        membership, (messages, exchange_id) = self.membership, self._posted[node][key]
-        arrived = {packet.sender: packet for packet in membership.inboxes[node] if packet.tag == exchange_id}
-        if not all(j in arrived or membership.notice(node, j) for j in messages.sources):
+        cluster, (messages, exchange_id) = self.cluster, self._posted[node][key]
+        arrived = {packet.sender: packet for packet in cluster.inboxes[node] if packet.tag == exchange_id}
+        if not self._has_all_arrived(node, [j for j in messages.sources if j not in arrived], exchange_id):
             return None
         del self._posted[node][key]
         received = {}
-        for j in sorted({*messages.sources, *messages.to} - membership.lost[node]):
+        for j in sorted({*messages.sources, *messages.to} - cluster.lost[node]):
             if j in messages.sources:
                 check_alike(arrived[j].payload, messages.like, j, node)
-            if j in messages.sources and membership.take(arrived[j], messages.to.get(j, messages.like)):
+            if j in messages.sources and cluster.take(arrived[j], messages.to.get(j, messages.like)):
                 received[j] = arrived[j].payload
-            elif membership.notice(node, j):
-                membership.drop_unread(node, j)
+            elif cluster.notice(node, j):
+                cluster.drop_unread(node, j)
         return received
+
+    def _has_all_arrived(self, node: int, missing: Sequence[int], exchange_id: tuple[int, int]) -> bool:
+        """Tell a node's membership for whom it waits; return True if all that are missing are lost."""
+        membership = self.cluster.memberships[node]
+        awaited = next((j for j in missing if not self.cluster.notice(node, j)), None)
+        if membership.activity.wait is None or membership.activity.wait.neighbor != awaited:
+            membership.end_wait(is_complete=False)
+            if awaited is not None:
+                membership.begin_wait(awaited, exchange_id, self._timeout_s)
+        return awaited is None

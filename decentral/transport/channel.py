@@ -9,7 +9,7 @@ the node would begin next, or 0 after an error. A link that breaks without one m
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from math import inf
 from threading import Event, Thread
 from time import monotonic
@@ -28,7 +28,7 @@ from decentral.transport.frames import (
     payload_views,
     read_header,
 )
-from decentral.transport.links import NO_ANSWER, BrokenLinkError, FramePool, Link, WrongSizeError
+from decentral.transport.links import BrokenLinkError, FramePool, Link, WrongSizeError
 from decentral.transport.neighbors import Neighbors, Operation
 
 CLOSE_SIGNATURE = crc32(b"farewell")
@@ -52,7 +52,6 @@ class Connection:
     sent_count: int = 0  # frames that are sent, or about to be
     read_count: int = 0
     next_sequence: int = 0  # of the neighbor's next frame
-    heard_at: float = field(default_factory=monotonic)
     closed_from_round: float = inf  # as the neighbor's close frame says
     fault: BrokenLinkError | FrameError | None = None
 
@@ -120,8 +119,6 @@ class Channel:
         self._receiver, self.size = receiver, HEADER_BYTES + max(map(payload_bytes, receiver.kinds.values()))
         for connection in self.connections.values():
             self._start_reader(connection)
-        if self.neighbors.run.survive:
-            self.start_thread("watch", self._watch)
 
     def start_thread(self, name: str, work: Callable[[], None]) -> None:
         """Start a thread for which `join` waits."""
@@ -182,7 +179,7 @@ class Channel:
             connection.closed_from_round = header.round
             self._receiver.end(connection)
             return None
-        connection.next_sequence, connection.heard_at = sequence + 1, monotonic()
+        connection.next_sequence = sequence + 1
         return Delivery(connection, header, frame, payload)
 
     def build_header(self, round: int, sequence: int, kind: int, payload: Payload) -> Header:
@@ -210,18 +207,6 @@ class Channel:
             self.neighbors.refuse({connection.neighbor: str(connection.fault)})
         else:
             self.neighbors.lose(connection.neighbor, str(connection.fault), operation)
-
-    def _watch(self) -> None:
-        """End the connections of neighbors whose processes stand still; nothing else would show that."""
-        patience_s = self.neighbors.run.patience_s
-        while not self._is_closing.wait(patience_s / 4):
-            since = monotonic() - patience_s / 2
-            silent = {j: each for j, each in self.connections.items() if each.is_open and each.heard_at < since}
-            for neighbor in self.neighbors.find_gone([*silent]) if silent else ():
-                self.fail(silent[neighbor], BrokenLinkError(NO_ANSWER))
-                silent[neighbor].link.close()  # the node may wait in a send
-            for connection in silent.values():
-                connection.heard_at = monotonic()
 
     def count_frames(self) -> tuple[int, int]:
         """Return the frames sent and read, over the connections without a fault."""

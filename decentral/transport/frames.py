@@ -40,7 +40,6 @@ class RunInfo:
         epoch: number of the run in its job.
         timeout_s: seconds to wait for neighbors.
         survive: whether the node goes on when another one fails.
-        patience_s: seconds that it then waits for a neighbor that stands still.
     """
 
     digest: int
@@ -49,7 +48,6 @@ class RunInfo:
     nodes: int
     timeout_s: float
     survive: bool = False
-    patience_s: float = 5.0
 
     @property
     def id(self) -> tuple[int, int]:

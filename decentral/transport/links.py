@@ -6,8 +6,6 @@ belongs to its link until it is released.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from concurrent.futures import Future
-from threading import Thread
 
 from torch import Tensor
 
@@ -41,26 +39,6 @@ Wait = Callable[[float], None]
 """Waits up to this many seconds until a frame is sent. Raises BrokenLinkError as Finish does."""
 
 
-def wait_in_thread(finish: Finish, timeout_s: float) -> Finish:
-    """Return the same, but it may be called again after it has found no answer in time."""
-    outcome: Future[Tensor | None] = Future()
-
-    def wait() -> None:
-        try:
-            outcome.set_result(finish(timeout_s))
-        except BrokenLinkError as error:
-            outcome.set_exception(error)
-
-    def look(timeout_s: float) -> Tensor | None:
-        try:
-            return outcome.result(timeout_s)
-        except TimeoutError as error:
-            raise BrokenLinkError(NO_ANSWER) from error
-
-    Thread(target=wait, name="exchange", daemon=True).start()
-    return look
-
-
 class Link(ABC):
     """Carries frames to and from one neighbor, first in, first out.
 
@@ -72,8 +50,6 @@ class Link(ABC):
     name: str
     supports_messages: bool = True
     """Whether the link carries single messages."""
-    can_wait_again: bool = False
-    """Whether `Finish` may be called again after it has found no answer in time."""
     needs_polling: bool = False
     """Whether messages are polled for, since no thread can sleep until one arrives."""
     last_transfer: Transfer | None = None

@@ -12,9 +12,7 @@ from decentral.interface.peer import Payload
 from decentral.transport.connect import Links
 from decentral.transport.frames import RunInfo
 from decentral.transport.links import NO_ANSWER, Finish, Link
-
-ExchangeId = tuple[int, int]
-"""The round of an exchange, and its number in that round."""
+from decentral.transport.notices import ExchangeId
 
 
 class Operation(NamedTuple):
@@ -26,7 +24,7 @@ class Operation(NamedTuple):
 
 
 class Neighbors:
-    """Neighbors of one node in a run that ends with the first failure; `Membership` goes on instead.
+    """Neighbors of one node in a run that ends with the first failure; `SurvivingNeighbors` go on instead.
 
     Attributes:
         links: by neighbor; that of a lost neighbor is closed.
@@ -77,10 +75,6 @@ class Neighbors:
 
     def announce(self, neighbor: int, link: Link, reason: str) -> None:
         """Tell the other nodes of a broken link before the node itself handles it; called by any thread."""
-
-    def find_gone(self, silent: list[int]) -> list[int]:  # noqa: ARG002
-        """Return those of some silent neighbors that will send nothing more; called by any thread."""
-        return []
 
     def begin_exchange(self, exchange: ExchangeId) -> None:
         """Prepare for an exchange, before anything of it is sent."""

@@ -1,20 +1,19 @@
 """New links between two running nodes: over shared memory on one host, else over gloo. One calls, the other answers."""
 
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
 from socket import socket
 from typing import NamedTuple
 from uuid import uuid4
 
 import torch
-from torch.distributed import PrefixStore  # type: ignore[attr-defined]
+from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
-from decentral.errors import ConfigError
 from decentral.transport import shared_memory
 from decentral.transport.authentication import authenticate, read_secret
 from decentral.transport.connect import Connector
 from decentral.transport.gloo import GuardedGlooLink
-from decentral.transport.links import BrokenLinkError, FramePool, Link
+from decentral.transport.links import FramePool, Link
 from decentral.transport.shared_memory import LocalListener, SharedFramePool, SharedLink
 
 _ELSEWHERE = "-"
@@ -32,58 +31,63 @@ class Relinker:
     """Makes new links of one node; raises BrokenLinkError, OSError or RuntimeError if the other end has failed.
 
     Args:
-        frame_pool: of the node, from which its links send unless they are given another.
+        store: the connector's, with a deadline.
+        frame_pools: of the node's links and of its control links; a call makes a link for each, or for its own.
         timeout_s: seconds in which a running node answers.
     """
 
-    def __init__(self, connector: Connector, frame_pool: FramePool, timeout_s: float) -> None:
-        self._connector, self._frame_pool = connector, frame_pool
-        self._node, self._store = connector.node, connector.store
+    def __init__(self, connector: Connector, store: Store, frame_pools: Sequence[FramePool], timeout_s: float) -> None:
+        self._connector, self._frame_pools, self._node, self._store = connector, frame_pools, connector.node, store
         self.timeout_s, self.connect_timeout_s = timeout_s, connector.timeout_s
-        domain = shared_memory.memory_domain() if isinstance(frame_pool, SharedFramePool) else None
+        domain = shared_memory.memory_domain() if isinstance(frame_pools[0], SharedFramePool) else None
         self._domain = domain or f"node {self._node}"
         self._store.set(f"domain/{self._node}", self._domain)
 
-    def call(self, neighbor: int, invite: Callable[[Call], None], frame_pool: FramePool | None = None) -> Link:
+    def call(self, neighbor: int, invite: Callable[[Call], None], frame_pool: FramePool | None = None) -> list[Link]:
         """Link with a neighbor, to which `invite` passes the call."""
         token = uuid4().hex
         if self._store.get(f"domain/{neighbor}").decode() != self._domain:
             invite(Call(self._node, token, _ELSEWHERE))
-            return self._link_by_gloo(neighbor, token)
+            return self._link(neighbor, token, None, frame_pool)
         with closing(LocalListener()) as listener:
             invite(Call(self._node, token, listener.address))
-            return self._share_memory(listener.accept(self.timeout_s)[1], neighbor, frame_pool)
+            return self._link(neighbor, token, lambda: listener.accept(self.timeout_s)[1], frame_pool)
 
-    def answer(self, call: Call, frame_pool: FramePool | None = None) -> Link:
+    def answer(self, call: Call, frame_pool: FramePool | None = None) -> list[Link]:
         """Link with a neighbor that calls; from any thread."""
-        if call.address == _ELSEWHERE:
-            return self._link_by_gloo(call.node, call.token)
-        return self._share_memory(LocalListener.connect(call.address, self._node), call.node, frame_pool)
+        connect = None if call.address == _ELSEWHERE else lambda: LocalListener.connect(call.address, self._node)
+        return self._link(call.node, call.token, connect, frame_pool)
 
-    def _share_memory(self, connection: socket, neighbor: int, frame_pool: FramePool | None) -> Link:
-        pool = frame_pool or self._frame_pool
-        assert isinstance(pool, SharedFramePool)
-        return self._authenticate(SharedLink(connection, pool), neighbor)
+    def _link(
+        self, neighbor: int, token: str, connect: Callable[[], socket] | None, frame_pool: FramePool | None
+    ) -> list[Link]:
+        links: list[Link] = []
+        with ExitStack() as on_failure:
+            for number, pool in enumerate([frame_pool] if frame_pool else self._frame_pools):
+                if connect is None:
+                    links.append(self._link_by_gloo(neighbor, f"{token}/{number}"))
+                else:
+                    assert isinstance(pool, SharedFramePool)
+                    links.append(SharedLink(connect(), pool))
+                on_failure.callback(links[-1].close)
+                if (secret := read_secret()) is not None:
+                    authenticate(links[-1], get_frame_pool(links[-1]), secret, (self._node, neighbor), self.timeout_s)
+            on_failure.pop_all()
+        return links
 
-    def _link_by_gloo(self, neighbor: int, token: str) -> Link:
+    def _link_by_gloo(self, neighbor: int, name: str) -> Link:
         # A client of its own, since a wait in the store blocks all users of the same one.
-        edge, connector = PrefixStore(token, self._store.clone()), self._connector  # type: ignore[attr-defined]
-        link = GuardedGlooLink(edge, int(self._node > neighbor), connector.device, self.timeout_s, 0, connector.pinned)
-        return self._authenticate(link, neighbor)
+        edge, connector = PrefixStore(name, self._store.clone()), self._connector  # type: ignore[attr-defined]
+        return GuardedGlooLink(edge, int(self._node > neighbor), connector.device, self.timeout_s, 0, connector.pinned)
 
-    def _authenticate(self, link: Link, neighbor: int) -> Link:
-        try:
-            if (secret := read_secret()) is not None:
-                authenticate(link, _get_frame_pool(link), secret, (self._node, neighbor), self.timeout_s)
-        except (BrokenLinkError, ConfigError):
-            link.close()
-            raise
-        return link
+    def close(self) -> None:
+        """Free the memory of the control links."""
+        self._frame_pools[1].close()
 
 
 def send_bytes(link: Link, content: bytes, timeout_s: float) -> None:
     """Send bytes over a link whose other end calls `receive_bytes`."""
-    frame_pool = _get_frame_pool(link)
+    frame_pool = get_frame_pool(link)
     frame = frame_pool.acquire(len(content))
     try:
         link.start_exchange(frame.copy_(torch.frombuffer(bytearray(content), dtype=torch.uint8)), 0, False)(timeout_s)
@@ -100,5 +104,6 @@ def receive_bytes(link: Link, size: int, timeout_s: float) -> bytes:
     return content
 
 
-def _get_frame_pool(link: Link) -> FramePool:
+def get_frame_pool(link: Link) -> FramePool:
+    """Return memory from which any thread can send over a link."""
     return link.frame_pool if isinstance(link, SharedLink) else FramePool()

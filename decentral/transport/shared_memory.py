@@ -150,7 +150,6 @@ class SharedLink(Link):
     """
 
     name = "shared memory"
-    can_wait_again = True
 
     def __init__(self, connection: socket.socket, frame_pool: SharedFramePool) -> None:
         self._connection, self.frame_pool, self._reader = connection, frame_pool, frame_pool.add_reader()

@@ -9,9 +9,9 @@ import numpy as np
 from torch import Tensor
 
 from decentral.drivers.driver import FinishedStep, Step, advance_step
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.interface.peer import Collect, Exchange, Mix, Peer
 from decentral.topology.topology import Topology
+from tests.contract.mortal_nodes import MortalNodes
 
 
 class Outage(NamedTuple):
@@ -42,14 +42,12 @@ class Outages:
         single = Outage(other, topology.neighbors(other)[0], cut, exchange, cut + int(random.integers(1, 7)))
         return cls([*edges, single], {node: range(start + 1, back)})
 
-    def begin_round(self, driver: LockstepDriver, round: int) -> None:
+    def begin_round(self, driver: MortalNodes, round: int) -> None:
         """Tell the driver which edges have healed, and which are down."""
-        lost: Any = driver.lost_neighbors
         for i, j, _, _, end in self.edges:
             if round == end and not {i, j} & driver.dead_nodes:
                 driver.cut(i, j)  # even after half a round, both ends forget
-                lost[i].discard(j)
-                lost[j].discard(i)
+                driver.link(i, [j])
         for i, j, start, _, end in self.edges:
             if start < round < end:
                 driver.cut(i, j)

@@ -59,9 +59,7 @@ def play(
         for peer in peers.values():
             peer.round = round
             states[peer.node].local.begin_round(round)
-        dead = driver.dead_nodes if isinstance(driver, LockstepDriver) else set()
-        living = [node for node in driver.hosted_nodes if node not in dead]
-        steps = {node: watched(algorithm.step(states[node], peers[node]), seen[node]) for node in living}
+        steps = {node: watched(algorithm.step(states[node], peers[node]), seen[node]) for node in driver.hosted_nodes}
         driver.advance(steps, round)
         models.append(_stacked(vectors))
         posted.append(seen)

@@ -1,4 +1,4 @@
-"""Runs of token methods in lockstep whose nodes die, and what is left of them."""
+"""Runs of token methods whose nodes die, and what is left of them."""
 
 from collections import Counter
 from collections.abc import Generator, Mapping
@@ -14,9 +14,9 @@ from decentral.algorithms.tokens.token import Token
 from decentral.algorithms.tokens.token_backups import collect_stamps, recover_missing_tokens
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.drivers.driver import GradientFunction, Step
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.interface.peer import Effect, LossAndGradient, Peer
 from decentral.topology.topology import Topology
+from tests.contract.mortal_nodes import MortalNodes
 from tests.contract.problems import DIMENSION, LAYOUTS
 from tests.contract.runs import peer_at, sgd
 
@@ -70,9 +70,7 @@ def played_on(algorithm: TokenMethod, topology: Topology, rounds: int, deaths: M
         LostNeighborError: the run cannot go on.
     """
     visits: Counter[int] = Counter()
-    neighbors = {node: topology.neighbors(node) for node in range(topology.nodes)}
-    answers = [gradient(node, visits) for node in neighbors]
-    driver = LockstepDriver(answers, poison=True, deaths=deaths, neighbors=neighbors)
+    driver = MortalNodes([gradient(node, visits) for node in range(topology.nodes)], topology, deaths or {})
     peers, states = begun(algorithm, topology)
     losses, asked = [], [Counter[int]()]
     for round in range(rounds):

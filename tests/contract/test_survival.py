@@ -17,6 +17,7 @@ from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Peer
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.topology import Topology
+from tests.contract.mortal_nodes import MortalNodes
 from tests.contract.oracle import Matrix
 from tests.contract.outages import Outage, Outages
 from tests.contract.problems import DIMENSION, LAYOUTS, Quadratics
@@ -57,7 +58,7 @@ def run_with_faults(
     outages: Outages | None = None,
     observe: Callable[[Mapping[int, Any], Mapping[int, Peer], Matrix], None] | None = None,
 ) -> Outcome:
-    """Run all nodes in lockstep.
+    """Run all nodes in one process.
 
     Args:
         deaths: by node, the number of the effect at which it fails, counted over all rounds.
@@ -80,7 +81,7 @@ def run_with_faults(
         return answer
 
     neighbors = {node: topology.neighbors(node) for node in range(nodes)}
-    driver = LockstepDriver([recorded(node) for node in range(nodes)], False, deaths, neighbors)
+    driver = MortalNodes([recorded(node) for node in range(nodes)], topology, deaths)
     peers = {node: peer_at(topology, node, layout) for node in range(nodes)}
     for node, peer in peers.items():
         peer.survives, peer.static, peer.lost = True, False, driver.lost_neighbors[node]
@@ -91,7 +92,7 @@ def run_with_faults(
         for node in (node for node, due in (returns or {}).items() if due == round and node in driver.dead_nodes):
             donors = [other for other in neighbors[node] if other not in driver.dead_nodes]
             if donors:
-                driver.readmit(node)
+                driver.link(node, donors)
                 states[node] = algorithm.init(torch.tensor(start[node]), peers[node])
                 states[node].x.copy_(states[donors[0]].x)
         for _, node, neighbor in (cut for cut in cuts if cut[0] == round):

@@ -99,16 +99,17 @@ def test_the_best_node_lives() -> None:
 
 
 @pytest.mark.parametrize(("node", "lines"), [(1, ["gone"]), (2, [])])
-def test_where_nothing_can_be_agreed_on_measurement_ends_with_one_line(node: int, lines: list[str]) -> None:
+def test_measurements_without_the_store_are_skipped_with_one_line(node: int, lines: list[str]) -> None:
+    """A node that was cut off reaches the store again, and the others then wait for it in each evaluation."""
     told, calls = list[str](), list[int]()
     driver: Any = SimpleNamespace(hosted_nodes=(node,), living_nodes=(0, 1, 2))
 
     def evaluate(round: int) -> None:
-        calls.append(round)
-        if round == 2:
+        if round in (2, 3):
             raise LostMeetingError("gone")
+        calls.append(round)
 
     measure = _evaluate_until_store_lost(evaluate, driver, told.append)
     for round in range(5):
         measure(round)
-    assert (calls, told) == ([0, 1, 2], lines)
+    assert (calls, told) == ([0, 1, 4], lines)

@@ -8,9 +8,10 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
+from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.interface.peer import Peer
+from decentral.simulator.cluster import Cluster
 from decentral.simulator.faults import Observer, Packet
-from decentral.simulator.membership import SimulatedMembership
 from tests.fault_schedules.schedule import CALM_S, Schedule
 
 SETTLING_STEPS, MAX_STEPS = 3, 1500
@@ -35,15 +36,15 @@ class View:
     peers: Mapping[int, Peer]
     agrees: bool  # as in `Method`
     states: dict[int, Any] = field(default_factory=dict)
-    membership: SimulatedMembership = field(init=False)
+    cluster: Cluster = field(init=False)
 
     @property
     def down(self) -> Collection[int]:
-        return self.membership.down
+        return self.cluster.down
 
     @property
     def now_s(self) -> float:
-        return self.membership.queue.now_s
+        return self.cluster.queue.now_s
 
     @property
     def living(self) -> list[int]:
@@ -53,6 +54,20 @@ class View:
         """Return each living node with each neighbor that it has not lost."""
         neighbors = self.schedule.topology.neighbors
         return {(i, j) for i in self.living for j in neighbors(i) if j not in self.peers[i].lost}
+
+    def list_missing_links(self) -> list[tuple[int, int]]:
+        """Return the living nodes with the lost neighbors that are up, in reach for good, and not in quarantine."""
+        if isinstance(self.algorithm, TokenMethod):
+            return []
+        gone = {node for node, _, until_s in self.schedule.crashes if until_s == np.inf}
+        cuts = [each for each in self.schedule.faults.partitions if each.until_s == np.inf]
+        banned = {frozenset((each.node, j)) for each in self.cluster.memberships for j in each.quarantined}
+        return [
+            (i, j)
+            for i in self.living
+            for j in sorted({*self.peers[i].lost} - gone)
+            if {i, j} not in banned and not any(each.separates(i, j) for each in cuts)
+        ]
 
     def find_parts(self) -> list[list[int]]:
         """Return the groups of living nodes that hear of each other."""
@@ -82,43 +97,39 @@ class Invariant(Observer):
 
 
 class Delivery(Invariant):
-    """A message is applied at most once, in order, undamaged, and between the incarnations that it was sent between."""
+    """A message is applied at most once, in order, undamaged, and over the link that it was sent over."""
 
     def __init__(self, view: View) -> None:
         super().__init__(view)
-        self.incarnations: Counter[int] = Counter()
-        self.known: dict[tuple[int, int], int] = {}  # by node and neighbor, the incarnation that it linked with
-        self.offered: dict[tuple[int, int], int] = {}  # the same of links that it does not use yet
-        self.sent: dict[Packet, tuple[Any, int, int]] = {}
+        self.offered: Counter[tuple[int, int]] = Counter()  # by node and neighbor, the number of their newest link
+        self.known: dict[tuple[int, int], int] = {}  # that of the link which the node uses; 0 once it was down
+        self.sent: dict[Packet, tuple[Any, int]] = {}
         self.under_way: dict[tuple[int, int], list[Packet]] = {}
         self.taken: set[Packet] = set()
-        self.gaps: dict[tuple[int, ...], int] = {}  # by link and incarnations, the first message that was dropped
+        self.gaps: dict[tuple[int, ...], int] = {}  # by link, the first message that was dropped
         self.numbers: dict[Packet, int] = {}
 
     def on_down(self, node: int) -> None:
-        self.incarnations[node] += 1
+        self.known |= {edge: 0 for edge in self.known if edge[0] == node}
 
     def on_connect(self, node: int, neighbor: int) -> None:
-        self.offered[node, neighbor] = self.incarnations[neighbor]
+        self.offered[node, neighbor] += 1
 
     def on_link(self, node: int, neighbor: int) -> None:
         self.known[node, neighbor] = self.offered[node, neighbor]
 
     def on_send(self, packet: Packet) -> None:
         i, j = packet.sender, packet.receiver
-        self.sent[packet], self.numbers[packet] = (
-            (packet.payload, self.incarnations[i], self.known[i, j]),
-            len(self.sent),
-        )
+        self.sent[packet], self.numbers[packet] = (packet.payload, self.known.get((i, j), 0)), len(self.sent)
         self.under_way.setdefault((i, j), []).append(packet)
 
     def on_take(self, packet: Packet) -> None:
-        i, j, (payload, *incarnations) = packet.sender, packet.receiver, self.sent[packet]
+        i, j, (payload, link) = packet.sender, packet.receiver, self.sent[packet]
         what = f"node {j} applies a message of node {i}"
-        require(incarnations == [self.known[j, i], self.incarnations[j]], f"{what} from an old incarnation")
+        require(link == self.known[j, i], f"{what} from an old incarnation")
         require(packet not in self.taken, f"{what} twice")
         require(payload is packet.payload, f"{what} that is damaged")
-        require(self.numbers[packet] < self.gaps.get((i, j, *incarnations), np.inf), f"{what} after a dropped one")
+        require(self.numbers[packet] < self.gaps.get((i, j, link), np.inf), f"{what} after a dropped one")
         require(self.under_way[i, j].pop(0) is packet, f"{what} out of order")
         self.taken.add(packet)
 
@@ -141,6 +152,24 @@ class Delivery(Invariant):
             require(not any(self.under_way.values()), "a message was neither applied nor dropped")
 
 
+class Quarantine(Invariant):
+    """An edge stays closed after `max_refusals`; all corrupted messages are of one node."""
+
+    def __init__(self, view: View) -> None:
+        super().__init__(view)
+        self.refusals: Counter[int] = Counter()  # by the process that has refused
+
+    def on_fault(self, kind: str, node: int) -> None:
+        if kind == "crash":
+            del self.refusals[node]
+        elif kind == "corruption" and not self.view.cluster.memberships[node].is_left_out:
+            self.refusals[node] += 1
+
+    def on_connect(self, node: int, neighbor: int) -> None:
+        is_banned = self.refusals[node] >= self.view.schedule.transport.max_refusals
+        require(not is_banned or neighbor != self.view.schedule.faults.corruptions[0].node, "a quarantine is broken")
+
+
 class Recovery(Invariant):
     """Once faults stop, every node steps, both ends agree on each link, and the consensus distance of each part falls.
 
@@ -155,9 +184,14 @@ class Recovery(Invariant):
         self.is_over = False
 
     def on_fault(self, kind: str, node: int) -> None:
-        if kind in ("crash", "rejoin", "exclusion", "healing", "silent link", "corruption"):
-            self.steps.clear()
-            self.distances = None
+        if kind in ("crash", "rejoin", "exclusion", "corruption"):
+            self.on_close(node, node)
+
+    def on_close(self, node: int, neighbor: int) -> None:
+        self.steps.clear()
+        self.distances = None
+
+    on_link = on_close
 
     def on_step(self, node: int) -> None:
         view = self.view
@@ -180,6 +214,8 @@ class Recovery(Invariant):
             links = view.list_links()
             if one_sided := sorted((i, j) for i, j in links if (j, i) not in links):
                 return f"the links {one_sided} are dropped on one side only"
+            if missing := view.list_missing_links():
+                return f"the links {missing} are not made again"
             self.parts = view.find_parts()
             self.distances = self.measure_distances()
         if not view.agrees or ((found := self.measure_distances()) <= SHRINKING * self.distances + 1e-9).all():

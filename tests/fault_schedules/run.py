@@ -21,7 +21,16 @@ from decentral.training.loop import TrainingSchedule, train
 from decentral.training.objective import Objective
 from decentral.training.segments import SegmentPolicy
 from tests.contract.problems import DIMENSION
-from tests.fault_schedules.invariants import MAX_STEPS, Delivery, Forgetting, Invariant, Recovery, View, require
+from tests.fault_schedules.invariants import (
+    MAX_STEPS,
+    Delivery,
+    Forgetting,
+    Invariant,
+    Quarantine,
+    Recovery,
+    View,
+    require,
+)
 from tests.fault_schedules.ledgers import choose_ledgers
 from tests.fault_schedules.methods import list_methods
 from tests.fault_schedules.schedule import CALM_S, draw_schedule
@@ -95,7 +104,7 @@ def run_schedule(label: str, seed: int) -> tuple[Counter[str], Any]:
     peers = {n: Peer(n, len(nodes), cache(partial(topology.row, n)), method.layout, seed, survives=True) for n in nodes}
     view = View(algorithm, schedule, peers, method.agrees)
     tally, recovery = Tally(view), Recovery(view)
-    kinds = [Delivery, *choose_ledgers(method), *[Forgetting] * algorithm.is_asynchronous]
+    kinds = [Delivery, Quarantine, *choose_ledgers(method), *[Forgetting] * algorithm.is_asynchronous]
     observer = combine([tally, recovery, *(kind(view) for kind in kinds)])
     start, *optima = torch.from_numpy(3 * np.random.default_rng(seed).standard_normal((len(nodes) + 1, DIMENSION)))
 
@@ -117,7 +126,7 @@ def run_schedule(label: str, seed: int) -> tuple[Counter[str], Any]:
     scenario = Scenario(neighbors, schedule.transport, can_return, schedule.faults, observer, decode)
     simulator = SurvivingAsynchronousSimulator if algorithm.is_asynchronous else SurvivingRoundSimulator
     driver = simulator([partial(compute_gradient, n) for n in nodes], schedule.build_time(), scenario)
-    view.membership = driver.membership
+    view.cluster = driver.cluster
     objective = Objective(torch.nn.Module(), torch.dist, Batches(start, start, 1, seed, 0))  # computes nothing
     objective.layout = method.layout
     hosted = HostedNodes(WatchedMethod(view), driver, peers, dict.fromkeys(nodes, objective))

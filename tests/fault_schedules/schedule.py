@@ -75,9 +75,9 @@ def draw_schedule(method: Method, seed: int) -> Schedule:
     ]
     if has_tokens:
         crashes, corruptions = ([], corruptions[:1]) if len(corruptions) > 1 else (crashes[:1], [])
-        partitions = [each._replace(until_s=min(each.until_s, each.from_s + 0.9 * PATIENCE_S)) for each in partitions]
+        partitions = [each._replace(until_s=min(each.until_s, each.from_s + 0.7 * PATIENCE_S)) for each in partitions]
     delayed, duplicated, loss = (random.choice([0, 0.05, 0.3]) for _ in range(3))
     faults = NetworkFaults(seed, delayed, duplicated, random.choice([0.5, 3.0]), CALM_S, partitions, corruptions)
     link = SimulatedLink(random.choice([0.01, 0.1]), loss=loss, retransmit_s=0.25)
-    transport = Transport(patience_s=PATIENCE_S, max_refusals=random.choice([1, 3]))
+    transport = Transport(patience_s=PATIENCE_S, late="wait", max_refusals=random.choice([1, 3]))
     return Schedule(seed, topology, link, crashes, faults, transport)

@@ -2,6 +2,7 @@
 
 import shlex
 from collections import Counter
+from math import inf
 from typing import Any
 
 import numpy as np
@@ -10,16 +11,17 @@ import pytest
 from decentral.algorithms import ADPSGD, GradientTracking, MomentumTracking, Swift
 from decentral.algorithms.tokens.fault_tolerant_round import FaultTolerantRound
 from decentral.registry import METHODS, class_of
-from decentral.simulator import membership
+from decentral.simulator import cluster
 from decentral.simulator.network import FaultyNetwork, LinkEnd
 from decentral.topology.mixing import Row
+from decentral.transport.membership import Membership
 from tests.fault_schedules.__main__ import COMMAND, check_seed, main, parse_runs
 from tests.fault_schedules.methods import choose_method, list_methods
 from tests.fault_schedules.run import run_schedule
 
 FAULTS = {"crash", "rejoin", "delay", "loss", "duplication", "reordering", "partition", "corruption"}
-CONSEQUENCES = {"silent link", "healing", "exclusion", "old incarnation"}
-PASS_ON = FaultTolerantRound.pass_on
+CONSEQUENCES = {"exclusion", "old incarnation"}
+PASS_ON, TICK = FaultTolerantRound.pass_on, Membership.tick
 
 
 def test_fixed_schedules_hold_and_have_every_kind_of_fault() -> None:
@@ -63,9 +65,18 @@ def pass_on_at_once(network: FaultyNetwork, end: LinkEnd) -> None:
         network.deliver(end.arrived.pop(number))
 
 
-def give_up_at_one_end(network: FaultyNetwork, end: LinkEnd, at_s: float) -> None:
-    if end.node < end.neighbor:
-        network._close_end(end, at_s)
+def tick_at_one_end(membership: Membership[Any]) -> None:
+    for edge in membership.open_edges:
+        edge.heard_s = inf if membership.node > edge.neighbor else edge.heard_s
+    TICK(membership)
+
+
+def ask_nobody(_: Membership[Any]) -> list[int]:
+    return []
+
+
+def refuse_without_counting(membership: Membership[Any], faults: Any) -> None:
+    membership.lose(*faults, "refused")
 
 
 def lose_weights(row: Row, lost: Any) -> Row:
@@ -87,9 +98,12 @@ MUTATIONS = {
     "no deduplication": (LinkEnd, "is_duplicate", do_nothing, "swift", "twice"),
     "no incarnation fence": (LinkEnd, "is_outdated", do_nothing, "swift", "old incarnation"),
     "no order": (FaultyNetwork, "_pass_on", pass_on_at_once, "swift", "out of order"),
-    "no check of values": (membership, "check_values", do_nothing, "dsgd atc", "damaged"),
-    "one-sided drop": (FaultyNetwork, "_give_up", give_up_at_one_end, "swift", "one side only"),
-    "endless patience": (FaultyNetwork, "_give_up", do_nothing, "dsgd atc", "DeadlockError"),
+    "no check of values": (cluster, "check_values", do_nothing, "dsgd atc", "damaged"),
+    "one-sided drop": (Membership, "tick", tick_at_one_end, "swift", "one side only"),
+    "endless patience": (Membership, "tick", do_nothing, "dsgd atc", "DeadlockError"),
+    "no quarantine": (Membership, "refuse", refuse_without_counting, "dsgd atc", "quarantine is broken"),
+    "no repair": (Membership, "list_neighbors_to_ask", ask_nobody, "swift", "not made again"),
+    "nothing to forget": (Membership, "pop_lost_neighbors", ask_nobody, "gradient-tracking mixed", "mass of ["),
     "gossip loses weights": (Row, "without", lose_weights, "dsgd atc", "mass of node"),
     "push-sum loses weights": (Row, "without", lose_weights, "async-gradient-push", "mass of all"),
     "replies are ignored": (ADPSGD, "_handle_message", await_nothing, "ad-psgd", "mass of all"),

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from threading import Barrier, Event
+from threading import Barrier, Event, Lock
 from time import sleep
 from typing import Any
 
@@ -15,8 +15,8 @@ from decentral.drivers.rank import RankDriver
 from decentral.errors import ExcludedNodeError, LostNeighborError
 from decentral.interface.peer import Collect, Exchange, ExchangeMessages, Poll, Post, Push
 from decentral.launch.world import World
-from decentral.transport import failure_detector, readmission
-from decentral.transport.liveness import LinkRecord
+from decentral.transport import activity, failure_detector, membership, readmission
+from decentral.transport.edges import LinkRecord
 from tests.contract.ranks import on_ranks
 from tests.drivers.test_rank import rank_driver
 
@@ -30,7 +30,7 @@ COMPLETE, RING, PATH = nx.complete_graph(4), nx.cycle_graph(4), nx.path_graph(3)
 @pytest.fixture(autouse=True)
 def quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(readmission, "RETRY_INTERVAL_S", 0.02)
-    monkeypatch.setattr(readmission, "_RETRY_FACTOR", 1)
+    monkeypatch.setattr(membership, "RETRY_INTERVAL_S", 0.02)
 
 
 @dataclass
@@ -50,7 +50,7 @@ class Job:
         world = replace(world, notify=self.lines.append, transport=world.transport.model_copy(update=self.settings))
         driver = self.drivers[world.rank] = rank_driver(world, self.graph)
         assert driver.membership is not None
-        driver.membership.on_link_closed = self.records.append
+        driver.membership.recorder.log_link = self.records.append
         return driver
 
     def run(self, work: Callable[[World], Any]) -> list[Any]:
@@ -102,8 +102,23 @@ class KilledError(Exception):
 def fall_silent(driver: RankDriver) -> None:
     """End as a killed process does: the kernel closes its connections."""
     assert driver.membership is not None
-    driver.membership.is_excluded = True  # so that it reports nothing
+    driver.membership._membership.is_left_out = True  # so that it reports nothing
     driver.membership.close()
+
+
+def wait_until(holds: Callable[[], object]) -> None:
+    while not holds():
+        sleep(0.01)
+
+
+def freeze(driver: RankDriver) -> Lock:
+    """Return what keeps all threads of a rank from acting, as SIGSTOP does; after its first heartbeats."""
+    assert driver.membership is not None
+    beats, edges = Event(), driver.membership._membership.open_edges
+    send = edges[-1].send
+    edges[-1].send = lambda notice: (send(notice), beats.set())[0]  # type: ignore[func-returns-value, method-assign]
+    beats.wait(PATIENCE_S)
+    return driver.membership._lock
 
 
 def exchange(driver: RankDriver, round: int, x: torch.Tensor) -> set[int]:
@@ -176,21 +191,24 @@ def test_a_node_that_lags_is_waited_for_if_that_is_asked_for() -> None:
 @pytest.mark.parametrize("waits_in", ["an exchange", "an evaluation", "a poll"])
 def test_a_process_that_does_not_respond_is_left_out(waits_in: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failure_detector, "RESPONSE_S", 0.5)
+    monkeypatch.setattr(activity, "RESPONSE_S", 0.5)
     job, together, x = Job(nx.path_graph(2), "gloo", {"patience_s": 0.2}), Barrier(2), torch.ones(3)
 
     def live(world: World) -> None:
         driver = job.link(world)
-        assert driver.membership is not None
         if world.rank:
-            driver.membership.activity.close()
+            with freeze(driver):
+                together.wait(PATIENCE_S)
+            wait_until(lambda: driver.is_left_out)
         elif waits_in == "an exchange":
             assert exchange(driver, 0, x) == set()
         elif waits_in == "an evaluation":
             assert driver.mean({0: x}).tolist() == x.tolist()
         else:
             assert driver.answer(Poll((x,), wait=True)) == {}
-        together.wait(PATIENCE_S)
-        driver.membership.check_own_incarnation()
+        if not world.rank:
+            wait_until(lambda: driver.membership and not driver.membership._membership.open_edges)
+            together.wait(PATIENCE_S)
         assert driver.is_left_out == (world.rank == 1)
         end(driver, together)
 

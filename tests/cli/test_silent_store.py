@@ -1,0 +1,30 @@
+"""Real processes whose store stops answering and closes nothing, as when its host has lost power."""
+
+import os
+import signal
+import sys
+
+import pytest
+
+from tests.cli.test_returning_processes import TRAIN, Jobs, find_port, jobs  # noqa: F401  a fixture
+
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(200)]
+
+
+@pytest.mark.parametrize("wire", ["shared-memory", "gloo"])
+def test_nodes_drop_a_frozen_and_a_killed_neighbor_and_train_to_the_end(jobs: Jobs, wire: str) -> None:  # noqa: F811
+    """All stood still in a call of the store, by which they asked the late neighbor, until TCP gave up."""
+    where = {"WORLD_SIZE": "4", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": find_port()}
+    settings = ["nodes=4", "topology=complete", f"transport={{name: {wire}, survive: true, timeout_s: 12}}"]
+    command = (sys.executable, *TRAIN, *(word for setting in settings for word in ("-s", setting)))
+    keeper, *_ = [jobs.start(*command, RANK=str(rank), **where) for rank in range(4)]
+    frozen, _, _, killed = map(jobs.find, range(4))
+    os.kill(keeper.pid, signal.SIGSTOP)
+    os.kill(frozen, signal.SIGSTOP)
+    os.kill(killed, signal.SIGKILL)
+    (jobs.folder / "hurry").touch()
+    jobs.wait_until(lambda: not jobs.list_ranks(1) and not jobs.list_ranks(2))
+    assert sorted(path.stem for path in jobs.run.glob("models/*")) == ["node-1", "node-2"], jobs.log
+    reasons = {(line.split()[2], line.rpartition(": ")[2]) for line in jobs.log.splitlines() if "is left out" in line}
+    assert reasons == {("0", "no answer"), ("3", "connection closed")}, jobs.log
+    assert "Traceback" not in jobs.log

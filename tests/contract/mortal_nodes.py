@@ -1,0 +1,80 @@
+"""The surviving simulator with faults at chosen effects and rounds, not at times."""
+
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import closing
+from functools import partial
+from math import inf
+from typing import Any, cast
+
+from torch import Tensor
+
+from decentral.drivers.driver import FinishedStep, GradientFunction, Step, advance_step
+from decentral.interface.peer import Effect
+from decentral.simulator import Scenario, SimulatedLink, SurvivingRoundSimulator, VirtualTime
+from decentral.simulator.event_queue import Phase
+from decentral.simulator.surviving import PENDING
+from decentral.topology.topology import Topology
+
+
+class Death(Effect[None]):
+    """Awaited in place of the effect at which a node fails."""
+
+
+class MortalNodes(SurvivingRoundSimulator):
+    """Nodes of which some fail; nothing takes time, and only `link` makes new links.
+
+    Args:
+        deaths: by node, the number of the effect, counted from 0 over all rounds, that is not performed any more.
+    """
+
+    def __init__(self, gradients: Sequence[GradientFunction], topology: Topology, deaths: Mapping[int, int]) -> None:
+        time = VirtualTime([0.0] * topology.nodes, lambda *_: SimulatedLink(0.0))
+        super().__init__(gradients, time, Scenario([topology.neighbors(node) for node in range(topology.nodes)]))
+        self._effects_left = dict(deaths)
+
+    @property
+    def dead_nodes(self) -> set[int]:
+        return {*self.cluster.down}
+
+    def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
+        """Run the steps; a living node without one skips the round."""
+        losses = super().advance({i: cast(Step, self._watch(i, steps.get(i))) for i in self.living_nodes}, round)
+        while (event := self.cluster.pop_event()) is not None:
+            self._process(event)
+        return losses
+
+    def _watch(self, node: int, step: Step | None) -> Generator[Effect[Any], Any, Tensor]:
+        if step is None:
+            return Tensor()
+        answer: object = None
+        with closing(step):
+            while not isinstance(effect := advance_step(step, answer), FinishedStep):
+                left = self._effects_left[node] = self._effects_left.get(node, -1) - 1
+                answer = yield Death() if left == -1 else effect
+        return effect.loss
+
+    def _answer(self, node: int, effect: Effect[Any], at_s: float) -> object:
+        if not isinstance(effect, Death):
+            return super()._answer(node, effect, at_s)
+        self._queue.schedule(at_s, Phase.RESUME, node, partial(self.cluster.crash, node))
+        return PENDING
+
+    def cut(self, node: int, neighbor: int) -> None:
+        """Break a link at both ends at once, between two rounds."""
+        memberships = self.cluster.memberships
+        for i, j in ((node, neighbor), (neighbor, node)):
+            if j not in memberships[i].lost:
+                memberships[i].give_up(memberships[i].edges[j], None)
+                memberships[i].lose(j, "cut")
+                self.cluster.drop_unread(i, j)
+
+    def link(self, node: int, neighbors: Sequence[int]) -> None:
+        """Let a node, dead or not, ask its living neighbors among these for links, from the next round on."""
+        cluster = self.cluster
+        for neighbor in {*neighbors} - self.dead_nodes:
+            for end in {node, neighbor} - self.dead_nodes:
+                cluster.admit(end, self._round, inf)
+            assert cluster.ask(node, neighbor, 0.0, self._round + 1 if node in cluster.down else None)
+            cluster.down.pop(node, None)
+            for end in (node, neighbor):
+                cluster.admit(end, self._round + 1, inf)
