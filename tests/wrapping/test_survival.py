@@ -43,7 +43,7 @@ class Counter:
 class Outcome:
     average: Tensor
     frozen: Tensor
-    loss: float
+    losses: list[float]  # after each epoch
     rate: float
     epochs: int
     steps: list[int]
@@ -57,7 +57,7 @@ def run_script(world: World, name: str, is_back: Event, device: str, dies: bool)
     model.bias.requires_grad_(False).uniform_(-0.01, 0.01, generator=generator)
     model.to(device)
     _, optimizer = session.wrap(model, torch.optim.SGD([model.weight], 0.03), **build_wrap_arguments(name))
-    wrapped, counter, steps = session.find_wrapped(model), Counter(), []
+    wrapped, counter, steps, losses = session.find_wrapped(model), Counter(), [], []
     scheduler = ExponentialLR(optimizer, 0.999)
     optimizer.register_state(counter=counter, unused=MultiStepLR(torch.optim.SGD([torch.zeros(1)], 0.1), [3]))
 
@@ -77,7 +77,8 @@ def run_script(world: World, name: str, is_back: Event, device: str, dies: bool)
                 sleep(0.002)
             counter.epochs += 1
             with wrapped.use_average(20.0), torch.no_grad():
-                average, loss = model.weight.cpu().clone(), float(compute_loss(torch.eye(6).to(device)))
+                average = model.weight.cpu().clone()
+                losses.append(float(compute_loss(torch.eye(6).to(device))))
             if optimizer.loop.is_behind:
                 continue
             if world.returns:
@@ -93,7 +94,7 @@ def run_script(world: World, name: str, is_back: Event, device: str, dies: bool)
         Liveness(world.store).declare_dead(world.rank)  # as its supervisor does
         raise
     session.close()
-    return Outcome(average, model.bias.cpu(), loss, scheduler.get_last_lr()[0], counter.epochs, steps)
+    return Outcome(average, model.bias.cpu(), losses, scheduler.get_last_lr()[0], counter.epochs, steps)
 
 
 @pytest.mark.parametrize(
@@ -120,7 +121,7 @@ def check_survival(name: str, device: str, wire: str) -> None:
 
     first, *others = [outcome for outcome in on_ranks(3, work, wire=wire, survive=True) if outcome]
     assert len(others) == 1 + can_rejoin
-    assert first.loss < 0.3
+    assert first.losses[-1] < first.losses[0]  # the rank dies in the second epoch
     assert first.rate == pytest.approx(0.03 * 0.999 ** (EPOCH * first.epochs))
     for outcome in others:
         assert torch.equal(outcome.average, first.average)
