@@ -116,9 +116,9 @@ class Session:
                 rounds.log.describe(plan.description, lambda: sender.transports)
             outer = GossipOptimizer(optimizer, rounds, local, StepLoop(world, driver, rounds, epoch))
             if world.transport.survive:
-                for name, holder in {"model": UntrainedTensors(flat), "optimizer": optimizer}.items():
-                    check_shareable(name, holder, flat.x)
-                    rounds.shared[name] = holder
+                check_shareable("optimizer", optimizer, flat.x)
+                check_shareable("model", untrained := UntrainedTensors(flat), flat.x)
+                rounds.shared.update(model=untrained, optimizer=optimizer)
             wrapped = WrappedModel(world, driver, flat, rounds, outer, plan, buffers, epoch, self.counts)
             wrapped.matching = matching
         except BaseException:

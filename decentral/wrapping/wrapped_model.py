@@ -78,6 +78,8 @@ class WrappedModel:
 
     def __post_init__(self) -> None:
         rounds, inner = self.rounds, self.optimizer.inner
+        if rounds.works_on_request:  # the trained model is not the node's own
+            self.buffers = "average"
         self._new_start: NewStart | None = None
         if rounds.has_memory or rounds.needs_one_start:
             self._new_start = NewStart(self.world, self.model, rounds, self.counts, self.run_number, self._compute_mean)
@@ -179,10 +181,16 @@ class WrappedModel:
                 summand, values = match_summand(matching, self.model, self.driver, summand, weight)
             average = self._compute_mean(summand, weight)
             if self.buffers == "average":
+                # A hub has seen no sample, and so has no statistics.
+                share = max(self.rounds.answer_total, 1e-6) if self.rounds.works_on_request else None
                 floating = {name: value for name, value in values.items() if value.is_floating_point()}
-                values = {name: self._compute_mean(b.reshape(-1)).view(b.shape) for name, b in floating.items()}
+                values = {name: self._average_buffer(b, share) for name, b in floating.items()}
             changed = [name for name in values if values[name] is not buffers[name]]
             return average.to(self.model.x.dtype), [buffers[n] for n in changed], [values[n] for n in changed]
+
+    def _average_buffer(self, buffer: Tensor, weight: float | None) -> Tensor:
+        vector = to_summation_dtype(buffer.reshape(-1))
+        return self._compute_mean(vector * (weight or 1), weight).to(buffer.dtype).view(buffer.shape)
 
     def _wait_for_all(self) -> None:
         """Wait until all ranks call `use_average`: otherwise sums of training rounds could be added to the average."""

@@ -165,6 +165,22 @@ def test_a_second_gradient_has_the_dropout_of_the_first_and_leaves_statistics(se
         optimizer.step()
 
 
+def test_the_averaged_model_of_a_hub_has_the_statistics_of_its_workers() -> None:
+    """Rank 0, which usually saves the model, has seen no sample."""
+
+    def work(session: Session) -> float:
+        model = torch.nn.BatchNorm1d(2, momentum=1.0)
+        plain = torch.optim.SGD(model.parameters(), 0.01)
+        _, optimizer = session.wrap(model, plain, algorithm="async-sgd", topology="star")
+        for _ in optimizer.steps(4):
+            model(torch.tensor([[4.0, 4.0], [6.0, 6.0]])).square().sum().backward()
+            optimizer.step()
+        with session.find_wrapped(model).use_average(20.0):
+            return float(model.get_buffer("running_mean")[0])
+
+    assert in_sessions(work, wire="shared-memory") == pytest.approx([5.0] * NODES, rel=1e-4)
+
+
 def test_mistakes_get_one_line(session: Session) -> None:
     loop = Loop.start(session, {"algorithm": "mcgd"})
     optimizer: Any = loop.optimizer
