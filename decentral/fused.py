@@ -6,6 +6,7 @@ expression is used until `warm_up` has loaded the compiled loops, which takes a 
 """
 
 from collections.abc import Sequence
+from functools import lru_cache
 from math import fsum
 from typing import Any
 
@@ -54,7 +55,7 @@ def sum_into(out: Tensor, weights: Sequence[float], vectors: Sequence[Tensor]) -
     flat = out.numpy()
     if flat.ndim != 1:
         flat = flat.reshape(-1)
-    numbers = np.array([sum_weights(weights), *weights[1:]], dtype=flat.dtype)
+    numbers = _round_weights(out.dtype, *weights)
     if _loops is not None:
         _loops.sum_into(flat, numbers, _addresses(vectors))
     else:
@@ -65,6 +66,12 @@ def sum_into(out: Tensor, weights: Sequence[float], vectors: Sequence[Tensor]) -
                 total += number * (first - other)
             flat[:] = numbers[0] * first - total
     torch.autograd.graph.increment_version(out)  # torch did not see the write, and others detect writes by the version
+
+
+@lru_cache(maxsize=1 << 12)
+def _round_weights(dtype: torch.dtype, *weights: float) -> Any:
+    """Return the numbers that `sum_into` multiplies by: the sum of the weights, and all weights but the first."""
+    return np.array([sum_weights(weights), *weights[1:]], dtype=np.float32 if dtype is torch.float32 else np.float64)
 
 
 def sum_weights(weights: Sequence[float]) -> float:
@@ -147,7 +154,12 @@ def _array(vector: Tensor) -> Any:
 
 
 def _addresses(vectors: Sequence[Tensor]) -> Any:
-    return np.array([vector.data_ptr() for vector in vectors], dtype=np.uintp)
+    return _to_array(*[vector.data_ptr() for vector in vectors])
+
+
+@lru_cache(maxsize=1 << 8)  # a run sums the same few frames again and again
+def _to_array(*addresses: int) -> Any:
+    return np.array(addresses, dtype=np.uintp)
 
 
 def warm_up(dtype: torch.dtype) -> None:

@@ -25,6 +25,7 @@ SLOWEST_BYTES_PER_S = 10_000_000
 
 _FIELDS = Struct("<QIIQQIQ")
 _HEAD = Struct("<4sHxxI")
+_HEADER = Struct(f"{_HEAD.format}{HEADER_BYTES - _HEAD.size}s")  # pads the fields with zeros
 
 
 class FrameError(Exception):
@@ -78,7 +79,7 @@ class Header(NamedTuple):
     def pack(self) -> bytes:
         """Return the 64 header bytes: magic, version, checksum of the fields, the fields, padding."""
         fields = _FIELDS.pack(*self)
-        return (_HEAD.pack(MAGIC, VERSION, crc32(fields)) + fields).ljust(HEADER_BYTES, b"\0")
+        return _HEADER.pack(MAGIC, VERSION, crc32(fields), fields)
 
 
 def check_header(header: bytes, expected: Header) -> None:
@@ -134,7 +135,7 @@ def padded_size(nbytes: int) -> int:
 
 def payload_bytes(payload: Payload) -> int:
     """Return the bytes of a payload in a frame, without the header."""
-    return sum(padded_size(tensor.nbytes) for tensor in payload)
+    return sum([padded_size(tensor.nbytes) for tensor in payload])
 
 
 def payload_views(frame: Tensor, like: Payload) -> Payload:

@@ -231,7 +231,7 @@ class SharedLink(Link):
         self._unreleased[slot.address] = slot, reader
         return slot.frame
 
-    def _receive_notification(self, timeout_s: float | None) -> tuple[bytes, list[int]]:
+    def _receive_notification(self, timeout_s: float | None) -> tuple[bytes, tuple[int, ...]]:
         """Return the next notification, and the file descriptor that came with it, if any."""
         while True:
             is_open = self._connection.fileno() >= 0  # the number of a closed socket is used again
@@ -241,7 +241,7 @@ class SharedLink(Link):
                 notification, extras, _, _ = self._connection.recvmsg(_NOTIFICATION.size, _FILE_SPACE)
             except ConnectionResetError:
                 continue  # raised once if the neighbor ended before it read all; its own frames are still there
-            return notification, [_FILE.unpack(data)[0] for _, _, data in extras if len(data) == _FILE.size]
+            return notification, _FILE.unpack_from(extras[0][2]) if extras else ()
 
     def read(self, frame: Tensor, expected: Header, like: Payload) -> Payload:
         if (unreleased := self._unreleased.get(frame.data_ptr())) is None:  # the link is closed
