@@ -97,7 +97,7 @@ def read_events(folder: Path) -> list[dict[str, Any]]:
 @pytest.mark.usefixtures("without_launcher")
 def test_a_loop_that_ends_by_itself_is_logged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     events = run_measured(tmp_path, monkeypatch, epochs=2)
-    kinds = ["method", "start", "report", "pause", "report", "pause", "end"]
+    kinds = ["method", "start", "report", "pause", "report", "pause", "transports", "end"]
     assert [event["event"] for event in events] == kinds
     reports = [event for event in events if event["event"] == "report"]
     assert [(event["step"], event["values"]) for event in reports] == [(6, {"epoch": 0.0}), (12, {"epoch": 1.0})]
