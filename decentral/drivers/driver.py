@@ -51,7 +51,8 @@ def advance_step(step: Step, answer: object) -> Effect[Any] | FinishedStep:
 def _describe_non_effect(step: Step, found: str) -> str:
     name = getattr(step, "__qualname__", "step")
     # A set, since a dataclass with slots replaces its original class, which stays a subclass for a while.
-    effects = ", ".join(sorted({kind.__name__ for kind in (*Effect.__subclasses__(), Gradient)}))
+    kinds = (*Effect.__subclasses__(), Gradient)
+    effects = ", ".join(sorted({kind.__name__ for kind in kinds if kind.__module__ == Effect.__module__}))
     return f"{name} awaited {found}; a step may await effects only ({effects}), through the methods of its peer"
 
 

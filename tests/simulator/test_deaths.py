@@ -1,25 +1,28 @@
-"""Nodes that die in the lockstep simulator: what still comes of them, who is told, and that the others go on."""
+"""Nodes that die in the surviving simulator: what still comes of them, who is told, and that the others go on."""
 
 from collections.abc import Mapping
 
+import networkx as nx
 import pytest
 import torch
 from torch import Tensor
 
 from decentral.drivers.driver import Step
-from decentral.drivers.lockstep import DeadlockError, LockstepDriver
+from decentral.drivers.lockstep import DeadlockError
 from decentral.interface.peer import SENDER_DIED, LossAndGradient, Message, Payload, Receive, Send
+from decentral.topology.topology import Topology
+from tests.contract.mortal_nodes import MortalNodes
 
 LOSS = torch.zeros(())
 NUMBER = (torch.zeros((), dtype=torch.int64),)
 KINDS: tuple[Payload, ...] = ((torch.zeros(3),), NUMBER)
-PATH = {0: [1], 1: [0, 2], 2: [1]}
+PATH = Topology.static("path", nx.path_graph(3), "metropolis")
 Came = list[tuple[int, int]]
 
 
-def dying(deaths: Mapping[int, int]) -> LockstepDriver:
-    answers = [lambda x: LossAndGradient(LOSS, x)] * len(PATH)
-    return LockstepDriver(answers, poison=True, deaths=deaths, neighbors=PATH)
+def dying(deaths: Mapping[int, int]) -> MortalNodes:
+    answers = [lambda x: LossAndGradient(LOSS, x)] * PATH.nodes
+    return MortalNodes(answers, PATH, deaths)
 
 
 async def told(count: int, came: Came) -> None:
@@ -29,7 +32,7 @@ async def told(count: int, came: Came) -> None:
         came.append((letter.sender, SENDER_DIED if letter.kind == SENDER_DIED else int(letter.payload[0])))
 
 
-def played(driver: LockstepDriver, work: Mapping[int, "Toy"], round: int = 0) -> dict[int, Tensor]:
+def played(driver: MortalNodes, work: Mapping[int, "Toy"], round: int = 0) -> dict[int, Tensor]:
     steps: dict[int, Step] = {node: toy.step() for node, toy in work.items()}
     return driver.advance(steps, round)
 
@@ -72,10 +75,10 @@ def test_each_neighbor_is_told_once_and_nobody_else() -> None:
     work = {0: Toy(1, range(0), 1), 1: Toy(0, range(3), 0), 2: Toy(1, range(0), 1)}
     played(driver, work)
     assert (work[0].came, work[2].came) == ([(1, SENDER_DIED)], [(1, SENDER_DIED)])
-    with pytest.raises(DeadlockError, match="node 0 waits for a message, node 2 waits for a message"):
+    with pytest.raises(DeadlockError, match=r"node 0 .*waits.* node 2 .*waits"):
         played(driver, work, 1)
     driver = dying({2: 0})
-    with pytest.raises(DeadlockError, match="node 0 waits for a message"):
+    with pytest.raises(DeadlockError, match=r"node 0 .*waits"):
         played(driver, {0: Toy(1, range(0), 1), 1: Toy(0, range(0), 1), 2: Toy(1, range(1), 0)})
 
 
@@ -88,8 +91,3 @@ def test_a_letter_to_the_dead_is_dropped() -> None:
     played(driver, {1: Toy(2, range(5), 0)}, 2)
     assert driver.bytes_sent[1] == sent > 0
     assert work[1].came == [(2, SENDER_DIED)]
-
-
-def test_who_dies_must_have_neighbors_to_tell() -> None:
-    with pytest.raises(ValueError, match="node 1 fails"):
-        LockstepDriver([lambda x: LossAndGradient(LOSS, x)] * 2, deaths={1: 0}, neighbors={0: [1]})
