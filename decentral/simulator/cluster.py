@@ -24,7 +24,7 @@ from decentral.transport.edges import Edge, Listener
 from decentral.transport.frames import FrameError
 from decentral.transport.links import CLOSED
 from decentral.transport.membership import Membership
-from decentral.transport.notices import Notice
+from decentral.transport.notices import Heartbeat, Notice
 from decentral.transport.payload_checks import check_values
 
 PATIENT = Transport(max_magnitude=None).model_copy(update={"patience_s": inf})
@@ -101,6 +101,8 @@ class Cluster:
                 self._connect(self._build_edge(node, neighbor), 0.0)
         for node, membership in enumerate(self.memberships):
             membership.start(self._edges[node, neighbor] for neighbor in membership.neighbors)
+            for edge in membership.open_edges:  # all are linked at once, so none has to be given time for that
+                membership.receive(edge, Heartbeat())
             self._use(membership.open_edges)
             self._schedule_crashes(node, 0.0)
         self._tick(0.0)
