@@ -157,8 +157,12 @@ class Cluster:
             membership.receive(edge, None)
             if membership.is_left_out:
                 self._go_down(node, "exclusion", self.queue.now_s)
-        if neighbor not in self.lost[node]:  # in an event, since the membership may be in the middle of a decision
-            self.queue.schedule(self.queue.now_s, Phase.ARRIVE, node, lambda _: self._wake(node))
+        if neighbor not in self.lost[node]:
+            self._wake_soon(node)
+
+    def _wake_soon(self, node: int) -> None:
+        """Wake a node in an event of its own, since its membership may be in the middle of a decision."""
+        self.queue.schedule(self.queue.now_s, Phase.ARRIVE, node, lambda _: self._wake(node))
 
     def notice(self, node: int, neighbor: int) -> bool:
         """Let a node go on without a neighbor if their link has closed; return whether the neighbor is lost."""
@@ -222,6 +226,8 @@ class Cluster:
             # An unread SENDER_DIED would be taken for the end of the new link.
             self.inboxes[edge.node][:] = [each for each in self.inboxes[edge.node] if each.sender != edge.neighbor]
             self.network.admit(edge.end)
+            if not edge.end.is_open:  # the neighbor has failed again meanwhile
+                self._wake_soon(edge.node)
 
     def bring_back(self, read_clock: Callable[[int], float], round: int) -> Iterator[tuple[int, int, float]]:
         """Let the nodes that are up again ask to return from a round on; yield each with its neighbor and the time."""

@@ -36,6 +36,13 @@ def test_every_method_holds(label: str) -> None:
     assert [check_seed(label, seed).error for seed in range(5)] == [""] * 5
 
 
+@pytest.mark.long
+def test_links_that_fail_before_their_first_use_are_noticed() -> None:
+    """One was silent from the start, and the other had closed before its node took it; both ended in a deadlock."""
+    run_schedule("momentum-tracking", 2225)
+    run_schedule("async-gradient-push weigh=False max_delay=1", 2168)
+
+
 def test_seeds_choose_every_method_that_survives() -> None:
     surviving = {name for name in METHODS if name != "ddp" and class_of(name).survives}
     assert {choose_method(seed).split()[0] for seed in range(1000)} == surviving
