@@ -2,6 +2,7 @@
 
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -10,8 +11,7 @@ import torch
 from decentral.checkpoint.store import CheckpointStore
 from decentral.drivers.driver import GradientFunction
 from decentral.errors import ConfigError, DivergedError, Notice
-from decentral.experiment import run
-from decentral.interface.peer import LossAndGradient
+from decentral.experiment.preparation import PreparedRun
 from decentral.results.run_folder import read_metrics
 from tests.experiment.test_resume import NODES, Place
 
@@ -20,13 +20,14 @@ pytestmark = pytest.mark.timeout(90)
 SURVIVING: dict[str, Any] = {"transport": {"survive": True}, "optimizer": {"lr": 0.1}, "diagnostics": []}
 
 
-def diverge_at_node_0(_: object, node: int, gradient: GradientFunction) -> GradientFunction:
+def diverge_at_node_0(_: object, node: int) -> Any:
+    """Return a straggler that is not slow, but computes at NaN in the seventh step of node 0."""
     steps = count()
 
-    def answer(x: torch.Tensor) -> LossAndGradient:
-        return gradient(x * torch.nan if (node, next(steps)) == (0, 6) else x)
+    def spoil(gradient: GradientFunction) -> GradientFunction:
+        return lambda x: gradient(x * torch.nan if (node, next(steps)) == (0, 6) else x)
 
-    return answer
+    return SimpleNamespace(slow_gradient=spoil)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +45,7 @@ def diverge_at_node_0(_: object, node: int, gradient: GradientFunction) -> Gradi
 def test_the_others_finish_and_all_resume(algorithm: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     place, folder = Place(tmp_path, **SURVIVING, algorithm=algorithm), tmp_path / "run"
     with monkeypatch.context() as patch:
-        patch.setattr(run, "slow_down_gradient", diverge_at_node_0)
+        patch.setattr(PreparedRun, "build_straggler", diverge_at_node_0)
         with pytest.raises(DivergedError, match="node 0 diverged in round 6"):
             place.on_ranks("run")
     rows, everyone = read_metrics(folder / "metrics.jsonl"), [*range(NODES)]
