@@ -78,7 +78,7 @@ def test_models_and_optimizers_that_do_not_fit(
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        ({"algorithm": {"name": "dp-sgd", "epsilon": 3}}, "DPSGD needs more of the samples than one gradient"),
+        ({"algorithm": {"name": "dp-sgd", "epsilon": 3}}, "DPSGD needs more of the samples than gradients"),
         ({"algorithm": "scaffold"}, "algorithm: Scaffold needs a server"),
         ({"algorithm": "dsdg"}, "algorithm.name: unknown name 'dsdg'; did you mean 'dsgd'?"),
         ({"algorithm": {"name": "dsgd", "evry": 2}}, "algorithm.evry: unknown key; did you mean 'every'?"),
