@@ -1,4 +1,4 @@
-"""A training loop gives one gradient of each minibatch, and `wrap` refuses methods that need more."""
+"""A training loop gives gradients of minibatches, and `wrap` refuses methods that need more."""
 
 from dataclasses import dataclass
 from typing import Any
