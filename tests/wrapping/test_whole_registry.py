@@ -37,6 +37,9 @@ def choose_settings(name: str) -> dict[str, Any]:
     settings = build_settings(name, rounds=ROUNDS)
     if isinstance(settings["algorithm"], dict) and settings["algorithm"].get("visits", 1) > 1:
         settings["algorithm"] = settings["algorithm"] | {"tokens": 1}  # which of several comes first is up to timing
+    if isinstance(settings["algorithm"], dict) and "every_s" in settings["algorithm"]:  # real seconds in `wrap`
+        timing = {"every_s": 0.03, "weights": "identical"}  # the other weights grow with the time that a job takes
+        settings |= {"algorithm": settings["algorithm"] | timing, "clock": {"gradient_s": 0.01}}
     schedule = {"name": "cosine", "rounds": ROUNDS + 1}
     unwrappable = ("participation", "order", "regularizers", "sparsity", "batch_policy")
     settings = {key: value for key, value in settings.items() if key not in unwrappable}
