@@ -282,6 +282,17 @@ def test_the_fixed_point_of_fedfix_is_that_of_the_importances_with_its_weights_a
         assert {*np.flatnonzero(delays(run))} == {*(np.ceil(np.array(TAU) / every_s) - 1)}
 
 
+def test_fedfix_does_not_multiply_a_first_job_by_its_start_up() -> None:
+    """Each job moves a model a tenth of the way to 1, and the first ones end after 50 updates."""
+    identity = np.broadcast_to(np.eye(DIMENSION), (3, DIMENSION, DIMENSION))
+    problem = Quadratics(identity, np.ones((3, DIMENSION)), np.zeros((0, 3, 1)))
+    start = np.asarray(common_start(2)[0])
+    for max_slowdown, moved in ((12, 0.1), (None, 5.0)):
+        algorithm = method("fedfix", 0.1, every_s=1.0, every=1, max_slowdown=max_slowdown)
+        run = serve(algorithm, problem, VirtualTime([1.0, 49.5, 49.5], lambda i, j: SimulatedLink()), duration_s=40.0)
+        assert run.final[0] == pytest.approx(start + moved * (1 - start))
+
+
 def constant_loss(nodes: int) -> list[GradientFunction]:
     answer = LossAndGradient(torch.zeros(()), torch.zeros(DIMENSION, dtype=torch.float64))
     return [lambda x: answer] * nodes

@@ -14,7 +14,8 @@ identical weights it is that of sum_i (p_i / ceil(tau_i / D)) f_i, biased toward
 that each job took. Staleness is k - k_i - 1, the number of updates in between.
 
 After a pause of a node or of the hub, k - k_i would multiply one old change many times over. So if it is more than
-`max_slowdown` times the least k - k_i so far, that least one takes its place.
+`max_slowdown` times the least k - k_i so far, that least one takes its place. First jobs include the start-up of
+their processes, so one that spans more than `max_slowdown` updates sets no standard; until another job does, that is 1.
 
 Reference: Fraboni, Vidal, Kameni and Lorenzi 2023 (JMLR, arXiv:2206.10189).
 """
@@ -41,7 +42,7 @@ STEP_TOLERANCE = 1e-9
 class TimedState(HubState):
     next_step: int  # k of the update that will use the held results
     is_time: bool  # whether that update is due
-    quickest: int = 0  # least k - k_i so far; 0 before the first update
+    quickest: int = 0  # least k - k_i so far; 0 while there is none
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,7 +97,8 @@ class FedFix(FederatedMethod):
             weight = importance[result.node - 1] / sum(importance)
             steps = result.delay(state)
             state.record_staleness(steps - 1)
-            state.quickest = min(steps, state.quickest or steps)
-            if self.assign == "ready" and steps > self.slowdown_limit * state.quickest:
-                steps = state.quickest
+            if result.job.changes or steps <= self.slowdown_limit:
+                state.quickest = min(steps, state.quickest or steps)
+            if self.assign == "ready" and steps > self.slowdown_limit * (state.quickest or 1):
+                steps = state.quickest or 1
             state.x.add_(result.vector, alpha=weight * (steps if self.weights == "unbiased" else 1))
