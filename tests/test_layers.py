@@ -73,7 +73,6 @@ RUNS_ALGORITHMS = ("decentral.transport", "decentral.drivers", "decentral.simula
 MAY_IMPORT_DISTRIBUTED = (
     "decentral.wrapping.checkpoint_planners",
     "decentral.benchmarks.baselines",
-    "decentral.benchmarks.step",
     "decentral.drivers",
     "decentral.launch",
     "decentral.simulator",

@@ -9,52 +9,40 @@ Each measurement is compared with the cost model's prediction from the bare step
 rates. In the network lab, the link's rate is measured first, while all hosts send at once.
 """
 
-import warnings
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass, replace
-from importlib.util import find_spec
-from itertools import count
 from statistics import median
 from time import perf_counter
-from typing import cast
 
 import networkx as nx
 import torch
+from torch import Tensor
 
-from decentral.algorithms.gossip.dsgd import DSGD
-from decentral.benchmarks.baselines import BASELINES, PLAIN_DDP, Step, build_ddp_method, do_nothing
-from decentral.benchmarks.own_loop import UNWRAPPED, build_own_loop, select_wrapped
+from decentral.benchmarks.own_loop import UNWRAPPED, select_wrapped
+from decentral.benchmarks.step_subjects import BARE, BARE_STEPS, Subject, build_subjects, select_subjects
 from decentral.config import Experiment
 from decentral.config.resolved_methods import resolve_methods
-from decentral.drivers.driver import Driver, all_reduce_bytes
+from decentral.drivers.driver import Driver
 from decentral.drivers.rank import RankDriver
-from decentral.errors import ConfigError, Notice
-from decentral.experiment.local_training.batch_sizes import report_first_size
+from decentral.errors import ConfigError
 from decentral.experiment.preparation import PreparedRun, prepare_all
-from decentral.experiment.run import build_driver, experiment_digest
+from decentral.experiment.run import experiment_digest
 from decentral.experiment.transport_names import gather_transports
 from decentral.fused import warm_up
 from decentral.interface.peer import Exchange, ExchangeMessages
 from decentral.launch.world import World
 from decentral.prediction.machine_probe import probe_machine
-from decentral.prediction.plan import bytes_per_round, predict_step
+from decentral.prediction.plan import predict_step
 from decentral.prediction.step_time import Link, Machine, Setting
 from decentral.results.run_folder import collect_versions, read_network
 from decentral.topology.topology import Topology
 from decentral.training.consensus_step import ConsensusSteps
-from decentral.training.ddp import ddp_group
-from decentral.training.ddp_communication import describe_torch_backend
-from decentral.training.hosted_nodes import HostedNodes
 from decentral.transport.devices import synchronize
-from decentral.wrapping.session import Session
 
 WARMUP = 1
 UNTIMED_STEPS = 2  # at the start of each turn
 STEPS = 4
-BARE = "bare computation"
-BARE_STEPS = BARE, UNWRAPPED
-NEVER = 2**31
 LINK_TRIAL_BYTES, LINK_TRIAL_ROUNDS = 4 << 20, 7  # to measure the links' rate
 
 
@@ -73,17 +61,6 @@ class Timing:
     bytes_per_step: float | None  # sent by the busiest node, with headers; None if unknown
     predicted_ms: float | None = None  # by the cost model; None if it does not cover the subject or the network
     predicted_over_measured: float | None = None  # predicted_ms over the median
-
-
-@dataclass(frozen=True)
-class Subject:
-    """A step function to time, and a function that waits for its last communication."""
-
-    step: Step
-    finish: Callable[[], None] = do_nothing
-    bytes_per_step: float | None = None
-    transport: str | None = None  # what carries its messages, if the driver does not know it
-    driver: Driver | None = None
 
 
 def bench_step(
@@ -111,7 +88,7 @@ def bench_step(
     prepared = prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], ConsensusSteps(world))
     if prepared[0].task.groups:
         raise ConfigError("found different models; bench step times one against DDP: give one model", ("model",))
-    names = _select_subjects(prepared, with_baselines, only)
+    names = select_subjects(prepared, with_baselines, only)
     report(f"preparing {len(names)} rows")
     warm_up(prepared[0].task.dtype)  # as before training: gossip is timed with its compiled loops
     with ExitStack() as stack:
@@ -120,7 +97,7 @@ def bench_step(
         driver.gather({world.rank: [0.0]})
         machine = probe_machine(world.size, experiment.threads, prepared[0].meta_vector().nbytes, alone=False)
         carried = None if ring is None else _measure_ring_rate(driver, world.rank, ring)
-        subjects = _subjects(stack, world, prepared, experiment_digest(experiment), names)
+        subjects = build_subjects(stack, world, prepared, experiment_digest(experiment), names)
         measured = _time_interleaved(subjects, world, driver, repetitions, steps, prepared[0].task.device, report)
         unnamed = (*BARE_STEPS, *select_wrapped(prepared))  # a wrapped loop has the links of its method
         transports = {name: _name_transport(subjects[name], driver) for name in subjects if name not in unnamed}
@@ -147,20 +124,6 @@ def bench_step(
             vars(timing) for timing in compute_timings(measured, ddp, sent, predicted_ms, select_wrapped(prepared))
         ],
     }
-
-
-def _select_subjects(prepared: Sequence[PreparedRun], with_baselines: bool, only: Collection[str]) -> list[str]:
-    """Return the names of the subjects to time."""
-    # The own loop and that of decent-dp have neither sparsity nor regularizers, and would win by doing less.
-    is_plain = prepared[0].task.sparsity is None and not prepared[0].task.local_training.regularizers
-    has_decent_dp = is_plain and find_spec("decent_dp") is not None
-    baselines = [name for name in BASELINES if with_baselines and (has_decent_dp or not name.startswith("decent-dp"))]
-    wrapped = select_wrapped(prepared) if is_plain else {}
-    names = [BARE, *(method.label for method in prepared), *baselines, *([UNWRAPPED] if wrapped else []), *wrapped]
-    if unknown := [name for name in only if name not in names]:
-        raise ConfigError(f"found no row {unknown[0]!r} to time; give `--only` one of {', '.join(map(repr, names))}")
-    bare_steps = BARE_STEPS if wrapped.keys() & {*only} else (BARE,)
-    return [name for name in names if not only or name in only or name in bare_steps]
 
 
 def _name_transport(subject: Subject, driver: Driver) -> str | None:
@@ -208,13 +171,15 @@ def _time_interleaved(
 def _measure_ring_rate(driver: RankDriver, node: int, ring: Topology) -> float:
     """Measure the bytes/s that each node sends while all send on a ring: a lab's hosts may share too few cores."""
     frame, row = torch.zeros(LINK_TRIAL_BYTES, dtype=torch.uint8), ring.row(node, 0)
-    exchange = Exchange(ExchangeMessages.broadcast((frame,), row.to, row.sources))
+
+    async def exchange() -> Tensor:
+        await Exchange(ExchangeMessages.broadcast((frame,), row.to, row.sources))
+        return frame
+
     seconds = []
     for round in range(1 + LINK_TRIAL_ROUNDS):
         began = perf_counter()
-        driver.begin_round(round)
-        driver.answer(exchange)
-        driver.end_round()
+        driver.communicate(exchange(), round)
         seconds.append(max(took for (took,) in driver.gather({node: [perf_counter() - began]})))
     return len(ring.neighbors(node)) * LINK_TRIAL_BYTES / median(seconds[1:])
 
@@ -229,48 +194,6 @@ def _setting(
     link = None if lab is None else Link(lab.rate_bit_s, lab.latency_s or 0.0, carried)
     shares_memory = world.transport.name in ("auto", "shared-memory")
     return Setting(world.size, prepared.meta_vector().nbytes, compute_s, machine, link, shares_memory)
-
-
-def _subjects(
-    stack: ExitStack, world: World, prepared: Sequence[PreparedRun], run: int, names: Collection[str]
-) -> dict[str, Subject]:
-    subjects = {BARE: _gossip(stack, world, _remove_communication(prepared[0]), 1, run)}
-    for epoch, method in enumerate(prepared, start=2):
-        if not method.is_ddp and method.label in names:
-            subjects[method.label] = _gossip(stack, world, method, epoch, run)
-    own = [method for method in prepared if method.is_ddp and method.label in names]
-    baselines = [name for name in BASELINES if name in names]
-    averager = stack.enter_context(ddp_group(world, 1)) if own or baselines else None
-    if own and averager is None and PLAIN_DDP in baselines:
-        baselines.remove(PLAIN_DDP)  # the experiment's own is the same
-    for method in own:
-        step_and_finish, transport = build_ddp_method(method, cast(Driver, subjects[BARE].driver), averager)
-        subjects[method.label] = Subject(*step_and_finish, bytes_per_round(method, world.rank), transport)
-    torch_backend = describe_torch_backend() if baselines else None
-    for name in baselines:
-        step, finish = BASELINES[name](prepared[0], world.rank)
-        nbytes = all_reduce_bytes(prepared[0].meta_vector(), world.size)
-        known = nbytes if name.startswith("ddp") and "fp16" not in name else None
-        subjects[name] = Subject(step, finish, known, torch_backend)
-    return subjects | (_own_loops(stack, world, prepared, names) if UNWRAPPED in names else {})
-
-
-def _own_loops(
-    stack: ExitStack, world: World, prepared: Sequence[PreparedRun], names: Collection[str]
-) -> dict[str, Subject]:
-    subjects = {UNWRAPPED: Subject(build_own_loop(prepared[0], world.rank), bytes_per_step=0)}
-    session = stack.enter_context(closing(Session(world, count(2 + len(prepared)))))
-    for name, method in select_wrapped(prepared).items():
-        if name not in names:
-            continue
-        try:
-            step = build_own_loop(method, world.rank, session)
-        except ConfigError as error:
-            if world.rank == 0:
-                warnings.warn(f"{method.label} is not timed in a wrapped loop: {error}", Notice, stacklevel=1)
-            continue
-        subjects[name] = Subject(step, bytes_per_step=bytes_per_round(method, method.busiest_node))
-    return subjects
 
 
 def compute_timings(
@@ -304,24 +227,3 @@ def compute_timings(
         )
         for name, values in measured.items()
     ]
-
-
-def _remove_communication(prepared: PreparedRun) -> PreparedRun:
-    """Replace the method by local steps without communication."""
-    return replace(prepared, algorithm=DSGD(local=prepared.optimizer_factory, every=NEVER), topology=None)
-
-
-def _gossip(stack: ExitStack, world: World, prepared: PreparedRun, epoch: int, run: int) -> Subject:
-    report_first_size(prepared.task)
-    node, objective = world.rank, replace(prepared.task, batch_policy=None).build_objective(world.rank)
-    driver = stack.enter_context(closing(build_driver(world, prepared, run, epoch)))
-    assert prepared.algorithm is not None
-    hosted = HostedNodes(prepared.algorithm, driver, {node: prepared.build_peer(node)}, {node: objective})
-    (timed,) = hosted.build({node: prepared.task.initial_vector()}).values()
-
-    def step(round: int) -> None:
-        timed.round = round
-        hosted.run_step(timed)
-        driver.synchronize()
-
-    return Subject(step, bytes_per_step=bytes_per_round(prepared, prepared.busiest_node), driver=driver)
