@@ -4,6 +4,8 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any
 
+from torch import Tensor
+
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import State
 from decentral.training.state_serialization import pack, unpack
@@ -45,3 +47,26 @@ def load_fields(state: State, saved: Mapping[str, Any]) -> set[str]:
     for name, value in loaded.items():
         setattr(state, name, value)
     return set(loaded)
+
+
+def list_tensors(state: State) -> dict[str, Tensor]:
+    """Return the tensors of a state by name, without the model's and the local optimizer's."""
+    return pack(get_own_fields(state), "state", state.x.device)[1]
+
+
+def observe_state(state: State) -> list[object]:
+    """Return the versions of the state's tensors, and its other values: they differ once the state has changed."""
+    return [_observe(getattr(state, field.name)) for field in fields(state) if field.name != "local"]
+
+
+def _observe(value: Any) -> object:
+    match value:
+        case Tensor():
+            return id(value), value._version
+        case dict():
+            return [(key, _observe(item)) for key, item in value.items()]
+        case list() | tuple():
+            return [_observe(item) for item in value]
+        case None | bool() | int() | float() | str():
+            return value
+    return id(value)

@@ -229,13 +229,14 @@ class Node:
             return
         assert not self.is_running
         self.is_in_segment = self.is_prepared = False
+        began = monotonic()
         try:
             self._rank.drain(self.serve if self.tracer is None else self.tracer.trace_serving(self.serve))
         except BaseException as error:
             self.abort(error)
             raise
         finally:
-            self.elapsed_s = self._rank.now_s()
+            self.elapsed_s, self.waited_s = self._rank.now_s(), self.waited_s + monotonic() - began
         self.segment, self._must_resume = self.segment + 1, True
 
     def restart(self, keep: Mapping[str, Any] | None = None) -> None:

@@ -14,6 +14,7 @@ from decentral.interface.peer import Block, Computation, Layout, LossAndGradient
 from decentral.interface.sample_weights import MAX_PASS_SIZE
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
 from decentral.training.adaptive_batches import AdaptiveBatches
+from decentral.training.kept_buffers import copy_buffers, restore_buffers
 from decentral.training.parameter_views import ParameterViews
 from decentral.training.precision import FULL_PRECISION, Precision
 from decentral.training.sparsity import NodeSparsity, deploy_vector
@@ -130,7 +131,7 @@ class Objective:
             penalty = self.penalty()
         module = self.module_at(at)
         is_kept = is_extra or (self.sparsity and not self.sparsity.rule.updates_statistics(self.step))
-        statistics = {name: buffer.clone() for name, buffer in module.named_buffers()} if is_kept else {}
+        statistics = copy_buffers(module) if is_kept else {}
         gradient, blocks = self._allocate_gradient(at) if is_extra else self._next_gradient(at)
         gradient.zero_()
         for parameter, block in zip(self._parameters, blocks, strict=True):
@@ -148,9 +149,8 @@ class Objective:
             if parameter.grad is not None and not parameter.is_contiguous():
                 block.add_(parameter.grad)
         self.precision.unscale_([gradient])
-        for name, buffer in module.named_buffers() if statistics else ():  # the forward pass may have replaced one
-            if name in statistics and buffer.shape == statistics[name].shape:  # not a cache that has grown
-                buffer.copy_(statistics[name])
+        if statistics:
+            restore_buffers(module, statistics)
         return LossAndGradient(value.detach(), gradient)
 
     def _allocate_gradient(self, at: Tensor) -> tuple[Tensor, list[Tensor]]:

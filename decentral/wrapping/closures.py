@@ -6,6 +6,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decentral.training.kept_buffers import copy_buffers, restore_buffers
 from decentral.wrapping.flat_model import FlatModel
 
 
@@ -42,7 +43,7 @@ def repeat_closure(closure: Callable[[], Any], model: FlatModel, out: Tensor) ->
     """Write the closure's gradient to `out: (d,)` and return its loss `()`; gradients and buffers stay as they are."""
     assert isinstance(closure, RepeatableClosure)
     gradients = [parameter.grad for parameter in model.parameters]
-    statistics = {name: buffer.clone() for name, buffer in model.module.named_buffers()}
+    statistics = copy_buffers(model.module)
     for parameter in model.parameters:
         parameter.grad = None
     torch.clear_autocast_cache()  # it holds casts of the other weights
@@ -51,7 +52,5 @@ def repeat_closure(closure: Callable[[], Any], model: FlatModel, out: Tensor) ->
     model.write_gradient(out)
     for parameter, gradient in zip(model.parameters, gradients, strict=True):
         parameter.grad = gradient
-    for name, buffer in model.module.named_buffers():
-        if name in statistics and buffer.shape == statistics[name].shape:  # not a cache that has grown
-            buffer.detach().copy_(statistics[name])
+    restore_buffers(model.module, statistics)
     return out.new_zeros(()) if loss is None else torch.as_tensor(loss).detach()

@@ -7,7 +7,6 @@ Between rounds, the model is the state's x and no message is under way: evaluate
 
 import logging
 from collections.abc import Callable, Collection
-from dataclasses import fields
 from functools import partial
 from typing import Any, TypeVar
 
@@ -22,13 +21,12 @@ from decentral.events import log_event
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, Gradient, LossAndGradient, RepeatedGradient
 from decentral.launch.step_counts import StepCounts
-from decentral.runtime.method_state import get_own_fields
+from decentral.runtime.method_state import get_own_fields, list_tensors, observe_state
 from decentral.runtime.node import NO_END, Node
 from decentral.runtime.statistics import measure_distances
 from decentral.runtime.token_recovery import complete_state
 from decentral.training.bitwise_equality import is_bitwise_equal
 from decentral.training.sparsity import replaces_optimizer
-from decentral.training.state_serialization import pack
 from decentral.wrapping.closures import repeat_closure
 from decentral.wrapping.first_gradient import FirstGradientCheck
 from decentral.wrapping.flat_model import FlatModel
@@ -70,7 +68,7 @@ class RoundRunner(RoundProgress):
         self.needs_one_start = algorithm.needs_common_init or algorithm.needs_equal_models
         self._gradients: list[Tensor] = []  # by Gradient effect of a step
         self._answer_count = 0
-        self._before: list[object] = []  # what `_observe_state` returned when the step began
+        self._before: list[object] = []  # what `observe_state` returned when the step began
 
     @property
     def algorithm(self) -> Algorithm:
@@ -176,7 +174,10 @@ class RoundRunner(RoundProgress):
     @property
     def can_withdraw(self) -> bool:
         has_moved = self.node.request is None or self.node.request.at is not self._model.x
-        return not (has_moved or self.node.effect_count or self._answer_count) and self._observe_state() == self._before
+        return (
+            not (has_moved or self.node.effect_count or self._answer_count)
+            and observe_state(self.state) == self._before
+        )
 
     def withdraw(self) -> bool:
         """Return to the end of the last round if one has begun since; False if it has already changed or sent anything.
@@ -197,10 +198,10 @@ class RoundRunner(RoundProgress):
         x = self._model.x
         weights = x.clone()
         x.neg_()
-        others = _list_tensors(self._create_state())
+        others = list_tensors(self._create_state())
         x.copy_(weights)
-        fresh = _list_tensors(self._create_state())
-        for name, tensor in _list_tensors(self.state).items():
+        fresh = list_tensors(self._create_state())
+        for name, tensor in list_tensors(self.state).items():
             if name in fresh and not is_bitwise_equal(fresh[name], others[name]):
                 tensor.copy_(fresh[name])
 
@@ -208,11 +209,6 @@ class RoundRunner(RoundProgress):
     def _create_state(self) -> State:
         self.node.peer.round = 0
         return self.algorithm.init(self._model.x, self.node.peer)
-
-    def _observe_state(self) -> list[object]:
-        """Return the versions of the state's tensors, and its other values: they differ once the state has changed."""
-        names = (field.name for field in fields(self.state) if field.name != "local")
-        return [_observe(getattr(self.state, name)) for name in names]
 
     def _start(self) -> None:
         for _ in range(MAX_ROUNDS_WITHOUT_GRADIENT):
@@ -224,7 +220,7 @@ class RoundRunner(RoundProgress):
         )
 
     def _start_once(self) -> None:
-        self._before, self._answer_count = self._observe_state(), 0
+        self._before, self._answer_count = observe_state(self.state), 0
         self.step_count += self.works_on_request
         self.has_just_returned = False  # the others count on it from the beginning of its first round
         self._advance(self.node.begin)
@@ -322,21 +318,3 @@ class RoundRunner(RoundProgress):
             self._gradients.append(torch.empty_like(self._model.x))
         self._answer_count += 1
         return self._gradients[self._answer_count - 1]
-
-
-def _list_tensors(state: State) -> dict[str, Tensor]:
-    """Return the tensors of a state by name, without the model's and the local optimizer's."""
-    return pack(get_own_fields(state), "state", state.x.device)[1]
-
-
-def _observe(value: Any) -> object:
-    match value:
-        case Tensor():
-            return id(value), value._version
-        case dict():
-            return [(key, _observe(item)) for key, item in value.items()]
-        case list() | tuple():
-            return [_observe(item) for item in value]
-        case None | bool() | int() | float() | str():
-            return value
-    return id(value)
