@@ -5,7 +5,7 @@ sums are rounded one by one, in the order given, so results equal those of the s
 expression is used until `warm_up` has loaded the compiled loops, which takes a second.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from math import fsum
 from typing import Any
@@ -66,6 +66,17 @@ def sum_into(out: Tensor, weights: Sequence[float], vectors: Sequence[Tensor]) -
                 total += number * (first - other)
             flat[:] = numbers[0] * first - total
     torch.autograd.graph.increment_version(out)  # torch did not see the write, and others detect writes by the version
+
+
+def prepare_sum(out: Tensor, weights: Sequence[float]) -> Callable[[Any], None]:
+    """Return a function that computes `sum_into` of the vectors at some addresses, `(k,)` uintp, with less overhead."""
+    flat, numbers, loop = out.numpy(), _round_weights(out.dtype, *weights), _load_loops().sum_into
+
+    def compute(addresses: Any) -> None:
+        loop(flat, numbers, addresses)
+        torch.autograd.graph.increment_version(out)
+
+    return compute
 
 
 @lru_cache(maxsize=1 << 12)

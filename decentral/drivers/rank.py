@@ -193,15 +193,15 @@ class RankDriver(Driver):
         """Answer one effect of the hosted node other than a computation."""
         self._check_communication_kind(effect)
         match effect:
+            case Mix():
+                self._exchanges.mix(effect)
+                return None
             case Exchange(messages=messages):
                 return self._exchanges.collect(self._exchanges.post(messages, overlapped=False), "Exchange")
             case Post(messages=messages):
                 return self._exchanges.post(messages, overlapped=True)
             case Collect(ticket=ticket):
                 return self._exchanges.collect(ticket, "Collect")
-            case Mix():
-                self._exchanges.mix(effect)
-                return None
             case AllReduce():
                 return self._collectives.all_reduce(effect)
             case Gather(payload=payload):
@@ -236,11 +236,8 @@ class RankDriver(Driver):
         return perf_counter() - self._began_s
 
     def _check_communication_kind(self, effect: Effect[Any]) -> None:
-        pushes, messages, exchanges = (
-            isinstance(effect, Push | Poll),
-            isinstance(effect, Send | Receive),
-            _is_exchange(effect),
-        )
+        kind = type(effect)
+        pushes, messages, exchanges = kind in (Push, Poll), kind in (Send, Receive), kind in (Exchange, Post, Mix)
         if (pushes and (self._messages.is_used or self._exchanges.is_used)) or (
             self._pushes.is_used and (messages or exchanges)
         ):
@@ -294,7 +291,3 @@ class RankDriver(Driver):
         if not self._failed:
             self._world_group.leave()
         self._collectives.close()
-
-
-def _is_exchange(effect: Effect[Any]) -> bool:
-    return isinstance(effect, Exchange | Post | Mix)

@@ -5,7 +5,7 @@ With x_j the models of an exchange, as they were sent, the distance of node i is
     || sum_j w_ij x_j / sum_j w_ij - x_i ||        both sums over the neighbors j that it has heard from
 
 An exchange only copies a fixed sample of coordinates, some of every parameter tensor; the rest is done when somebody
-asks. The sample of a model of up to SAMPLE_SIZE numbers is the whole model.
+asks. The sample of a model of up to WHOLE_SIZE numbers is the whole model.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -20,6 +20,7 @@ from torch import Tensor
 from decentral.topology.mixing import Row
 
 SAMPLE_SIZE = 4096
+WHOLE_SIZE = 4 * SAMPLE_SIZE  # a copy of so many takes less time than picking the sample
 MIN_TENSOR_SAMPLE = 8
 UNKNOWN = -1.0
 """Stands for a distance that is not known; NaN would be no valid JSON."""
@@ -39,7 +40,7 @@ class CoordinateSample:
         self.length = sum(sizes)
         self._indices: Tensor | None = None
         self._counts: Tensor | float = 1.0  # how many coordinates each one stands for
-        if self.length <= SAMPLE_SIZE:
+        if self.length <= WHOLE_SIZE:
             return
         quota, starts = max(SAMPLE_SIZE // len(sizes), MIN_TENSOR_SAMPLE), np.cumsum([0, *sizes])
         bounds = [start + np.arange(quota + 1) * size // quota for start, size in zip(starts, sizes, strict=False)]

@@ -294,7 +294,7 @@ def first_tensors(node: int, own: Tensor, received: Mapping[int, Payload]) -> di
 
 
 @lru_cache(maxsize=1 << 12)
-def _order_terms(*weights: tuple[int, float]) -> tuple[tuple[int, ...], tuple[float, ...]]:
+def order_terms(*weights: tuple[int, float]) -> tuple[tuple[int, ...], tuple[float, ...]]:
     """Return nodes and weights: the first of the largest magnitude, then the others by node."""
     ordered = sorted(weights)
     ordered.insert(0, ordered.pop(max(range(len(ordered)), key=lambda position: abs(ordered[position][1]))))
@@ -311,7 +311,7 @@ def weighted_sum(weights: Mapping[int, float], vectors: Mapping[int, Tensor], ou
     """
     if out.is_meta:  # a dry run has no values to sum
         return out
-    nodes, factors = _order_terms(*weights.items())
+    nodes, factors = order_terms(*weights.items())
     tensors = [vectors[j] for j in nodes]
     if is_fusible([out, *tensors]):
         sum_into(out, factors, tensors)

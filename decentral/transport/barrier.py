@@ -1,7 +1,8 @@
 """Barrier of ranks on one host, which count their arrivals in shared memory.
 
-A rank that arrives last wakes the others by an empty notification on a Unix socket. The others sleep meanwhile, so they
-leave the cores to ranks that still compute. The kernel closes the sockets of a process that ends, which wakes them too.
+A rank that arrives last wakes the others by an empty notification on a Unix socket. The others sleep after a short
+while, which leaves the cores to ranks that compute. The kernel closes the sockets of a process that ends, which wakes
+them too.
 """
 
 import select
@@ -14,6 +15,7 @@ from time import monotonic
 import numpy as np
 from torch import Tensor
 
+from decentral.transport.active_waiting import wait_actively
 from decentral.transport.links import CLOSED, NO_ANSWER, BrokenLinkError
 
 ROW_BYTES = 64
@@ -60,7 +62,7 @@ class Barrier:
         self._order_memory()
         if self._have_all_arrived():
             self._wake_others()
-        else:
+        elif not wait_actively(self._have_all_arrived):
             self._sleep(deadline)
         self._order_memory()
         if (sizes != nbytes).any():

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from decentral.interface.peer import ExchangeMessages, Mix, Payload, Ticket, first_tensors, weighted_sum
+from decentral.topology.mixing import Row
 from decentral.transport.connect import LinkGroup
 from decentral.transport.frames import FrameError, Header, payload_bytes, payload_views, signature
 from decentral.transport.links import BrokenLinkError, Finish, FramePool, Link, WrongSizeError
@@ -15,7 +16,11 @@ from decentral.transport.neighbors import Neighbors, Operation
 from decentral.transport.payload_checks import check_alike, check_untouched, copy_views, versions
 from decentral.transport.pinned_memory import PinnedMemory
 from decentral.transport.shared_memory import SharedFramePool
+from decentral.transport.small_vectors import SmallVectorMix
 from decentral.transport.transfer_watch import TransferWatch
+
+MAX_SMALL_MIXES = 64
+"""Prepared gossip steps that a node keeps: one for each vector and each turn of a schedule."""
 
 
 class _Outgoing(NamedTuple):
@@ -57,6 +62,7 @@ class Exchanges:
         self._tickets = 0
         self._sent: list[_Outgoing] = []  # frames of this round's finished exchanges
         self._received_frames: list[tuple[Link, Tensor]] = []  # whose payloads the step may still read
+        self._small_mixes: dict[tuple[object, ...], SmallVectorMix] = {}
 
     @property
     def is_used(self) -> bool:
@@ -178,6 +184,11 @@ class Exchanges:
     def mix(self, effect: Mix) -> None:
         """Exchange a vector and replace it by the weighted sum; raises what `post` and `collect` raise."""
         x, row = effect.x, effect.row
+        if not self._posted and (small := self._find_small_mix(x, row)) is not None:
+            small.run(self._sequence)
+            self._bytes_sent[self._node] += small.bytes_sent
+            self._tickets, self._sequence = self._tickets + 1, self._sequence + 1
+            return
         messages = ExchangeMessages.broadcast((x,), row.to, row.sources)
         ticket = self.post(messages, overlapped=False, sends_in_place=True)
         is_sent, stamp = bool(self._posted[ticket].outgoing), self._posted[ticket].stamp
@@ -192,6 +203,15 @@ class Exchanges:
             weighted_sum(weights, vectors, out=x)
         else:
             x.set_(weighted_sum(weights, vectors, out=out))  # type: ignore[call-overload]
+
+    def _find_small_mix(self, x: Tensor, row: Row) -> SmallVectorMix | None:
+        # A prepared step keeps its tensor, whose id thus names no other one.
+        key = id(x), x.data_ptr(), row.to, *row.weights.items()
+        if (small := self._small_mixes.get(key)) is None and (small := SmallVectorMix.build(x, row, self._neighbors)):
+            if len(self._small_mixes) == MAX_SMALL_MIXES:
+                self._small_mixes.clear()
+            self._small_mixes[key] = small
+        return small
 
     def _allocate_shared(self, x: Tensor, stamp: Header) -> Tensor | None:
         """Return memory for a vector like `x: (d,)` that all neighbors can read in place; None if they cannot."""
@@ -241,3 +261,4 @@ class Exchanges:
         self._pinned_memory.close()
         self._neighbors.close()
         self._posted.clear()
+        self._small_mixes.clear()

@@ -22,6 +22,7 @@ from uuid import uuid4
 from torch import Tensor
 
 from decentral.interface.peer import Payload
+from decentral.transport.active_waiting import wait_actively
 from decentral.transport.frames import HEADER_BYTES, Header, check_header, copy_payload, padded_size
 from decentral.transport.links import CLOSED, NO_ANSWER, BrokenLinkError, Finish, FramePool, Link, WrongSizeError
 from decentral.transport.memory_files import find_sharing_obstacle
@@ -72,13 +73,14 @@ class SharedFramePool(FramePool):
             return reader
 
     def acquire(self, size: int) -> Tensor:
-        return self._take_slot(size).frame
+        return self.take_slot(size).frame
 
     def acquire_payload(self, header: Header, like: Payload) -> Payload:
         """Acquire a frame for a message with this header, and return the memory of its payload."""
-        return self._take_slot(header.frame_bytes).view_payload(header, like)
+        return self.take_slot(header.frame_bytes).view_payload(header, like)
 
-    def _take_slot(self, size: int) -> OwnSlot:
+    def take_slot(self, size: int) -> OwnSlot:
+        """Return a slot for a frame of `size` bytes, which nobody reads any more."""
         with self._lock:
             for slot in self._slots:
                 if slot.size == size and slot.is_free:
@@ -161,36 +163,34 @@ class SharedLink(Link):
         connection.settimeout(None)
         self._poll = poll()
         self._poll.register(connection, POLLIN)
+        self._has_notification = partial(self._poll.poll, 0)
         self._arrived: dict[int, Tensor | None] = {}  # frames by exchange, not waited for yet
         self._started, self._taken = 0, 0  # exchanges begun, and notifications received
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  transfers need no calls to progress
-        try:
-            if outgoing is None:
-                self._connection.send(_EMPTY_NOTIFICATION, _NO_WAIT)
-            else:
-                self._notify(outgoing, _NO_WAIT)
-        except OSError as error:
-            raise BrokenLinkError(describe_socket_error(error)) from error
+        self.announce(None if outgoing is None else self.frame_pool.slot_of(outgoing))
         self._started += 1
         return partial(self._finish, self._started - 1, incoming)
 
-    def _notify(self, outgoing: Tensor, flags: int = 0) -> None:
-        slot = self.frame_pool.slot_of(outgoing)
-        notification = _NOTIFICATION.pack(slot.number, self._reader, slot.size)
-        with self._lock:
-            if slot.number in self._known:
-                self._connection.send(notification, flags)
-            else:
-                socket.send_fds(self._connection, [notification], [slot.file])
-                self._known.add(slot.number)
-            slot.readers.append(self._reader)
-
-    def send(self, frame: Tensor) -> None:
+    def announce(self, slot: OwnSlot | None, flags: int = _NO_WAIT) -> None:
+        """Tell the neighbor of the frame in a slot, or that the node sends none in this exchange."""
         try:
-            self._notify(frame)
+            if slot is None:
+                self._connection.send(_EMPTY_NOTIFICATION, flags)
+                return
+            notification = _NOTIFICATION.pack(slot.number, self._reader, slot.size)
+            with self._lock:
+                if slot.number in self._known:
+                    self._connection.send(notification, flags)
+                else:
+                    socket.send_fds(self._connection, [notification], [slot.file])
+                    self._known.add(slot.number)
+                slot.readers.append(self._reader)
         except OSError as error:
             raise BrokenLinkError(describe_socket_error(error)) from error
+
+    def send(self, frame: Tensor) -> None:
+        self.announce(self.frame_pool.slot_of(frame), 0)
 
     def has_room(self) -> bool:
         return self.frame_pool.count_unreleased(self._reader) < _KEPT
@@ -204,44 +204,56 @@ class SharedLink(Link):
     def _finish(self, exchange: int, incoming: int, timeout_s: float) -> Tensor | None:
         deadline = monotonic() + timeout_s
         while exchange not in self._arrived:
-            self._arrived[self._taken] = self._receive_frame(max(deadline - monotonic(), 1e-3))
+            self._arrived[self._taken] = self._receive_frame(deadline)
             self._taken += 1
         frame = self._arrived.pop(exchange)
         if (found := 0 if frame is None else frame.numel()) != incoming:
             raise WrongSizeError(found, incoming)
         return frame
 
-    def _receive_frame(self, timeout_s: float | None) -> Tensor | None:
+    def _receive_frame(self, deadline: float | None) -> Tensor | None:
+        slot, reader = self.receive_slot(deadline)
+        if slot is None:
+            return None
+        self._unreleased[slot.address] = slot, reader
+        return slot.frame
+
+    def receive_slot(self, deadline: float | None) -> tuple[MappedSlot | None, int]:
+        """Wait for the next notification; return its slot, if it names one, and the flag that releases that.
+
+        Args:
+            deadline: by `time.monotonic`; None to sleep as long as it takes.
+        """
         try:
-            notification, files = self._receive_notification(timeout_s)
+            notification, extras = self._receive_notification(deadline)
         except OSError as error:
             raise BrokenLinkError(describe_socket_error(error)) from error
         if len(notification) < _NOTIFICATION.size:
             raise BrokenLinkError(CLOSED)
         number, reader, size = _NOTIFICATION.unpack(notification)
         if not size:
-            return None
-        for file in files:
+            return None, reader
+        if extras:
             self._slots = {
                 key: slot for key, slot in self._slots.items() if not (slot.flags[REMOVED] and slot.flags[reader])
             }
-            self._slots[number] = MappedSlot.receive(file, size)
+            self._slots[number] = MappedSlot.receive(_FILE.unpack_from(extras[0][2])[0], size)
         if (slot := self._slots.get(number)) is None:
             raise BrokenLinkError("it named memory that it has not shared")
-        self._unreleased[slot.address] = slot, reader
-        return slot.frame
+        return slot, reader
 
-    def _receive_notification(self, timeout_s: float | None) -> tuple[bytes, tuple[int, ...]]:
-        """Return the next notification, and the file descriptor that came with it, if any."""
+    def _receive_notification(self, deadline: float | None) -> tuple[bytes, list[tuple[int, int, bytes]]]:
+        """Return the next notification, and the ancillary data with its file descriptor, if one came with it."""
         while True:
-            is_open = self._connection.fileno() >= 0  # the number of a closed socket is used again
-            if timeout_s is not None and is_open and not self._poll.poll(1e3 * min(timeout_s, _LONGEST_POLL_S)):
-                raise TimeoutError
+            # The number of a closed socket is used again.
+            if deadline is not None and self._connection.fileno() >= 0 and not wait_actively(self._has_notification):
+                left_s = min(max(deadline - monotonic(), 1e-3), _LONGEST_POLL_S)
+                if not self._poll.poll(1e3 * left_s):
+                    raise TimeoutError
             try:
-                notification, extras, _, _ = self._connection.recvmsg(_NOTIFICATION.size, _FILE_SPACE)
+                return self._connection.recvmsg(_NOTIFICATION.size, _FILE_SPACE)[:2]
             except ConnectionResetError:
                 continue  # raised once if the neighbor ended before it read all; its own frames are still there
-            return notification, _FILE.unpack_from(extras[0][2]) if extras else ()
 
     def read(self, frame: Tensor, expected: Header, like: Payload) -> Payload:
         if (unreleased := self._unreleased.get(frame.data_ptr())) is None:  # the link is closed

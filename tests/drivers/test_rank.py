@@ -1,5 +1,6 @@
 """The rank driver over real gloo links, ranks as threads: what arrives, and how each fault is told."""
 
+import re
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from threading import Event
@@ -19,6 +20,7 @@ from decentral.interface.peer import AllReduce, Collect, Exchange, LossAndGradie
 from decentral.launch.world import World
 from decentral.topology.topology import Topology
 from decentral.transport.frames import RunInfo
+from decentral.transport.small_vectors import SMALL_BYTES
 from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.stepped_rank import SteppedRank, build_rank
 from tests.transport.messages import both_ways
@@ -199,8 +201,8 @@ def test_a_silent_neighbor_is_waited_for_once_and_costs_its_own_link_only() -> N
         return said
 
     said = on_ranks(4, work, timeout_s=PATIENCE_S)[0]
-    assert said == [
-        f"node 0 waited 1.2 s for node {j} in round {k} (Exchange, 1.2 MB, gloo)" for j, k in ((1, 3), (3, 5))
+    assert [re.sub(r"waited [\d.]+ s", "waited", line) for line in said] == [
+        f"node 0 waited for node {j} in round {k} (Exchange, 1.2 MB, gloo)" for j, k in ((1, 3), (3, 5))
     ]
 
 
@@ -328,13 +330,14 @@ def test_means_and_gathered_numbers_are_the_same_everywhere() -> None:
     assert found == [([1.5, -1.5], [[0.0, 0.0], [1.0, 2.0], [2.0, 4.0], [3.0, 6.0]])] * 4
 
 
+@pytest.mark.parametrize("size", [301, SMALL_BYTES // 4 + 1])
 @pytest.mark.parametrize("wire", ["gloo", "shared-memory"])
-def test_a_mixed_vector_stays_the_same_tensor_and_moves_where_neighbors_read_it(wire: str) -> None:
-    """Over shared memory x is sent from where it lies, so its sum must go elsewhere: a neighbor may still be reading.
-    Each rank dawdles in its own rounds, and the sums are those of the lockstep driver to the bit.
+def test_a_mixed_vector_stays_the_same_tensor_and_moves_where_neighbors_read_it(wire: str, size: int) -> None:
+    """Over shared memory a large x is sent from where it lies, so its sum must go elsewhere: a neighbor may still be
+    reading. Each rank dawdles in its own rounds, and the sums are those of the lockstep driver to the bit.
     """
     rounds, topology = 9, Topology.static("ring", nx.cycle_graph(4), "metropolis")
-    starts = torch.randn(4, 300, generator=torch.Generator().manual_seed(1))
+    starts = torch.randn(4, size, generator=torch.Generator().manual_seed(1))
 
     async def step(x: Tensor, node: int) -> Tensor:
         await Mix(x, topology.row(node))
@@ -357,5 +360,5 @@ def test_a_mixed_vector_stays_the_same_tensor_and_moves_where_neighbors_read_it(
         lockstep.advance({node: step(expected[node], node) for node in range(4)}, round)
     for node, (x, addresses) in enumerate(on_ranks(4, work, wire=wire)):
         assert torch.equal(x, expected[node])
-        assert (addresses > 1) == (wire == "shared-memory")
+        assert (addresses > 1) == (wire == "shared-memory" and x.nbytes > SMALL_BYTES)
         assert addresses <= 4

@@ -13,6 +13,7 @@ from decentral.drivers.rank import RankDriver
 from decentral.interface.peer import Collect, Effect, Exchange, ExchangeMessages, Mix, Payload, Post
 from decentral.launch.world import World
 from decentral.topology.mixing import Row
+from decentral.transport.small_vectors import SMALL_BYTES
 from tests.contract.ranks import WIRES, on_ranks
 from tests.drivers.test_rank import GRAPHS, LOSS, PATIENCE_S, advance, gradient, lost, rank_driver
 from tests.transport.messages import both_ways
@@ -132,11 +133,12 @@ def test_a_vector_that_is_sent_and_not_mixed_may_change_at_once(wire: str) -> No
     assert on_ranks(2, work, wire=wire)[1] == [1.0 + round for round in range(rounds)]
 
 
+@pytest.mark.parametrize("size", [300, SMALL_BYTES // 4 + 1])
 @pytest.mark.parametrize("wire", WIRES)
-def test_a_node_that_only_receives_mixes_where_its_vector_lies(wire: str) -> None:
+def test_a_node_that_only_receives_mixes_where_its_vector_lies(wire: str, size: int) -> None:
     """Each round another node sends to both others: the vectors are moved, or not, and no memory is lost on the way."""
     nodes, rounds = 3, 12
-    starts = torch.randn(nodes, 300, generator=torch.Generator().manual_seed(2))
+    starts = torch.randn(nodes, size, generator=torch.Generator().manual_seed(2))
 
     def row(node: int, round: int) -> Row:
         sender = round % nodes

@@ -1,4 +1,4 @@
-"""A session of one node, and one thread of torch: the last bits of a sum depend on how many there are."""
+"""A session of one node, models that move, and one thread of torch, on whose number the last bits of a sum depend."""
 
 from collections.abc import Iterator
 
@@ -8,6 +8,7 @@ import torch
 import decentral
 from decentral.config import Transport
 from decentral.launch.world import World
+from decentral.transport import small_vectors
 from decentral.wrapping.session import Session
 
 
@@ -17,6 +18,12 @@ def _one_thread() -> Iterator[None]:
     torch.set_num_threads(1)
     yield
     torch.set_num_threads(before)
+
+
+@pytest.fixture(autouse=True)
+def _moving_vectors(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the small models of these tests move in shared memory, as real ones do."""
+    monkeypatch.setattr(small_vectors, "SMALL_BYTES", 0)
 
 
 @pytest.fixture

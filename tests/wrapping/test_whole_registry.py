@@ -4,6 +4,7 @@ The experiment is simulated; other tests show that `decentral train` has the sim
 """
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -15,6 +16,7 @@ from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.run import simulate
 from decentral.registry import METHODS, class_of
 from decentral.training.objective import flat_parameters
+from decentral.transport import small_vectors
 from decentral.wrapping.session import Session
 from tests.laws.methods import NODES, build_settings, prepare_run
 from tests.wrapping.every_method import in_sessions
@@ -97,7 +99,8 @@ def train_with_a_restart(prepared: PreparedRun, settings: dict[str, Any]) -> lis
         script.train(ROUNDS)
         return flat_parameters(script.model), script.average(), script.scheduler.last_epoch
 
-    return in_sessions(second_job, NODES, wire=WIRE)
+    with patch.object(small_vectors, "SMALL_BYTES", 1 << 20):  # the first job has mixed as large models do
+        return in_sessions(second_job, NODES, wire=WIRE)
 
 
 @pytest.mark.parametrize("name", [name for name in METHODS if name not in REFUSALS | ELSEWHERE])

@@ -1,0 +1,22 @@
+"""A short wait for another process of the host, without sleeping.
+
+Waking a process that sleeps takes as long as a step of a small model, above all in a virtual machine, whose idle cores
+halt. A process that offers its core to others stays awake, and still lets ranks that share the core compute.
+"""
+
+import os
+from collections.abc import Callable
+from time import monotonic
+
+ACTIVE_S = 2e-3
+"""After this time, the cost of waking is small beside that of the wait."""
+
+
+def wait_actively(is_ready: Callable[[], object]) -> bool:
+    """Return True as soon as `is_ready` returns something true, or False after ACTIVE_S."""
+    end = monotonic() + ACTIVE_S
+    while not is_ready():
+        if monotonic() > end:
+            return False
+        os.sched_yield()
+    return True
