@@ -1,6 +1,6 @@
-"""Methods by their names in experiments. A method's class declares its options.
+"""Methods and mixers by their names in experiments. A class declares its options.
 
-To add a method, add its file and a line here. A method's module is imported only when an experiment names it.
+To add one, add its file and a line here. Its module is imported only when an experiment names it.
 """
 
 from importlib import import_module
@@ -81,10 +81,19 @@ METHODS: dict[str, str] = {
     "monna": "decentral.algorithms.robust.monna:MoNNA",
 }
 
+MIXERS: dict[str, str] = {
+    "exact": "decentral.algorithms.mixers.exact:Exact",
+    "rounded": "decentral.algorithms.mixers.rounded:Rounded",
+    "public-copies": "decentral.algorithms.mixers.public_copies:PublicCopies",
+    "pairwise": "decentral.algorithms.mixers.pairwise:Pairwise",
+    "newest-value": "decentral.algorithms.mixers.newest_value:NewestValue",
+}
+"""What the option `mixer` of a method may name; no mixer has the name of a method."""
+
 
 def class_of(name: str) -> type[Any]:
-    """Import the class of a method in METHODS."""
-    return import_class(METHODS[name])
+    """Import the class of a method or a mixer."""
+    return import_class(METHODS.get(name) or MIXERS[name])
 
 
 def import_class(path: str) -> type[Any]:
@@ -95,5 +104,5 @@ def import_class(path: str) -> type[Any]:
 
 
 def method_named(name: str) -> str | None:
-    """Return the method of a class name, such as dsgd for DSGD; None if there is none."""
-    return next((method for method, path in METHODS.items() if path.endswith(f":{name}")), None)
+    """Return the method or mixer of a class name, such as dsgd for DSGD; None if there is none."""
+    return next((method for method, path in (METHODS | MIXERS).items() if path.endswith(f":{name}")), None)

@@ -25,6 +25,10 @@ class DDP(Algorithm):
     """Size of the buckets of gradients that are sent while the backward pass goes on."""
 
     @classmethod
+    def from_section(cls, section: Any, local: Any, build_inner: Any) -> None:  # noqa: ARG003
+        return None
+
+    @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:  # noqa: ARG003  it has none
         compression = [] if options.compression == "none" else [options.compression]
         rank = [f"rank={options.rank}"] if options.compression == "low-rank" else []

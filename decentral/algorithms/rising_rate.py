@@ -1,4 +1,4 @@
-"""Base of methods that divide a change of the model by the learning rate, and keep the quotient in a buffer.
+"""For methods that divide a change of the model by the learning rate, and keep the quotient in a buffer.
 
 A change has a part that does not fall with the rate eta: what mixing or compression adds. So the buffer b grows like
 1 / eta as eta nears 0. That does no harm while steps are eta b, but a later, larger eta multiplies it. Hence, before a
@@ -16,30 +16,33 @@ from typing import Protocol
 from torch import Tensor
 
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.optimizer import NodeOptimizer
 
 MIN_LR = 1e-8
 """Smallest learning rate by which a difference of models is divided."""
 
 
 class StateWithRate(Protocol):
-    local: NodeOptimizer
     lr: float  # eta', at least MIN_LR; 0 before the first round
 
 
 @dataclass(frozen=True, kw_only=True)
-class RescalingMethod(Algorithm):
-    """A method whose buffers hold changes of the model divided by the learning rate."""
+class Rescaling:
+    """A method or an update rule whose buffers hold changes of the model divided by the learning rate."""
 
     rescale: bool = True
     """Whether buffers shrink by the factor by which the learning rate rises. false: the paper's recursion, which can
     diverge if the rate comes back from near 0."""
 
-    def follow_rate_(self, state: StateWithRate, *buffers: Tensor) -> float:
+    def follow_rate_(self, state: StateWithRate, lr: float, *buffers: Tensor) -> float:
         """Return this round's learning rate, at least MIN_LR, and scale the buffers down if it has risen."""
-        lr = max(state.local.lr, MIN_LR)
+        lr = max(lr, MIN_LR)
         if self.rescale and 0 < state.lr < lr:
             for buffer in buffers:
                 buffer.mul_(state.lr / lr)
         state.lr = lr
         return lr
+
+
+@dataclass(frozen=True, kw_only=True)
+class RescalingMethod(Rescaling, Algorithm):
+    """A method with a step of its own and such buffers."""

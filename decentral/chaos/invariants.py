@@ -4,7 +4,6 @@ import os
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.checkpoint.store import METRICS_FILE
 from decentral.interface.algorithm import Algorithm
 from decentral.results.comparison import Evaluation
@@ -16,7 +15,7 @@ from decentral.transport.edges import LinkRecord
 def find_violations(run_folder: Path, logs: Path, algorithm: Algorithm | None, pids: Iterable[int]) -> list[str]:
     """Return a line for each invariant that does not hold after a run, whose ranks had these process ids."""
     members = sorted(int(path.stem.removeprefix("node-")) for path in run_folder.glob("models/node-*.safetensors"))
-    tokens = algorithm.tokens if isinstance(algorithm, TokenMethod) else None
+    tokens = getattr(algorithm, "tokens", None) if algorithm and algorithm.passes_tokens else None
     return [
         *find_one_sided_exchanges(read_link_logs(logs)),
         *find_wrong_results(read_metrics(run_folder / METRICS_FILE), members, tokens),

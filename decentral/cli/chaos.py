@@ -38,7 +38,6 @@ def chaos(
 
     Killed processes are started again, and come back to the run with a neighbor's model.
     """
-    from decentral.algorithms import TOKEN_METHODS
     from decentral.chaos.faults import FaultPlan, ProcessFaults
     from decentral.chaos.invariants import find_violations
     from decentral.chaos.outcome import OUTCOME_FILE, measure_outcome
@@ -48,9 +47,10 @@ def chaos(
     from decentral.experiment.preparation import check_transport_support, prepare_main_method
     from decentral.results.round_log import FOLDER_VARIABLE, has_begun
     from decentral.results.run_folder import create_run_folder, lock_run_folder, write_json
+    from decentral.training.method_loading import can_return
 
     overrides = ["transport.survive=true", *(set_ or [])]
-    if load_experiment(file, overrides).experiment.algorithm.name not in TOKEN_METHODS:  # whose nodes cannot come back
+    if can_return(load_experiment(file, overrides).experiment):
         overrides.insert(0, f"transport.restarts={min(kills, 1000)}")
     loaded = load_experiment(file, overrides)
     experiment = loaded.experiment

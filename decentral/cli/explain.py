@@ -115,6 +115,7 @@ def describe_cost(prepared: "PreparedRun", transport: "Transport") -> dict[str, 
 
     links = prepared.plan.count_nccl_links(transport, prepared.task.device_name)
     memories = [memory_bytes(prepared, node) for node in prepared.busiest_nodes]
+    traffic = (prepared.algorithm and prepared.algorithm.describe_traffic(prepared.nodes)) or None
     return {
         "name": prepared.label,
         "topology": None
@@ -123,8 +124,8 @@ def describe_cost(prepared: "PreparedRun", transport: "Transport") -> dict[str, 
         "bytes_per_round_busiest_node": max(bytes_per_round(prepared, node) for node in prepared.busiest_nodes),
         "memory_bytes_busiest_node": max(memories, key=lambda memory: sum(memory.values()))
         | ({"NCCL": links * NCCL_LINK_BYTES} if links else {}),
-        "control": describe_control_traffic(prepared),
-        "free_run": describe_asynchronous_traffic(prepared),
+        "control": None if prepared.is_asynchronous else traffic,
+        "free_run": traffic if prepared.is_asynchronous else None,
         "participation": describe_participation(prepared.algorithm, prepared.topology),
         "local_training": describe_local_training(prepared.method.local_training),
     }
@@ -172,42 +173,6 @@ def _print(document: dict[str, Any], prepared: "list[PreparedRun]") -> None:
     out.print("\nlaunch:")
     for command in document["launch"]:
         out.print(f"  {command}", soft_wrap=True)
-
-
-def describe_control_traffic(prepared: "PreparedRun") -> str | None:
-    """Describe what the bytes of a method with consensus control include; None for other methods."""
-    from decentral.algorithms.gossip.consensus_control import ConsensusControl
-
-    control = prepared.algorithm
-    if not isinstance(control, ConsensusControl) or control.gossip is None:
-        return None
-    return (
-        "the bytes are the method's own and those to measure the consensus distance: in each controlled round a model "
-        f"to each neighbor, and {control.gossip.hops} times {16 * prepared.nodes} bytes; not included are extra gossip "
-        f"steps, up to {control.max_steps} per round, each of which but the first sends a model to each neighbor"
-    )
-
-
-def describe_asynchronous_traffic(prepared: "PreparedRun") -> str | None:
-    """Describe what the bytes per round of an asynchronous method mean; None for other methods."""
-    from decentral.algorithms.asynchronous.ad_psgd import ADPSGD
-    from decentral.algorithms.asynchronous.swift import Swift
-    from decentral.algorithms.hub.hub_method import HubMethod
-
-    algorithm = prepared.algorithm
-    if algorithm is None or not algorithm.is_asynchronous:
-        return None
-    text = "the bytes are those of one step of a node if all nodes are equally fast, nothing is lost and links keep up"
-    if isinstance(algorithm, HubMethod):
-        text += f"; the hub counts one step for every {prepared.nodes - 1} gradients that it receives"
-    if isinstance(algorithm, ADPSGD):
-        text += (
-            ": one request, and a reply to each received request; fewer if replies take longer than a step, as those "
-            "of slow nodes do, and half as many in a simulation whose nodes are exactly in step"
-        )
-    if isinstance(algorithm, Swift) and not algorithm.uses_weights:
-        text += "; it computes its own weights for the links, so the eigenvalues above do not apply"
-    return text
 
 
 def format_analysis(analysis: "TopologyAnalysis") -> list[str]:

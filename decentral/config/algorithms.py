@@ -8,7 +8,7 @@ from decentral.config.batch_sizes import BatchScaling
 from decentral.config.options import MethodSection, Registered
 from decentral.config.rates import Constant, LearningRate
 from decentral.config.section import OWN_CODE, NameShorthand, OpenSection, OwnCode, get_tag
-from decentral.registry import METHODS
+from decentral.registry import METHODS, MIXERS
 from decentral.synonyms import SHORT_OPTIMIZERS
 
 
@@ -34,16 +34,19 @@ CONTROL = "consensus-control"
 """The method that wraps another one; it cannot wrap itself."""
 
 
-def _one_of(names: list[str]) -> Any:
+def _one_of(names: list[str], *, takes_own_code: bool = True) -> Any:
     registered = [Annotated[MethodSection, Registered(name), Tag(name)] for name in names]
-    return Annotated[Union[(*registered, Annotated[OwnCode, Tag(OWN_CODE)])], Discriminator(get_tag), NameShorthand]
+    own = [Annotated[OwnCode, Tag(OWN_CODE)]] if takes_own_code else []
+    return Annotated[Union[(*registered, *own)], Discriminator(get_tag), NameShorthand]
 
 
 if TYPE_CHECKING:
     Algorithm = MethodSection | OwnCode
     Controllable = Algorithm
     Protectable = Algorithm
+    Mixer = MethodSection
 else:
     Algorithm = _one_of([*METHODS])
     Controllable = _one_of([name for name in METHODS if name != CONTROL])
     Protectable = _one_of([name for name in METHODS if name not in (CONTROL, "robust")])
+    Mixer = _one_of([*MIXERS], takes_own_code=False)

@@ -188,7 +188,7 @@ def _find_unused_durations(experiment: Experiment) -> Iterator[Fault]:
         yield Fault(("evaluate_every_s",), "found no duration_s; without it, evaluations follow evaluate_every")
     entries = [*experiment.compare, *experiment.baselines]
     named = [experiment.algorithm, *(entry.algorithm for entry in entries if entry.algorithm is not None)]
-    if experiment.duration_s is None or any(isinstance(each, OwnCode) or each.method.is_asynchronous for each in named):
+    if experiment.duration_s is None or any(isinstance(each, OwnCode) or each.is_asynchronous for each in named):
         return
     keys = "duration_s" if experiment.evaluate_every_s is None else "duration_s and evaluate_every_s"
     yield Fault(

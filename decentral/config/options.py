@@ -39,7 +39,7 @@ class InFile:
 
 
 class MethodSection(Section):
-    """The `algorithm:` section of a method. Its other fields are the options that the method's class declares."""
+    """The section of a method or a mixer. Its other fields are the options that their class declares."""
 
     # The options' descriptions are given; pydantic would search the source of every calling function for them.
     model_config = ConfigDict(use_attribute_docstrings=False, defer_build=False)
@@ -51,6 +51,11 @@ class MethodSection(Section):
     def centralized(self) -> bool:
         """True if the method has no topology."""
         return bool(self.method.centralized)
+
+    @property
+    def is_asynchronous(self) -> bool:
+        """True if the nodes have no common rounds, by the method or by its mixer."""
+        return bool((getattr(self, "mixer", None) or self).method.is_asynchronous)
 
     if TYPE_CHECKING:
 
@@ -73,7 +78,7 @@ class Registered:
 
 @cache
 def method_section(name: str) -> type[MethodSection]:
-    """Build the section of a method in METHODS from its class."""
+    """Build the section of a method or a mixer from its class."""
     method = class_of(name)
     types, texts = get_type_hints(method, include_extras=True), _texts(method)
     options: dict[str, Any] = {"name": (Literal[name], ...)} | {

@@ -5,9 +5,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from decentral.config import Algorithm, Experiment, Method, Optimizer, OwnCode, Section, Topology
+from decentral.config import Algorithm, Experiment, Method, MethodSection, Optimizer, OwnCode, Section, Topology
 from decentral.config.local_training import LocalTraining
 from decentral.config.participation import Participation
+
+NO_PAPER = "(no paper)"
+"""Ends the label of a combination that is not published."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,15 +35,16 @@ class ResolvedMethod:
     def stepping_algorithm(self) -> Algorithm:
         """The section of the algorithm, or of the one within consensus control or robust aggregation."""
         section = self.algorithm
-        while section.name in ("consensus-control", "robust"):
-            section = section.of
+        while isinstance(inner := getattr(section, "of", None), MethodSection | OwnCode):
+            section = inner
         return section
 
     @property
     def has_own_adam(self) -> bool:
         """Whether the algorithm steps as Adam does, whatever the local optimizer."""
         section = self.stepping_algorithm
-        return section.name == "qg-dadam" or "adam" in (getattr(section, key, None) for key in ("step_by", "base"))
+        is_adam = isinstance(section, MethodSection) and section.method.steps_like_adam
+        return is_adam or "adam" in (getattr(section, key, None) for key in ("step_by", "base"))
 
 
 def resolve_methods(experiment: Experiment) -> list[ResolvedMethod]:
@@ -121,7 +125,9 @@ def label_words(algorithm: Algorithm, graph: str) -> list[str]:
     name = algorithm.name.removeprefix("__main__:")  # code of a notebook or script
     words = [name, graph] if isinstance(algorithm, OwnCode) else algorithm.method.label(algorithm, graph)
     compression = getattr(algorithm, "compression", None)
-    return [*words, *(describe_compression(compression) if isinstance(compression, Section) else [])]
+    words += describe_compression(compression) if isinstance(compression, Section) else []
+    is_new = isinstance(algorithm, MethodSection) and algorithm.method.list_additions(algorithm)
+    return [*words, NO_PAPER] if is_new else words
 
 
 def given(section: Section, *options: str) -> list[str]:

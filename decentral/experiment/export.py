@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from safetensors import SafetensorError
 from safetensors.torch import load, save
 
-from decentral.algorithms.hub.hub_method import HUB, HubMethod
+from decentral.algorithms.hub.hub_method import HUB
 from decentral.checkpoint.store import METRICS_FILE, CheckpointStore
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.local_training.sparsity import deploy_saved
@@ -123,7 +123,7 @@ def _model_walks(experiment: Mapping[str, Any]) -> bool:
 
 def _has_hub(experiment: Mapping[str, Any]) -> bool:
     name = experiment["algorithm"]["name"]
-    return has_server(experiment) or (name in METHODS and issubclass(class_of(name), HubMethod))
+    return has_server(experiment) or (name in METHODS and class_of(name).has_idle_hub)
 
 
 def select_model(source: RunModels, which: str) -> tuple[StateDict, Mapping[str, str]]:

@@ -3,43 +3,22 @@
 import warnings
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import networkx as nx
 
-from decentral.algorithms.centralized.fedavg import FedAvg
-from decentral.algorithms.federated.served_fedavg import ServedFedAvg
-from decentral.algorithms.federated.server_method import ServerMethod
 from decentral.algorithms.hub.hub_method import HubMethod
 from decentral.config import Experiment
 from decentral.config.participation import Participation
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError, Notice
 from decentral.interface.algorithm import Algorithm
+from decentral.interface.guarantees import Guarantee, Part, check_parts
 from decentral.registry import METHODS, class_of
 from decentral.topology.participation import build_participation, count_drawn
 from decentral.topology.schedule import AperiodicSchedule
 from decentral.topology.topology import Topology
-from decentral.training.method_loading import build_node_topology
-
-INTERMITTENT_GOSSIP = (
-    "dsgd",
-    "local-descent",
-    "epidemic",
-    "sgp",
-    "qg-dsgdm",
-    "gradient-tracking",
-    "choco",
-    "deepsqueeze",
-    "gasloc",
-    "noloco",
-    "sparseloco",
-    "sparta",
-)
-"""Gossip methods whose state stays valid while nodes skip rounds; a user's own sets `allows_absence = True`.
-
-Not decentlam: its momentum includes the mixing, and diverges if the neighbors change at random.
-"""
+from decentral.training.method_loading import build_node_topology, describe_part
 
 
 def adapt_method(algorithm: Algorithm | None, method: ResolvedMethod, experiment: Experiment) -> Algorithm | None:
@@ -55,20 +34,15 @@ def adapt_method(algorithm: Algorithm | None, method: ResolvedMethod, experiment
         raise ConfigError("found every, but no node is ever absent; give a fraction below 1, or a trace", section.path)
     if experiment.transport.survive:
         raise _build_refusal(section, "transport.survive would take absent nodes for late ones", "leave survive out")
-    if type(algorithm) is FedAvg:
-        return ServedFedAvg(local=algorithm.local, every=algorithm.every, compression=algorithm.compression)
-    if isinstance(algorithm, HubMethod):
-        return _limit_jobs(algorithm, section, method, experiment.nodes - 1)
-    if name == "sgp" and method.algorithm.delay:
-        raise _build_refusal(section, "the delayed messages of sgp would be due at absent nodes", "leave delay out")
-    if (
-        isinstance(algorithm, ServerMethod)
-        or name in INTERMITTENT_GOSSIP
-        or getattr(algorithm, "allows_absence", False)
-    ):
-        return algorithm
-    remedy = "set allows_absence = True in its class" if ":" in name else "use a method such as dsgd or fedavg"
-    raise _build_refusal(section, f"{name} needs every node at all times", remedy)
+    if algorithm is not None and algorithm.has_idle_hub:
+        return _limit_jobs(cast(HubMethod, algorithm), section, method, experiment.nodes - 1)
+    algorithm, remedy = (
+        algorithm and algorithm.for_absence(),
+        "use a method such as dsgd, or give this participation: 1",
+    )
+    part = Part(section.describe(), needs=Guarantee.ABSENCE, remedy=remedy, at=section.path)
+    check_parts(part, describe_part(algorithm, name))
+    return algorithm
 
 
 def _build_refusal(section: Participation, reason: str, remedy: str) -> ConfigError:
@@ -91,13 +65,13 @@ def _limit_jobs(algorithm: HubMethod, section: Participation, method: ResolvedMe
     return replace(algorithm, concurrency=jobs, assign="shuffled" if algorithm.assign == "shuffled" else "random")
 
 
-def build_server_graph(algorithm: ServerMethod, name: str, experiment: Experiment) -> Topology:
+def build_server_graph(algorithm: Algorithm, name: str, experiment: Experiment) -> Topology:
     """Build the links between the server and its clients; raise ConfigError if there would be none."""
     if experiment.nodes < 2:
         raise ConfigError(f"found 1; {name} needs a server and another client: give 2 or more", ("nodes",))
-    if rest := experiment.rounds % algorithm.every:
+    if rest := experiment.rounds % (every := getattr(algorithm, "every", 1)):
         unused = f"the local steps of the last {rest} of {experiment.rounds} rounds do not reach the server"
-        warnings.warn(f"{unused}; give a multiple of every: {algorithm.every}", Notice, stacklevel=2)
+        warnings.warn(f"{unused}; give a multiple of every: {every}", Notice, stacklevel=2)
     return Topology.static("star", nx.star_graph(experiment.nodes - 1), "metropolis")
 
 
@@ -110,13 +84,13 @@ def add_participation(
         ConfigError: the section is invalid, or the mean of the models would drift on this graph.
     """
     section = method.participation
-    if section is None or graph is None or algorithm is None or isinstance(algorithm, HubMethod):
+    if section is None or graph is None or algorithm is None or algorithm.has_idle_hub:
         return graph
     kind = graph.schedule.kind
     if kind != "symmetric" and algorithm.mixing != "column-stochastic":
         reason = f"the mixing matrix of {graph.name} is {kind}, so the mean of the models would drift"
         raise _build_refusal(section, reason, "use undirected links or sgp")
-    if kind == "symmetric" and graph.schedule.period == 1 and not isinstance(algorithm, ServerMethod):
+    if kind == "symmetric" and graph.schedule.period == 1 and not algorithm.has_server:
         # For the method's warnings and refusals about graphs that change.
         changing = Topology(
             f"{graph.name} with participation", graph.graph, AperiodicSchedule(graph.schedule.matrix, kind)
@@ -132,16 +106,16 @@ def add_participation(
 def has_server(experiment: Mapping[str, Any]) -> bool:
     """Return whether node 0 serves the others in rounds, for an experiment as a run folder records it."""
     name = experiment["algorithm"]["name"]
-    if name == "fedavg":
+    if name in METHODS and class_of(name).has_server_if_absent:
         return not Participation.model_validate(experiment.get("participation") or {}).is_full
-    return name in METHODS and issubclass(class_of(name), ServerMethod)
+    return name in METHODS and class_of(name).has_server
 
 
 def describe_participation(algorithm: Algorithm | None, graph: Topology | None) -> str | None:
     """Describe who takes part and what the predicted bytes mean; None without a server and without draws."""
     if graph is None:
         return None
-    is_served, draws = isinstance(algorithm, ServerMethod), graph.participation
+    is_served, draws = algorithm is not None and algorithm.has_server, graph.participation
     if draws is None:
         return "node 0 serves all others" if is_served else None
     period = "each round" if draws.every == 1 else f"{draws.every} rounds at a time"

@@ -8,9 +8,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from decentral.algorithms.federated.server_method import ServerMethod
-from decentral.algorithms.hub.hub_method import HUB, HubMethod
-from decentral.algorithms.robust.robust_method import RobustMethod
+from decentral.algorithms.hub.hub_method import HUB
 from decentral.compression import Space
 from decentral.config import Clock, Experiment, OwnCode, Transport
 from decentral.config.clock import SlowTime
@@ -22,11 +20,11 @@ from decentral.experiment.local_training.schedule_file import read_schedule_file
 from decentral.experiment.local_training.setup import build_local_optimizer, set_up_local_training
 from decentral.experiment.participation import adapt_method, add_participation, build_server_graph
 from decentral.experiment.private_setup import select_diagnostics, set_up_privacy
-from decentral.experiment.separate_models import bind_to_models, has_averaged_model
+from decentral.experiment.separate_models import check_models, has_averaged_model
 from decentral.experiment.simulator_setup import build_virtual_time
 from decentral.experiment.stragglers import add_stragglers, build_straggler
 from decentral.interface.absence import begin_step
-from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.algorithm import Algorithm, RunData, State
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Peer
 from decentral.runtime.planning import MethodKeys, NodePlan, plan_node
@@ -85,7 +83,7 @@ class PreparedRun:
     @cached_property
     def training_task(self) -> Task:
         """Task as nodes train on it: if a hub computes nothing, the other nodes have its samples too."""
-        return self.task.without_node(HUB) if isinstance(self.algorithm, HubMethod) else self.task
+        return self.task.without_node(HUB) if self.algorithm and self.algorithm.has_idle_hub else self.task
 
     @property
     def is_asynchronous(self) -> bool:
@@ -210,7 +208,7 @@ def prepare(
     diagnostics = select_diagnostics(algorithm, experiment)
     space = Space(shared.parameter_count, shared.dtype, shared.layout)
     algorithm = _bind_to_task(algorithm, shared, experiment, method, diagnostics)
-    algorithm = (steps or ConsensusSteps()).resolve(algorithm, topology, space)
+    algorithm = (steps or ConsensusSteps()).resolve(algorithm, plan.mixed_graph, space)
     if (clock := add_stragglers(experiment.clock, experiment.stragglers)) is not None:
         build_virtual_time(clock, experiment.nodes, seed, experiment.folder)
     prepared = PreparedRun(
@@ -239,13 +237,19 @@ def _bind_to_task(
     """Return the algorithm with what its family must know of the nodes' samples and models."""
     is_split = task.data.shards is not None and task.data.stream is None
     warn_of_bias(algorithm, experiment, is_split, method.algorithm.name)
-    algorithm = bind_to_models(algorithm, task, experiment, method)
+    check_models(algorithm, task, experiment, method)
     if has_averaged_model(algorithm, task):
         report_equal_weighting(algorithm, [len(shard) for shard in task.shards])
-    if isinstance(algorithm, ServerMethod) and algorithm.weighs_samples:
-        algorithm = replace(algorithm, samples=tuple(len(shard) for shard in task.shards))
-    if isinstance(algorithm, RobustMethod):
-        algorithm = algorithm.for_experiment(task.data.classes, diagnostics)
+    if algorithm is None:
+        return None
+    targets, groups = task.data.train_targets, tuple(group.nodes for group in task.groups)
+    shape = None if task.unlabeled is None else (len(task.unlabeled), *targets.shape[1:], task.data.outputs)
+    samples, groups = tuple(map(len, task.shards)), groups or (tuple(range(experiment.nodes)),)
+    try:
+        data = RunData(samples, task.data.classes, shape, groups, experiment.rounds, diagnostics)
+        algorithm = algorithm.for_data(data, method.algorithm.name)
+    except ConfigError as error:
+        raise ConfigError(str(error), error.at or method.algorithm.path) from error
     return set_up_privacy(algorithm, method, experiment, task)
 
 
@@ -275,11 +279,11 @@ def _plan_method(experiment: Experiment, method: ResolvedMethod, local: TorchOpt
         return graph
 
     def finish_graph(graph: Topology | None) -> Topology | None:
-        if isinstance(algorithm, ServerMethod):
+        if algorithm and algorithm.has_server:
             graph = build_server_graph(algorithm, keys.name, experiment)
         return add_participation(graph, algorithm, method, experiment, seed)
 
-    load = None if method.algorithm.centralized or isinstance(algorithm, ServerMethod) else load_graph
+    load = None if method.algorithm.centralized or (algorithm and algorithm.has_server) else load_graph
     nodes, transport = experiment.nodes, experiment.transport
     return plan_node(algorithm, nodes, transport, keys, load, seed=seed, finish_graph=finish_graph)
 

@@ -15,6 +15,7 @@ from decentral.algorithms.private.private_method import PrivateMethod
 from decentral.config import Experiment
 from decentral.errors import Notice
 from decentral.experiment.preparation import PreparedRun
+from decentral.experiment.private_setup import get_private_method
 from decentral.results.comparison import SeedResult
 from decentral.results.privacy import Privacy
 from decentral.results.privacy_ledger import LEDGER_FILE, LedgerEntry, append_entry, read_ledger
@@ -26,12 +27,12 @@ INCOMPLETE = f"{LEDGER_FILE} is damaged or lacks rounds, so what the run has spe
 
 def is_private(prepared: PreparedRun) -> bool:
     """Whether the method is one of differential privacy."""
-    return isinstance(prepared.algorithm, PrivateMethod)
+    return get_private_method(prepared.algorithm) is not None
 
 
 def predict_privacy(prepared: PreparedRun, experiment: Experiment) -> Privacy | None:
     """State the privacy of runs that are neither tuned nor resumed; None if the method is not private."""
-    if not isinstance(method := prepared.algorithm, PrivateMethod):
+    if (method := get_private_method(prepared.algorithm)) is None:
         return None
     runs = [method.count_releases(experiment.rounds)] * len(experiment.seeds)
     return _build_statement(method, runs, _list_reasons(method, prepared, experiment))
@@ -41,7 +42,7 @@ def account_privacy(
     prepared: PreparedRun, experiment: Experiment, folder: Path, runs: Sequence[SeedResult], *, is_tuned: bool
 ) -> Privacy | None:
     """State the privacy of ended runs, from their ledgers below `folder`; None if the method is not private."""
-    if not isinstance(method := prepared.algorithm, PrivateMethod):
+    if (method := get_private_method(prepared.algorithm)) is None:
         return None
     reasons, spent = [*_list_reasons(method, prepared, experiment), *([TUNED] if is_tuned else [])], []
     for run in runs:
@@ -58,7 +59,7 @@ def account_privacy(
 
 def keep_ledger(prepared: PreparedRun, experiment: Experiment, folder: Path) -> PreparedRun:
     """Return the run, with each round entered into the folder's ledger before it begins, if the method is private."""
-    if not isinstance(method := prepared.algorithm, PrivateMethod):
+    if (method := get_private_method(prepared.algorithm)) is None:
         return prepared
     reasons = list(_list_reasons(method, prepared, experiment))
     for reason in reasons:

@@ -2,6 +2,7 @@
 
 import warnings
 from dataclasses import replace
+from typing import cast
 
 from torch.nn.modules.batchnorm import _BatchNorm
 
@@ -16,6 +17,11 @@ from decentral.training.loss_weights import is_weighted_mean
 from decentral.training.task import Task
 
 
+def get_private_method(algorithm: Algorithm | None) -> PrivateMethod | None:
+    """Return a method if it accounts for privacy."""
+    return cast(PrivateMethod, algorithm) if algorithm is not None and algorithm.is_private else None
+
+
 def set_up_privacy(
     algorithm: Algorithm | None, method: ResolvedMethod, experiment: Experiment, task: Task
 ) -> Algorithm | None:
@@ -24,11 +30,11 @@ def set_up_privacy(
     Raises:
         ConfigError: the options contradict each other, or single samples have no gradients.
     """
-    if not isinstance(algorithm, PrivateMethod):
+    if (private := get_private_method(algorithm)) is None:
         return algorithm
     section, samples = method.algorithm, [len(shard) for shard in task.shards]
     try:
-        ready = algorithm.for_run(experiment.rounds, samples, task.batch_sizes)
+        ready = private.for_run(experiment.rounds, samples, task.batch_sizes)
     except ConfigError as error:
         raise ConfigError(str(error), section.path) from error
     _check_task(task, section.name)
@@ -64,12 +70,12 @@ def _check_task(task: Task, name: str) -> None:
 
 def select_diagnostics(algorithm: Algorithm | None, experiment: Experiment) -> frozenset[str]:
     """Return the diagnostics of a run; a private one measures exact gradients only if the experiment names them."""
-    is_spared = isinstance(algorithm, PrivateMethod) and "diagnostics" not in experiment.model_fields_set
+    is_spared = get_private_method(algorithm) is not None and "diagnostics" not in experiment.model_fields_set
     return frozenset(name for name in experiment.diagnostics if not (is_spared and name == "gradients"))
 
 
 def omit_withheld_loss(algorithm: Algorithm | None, observe: EvaluationCallback) -> EvaluationCallback:
     """Return a callback that records no training loss for a private method, whose steps return 0 in its place."""
-    if not isinstance(algorithm, PrivateMethod):
+    if get_private_method(algorithm) is None:
         return observe
     return lambda row: observe(row.model_copy(update={"loss": None}))

@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.checkpoint.policy import CheckpointPolicy, RestoredCheckpoint
 from decentral.checkpoint.store import METRICS_FILE, CheckpointStore, Manifest
 from decentral.config import Checkpoint, Experiment, KeyPath
@@ -228,7 +227,7 @@ def _describe_changed_edges(manifest: Manifest, prepared: PreparedRun) -> str | 
     if manifest.nodes != prepared.nodes or not manifest.has_all_nodes:
         return "the checkpoint is not of the same nodes"
     has_survived = manifest.experiment["transport"].get("survive", False)
-    is_switched = has_survived != prepared.survives and not isinstance(prepared.algorithm, TokenMethod)
+    is_switched = has_survived != prepared.survives and not (prepared.algorithm and prepared.algorithm.passes_tokens)
     return "transport.survive has changed since the checkpoint" if is_switched else None
 
 
@@ -264,7 +263,7 @@ def _check_same(manifest: Manifest, experiment: Experiment, prepared: PreparedRu
     own, resizes = experiment.model_dump(mode="json"), manifest.nodes != experiment.nodes
     algorithm = prepared.algorithm
     assert algorithm is not None
-    may_resize = algorithm.survives and not isinstance(algorithm, TokenMethod)
+    may_resize = algorithm.survives and algorithm.can_rejoin
     changeable = (*CHANGEABLE_KEYS, *(["nodes"] if may_resize else []))
     for path, before, now in _differences(manifest.experiment, own):
         if path[0] in changeable or (before is _ABSENT and _is_default(experiment, path)):

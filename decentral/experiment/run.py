@@ -10,8 +10,7 @@ from typing import Any
 
 import torch
 
-from decentral.algorithms.federated.server_method import ServerMethod
-from decentral.algorithms.hub.hub_method import HUB, HubMethod
+from decentral.algorithms.hub.hub_method import HUB
 from decentral.checkpoint.asynchronous_policy import open_segment_checkpointer
 from decentral.checkpoint.checkpointers import open_checkpointer
 from decentral.checkpoint.policy import CheckpointPolicy
@@ -243,7 +242,7 @@ def _train_and_evaluate(
     algorithm, schedule = hosted.algorithm, prepared.training_schedule
     meter = BatchMeter(driver, {node: own.adaptive_batches for node, own in objectives.items()}, observe)
     observe = omit_withheld_loss(algorithm, meter.observe)
-    hub = HUB if isinstance(algorithm, HubMethod | ServerMethod) else None
+    hub = HUB if algorithm.has_idle_hub or algorithm.has_server else None
     estimator = StatisticsEstimator(prepared.training_task, algorithm, objectives, hub)
     evaluator = Evaluator(
         prepared.task, driver, modules, observe, prepared.diagnostics, prepared.topology, schedule, hub, estimator

@@ -6,7 +6,6 @@ from math import inf
 from pathlib import Path
 
 from decentral import config
-from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.drivers.driver import Driver, GradientFunction
 from decentral.drivers.lockstep import LockstepDriver
 from decentral.errors import ConfigError
@@ -152,7 +151,7 @@ def build_simulator(
         return LockstepDriver(gradients)
     if algorithm.is_asynchronous:
         return AsynchronousSimulator(gradients, time, starving)
-    if isinstance(algorithm, TokenMethod) and algorithm.route == "letters":
+    if algorithm.sends_messages:
         return MessageSimulator(gradients, time)
     if surviving is not None and time.outages:
         neighbors = [surviving.neighbors(node) for node in range(surviving.nodes)]

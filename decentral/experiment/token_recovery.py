@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -19,7 +19,8 @@ from decentral.training.loop import FinalCallback
 
 def build_token_recovery(algorithm: Algorithm, driver: Driver, peers: Mapping[int, Peer]) -> FinalCallback | None:
     """Build what the nodes of a run do together after its last round; None unless tokens may be missing."""
-    return TokenRecovery(algorithm, driver, peers) if isinstance(algorithm, TokenMethod) and algorithm.survive else None
+    method = cast(TokenMethod, algorithm)
+    return TokenRecovery(method, driver, peers) if algorithm.passes_tokens and method.survive else None
 
 
 class TokenRecovery:

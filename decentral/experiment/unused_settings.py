@@ -3,13 +3,11 @@
 import warnings
 from collections.abc import Iterator
 
-from decentral.algorithms.tokens.token_method import TokenMethod
-from decentral.config import Experiment
+from decentral.config import Experiment, MethodSection
 from decentral.config.document import format_key_path
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import Notice
-from decentral.interface.algorithm import Algorithm
-from decentral.registry import METHODS, class_of
+from decentral.registry import class_of
 
 _SURVIVAL_KEYS = ("restarts", "patience_s", "late", "partition", "max_refusals", "max_magnitude", "vacant")
 
@@ -70,9 +68,9 @@ def _unused_survival(experiment: Experiment, compared: bool) -> Iterator[str]:
         yield "simulated runs leave no straggler out, even with transport.survive"
     if not clock.crashes and clock.replay is None:
         return
-    methods = resolve_methods(experiment)
-    names = {each.algorithm.name for each in methods} if compared else {experiment.algorithm.name}
-    pausing = {name for name in names if name in METHODS and name != "ddp" and not _is_of_rounds(class_of(name))}
+    sections = [each.algorithm for each in resolve_methods(experiment)] if compared else [experiment.algorithm]
+    names, shipped = {each.name for each in sections}, [each for each in sections if isinstance(each, MethodSection)]
+    pausing = {each.name for each in shipped if each.is_asynchronous or each.method.passes_tokens}
     if pausing:
         yield (
             f"in simulated runs of {', '.join(sorted(pausing))}, nodes do not drop a neighbor that crashes: "
@@ -80,11 +78,6 @@ def _unused_survival(experiment: Experiment, compared: bool) -> Iterator[str]:
         )
     if names - pausing and any(each.rejoin == "own" and "rejoin" in each.model_fields_set for each in clock.crashes):
         yield "rejoin: own changes nothing with transport.survive: a node comes back with a neighbor's model"
-
-
-def _is_of_rounds(method: type[Algorithm]) -> bool:
-    """Whether a method is neither asynchronous nor one of tokens."""
-    return not (method.is_asynchronous or issubclass(method, TokenMethod))
 
 
 def _unused_topologies(experiment: Experiment, compared: bool) -> Iterator[str]:
@@ -97,7 +90,7 @@ def _unused_topologies(experiment: Experiment, compared: bool) -> Iterator[str]:
         is_required = section is experiment.topology and not section.options and section.model_fields_set == {"name"}
         if not is_used and not is_required and (compared or section is experiment.topology):
             where = format_key_path(section.path)
-            why = "nodes send nothing" if names[0] == "alone" else "all nodes average with all others"
+            why = "all nodes average with all others" if class_of(names[0]).communicates else "nodes send nothing"
             yield f"{where}: {section.name} changes nothing: with {names[0]}, {why}"
 
 

@@ -1,17 +1,18 @@
 """The base classes of every method: a frozen config with `init` and `step`, and the State kept between steps."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, NamedTuple, Self
 
 import torch
 from torch import Tensor
 
 from decentral.config.options import Internal
+from decentral.errors import ConfigError
 from decentral.interface.optimizer import NodeOptimizer, OptimizerFactory
 from decentral.interface.peer import Payload, Peer
-from decentral.topology.stochastic_matrices import MatrixKind
+from decentral.interface.traits import Traits
 from decentral.topology.topology import Topology
 
 ORDERS = {"combine-then-adapt": "cta", "adapt-while-communicate": "awc"}
@@ -39,39 +40,23 @@ class State:
     local: NodeOptimizer
 
 
+class RunData(NamedTuple):
+    """What a method may need to know of an experiment's data."""
+
+    samples: tuple[int, ...]  # by node
+    classes: int | None  # None for regression
+    prediction_shape: tuple[int, ...] | None  # (M, ..., classes), for the unlabeled samples; None without any
+    model_groups: tuple[tuple[int, ...], ...]  # for each model, the nodes that have it
+    rounds: int
+    diagnostics: Collection[str]
+
+
 @dataclass(frozen=True, kw_only=True)
-class Algorithm(ABC):
+class Algorithm(Traits, ABC):
     """A method of decentralized (or centralized) optimization, which runs on every driver."""
 
-    centralized: ClassVar[bool] = False
-    """Whether all nodes communicate in every round, so that there is no topology."""
-
-    mixing: ClassVar[MatrixKind] = "doubly-stochastic"
-    """Kind of mixing matrix that the method requires; a stricter kind is accepted too."""
-
-    replaces_optimizer: ClassVar[bool] = False
-    """Whether the method takes the local step itself and reads only learning rate and weight decay of the optimizer."""
-
-    survives: ClassVar[bool] = False
-    """Whether the other nodes can go on if one fails, as `transport.survive` requires."""
-
-    can_rejoin: ClassVar[bool] = True
-    """Whether a node that has failed can come back, if the method survives that."""
-
-    is_asynchronous: ClassVar[bool] = False
-    """Whether nodes step at their own pace, without common rounds."""
-
-    works_on_request: ClassVar[bool] = False
-    """Whether a node computes when a token or a job reaches it, so that the user's loop must be `optimizer.steps`."""
-
-    weighs_samples: ClassVar[bool] = False
-    """Whether nodes are weighted by their number of training samples; most methods weight all nodes equally."""
-
-    model_walks: ClassVar[bool] = False
-    """Whether tokens carry the trained model, so that a node only has a copy from the last visit."""
-
-    staleness_counts: ClassVar[str | None] = None
-    """Description of what `staleness` counts, for reports; None for synchronous methods."""
+    beyond_paper: ClassVar[tuple[str, ...]] = ()
+    """Options that are not in the method's paper; a run that sets one is labelled."""
 
     local: Internal[OptimizerFactory]
 
@@ -80,50 +65,44 @@ class Algorithm(ABC):
         _add_other_names(cls)
 
     @classmethod
+    def from_section(
+        cls,
+        section: Any,
+        local: OptimizerFactory,
+        build_inner: Callable[[Any], "Algorithm | None"],  # noqa: ARG003  for methods that wrap another one
+    ) -> "Algorithm | None":
+        """Build the method from its section of an experiment; None if torch's DDP takes its place."""
+        return cls(local=local, **{key: getattr(section, key) for key in type(section).model_fields if key != "name"})
+
+    @classmethod
+    def list_additions(cls, options: Any) -> list[str]:
+        """List the options of `beyond_paper` that a section or a method sets, such as `every=4`."""
+        values = {key: getattr(value := getattr(options, key), "name", value) for key in cls.beyond_paper}
+        return [f"{key}={value}" for key, value in values.items() if value != getattr(cls, key)]
+
+    @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
         """Return the parts of the method's label, from its section and its topology's label; some may be empty."""
         order, every = getattr(options, "order", ""), getattr(options, "every", 1)
         return [options.name, ORDERS.get(order, ""), graph, f"tau={every}" if every > 1 else ""]
 
     @property
-    def uses_weights(self) -> bool:
-        """Whether the method depends on the mixing weights, and not only on who the neighbors are."""
-        return True
+    def stepping_method(self) -> "Algorithm":
+        """The method that takes the steps: this one, unless it wraps another."""
+        return self
 
-    @property
-    def needs_common_init(self) -> bool:
-        """True if all nodes must start from the same model; otherwise their copies of neighbors' models stay wrong."""
-        return False
+    def check_optimizer(self, name: str) -> str:
+        """Return a notice of what the method takes from the optimizer's settings; empty if there is nothing to say.
 
-    @property
-    def needs_equal_models(self) -> bool:
-        """True if nodes cannot follow one whose model is replaced, as when all take the same steps from one model."""
-        return self.centralized
-
-    @property
-    def needs_samples(self) -> bool:
-        """Whether a step needs more than gradients of minibatches, which is all that the user's own loop gives."""
-        return False
-
-    @property
-    def needs_whole_model(self) -> bool:
-        """Whether a step needs whole parameters, which no rank has if FSDP divides the model over several."""
-        return False
-
-    @property
-    def allows_extra_gossip(self) -> bool:
-        """True if extra gossip steps between rounds, as in consensus control, leave the state valid."""
-        return False
-
-    @property
-    def allows_robust_aggregation(self) -> bool:
-        """True if a rule that is not linear, and does not keep the mean of all, may replace the weighted means."""
-        return False
-
-    @property
-    def liars(self) -> Collection[int]:
-        """Nodes that lie in a simulated attack; evaluations and the averaged model leave them out."""
-        return ()
+        Raises:
+            ConfigError: the method, which is called `name`, would ignore settings.
+        """
+        if self.replaces_optimizer and (beyond := self.local.describe_beyond_sgd()):
+            raise ConfigError(
+                f"found {beyond}; {name} takes the local step itself, so its optimizer must be torch.optim.SGD with no "
+                "more than lr and weight_decay; any momentum that the method has is an option of `algorithm:`"
+            )
+        return ""
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         """Return the topology as this method uses it, and a warning for the user; empty if the topology is unchanged.
@@ -140,6 +119,30 @@ class Algorithm(ABC):
             ConfigError: the options do not fit the topology.
         """
         return self
+
+    def for_survival(self) -> Self:
+        """Return the method configured for `transport.survive`."""
+        return self
+
+    def for_absence(self) -> "Algorithm":
+        """Return the form of the method in which nodes may be absent."""
+        return self
+
+    def for_data(self, data: RunData, name: str) -> Self:  # noqa: ARG002  most methods only ask for gradients
+        """Return the method, which is called `name`, configured for an experiment's data; ConfigError if unfit."""
+        return self
+
+    def describe_speed_bias(self) -> str:
+        """Return the options by which fast nodes count more than slow ones; empty if there are none."""
+        return ""
+
+    def describe_traffic(self, nodes: int) -> str:  # noqa: ARG002
+        """Return what a reader must know of the method's predicted bytes; empty for most methods."""
+        return ""
+
+    def list_messages(self, x: Tensor, graph: Topology, node: int) -> list[tuple[float, Payload]] | None:  # noqa: ARG002
+        """Return how many of which payloads a node sends in the mean step; None if a dry run of its steps shows it."""
+        return None
 
     def weighted_model(self, state: Any, peer: Peer) -> tuple[Tensor, float] | None:  # noqa: ARG002
         """Return the node's summand of the averaged model `(d,)` and its weight; None to average all `state.x`.
@@ -164,7 +167,7 @@ class Algorithm(ABC):
         """Answer other nodes after this node's last step, until all nodes are done; most methods do nothing."""
         return torch.zeros(())
 
-    def forget(self, state: Any, neighbor: int) -> None:  # noqa: B027  most methods hold nothing of a neighbor
+    def forget(self, state: Any, neighbor: int) -> None:
         """Adapt the state to the loss of the edge to a neighbor, between two rounds.
 
         If the edge comes back, what both ends hold of each other starts anew. The neighbor has then either called
@@ -183,7 +186,7 @@ class Algorithm(ABC):
         """
         return payload
 
-    def resume(self, state: Any, peer: Peer) -> None:  # noqa: B027  most methods have nothing to do
+    def resume(self, state: Any, peer: Peer) -> None:
         """Continue an asynchronous run with a new segment; `peer.round` is the node's next step.
 
         At the end of a segment, all nodes serve and no message is under way. The state may come from a checkpoint:
@@ -207,6 +210,7 @@ def _add_other_names(cls: type) -> None:
                 setattr(cls, other, vars(cls)[defined])
 
 
+_add_other_names(Traits)
 _add_other_names(Algorithm)
 
 

@@ -28,6 +28,10 @@ class NodeOptimizer(Protocol):
             ConfigError: the parameter groups have different learning rates.
         """
 
+    @property
+    def settings(self) -> Mapping[str, Any]:
+        """The present options of the first parameter group, such as `momentum`."""
+
     def begin_round(self, round: int) -> None:
         """Set the learning rate of a round, if there is a schedule."""
 
@@ -48,6 +52,10 @@ class OptimizerFactory(Protocol):
 
     def describe_beyond_sgd(self) -> str:
         """Return what the optimizer does beyond `x - lr (g + weight_decay x)`, for messages; empty if nothing."""
+
+    @property
+    def example(self) -> torch.optim.Optimizer:
+        """An optimizer with the class and the settings of all nodes'."""
 
     def bind(self, x: Tensor, layout: Layout) -> NodeOptimizer:
         """Create the optimizer of one node, for the layout's blocks of `x: (d,)`."""
@@ -86,8 +94,12 @@ class TorchOptimizerFactory:
             for group in optimizer.param_groups:
                 group["lr"] = self.options["lr"] * self.lr_factor(round)
 
+    @property
+    def example(self) -> torch.optim.Optimizer:
+        return self.constructor([torch.nn.Parameter(torch.zeros(1, 1))], **self.options)
+
     def describe_beyond_sgd(self) -> str:
-        return describe_beyond_sgd(self.constructor([torch.nn.Parameter(torch.zeros(1, 1))], **self.options))
+        return describe_beyond_sgd(self.example)
 
 
 @dataclass(slots=True)
@@ -108,6 +120,10 @@ class FlatOptimizer:
     @property
     def lr(self) -> float:
         return float(self.optimizer.param_groups[0]["lr"])
+
+    @property
+    def settings(self) -> Mapping[str, Any]:
+        return self.optimizer.param_groups[0]
 
     def begin_round(self, round: int) -> None:
         self.factory.begin_round(self.optimizer, round)

@@ -4,7 +4,6 @@ from dataclasses import astuple, fields, is_dataclass
 
 import torch
 
-from decentral.algorithms.asynchronous.ad_psgd import ADPSGD
 from decentral.data.stored_samples import StoredColumn
 from decentral.drivers.driver import all_reduce_bytes
 from decentral.experiment.local_training.batch_sizes import report_first_size
@@ -15,7 +14,6 @@ from decentral.training.optimizer import count_state_vectors
 from decentral.transport.frames import HEADER_BYTES, payload_bytes
 
 MAX_DRY_RUNS = 16  # largest number of nodes for which a prediction makes a dry run of each
-TURNS = 200  # turns of a schedule over which the requests between pairs are averaged
 
 
 def bytes_per_round(prepared: PreparedRun, node: int) -> float:
@@ -30,22 +28,10 @@ def bytes_per_round(prepared: PreparedRun, node: int) -> float:
         return communication.count_bytes(DRY_ROUNDS * communication.every) / (DRY_ROUNDS * communication.every) + sizes
     if token_traffic.is_token_method(prepared):
         return token_traffic.bytes_per_round(prepared)[node]
-    if isinstance(prepared.algorithm, ADPSGD):
-        return _bytes_of_pairs(prepared.algorithm, prepared, node)
+    algorithm, graph = prepared.algorithm, prepared.topology
+    if algorithm and graph and (messages := algorithm.list_messages(prepared.meta_vector(), graph, node)):
+        return sum(count * (HEADER_BYTES + payload_bytes(payload)) for count, payload in messages)
     return prepared.dry_run(node).bytes_sent / min(prepared.training_schedule.rounds, DRY_ROUNDS)
-
-
-def _bytes_of_pairs(algorithm: ADPSGD, prepared: PreparedRun, node: int) -> float:
-    """Return the mean bytes per step of a node's request and replies; a node asks one of its k neighbors per step."""
-    topology = prepared.topology
-    assert topology is not None
-    kinds = algorithm.init(prepared.meta_vector(), prepared.build_peer(node)).kinds()
-    request, reply = (HEADER_BYTES + payload_bytes(kind) for kind in kinds)
-    turns = min(topology.schedule.period or TURNS, TURNS)
-    rows = [topology.row(node, turn) for turn in range(turns)]
-    requests_sent = sum(1 for row in rows if row.to)
-    requests_received = sum(1 / len(topology.row(j, turn).to) for turn, row in enumerate(rows) for j in row.sources)
-    return (requests_sent * request + requests_received * reply) / turns
 
 
 def predict_step(prepared: PreparedRun, setting: Setting) -> Prediction:

@@ -2,6 +2,7 @@
 
 from dataclasses import fields, replace
 from math import ceil
+from typing import cast
 
 import torch
 from torch import Tensor
@@ -20,7 +21,7 @@ TRIAL_MESSAGES = 20_000  # approximate limit on the messages of a simulation, al
 
 def is_token_method(prepared: PreparedRun) -> bool:
     """Whether the method's models are tokens that walk over the graph."""
-    return isinstance(prepared.algorithm, TokenMethod)
+    return prepared.algorithm is not None and prepared.algorithm.passes_tokens
 
 
 def bytes_per_round(prepared: PreparedRun) -> list[float]:
@@ -29,7 +30,7 @@ def bytes_per_round(prepared: PreparedRun) -> list[float]:
     assert prepared.topology is not None
     edges, queries = len(prepared.topology.edges), _queries_per_visit(algorithm)
     messages = algorithm.tokens * (algorithm.visits * (1 + 2 * ceil(queries)) + 2 * edges)
-    rounds = min(prepared.training_schedule.rounds, max(1, TRIAL_MESSAGES // messages))
+    rounds = min(prepared.training_schedule.rounds, max(1, TRIAL_MESSAGES // messages) * getattr(algorithm, "every", 1))
     driver = LockstepDriver([_empty_gradient] * prepared.nodes)
     peers = {node: prepared.build_peer(node) for node in range(prepared.nodes)}
     states = {node: algorithm.init(prepared.meta_vector(), peer) for node, peer in peers.items()}
@@ -50,8 +51,7 @@ def state_and_largest_frame(prepared: PreparedRun, node: int) -> tuple[list[obje
 
 
 def _method(prepared: PreparedRun) -> TokenMethod:
-    assert isinstance(prepared.algorithm, TokenMethod)
-    return prepared.algorithm
+    return cast(TokenMethod, prepared.algorithm)
 
 
 def build_token_round(prepared: PreparedRun) -> list[RoundRecord]:
@@ -62,7 +62,8 @@ def build_token_round(prepared: PreparedRun) -> list[RoundRecord]:
         hop += [
             ExchangeRecord(queries, queries, HEADER_BYTES + payload_bytes(kind), 1, 0) for kind in COUNT_MESSAGE_KINDS
         ]
-    return [RoundRecord(algorithm.visits, [replace(sent) for _ in range(algorithm.visits) for sent in hop])]
+    gradients = algorithm.steps_per_round(1) // algorithm.tokens if algorithm.model_walks else algorithm.visits
+    return [RoundRecord(gradients, [replace(sent) for _ in range(algorithm.visits) for sent in hop])]
 
 
 def _queries_per_visit(algorithm: TokenMethod) -> float:

@@ -5,7 +5,7 @@ from math import inf, isfinite
 from statistics import median
 from typing import Any
 
-from decentral.config import Algorithm, Experiment, Metric
+from decentral.config import Algorithm, Experiment, MethodSection, Metric
 from decentral.config.resolved_methods import ResolvedMethod, describe_schedule
 from decentral.results.comparison import (
     Evaluation,
@@ -184,7 +184,7 @@ def topology_key(method: ResolvedMethod) -> str:
     words += [section.weights] if section.weights not in (None, "metropolis") else []
     words += [f"scaling={section.scaling}"] if section.scaling != "none" else []
     words += describe_schedule(section)
-    if method.algorithm.name == "hierarchical":
+    if isinstance(method.algorithm, MethodSection) and hasattr(method.algorithm, "group"):
         words.append(f"of groups of {method.algorithm.group}")
     return " ".join(words)
 

@@ -1,14 +1,14 @@
 """The fields of a State other than model and local optimizer, as tensors by name and a tree (`state_serialization`)."""
 
 from collections.abc import Mapping
-from dataclasses import fields
+from dataclasses import fields, is_dataclass
 from typing import Any
 
 from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import State
-from decentral.training.state_serialization import pack, unpack
+from decentral.training.state_serialization import move_fields_to_parts, pack, unpack
 
 _ROOT = "state"
 
@@ -38,7 +38,8 @@ def load_fields(state: State, saved: Mapping[str, Any]) -> set[str]:
     """
     current = get_own_fields(state)
     tensors = {f"{_ROOT}.{name}": tensor.clone() for name, tensor in saved["algorithm"].items()}
-    loaded = unpack(saved["tree"], tensors, current, state.x.device)
+    trees = move_fields_to_parts(dict(saved["tree"]["dict"]), state)
+    loaded = unpack({"dict": list(trees.items())}, tensors, current, state.x.device)
     if unknown := sorted(loaded.keys() - current.keys()):
         raise ConfigError(
             f"found a checkpoint with the algorithm's state {unknown}; required: some of {sorted(current)}; load it "
@@ -69,4 +70,4 @@ def _observe(value: Any) -> object:
             return [_observe(item) for item in value]
         case None | bool() | int() | float() | str():
             return value
-    return id(value)
+    return [_observe(getattr(value, part.name)) for part in fields(value)] if is_dataclass(value) else id(value)

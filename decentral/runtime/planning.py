@@ -4,6 +4,7 @@
 device is a method of the plan.
 """
 
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
@@ -12,11 +13,9 @@ import torch
 from rich.filesize import decimal
 from torch import Tensor
 
-from decentral.algorithms.federated.server_method import ServerMethod
-from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.config import KeyPath, Transport
 from decentral.drivers.rank import RankDriver
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, Notice
 from decentral.interface.absence import IntermittentPeer
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Layout, Peer
@@ -76,6 +75,11 @@ class NodePlan:
         """Whether nodes step at their own pace."""
         return self.algorithm is not None and self.algorithm.is_asynchronous
 
+    @property
+    def mixed_graph(self) -> Topology | None:
+        """The graph on which different models mix: that of the groups, if nodes form any."""
+        return self.original_topology if self.algorithm and self.algorithm.group_size > 1 else self.topology
+
     def build_peer(self, node: int, layout: Layout, samples: float = 1.0) -> Peer:
         """Build the peer through which the algorithm reaches a node's gradients and neighbors.
 
@@ -91,7 +95,7 @@ class NodePlan:
 
         rows = (lambda turn: row(0)) if static else row  # noqa: ARG005  every turn is alike
         build: Callable[..., Peer] = Peer
-        if topology and topology.participation and not isinstance(self.algorithm, ServerMethod):
+        if topology and topology.participation and not (self.algorithm and self.algorithm.has_server):
             build = partial(IntermittentPeer, schedule=topology.schedule, participation=topology.participation)
             static = False
         static = static and not self.survives
@@ -199,7 +203,7 @@ def plan_node(
         load_graph: returns the user's graph on a number of vertices; None if the method does not use it.
         seed: random seed of the algorithm.
         finish_graph: adds to the graph of nodes what the user's graph does not say: a server, or who is present.
-        warns: warn if the method uses another mixing matrix than the graph's.
+        warns: tell the user of what the method changes, such as the graph's mixing matrix.
 
     Raises:
         ConfigError: the parts do not fit each other.
@@ -209,10 +213,12 @@ def plan_node(
         >>> state = plan.algorithm.init(x, plan.build_peer(0, layout))
     """
     if algorithm is not None:
-        check_optimizer(algorithm, algorithm.local, keys.name, keys.optimizer)
+        for notice in filter(None, (check_optimizer(algorithm, keys.name, keys.optimizer), _label(algorithm, keys))):
+            if warns:
+                warnings.warn(notice, Notice, stacklevel=2)
     check_survival(algorithm, transport, nodes, keys.name)
-    if transport.survive and isinstance(algorithm, TokenMethod):
-        algorithm = replace(algorithm, survive=True)
+    if transport.survive and algorithm is not None:
+        algorithm = algorithm.for_survival()
     given_graph = graph = None
     if load_graph is not None:
         given_graph = load_graph(count_vertices(algorithm, nodes, keys.algorithm))
@@ -223,3 +229,10 @@ def plan_node(
     graph = finish_graph(graph)
     algorithm = bind_to_graph(algorithm, graph, keys.algorithm)
     return NodePlan(algorithm, graph, nodes, keys, seed, transport.survive, original)
+
+
+def _label(algorithm: Algorithm, keys: MethodKeys) -> str:
+    """Say that no paper has a method with these options; empty if one has."""
+    method = algorithm.stepping_method
+    added = " and ".join(method.list_additions(method))
+    return added and f"no paper has {keys.name} with {added}, so no proof covers it; the manual has what was measured"

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -36,9 +36,9 @@ def restore_lost_tokens(
 def complete_state(node: Node) -> State:
     """Return a node's state, or a copy with the lost tokens that it can restore; all nodes call this together."""
     state: Any = node.state
-    if not (isinstance(node.algorithm, TokenMethod) and node.algorithm.survive):
+    if not (node.algorithm.passes_tokens and node.peer.survives):
         return node.state
     number = node.peer.node
     completed: State = replace(state, x=state.x.clone(), held=dict(state.held), custody=deepcopy(state.custody))
-    restore_lost_tokens(node.algorithm, node.driver, {number: completed}, {number: node.peer})
+    restore_lost_tokens(cast(TokenMethod, node.algorithm), node.driver, {number: completed}, {number: node.peer})
     return completed

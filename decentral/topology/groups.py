@@ -1,5 +1,7 @@
 """Expansion of a topology of groups into the topology of their members."""
 
+from itertools import combinations
+
 import networkx as nx
 import numpy as np
 from scipy.sparse import coo_array, csr_array
@@ -9,21 +11,23 @@ from decentral.topology.schedule import AperiodicSchedule, TopologySchedule, bui
 from decentral.topology.topology import Topology
 
 
-def expand_groups(groups: Topology, size: int, linked: int) -> Topology:
+def expand_groups(groups: Topology, size: int, linked: int, *, links_members: bool = False) -> Topology:
     """Replace each node g by the nodes g size, ..., g size + size - 1, and link those of equal index along each edge.
 
     With W the matrix of the groups and D the diagonal matrix `(size, size)` with `linked` ones, then zeros, a turn's
-    matrix is kron(W, D) + kron(I, I - D): members that are not linked keep their model. There are no edges inside a
-    group.
+    matrix is kron(W, D) + kron(I, I - D): members that are not linked keep their model.
 
     Args:
         groups: the topology of the groups.
         size: members of each group.
         linked: how many of them, from the first on, are linked: 1 (leaders) to `size` (rank to rank).
+        links_members: link all members of a group to each other, by edges that have no weight in any turn.
     """
     assert 0 < linked <= size, (linked, size)
     graph = nx.empty_graph(groups.nodes * size)
     graph.add_edges_from((i * size + k, j * size + k) for i, j in groups.edges for k in range(linked))
+    if links_members:
+        graph.add_edges_from(edge for k in range(0, len(graph), size) for edge in combinations(range(k, k + size), 2))
     return Topology(groups.name, graph, _expand_schedule(groups.schedule, size, linked))
 
 

@@ -3,29 +3,9 @@
 import torch
 from torch import Tensor
 
-from decentral.algorithms.distillation.alone import Alone
-from decentral.algorithms.federated.server_method import ServerMethod
-from decentral.algorithms.gossip.hierarchical import Hierarchical
-from decentral.algorithms.robust.robust_method import RobustMethod
-from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import AllReduce, Exchange, ExchangeMessages, Payload
 from decentral.topology.mixing import Row
-
-
-def find_obstacle(algorithm: Algorithm | None) -> str | None:
-    """Say why the nodes of a method cannot agree; None if they can."""
-    if isinstance(algorithm, TokenMethod):
-        return "follows its tokens, and has no exchange in which all neighbors meet"
-    if isinstance(algorithm, RobustMethod):
-        return "expects liars, of which one could set the size of all nodes"
-    if isinstance(algorithm, Alone):
-        return "sends no messages"
-    if isinstance(algorithm, ServerMethod) and algorithm.participation is not None:
-        return "does not reach the clients that are absent"
-    if algorithm is not None and algorithm.is_asynchronous:
-        return "is asynchronous, and has no round in which neighbors meet"
-    return None
 
 
 async def agree(algorithm: Algorithm | None, row: Row, nodes: int, size: int, device: torch.device) -> Tensor:
@@ -37,12 +17,12 @@ async def agree(algorithm: Algorithm | None, row: Row, nodes: int, size: int, de
         algorithm: None for DDP.
     """
     largest = torch.full((1,), size, dtype=torch.int64, device=device)
-    if algorithm is None or (algorithm.centralized and not isinstance(algorithm, ServerMethod)):
+    if algorithm is None or (algorithm.centralized and not algorithm.has_server):
         group = nodes
     else:
         received = await Exchange(ExchangeMessages.broadcast((largest,), row.to, row.sources))
         largest = torch.cat([largest, *(payload[0] for payload in received.values())])
-        group = algorithm.group if isinstance(algorithm, Hierarchical) else 1
+        group = algorithm.group_size
     if group == 1:
         return largest.max()
     # An all-reduce takes means only, so each member has a place of its own.

@@ -4,22 +4,15 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from decentral import config
-from decentral.algorithms.ddp import DDP
-from decentral.algorithms.gossip.consensus_control import ConsensusControl
-from decentral.algorithms.gossip.consensus_control_support import check_controllable
-from decentral.algorithms.gossip.hierarchical import Hierarchical
-from decentral.algorithms.hub.hub_method import HubMethod
-from decentral.algorithms.robust.robust_gossip import RobustGossip, check_protectable
-from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.config import KeyPath
 from decentral.errors import ConfigError, Notice
 from decentral.interface.algorithm import Algorithm
+from decentral.interface.guarantees import EVERYTHING, Guarantee, Part, check_parts
 from decentral.interface.optimizer import OptimizerFactory
 from decentral.launch.transport_choice import check_surviving_transport
-from decentral.topology.groups import expand_groups
 from decentral.topology.schedule import weakest_kind
 from decentral.topology.topology import Topology
 from decentral.training.method_source_checks import check_declarations, find_undeclared_options
@@ -43,26 +36,10 @@ def build_algorithm(section: config.Algorithm, local: OptimizerFactory, folder: 
     if isinstance(section, config.OwnCode):
         own = import_function(section.name, folder, section.path)
         return build_user_algorithm(own, section.options, local, section.name, section.path)
-    if section.method is DDP:
-        return None
-    options = {key: getattr(section, key) for key in type(section).model_fields if key != "name"}
-    if section.method is ConsensusControl:
-        return _build_consensus_control(section, options, local, folder)
-    if section.method is RobustGossip:
-        options["of"] = check_protectable(build_algorithm(section.of, local, folder), section.of.name, section.of.path)
-    algorithm: Algorithm = section.method(local=local, **options)
+    algorithm: Algorithm | None = section.method.from_section(
+        section, local, partial(build_algorithm, local=local, folder=folder)
+    )
     return algorithm
-
-
-def _build_consensus_control(
-    section: config.MethodSection, options: dict[str, Any], local: OptimizerFactory, folder: Path
-) -> Algorithm:
-    options["of"] = check_controllable(build_algorithm(section.of, local, folder), section.of.name, section.of.path)
-    options["phases"] = [(phase.start, phase.target) for phase in section.phases]
-    try:
-        return ConsensusControl(local=local, **options)
-    except ConfigError as error:
-        raise ConfigError(str(error), (*section.path, "phases")) from error
 
 
 def build_user_algorithm(
@@ -85,26 +62,23 @@ def build_user_algorithm(
     return algorithm
 
 
-def get_stepping_method(algorithm: Algorithm) -> Algorithm:
-    """Return the method within consensus control or robust aggregation, and any other method itself."""
-    return algorithm.of if isinstance(algorithm, ConsensusControl | RobustGossip) else algorithm
-
-
 def is_user_algorithm(algorithm: Algorithm) -> bool:
     """Whether the method that takes the steps is of the user's own class."""
-    return not type(get_stepping_method(algorithm)).__module__.startswith("decentral.")
+    return not type(algorithm.stepping_method).__module__.startswith("decentral.")
 
 
-def check_optimizer(algorithm: Algorithm, local: OptimizerFactory, name: str, at: KeyPath) -> None:
-    """Raise ConfigError if a method that replaces the local optimizer would ignore options of the optimizer at `at`."""
-    if (method := get_stepping_method(algorithm)) is not algorithm:
-        name = type(method).__name__
-    if method.replaces_optimizer and (beyond := local.describe_beyond_sgd()):
-        raise ConfigError(
-            f"found {beyond}; {name} takes the local step itself, so its optimizer must be torch.optim.SGD with no "
-            "more than lr and weight_decay; any momentum that the method has is an option of `algorithm:`",
-            at,
-        )
+def describe_part(algorithm: Algorithm | None, name: str) -> Part:
+    """Return what a method guarantees and needs; it is None for DDP, and for a loop without messages."""
+    lacks = Guarantee.SURVIVAL | Guarantee.ABSENCE
+    return Part(name, EVERYTHING & ~lacks) if algorithm is None else algorithm.to_part(name)
+
+
+def check_optimizer(algorithm: Algorithm, name: str, at: KeyPath) -> str:
+    """Return the notice of `Algorithm.check_optimizer`; `at` is the optimizer's key path, for its errors."""
+    try:
+        return algorithm.check_optimizer(name)
+    except ConfigError as error:
+        raise ConfigError(str(error), at) from error
 
 
 def check_mixing_weights(algorithm: Algorithm | None, section: config.Topology, name: str) -> None:
@@ -114,8 +88,8 @@ def check_mixing_weights(algorithm: Algorithm | None, section: config.Topology, 
     for key, value in {"weights": section.weights, "scaling": section.scaling}.items():
         if value in (None, "none"):
             continue
-        if isinstance(algorithm, TokenMethod):  # release 0.1 ignored them
-            walk = f"{name} with kernel: {algorithm.kernel}"
+        if algorithm.passes_tokens:  # release 0.1 ignored them
+            walk = f"{name} with kernel: {cast(Any, algorithm).kernel}"
             warnings.warn(f"topology.{key} changes nothing for {walk}; only weighted uses it", Notice, stacklevel=2)
             continue
         raise ConfigError(f"found {value}; {name} uses no mixing weights: leave {key} out", (*section.path, key))
@@ -127,21 +101,17 @@ def check_survival(algorithm: Algorithm | None, transport: config.Transport, nod
     if not transport.survive:
         return
     at = (*transport.path, "survive")
-    if algorithm is None or not algorithm.survives:
-        raise ConfigError(
-            f"survive, but {name} needs every node; leave survive out, or use a method that goes on without some, such "
-            "as dsgd, choco or gradient-tracking",
-            at,
-        )
+    remedy = "leave survive out, or use a method such as dsgd, choco or gradient-tracking"
+    check_parts(Part("survive", needs=Guarantee.SURVIVAL, remedy=remedy, at=at), describe_part(algorithm, name))
     check_surviving_transport(transport)
     for key, is_set in {"restarts": transport.restarts > 0, "vacant": len(starting) < nodes}.items():
-        if is_set and isinstance(algorithm, TokenMethod):
+        if is_set and algorithm is not None and not algorithm.can_rejoin:
             raise ConfigError(f"{key}, but a node of {name} cannot come back; leave it out", (*transport.path, key))
 
 
 def check_surviving_checkpoints(algorithm: Algorithm | None, experiment: config.Experiment, name: str) -> None:
     """Raise ConfigError if a run that survives failures is to write checkpoints that need all nodes."""
-    if experiment.transport.survive and experiment.checkpoint.every is not None and isinstance(algorithm, TokenMethod):
+    if experiment.transport.survive and experiment.checkpoint.every and algorithm and algorithm.passes_tokens:
         at = (*experiment.transport.path, "survive")
         raise ConfigError(f"survive with checkpoint.every; checkpoints of {name} need all nodes: leave one out", at)
 
@@ -149,10 +119,9 @@ def check_surviving_checkpoints(algorithm: Algorithm | None, experiment: config.
 def can_return(experiment: config.Experiment) -> bool:
     """Whether nodes of an experiment's own method can come to a running job: all but those of token methods."""
     section = experiment.algorithm
-    if isinstance(section, config.OwnCode):
-        own = import_function(section.name, experiment.folder, section.path)
-        return not (isinstance(own, type) and issubclass(own, TokenMethod))
-    return not issubclass(section.method, TokenMethod)
+    is_own = isinstance(section, config.OwnCode)
+    method = import_function(section.name, experiment.folder, section.path) if is_own else section.method
+    return bool(getattr(method, "can_rejoin", True))
 
 
 def check_surviving_topology(algorithm: Algorithm | None, graph: Topology | None, at: KeyPath) -> None:
@@ -174,7 +143,7 @@ def warn_of_bias(algorithm: Algorithm | None, experiment: config.Experiment, is_
         is_split: whether the data set has a split of its own.
         name: the method's, for the message.
     """
-    if not isinstance(algorithm, HubMethod) or not (why := algorithm.describe_speed_bias()):
+    if algorithm is None or not (why := algorithm.describe_speed_bias()):
         return
     sections = experiment.partition, experiment.shift
     causes: list[str] = [section.name for section in sections if section and section.name != "iid"]
@@ -199,7 +168,7 @@ def count_vertices(algorithm: Algorithm | None, nodes: int, at: KeyPath) -> int:
     Raises:
         ConfigError: the number of nodes is not a multiple of the group size.
     """
-    size = algorithm.group if isinstance(algorithm, Hierarchical) else 1
+    size = 1 if algorithm is None else algorithm.group_size
     if nodes % size:
         raise ConfigError(f"nodes: {nodes} do not fall into groups of {size}; group must divide nodes", (*at, "group"))
     return nodes // size
@@ -222,9 +191,7 @@ def build_node_topology(algorithm: Algorithm | None, graph: Topology, at: KeyPat
             "else the mean of all models drifts; use undirected links, nodes that send and receive equally, or sgp",
             at,
         )
-    if not isinstance(algorithm, Hierarchical):
-        return _adapt_topology(algorithm, graph, at, warns)
-    return expand_groups(graph, algorithm.group, linked=1 if algorithm.between == "leaders" else algorithm.group)
+    return _adapt_topology(algorithm, graph, at, warns)
 
 
 def bind_to_graph(algorithm: Algorithm | None, graph: Topology | None, at: KeyPath) -> Algorithm | None:

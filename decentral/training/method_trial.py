@@ -13,7 +13,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import NodeOptimizer, OptimizerFactory
@@ -58,7 +57,7 @@ def try_method(
     except EndlessStepError:
         return
     if _is_untrained(algorithm, first, start):
-        x = "token.x" if isinstance(algorithm, TokenMethod) else "state.x"
+        x = "token.x" if algorithm.passes_tokens else "state.x"
         warnings.warn(f"{name} did not change the model in {ROUNDS} rounds; change {x} in place", stacklevel=2)
     for purpose in sorted(trial.repeated_purposes):
         warnings.warn(
@@ -95,7 +94,7 @@ def _warn_of_nondeterminism(algorithm: Algorithm, trial: Trial, first: TrialResu
 
 
 def _is_untrained(algorithm: Algorithm, outcome: TrialResult, start: Tensor) -> bool:
-    if isinstance(algorithm, TokenMethod):  # the nodes' own models are only copies of the tokens'
+    if algorithm.passes_tokens:  # the nodes' own models are only copies of the tokens'
         return torch.equal(outcome.averaged, start)
     return torch.equal(outcome.models, start.expand_as(outcome.models))
 

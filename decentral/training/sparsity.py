@@ -8,7 +8,6 @@ from torch import Tensor
 
 from decentral.config.sparsity import SparsitySection
 from decentral.errors import ConfigError
-from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import FlatOptimizer, TorchOptimizerFactory
 from decentral.interface.peer import Layout, split_vector
 from decentral.nn.core_subnetwork import CoreSubnetwork
@@ -31,12 +30,6 @@ def build_rule(section: SparsitySection | None) -> Sparsity | None:
         return RULES[section.name](**section.model_dump(exclude={"name", "gossip", "consensus_step"}))
     except ValueError as error:
         raise ConfigError(str(error), section.path) from error
-
-
-def replaces_optimizer(algorithm: Algorithm) -> bool:
-    """Return whether a method, or the one within it, takes the local step itself, which a rule then cannot change."""
-    inner = getattr(algorithm, "of", None)
-    return replaces_optimizer(inner) if isinstance(inner, Algorithm) else algorithm.replaces_optimizer
 
 
 def deploy_vector(rule: Sparsity, x: Tensor, layout: Layout) -> Tensor:

@@ -316,7 +316,9 @@ class _Unpacker:
 
     def _unpack_dataclass(self, content: Any, fresh: object, name: str) -> Any:
         module, qualified, parts = content
-        kind = _find_class(module, qualified, fresh)
+        has_parts = _is_own(module) and hasattr(fresh, "earlier_scratch")  # each such method had a class of its own
+        kind = type(fresh) if has_parts else _find_class(module, qualified, fresh)
+        parts = move_fields_to_parts(parts, fresh)
         if not is_dataclass(kind):
             raise ValueError(f"{qualified} is no dataclass")
         if isinstance(fresh, kind):  # also of a subclass, to which a later release has added fields
@@ -327,6 +329,18 @@ class _Unpacker:
             value = self.unpack(parts[field], getattr(fresh, field, None), f"{name}.{field}")
             object.__setattr__(restored, field, value)
         return restored
+
+
+def move_fields_to_parts(trees: Mapping[str, Any], fresh: Any) -> Mapping[str, Any]:
+    """Return the trees of a State's fields; if a release has stored those of its rule and mixer flat, within these."""
+    if not hasattr(fresh, "earlier_scratch") or "mixer" in trees:
+        return trees
+    rest, nested = dict(trees), dict[str, Any](rule=None, mixer=None)
+    for name in nested:
+        if is_dataclass(part := getattr(fresh, name)):
+            own = {field.name: rest.pop(field.name) for field in fields(part) if field.name in rest}
+            nested[name] = {"object": [*_reference(type(part)), own]}
+    return {name: tree for name, tree in rest.items() if name not in fresh.earlier_scratch} | nested
 
 
 def _restore_dtypes(loaded: Mapping[Any, Any], saved: Mapping[Any, Any]) -> None:

@@ -3,8 +3,10 @@
 from time import monotonic
 
 from decentral.errors import ConfigError
+from decentral.interface.guarantees import Guarantee, Part, check_parts
 from decentral.topology.mixing import Row
-from decentral.training.batch_agreement import agree, find_obstacle
+from decentral.training.batch_agreement import agree
+from decentral.training.method_loading import describe_part
 from decentral.wrapping.rounds import RoundRunner
 from decentral.wrapping.wrapped_model import WrappedModel
 
@@ -17,8 +19,8 @@ def agree_between_steps(wrapped: WrappedModel, size: int) -> int:
     if not isinstance(size, int) or not 1 <= size <= MAX_SIZE:
         raise ConfigError(f"found {size!r}; required: a batch size from 1 to {MAX_SIZE}, such as sizes.wanted")
     algorithm = rounds.algorithm if isinstance(rounds, RoundRunner) else None
-    if reason := find_obstacle(algorithm):
-        raise ConfigError(f"{type(algorithm).__name__} {reason}; let each node keep its own batch size")
+    part = Part("agree_on_batch_size", needs=Guarantee.SIZE_AGREEMENT, remedy="let each node keep its own batch size")
+    check_parts(part, describe_part(algorithm, type(algorithm).__name__))
     rounds.check_can_begin()
     if not rounds.withdraw():
         raise ConfigError("found decentral.agree_on_batch_size within a round; call it right after optimizer.step()")

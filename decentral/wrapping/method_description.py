@@ -40,7 +40,8 @@ class _Call(NamedTuple):
 
 def describe_algorithm(algorithm: Algorithm) -> str:
     """Describe an algorithm with its options, as `DSGD(order='adapt-then-combine', every=1)`."""
-    options = (f"{key}={_describe(value)}" for key, value in vars(algorithm).items() if key != "local")
+    hidden = {"local", "parts", *(field.name for field in fields(algorithm) if not field.repr)}
+    options = (f"{key}={_describe(value)}" for key, value in vars(algorithm).items() if key not in hidden)
     return f"{type(algorithm).__name__}({', '.join(options)})"
 
 

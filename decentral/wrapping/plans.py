@@ -181,9 +181,9 @@ class Planner:
                 warns=self._world.rank == 0,
             )
             plan.check_transport(transport, flat.x.device.type)
-            plan = replace(plan, algorithm=self._consensus_steps.resolve(plan.algorithm, plan.topology, space))
+            plan = replace(plan, algorithm=self._consensus_steps.resolve(plan.algorithm, plan.mixed_graph, space))
             run_trials(plan, flat, local)
-        return GossipPlan(self._consensus_steps.resolve(method, plan.topology, space), plan, flat, local)
+        return GossipPlan(self._consensus_steps.resolve(method, plan.mixed_graph, space), plan, flat, local)
 
     def _check_loop(self, method: Algorithm, synchronize: bool) -> None:
         """Raise ConfigError if a method needs what an experiment has, and the user's loop has not."""

@@ -13,9 +13,6 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from decentral.algorithms.gossip.dsgd import DSGD
-from decentral.algorithms.gossip.hierarchical import Hierarchical
-from decentral.algorithms.gossip.sparta import Sparta
 from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, LostNeighborError
 from decentral.events import log_event
 from decentral.interface.algorithm import Algorithm, State
@@ -26,7 +23,6 @@ from decentral.runtime.node import NO_END, Node
 from decentral.runtime.statistics import measure_distances
 from decentral.runtime.token_recovery import complete_state
 from decentral.training.bitwise_equality import is_bitwise_equal
-from decentral.training.sparsity import replaces_optimizer
 from decentral.wrapping.closures import repeat_closure
 from decentral.wrapping.first_gradient import FirstGradientCheck
 from decentral.wrapping.flat_model import FlatModel
@@ -37,8 +33,6 @@ from decentral.wrapping.user_optimizer import Closure, GradientAnswer, UserOptim
 
 T = TypeVar("T")
 MAX_ROUNDS_WITHOUT_GRADIENT = 1_000_000
-MEMORYLESS_ALGORITHMS = (DSGD, Hierarchical, Sparta)
-"""Algorithms whose next round needs nothing of the State but the model."""
 
 
 class RoundRunner(RoundProgress):
@@ -57,7 +51,7 @@ class RoundRunner(RoundProgress):
         self._model, self._local = model, local
         self._first_gradient, self._explain_loss = first_gradient, explain_loss
         algorithm, driver, number = node.algorithm, node.driver, node.peer.node
-        self.replaces_optimizer = replaces_optimizer(algorithm)
+        self.replaces_optimizer = algorithm.stepping_method.replaces_optimizer
         if model.is_rounded:
             node.perform = RoundedMessages(node.perform, model.x, model.dtype).answer
         measure_distances(node)
@@ -276,7 +270,7 @@ class RoundRunner(RoundProgress):
     @property
     def has_memory(self) -> bool:
         """True if the algorithm carries more than the model from round to round."""
-        return bool(get_own_fields(self.state)) and not isinstance(self.algorithm, MEMORYLESS_ALGORITHMS)
+        return bool(get_own_fields(self.state)) and self.algorithm.has_memory
 
     def averaging_weight(self) -> tuple[Tensor, float | None]:
         """Return the node's summand of the averaged model `(d,)` and its weight; None if all nodes weigh the same."""

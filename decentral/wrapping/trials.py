@@ -46,7 +46,7 @@ def run_trials(plan: NodePlan, flat: FlatModel, local: UserOptimizer) -> None:
     if len(local.list_rates()) == 1 and not local.needs_closure:
         return
     trial = build_trial(*small_model)
-    optimizers = _Recorder(trial.gradients)
+    optimizers = _Recorder(trial.gradients, local.example)
     trial.run(replace(method, local=optimizers))
     if optimizers.was_rate_read:
         local.check_one_rate(type(method).__name__)
@@ -65,8 +65,8 @@ def _check_computations(method: Algorithm, trial: Trial) -> None:
 class _Recorder:
     """A plain optimizer for each node, which records what a method asks of it."""
 
-    def __init__(self, gradients: Sequence[Tensor]) -> None:
-        self._gradients = gradients
+    def __init__(self, gradients: Sequence[Tensor], example: torch.optim.Optimizer) -> None:
+        self._gradients, self.example = gradients, example
         self.was_rate_read = self.was_gradient_replaced = False
 
     def bind(self, x: Tensor, layout: Layout) -> "_RecordingOptimizer":  # noqa: ARG002
@@ -82,7 +82,7 @@ class _Recorder:
 
 class _RecordingOptimizer:
     def __init__(self, x: Tensor, recorder: _Recorder) -> None:
-        self._x, self._recorder = x, recorder
+        self._x, self._recorder, self.settings = x, recorder, recorder.example.param_groups[0]
 
     @property
     def lr(self) -> float:

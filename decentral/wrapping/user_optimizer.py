@@ -1,9 +1,10 @@
 """The user's optimizer as the local optimizer of an algorithm."""
 
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -73,6 +74,14 @@ class UserOptimizer:
     def lr(self) -> float:
         self.check_one_rate("this algorithm")
         return self.list_rates()[0]
+
+    @property
+    def example(self) -> Optimizer:
+        return self._optimizer
+
+    @property
+    def settings(self) -> Mapping[str, Any]:
+        return self._optimizer.param_groups[0]
 
     def check_one_rate(self, algorithm: str) -> None:
         """Raise ConfigError if the groups have several learning rates."""

@@ -278,6 +278,6 @@ def test_after_a_thousand_rounds_both_ends_of_each_edge_have_the_same_copy(small
     held = [load_file(small.parent / f"run/checkpoints/round-00001000/node-{node}.safetensors") for node in range(4)]
     edges = [(node, j) for node in range(4) for j in ((node + 1) % 4, (node - 1) % 4)]
     for node, j in edges:
-        own, copied = held[node][f"state.copies.own.{j}"], held[j][f"state.copies.theirs.{node}"]
+        own, copied = held[node][f"state.mixer.copies.own.{j}"], held[j][f"state.mixer.copies.theirs.{node}"]
         assert own.numpy().tobytes() == copied.numpy().tobytes()
         assert (own - held[node]["state.x"]).norm() < 0.5 * own.norm()

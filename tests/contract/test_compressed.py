@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from decentral.algorithms.compressed.choco import Choco, ChocoState
+from decentral.algorithms.compressed.choco import Choco
 from decentral.algorithms.compressed.public_copy import EdgeCopies, PublicCopy
 from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.compression import Space, build_compressor
@@ -119,9 +119,8 @@ def test_on_a_changing_graph_it_computes_its_equations(on: str) -> None:
 
 
 def copies(run: Run, node: int) -> Any:
-    state = run.states[node]
-    assert isinstance(state, ChocoState)
-    return state.copies
+    state: Any = run.states[node]
+    return state.mixer.copies
 
 
 @pytest.mark.parametrize("wire", WIRES)

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import networkx as nx
@@ -12,7 +12,6 @@ import torch
 
 from decentral.algorithms import ALGORITHMS
 from decentral.algorithms.gossip.consensus_control import ConsensusControl, count_steps
-from decentral.algorithms.gossip.consensus_control_support import check_controllable
 from decentral.algorithms.gossip.decentlam import DecentLaM
 from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.algorithms.gossip.quasi_global_adam import QuasiGlobalAdam
@@ -302,24 +301,33 @@ def test_every_method_of_the_registry_is_controlled_or_refused() -> None:
     made = {type(of) for of in CONTROLLABLE.values()}
     for name, kind in ALGORITHMS.items():
         if kind not in made:
-            allows = kind.allows_extra_gossip.fget(None)  # type: ignore[attr-defined]
+            allows = kind.allows_extra_gossip
+            allows = allows.fget(None) if isinstance(allows, property) else allows
             assert not allows, f"{name} allows extra gossip: add it to CONTROLLABLE, and to docs/methods.md"
     for of in CONTROLLABLE.values():
         assert check_controllable(of, "it") is of
 
 
+def check_controllable(method: Algorithm | None, name: str) -> Algorithm:
+    return ConsensusControl.build_inner(SimpleNamespace(name=name, path=()), lambda _: method)
+
+
+class OwnMethod(Algorithm):
+    async def step(self, state: Any, peer: Any) -> Any: ...
+
+
 REFUSED: Sequence[tuple[Algorithm | None, str, str]] = (
-    (DSGD(local=LOCAL, compression="bf16"), "dsgd", "it sends compressed models"),
+    (DSGD(local=LOCAL, compression="bf16"), "dsgd", "sends compressed models"),
     (SlowMo(local=LOCAL, average="none"), "slowmo", "average: none"),
     (None, "ddp", "centralized"),
     (ALGORITHMS["d2"](local=LOCAL), "d2", "would miss those by extra gossip"),
-    (replace(CONTROLLABLE["dsgd"], compression="fp16"), "own:Code", "allows_extra_gossip"),  # type: ignore[call-arg]
+    (OwnMethod(local=LOCAL), "own:Code", "allows_extra_gossip"),
 )
 
 
 @pytest.mark.parametrize(("method", "name", "told"), REFUSED)
 def test_others_are_refused(method: Algorithm | None, name: str, told: str) -> None:
-    with pytest.raises(ConfigError, match=f"consensus-control cannot control {name}: .*{told}"):
+    with pytest.raises(ConfigError, match=f"consensus-control needs .*, but {name} .*{told}"):
         check_controllable(method, name)
 
 

@@ -10,7 +10,6 @@ import torch
 
 from decentral.algorithms.gossip.decentlam import DecentLaM
 from decentral.algorithms.gossip.dsgd import DSGD
-from decentral.algorithms.gossip.quasi_global_adam import normalize_
 from decentral.algorithms.gossip.quasi_global_momentum import QuasiGlobalMomentum
 from decentral.algorithms.gossip.slowmo import SlowMo
 from decentral.algorithms.tracking.d2 import D2
@@ -19,6 +18,7 @@ from decentral.algorithms.tracking.global_update_tracking import GlobalUpdateTra
 from decentral.algorithms.tracking.gradient_tracking import GradientTracking, TrackingOrder
 from decentral.algorithms.tracking.momentum_tracking import MomentumTracking
 from decentral.algorithms.tracking.quasi_global_update_tracking import QuasiGlobalUpdateTracking
+from decentral.algorithms.updates.quasi_global_adam import normalize_
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Block
@@ -125,7 +125,7 @@ def test_quasi_global_momentum_alone(nesterov: bool) -> None:
     algorithm = QuasiGlobalMomentum(local=sgd(lr), momentum=beta, mu=mu, nesterov=nesterov)
     run = simulate(algorithm, alone(1), problem.answers(), problem.starts(), rounds)
     np.testing.assert_allclose(run.final, x, rtol=0, atol=1e-13)
-    np.testing.assert_allclose(run.states[0].momentum.numpy()[None], mhat, rtol=0, atol=1e-12)  # type: ignore[attr-defined]
+    np.testing.assert_allclose(run.states[0].rule.momentum.numpy()[None], mhat, rtol=0, atol=1e-12)  # type: ignore[attr-defined]
 
 
 SOLITARY = [  # relay-sgd needs a tree of all nodes, and counts those that it has not heard of

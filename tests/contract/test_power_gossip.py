@@ -140,6 +140,6 @@ def test_real_ranks_on_a_changing_graph_give_the_same_bits_and_both_ends_hold_th
     states = simulated.states
     for node, state in states.items():
         assert isinstance(state, PowerGossipState)
-        assert state.factors
-        for j, factors in state.factors.items():
-            assert torch.equal(factors, states[j].factors[node])  # type: ignore[attr-defined]
+        assert state.mixer.factors
+        for j, factors in state.mixer.factors.items():
+            assert torch.equal(factors, states[j].mixer.factors[node])  # type: ignore[attr-defined]

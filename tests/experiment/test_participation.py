@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from decentral.algorithms import HUB_METHODS, SERVER_METHODS
+from decentral.algorithms import ALGORITHMS, HUB_METHODS, SERVER_METHODS
 from decentral.cli.explain import describe_cost
 from decentral.config import Transport
 from decentral.config.loading import validate_sections
@@ -17,7 +17,6 @@ from decentral.config.resolved_methods import resolve_methods
 from decentral.drivers.lockstep import LockstepDriver
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.export import build_averaged_model, load_run_models
-from decentral.experiment.participation import INTERMITTENT_GOSSIP
 from decentral.experiment.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.run import run_rank, simulate
 from decentral.interface.absence import begin_step
@@ -29,6 +28,7 @@ from tests.experiment.test_resume import Place, metrics, models
 
 pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
 
+INTERMITTENT_GOSSIP = [name for name, kind in ALGORITHMS.items() if kind.allows_absence]
 SMALL = {"nodes": 6, "rounds": 12, "participation": 0.5, "diagnostics": [], "optimizer": {"lr": 0.05}}
 PACKED = {"compression": {"name": "top-k", "fraction": 0.5}, "consensus_step": 0.3}
 OPTIONS: dict[str, dict[str, Any]] = {

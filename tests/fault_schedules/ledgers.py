@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 
 from decentral.algorithms import ADPSGD, DSGD, AsyncGradientPush, MomentumTracking, StochasticGradientPush
-from decentral.algorithms.asynchronous.ad_psgd import REPLY
+from decentral.algorithms.mixers.pairwise import REPLY
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.algorithms.tokens.token_round import TOKEN
 from decentral.simulator.faults import Packet

@@ -66,7 +66,7 @@ def test_each_class_name_of_a_state_occurs_once() -> None:
             for value in vars(importlib.import_module(one.name)).values():
                 if isinstance(value, type) and value.__module__.startswith(HOLD_STATE_CLASSES):
                     found[value.__qualname__].add(value)
-    assert {"State", "ChocoState", "Token"} <= found.keys()
+    assert {"State", "CopiesState", "Token"} <= found.keys()
     assert not {name: kinds for name, kinds in found.items() if len(kinds) > 1}
 
 

@@ -35,9 +35,10 @@ Ballas and Rabbat 2019 (arXiv:1811.10792) for SGP. Weighing steps by w is this p
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import inf
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 import torch
+from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.asynchronous.asynchronous_method import AsynchronousMethod, AsynchronousState
@@ -66,9 +67,12 @@ class AsyncGradientPush(AsynchronousMethod):
     mixing: ClassVar[MatrixKind] = "column-stochastic"
     survives: ClassVar[bool] = True
     staleness_counts: ClassVar[str] = "a node's own steps without a push from the neighbor"
+    beyond_paper: ClassVar[tuple[str, ...]] = ("every",)
 
     weigh: bool = True
     """Whether a step counts by the node's weight, so that fast nodes, which have less, pull no harder; if not, by 1."""
+    every: Annotated[int, Field(ge=1)] = 1
+    """tau: push and poll in every tau-th of a node's own steps only."""
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_static_mixing(graph, "an asynchronous method whose nodes push to all neighbors")
@@ -94,8 +98,11 @@ class AsyncGradientPush(AsynchronousMethod):
             state.half.copy_(state.x)
             state.local.step(gradient)
             weigh_step_(state.half, state.x, state.weight)
-        sends = weight >= MIN_WEIGHT
         own: Payload = (state.half, state.weight)
+        if (peer.round + 1) % self.every:
+            self._add_up(state, peer, 1.0, own, {})
+            return loss
+        sends = weight >= MIN_WEIGHT
         kept = peer.row().weights[peer.node] if sends else 1.0  # now, since a receiver may fail after the push
         if sends:
             await peer.push(own, adds=True)

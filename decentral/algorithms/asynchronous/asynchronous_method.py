@@ -1,4 +1,4 @@
-"""Base of asynchronous methods: nodes step at their own pace and measure how stale their inputs are.
+"""Base of asynchronous methods and mixers: nodes step at their own pace and measure how stale their inputs are.
 
 Staleness is counted in the node's own steps: 0 if something arrived since its previous step. (The difference to the
 sender's step count grows without bound if speeds differ.) With `max_delay` a node waits rather than use something
@@ -22,10 +22,15 @@ from decentral.interface.peer import FINAL_PUSH, Arrival, Peer
 ALWAYS_FRESH = 2**62
 STALENESS_BINS = 128
 """Number of bins of a staleness histogram; the last one includes everything older."""
+ASYNCHRONOUS_TRAFFIC = (
+    "the bytes are those of one step of a node if all nodes are equally fast, nothing is lost and links keep up"
+)
 
 
-@dataclass(slots=True)
-class AsynchronousState(State):
+@dataclass
+class Arrivals:
+    """What a node records of its neighbors' messages."""
+
     staleness: list[int]  # histogram: number of uses at an age of 0, 1, 2, ... steps
     came: dict[int, int]  # by neighbor, the step at which its newest push arrived; ALWAYS_FRESH after its final push
     sent: dict[int, int] = field(default_factory=dict, kw_only=True)  # by neighbor, its own step of that push
@@ -52,11 +57,11 @@ class AsynchronousState(State):
 
 
 @dataclass(frozen=True, kw_only=True)
-class AsynchronousMethod(Algorithm):
-    """A method whose nodes have no common rounds."""
+class StalenessLimits:
+    """Options and bookkeeping of a method or a mixer whose nodes have no common rounds."""
 
     is_asynchronous: ClassVar[bool] = True
-    staleness_counts: ClassVar[str] = "a node's own steps since it arrived"
+    staleness_counts: ClassVar[str | None] = "a node's own steps since it arrived"
 
     max_delay: Annotated[int | None, Field(ge=0)] = None
     """Maximum staleness, in a node's own steps, above which the node waits for something newer; null for no bound."""
@@ -73,12 +78,12 @@ class AsynchronousMethod(Algorithm):
         """Return the factor on what a node sends that was `slowdown` times slower than the others."""
         return 1 / slowdown if slowdown > self.slowdown_limit else 1.0
 
-    def find_leaders(self, state: AsynchronousState, arrivals: Mapping[int, Arrival], peer: Peer) -> list[int]:
+    def find_leaders(self, state: Arrivals, arrivals: Mapping[int, Arrival], peer: Peer) -> list[int]:
         """Return the senders that have left this node behind; call it before `record_arrivals`."""
         counts = {sender: state.count_steps(sender, arrival, peer) for sender, arrival in arrivals.items()}
         return [sender for sender, (steps, theirs) in counts.items() if theirs > self.slowdown_limit * steps]
 
-    def has_stale_neighbor(self, state: AsynchronousState, peer: Peer) -> bool:
+    def has_stale_neighbor(self, state: Arrivals, peer: Peer) -> bool:
         """Return whether a neighbor's newest push is older than `max_delay`, or none has arrived yet."""
         if self.max_delay is None:
             return False
@@ -95,3 +100,16 @@ class AsynchronousMethod(Algorithm):
     def staleness(self, state: Any) -> list[int]:
         histogram: list[int] = [*state.staleness]
         return histogram
+
+
+@dataclass(slots=True)
+class AsynchronousState(Arrivals, State):
+    """The State of an asynchronous method with a step of its own."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class AsynchronousMethod(StalenessLimits, Algorithm):
+    """A method whose nodes have no common rounds."""
+
+    def describe_traffic(self, nodes: int) -> str:  # noqa: ARG002
+        return ASYNCHRONOUS_TRAFFIC

@@ -33,6 +33,7 @@ from torch import Tensor
 from decentral.config.resolved_methods import given
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 from decentral.seeding import build_turn_generator
 
@@ -48,6 +49,7 @@ class DelayedState(State):
 class DelayedDSGD(Algorithm):
     """D-SGD in rounds, with neighbors' models or gradient points that are some rounds old."""
 
+    limits: ClassVar[Limits] = {Guarantee.EXTRA_GOSSIP: "keeps models of earlier rounds, which would be outdated"}
     survives: ClassVar[bool] = True
 
     delay: Annotated[int | None, Field(ge=0, le=1024)] = None

@@ -14,7 +14,7 @@ Reference: Douillard et al. 2023 (arXiv:2311.08105), Algorithm 1, whose gamma an
 """
 
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import torch
 from pydantic import Field
@@ -35,6 +35,8 @@ class DiLoCoState(State):
 @dataclass(frozen=True, kw_only=True)
 class DiLoCo(AveragingMethod):
     """Centralized baseline: DiLoCo (Douillard et al. 2023): many local steps, then Nesterov along their mean."""
+
+    takes_common_steps: ClassVar[bool] = False
 
     every: Annotated[int, Field(ge=1)] = 50
     """H: rounds between outer steps; each outer step is an all-reduce of the models."""

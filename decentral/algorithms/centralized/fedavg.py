@@ -20,8 +20,9 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.centralized.averaging_method import AveragingMethod
+from decentral.algorithms.federated.served_fedavg import ServedFedAvg
 from decentral.fused import discard_rounding
-from decentral.interface.algorithm import State, buffer
+from decentral.interface.algorithm import Algorithm, State, buffer
 from decentral.interface.peer import Peer
 
 
@@ -37,6 +38,8 @@ CompressedFedAvgState = FedAvgState  # the name in checkpoints of earlier releas
 class FedAvg(AveragingMethod):
     """Centralized baseline: local SGD, or FedAvg: local steps, and regularly the mean of the present nodes' models."""
 
+    has_server_if_absent: ClassVar[bool] = True
+    takes_common_steps: ClassVar[bool] = False
     weighs_samples: ClassVar[bool] = True
 
     every: Annotated[int, Field(ge=1)] = 10
@@ -49,6 +52,11 @@ class FedAvg(AveragingMethod):
     @property
     def needs_common_init(self) -> bool:
         return self.compression != "none"
+
+    def for_absence(self) -> Algorithm:
+        if type(self) is not FedAvg:  # a server would not take a subclass's own steps
+            return self
+        return ServedFedAvg(local=self.local, every=self.every, compression=self.compression)
 
     def init(self, x: Tensor, peer: Peer) -> FedAvgState:
         return FedAvgState(x=x, local=self.local.bind(x, peer.layout), anchor=buffer(x).copy_(x))

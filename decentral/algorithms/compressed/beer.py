@@ -27,7 +27,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import decode_messages
+from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS, decode_messages
 from decentral.algorithms.compressed.public_copy import (
     ConsensusStep,
     EdgeCopies,
@@ -40,6 +40,7 @@ from decentral.algorithms.tracking.laplacian_update import correction_buffer
 from decentral.compression import Compressor, CompressorSpec, Space, build_compressor
 from decentral.double_precision import find_widest_dtype
 from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.interface.guarantees import Limits
 from decentral.interface.peer import Payload, Peer, Ticket
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.stochastic_matrices import MatrixKind
@@ -58,6 +59,7 @@ class BEERState(State):
 class BEER(Algorithm):
     """BEER (Zhao et al. 2022): gradient tracking over compressed differences, of models and of tracked gradients."""
 
+    limits: ClassVar[Limits] = COMPRESSED_LIMITS
     mixing: ClassVar[MatrixKind] = "symmetric"
     survives: ClassVar[bool] = True
 

@@ -22,88 +22,32 @@ Stich and Jaggi 2020 (arXiv:1907.09356), Algorithm 1, for adapt-while-communicat
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, Literal
 
-import torch
 from pydantic import Field
-from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import decode_messages
-from decentral.algorithms.compressed.public_copy import (
-    ConsensusStep,
-    EdgeCopies,
-    PublicCopy,
-    build_contractive_compressor,
-    check_consensus_step,
-)
-from decentral.compression import CompressorSpec, Space, build_compressor
-from decentral.interface.algorithm import Algorithm, State
-from decentral.interface.peer import Payload, Peer
-from decentral.topology.stochastic_matrices import MatrixKind
-
-ChocoOrder = Literal["adapt-then-combine", "adapt-while-communicate"]
-
-
-@dataclass(slots=True)
-class ChocoState(State):
-    copies: PublicCopy | EdgeCopies
+from decentral.algorithms.compressed.public_copy import ConsensusStep
+from decentral.algorithms.gossip.gossip import Gossip, OrderAfterGradient
+from decentral.algorithms.mixers.mixer import Mixer
+from decentral.algorithms.mixers.public_copies import PublicCopies
+from decentral.compression import CompressorSpec
 
 
 @dataclass(frozen=True, kw_only=True)
-class Choco(Algorithm):
+class Choco(Gossip):
     """CHOCO-SGD (Koloskova et al. 2019, 2020): public copies of models, updated by compressed differences."""
 
-    mixing: ClassVar[MatrixKind] = "symmetric"
-    survives: ClassVar[bool] = True
+    mixer_class: ClassVar[type[Mixer]] = PublicCopies
 
     compression: CompressorSpec
     """Compressor of the difference between a model and its public copy; any contractive one."""
     consensus_step: ConsensusStep = "auto"
     """gamma: how far a model moves to its neighbors' copies; the less is sent, the smaller it must be. auto: by an
     offline search of a second or two on the run's own graph and compressor."""
-    order: ChocoOrder = "adapt-then-combine"
+    order: OrderAfterGradient = "adapt-then-combine"
     """Order of the local step and the mixing; adapt-while-communicate sends while the gradient is computed."""
     every: Annotated[int, Field(ge=1)] = 1
     """tau: mix in every tau-th round only, and take local steps in between."""
     start: Literal["model", "zero"] = "model"
     """Initial public copies: the model from which all nodes start, or zeros, as in the 2020 paper."""
 
-    @property
-    def needs_common_init(self) -> bool:
-        return self.start == "model"
-
-    def init(self, x: Tensor, peer: Peer) -> ChocoState:
-        compressor = build_contractive_compressor(self.compression, x, peer)
-        kind = PublicCopy if peer.static else EdgeCopies
-        first = x if self.start == "model" else torch.zeros_like(x)
-        return ChocoState(x=x, local=self.local.bind(x, peer.layout), copies=kind.of(first, compressor, peer))
-
-    def forget(self, state: ChocoState, neighbor: int) -> None:
-        if isinstance(state.copies, EdgeCopies):
-            state.copies.forget(neighbor)
-
-    def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
-        return decode_messages(self.compression, payload, x, peer)
-
-    async def step(self, state: ChocoState, peer: Peer) -> Tensor:
-        if (peer.round + 1) % self.every:
-            return await self._local_step(state, peer)
-        turn = peer.round // self.every
-        compressor = build_compressor(self.compression, Space.of(state.x, peer.layout))
-        like = (state.copies.packed,)
-        if self.order == "adapt-then-combine":
-            loss = await self._local_step(state, peer)
-            messages = state.copies.encode_messages(state.x, compressor, peer, turn)
-            received = await peer.exchange_each(messages, turn, like=like)
-        else:
-            messages = state.copies.encode_messages(state.x, compressor, peer, turn)
-            ticket = await peer.post_each(messages, turn, like=like)
-            loss = await self._local_step(state, peer)
-            received = await peer.collect(ticket)
-        state.copies.receive(received, compressor, peer)
-        state.copies.record_distance(peer, turn)
-        state.copies.pull_(state.x, check_consensus_step(self.consensus_step), peer, turn)
-        return loss
-
-    async def _local_step(self, state: ChocoState, peer: Peer) -> Tensor:
-        loss, gradient = await peer.gradient(state.x)
-        state.local.step(gradient)
-        return loss
+    def build_mixer(self) -> Mixer:
+        return self.build_part(PublicCopies, first_copies=self.start)

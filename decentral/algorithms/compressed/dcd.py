@@ -23,10 +23,11 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import decode_messages
+from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS, decode_messages
 from decentral.algorithms.compressed.public_copy import EdgeCopies, PublicCopy, build_compiled_compressor
 from decentral.compression import CompressorSpec, Space, build_compressor
 from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.guarantees import Limits
 from decentral.interface.peer import Payload, Peer
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.topology import Topology
@@ -42,6 +43,7 @@ class DCDState(State):
 class DCD(Algorithm):
     """DCD-PSGD (Tang et al. 2018): compressed differences without error feedback; diverges where CHOCO does not."""
 
+    limits: ClassVar[Limits] = COMPRESSED_LIMITS
     survives: ClassVar[bool] = True
 
     compression: CompressorSpec

@@ -12,61 +12,58 @@ so W may change. But whole models are compressed, not changes: the error does no
 Reference: Tang et al. 2019 (arXiv:1907.07346), Algorithm 1.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Annotated, ClassVar
+from typing import Annotated, Any, ClassVar
 
 import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import decode_messages
 from decentral.algorithms.compressed.public_copy import build_contractive_compressor
-from decentral.compression import CompressorSpec, RandomKey, Space, build_compressor
-from decentral.interface.algorithm import Algorithm, State
-from decentral.interface.distance_meter import sum_neighbor_weights
-from decentral.interface.peer import Payload, Peer
+from decentral.algorithms.gossip.gossip import Gossip
+from decentral.algorithms.mixers.mixer import Mixer
+from decentral.algorithms.mixers.rounded import Rounded, build_key
+from decentral.compression import CompressorSpec, RandomKey, Space
+from decentral.interface.guarantees import Guarantee
+from decentral.interface.peer import Payload, Peer, first_tensors
 
 
 @dataclass(slots=True)
-class DeepSqueezeState(State):
+class SqueezeState:
     error: Tensor  # (d,) e
     packed: Tensor  # c, the message
     memory: Tensor | None  # the compressor's
 
 
 @dataclass(frozen=True, kw_only=True)
-class DeepSqueeze(Algorithm):
+class Squeezed(Rounded):
+    guarantees: ClassVar[Guarantee] = Rounded.guarantees | Guarantee.ERROR_FEEDBACK
+    has_memory: ClassVar[bool] = True
+
+    consensus_step: float
+
+    def init(self, x: Tensor, peer: Peer) -> Any:
+        compressor = build_contractive_compressor(self.compression, x, peer)
+        memory = compressor.init_memory(RandomKey(peer.seed, 0, peer.node))
+        return SqueezeState(torch.zeros_like(x), compressor.allocate_message(x.device), memory)
+
+    def encode(self, state: Any, x: Tensor, peer: Peer) -> Payload:
+        compressor = self.build_compressor(Space.of(x, peer.layout))
+        compressor.encode_residual(state.error.add_(x), state.packed, build_key(peer), state.memory)
+        return (state.packed,)
+
+    def add_(self, state: Any, x: Tensor, received: Mapping[int, Payload], peer: Peer, turn: int) -> None:
+        self.add_differences_(x, first_tensors(peer.node, state.packed, received), self.consensus_step, peer, turn)
+
+
+@dataclass(frozen=True, kw_only=True)
+class DeepSqueeze(Gossip):
     """DeepSqueeze (Tang et al. 2019): compressed models with error feedback."""
 
-    survives: ClassVar[bool] = True
+    mixer_class: ClassVar[type[Mixer]] = Squeezed
 
     compression: CompressorSpec
     """Compressor of the model plus what earlier messages left out; any contractive one."""
     consensus_step: Annotated[float, Field(gt=0, le=1)]
     """gamma: how far a model moves to its neighbors' messages; the less is sent, the smaller it must be."""
-
-    def init(self, x: Tensor, peer: Peer) -> DeepSqueezeState:
-        compressor = build_contractive_compressor(self.compression, x, peer)
-        return DeepSqueezeState(
-            x=x,
-            local=self.local.bind(x, peer.layout),
-            error=torch.zeros_like(x),
-            packed=compressor.allocate_message(x.device),
-            memory=compressor.init_memory(RandomKey(peer.seed, 0, peer.node)),
-        )
-
-    def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
-        return decode_messages(self.compression, payload, x, peer)
-
-    async def step(self, state: DeepSqueezeState, peer: Peer) -> Tensor:
-        compressor = build_compressor(self.compression, Space.of(state.x, peer.layout))
-        key = RandomKey(peer.seed, peer.round, peer.node)
-        loss, gradient = await peer.gradient(state.x)
-        state.local.step(gradient)
-        compressor.encode_residual(state.error.add_(state.x), state.packed, key, state.memory)
-        received = await peer.exchange((state.packed,))
-        weights = {j: self.consensus_step * weight for j, weight in peer.row().weights.items()}
-        packed = {peer.node: state.packed} | {sender: payload[0] for sender, payload in received.items()}
-        with peer.meter.follow(state.x, self.consensus_step * sum_neighbor_weights(peer.row())):
-            compressor.add_differences(state.x, weights, packed, key)
-        return loss

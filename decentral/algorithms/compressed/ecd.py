@@ -24,11 +24,12 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import decode_messages
+from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS, decode_messages
 from decentral.algorithms.compressed.public_copy import build_compiled_compressor
 from decentral.compression import Compressor, CompressorSpec, RandomKey, Space, build_compressor
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.distance_meter import sum_neighbor_weights
+from decentral.interface.guarantees import Limits
 from decentral.interface.peer import Payload, Peer, weighted_sum
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.topology import Topology
@@ -57,6 +58,7 @@ class ECDState(State):
 class ECD(Algorithm):
     """ECD-PSGD (Tang et al. 2018): averaged compressed extrapolations, whose error does not tend to 0; a baseline."""
 
+    limits: ClassVar[Limits] = COMPRESSED_LIMITS
     survives: ClassVar[bool] = True
 
     compression: CompressorSpec

@@ -33,7 +33,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import decode_messages
+from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS, decode_messages
 from decentral.algorithms.compressed.public_copy import build_unbiased_compressor
 from decentral.algorithms.compressed.public_laplacian import EdgeLaplacian, PublicLaplacian
 from decentral.algorithms.rising_rate import RescalingMethod
@@ -43,6 +43,7 @@ from decentral.config.compression import QSGD
 from decentral.double_precision import find_widest_dtype
 from decentral.interface.algorithm import State, buffer
 from decentral.interface.distance_meter import sum_neighbor_weights
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import LossAndGradient, Payload, Peer
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.stochastic_matrices import MatrixKind
@@ -66,6 +67,7 @@ class LEAD(RescalingMethod):
     It uses the learning rate and the weight decay of the experiment's `optimizer:` section.
     """
 
+    limits: ClassVar[Limits] = {**COMPRESSED_LIMITS, Guarantee.OWN_RATES: "needs the same rate at all nodes"}
     mixing: ClassVar[MatrixKind] = "symmetric"
     replaces_optimizer: ClassVar[bool] = True
     survives: ClassVar[bool] = True
@@ -102,7 +104,8 @@ class LEAD(RescalingMethod):
         compressor = build_compressor(self.compression, Space.of(state.x, peer.layout))
         loss, gradient = await self._estimate_gradient(state, peer)
         flows = state.copy.flows.values() if isinstance(state.copy, EdgeLaplacian) else ()
-        lr = self.follow_rate_(state, state.dual, *flows)  # never 0, at which D would grow without moving x
+        # Never 0, at which D would grow without moving x.
+        lr = self.follow_rate_(state, state.local.lr, state.dual, *flows)
         state.x.add_(state.local.decay_(gradient), alpha=-state.local.lr)
         torch.add(state.x, state.dual, alpha=-lr, out=state.ahead)
         share = -self.consensus_step / (2 * lr)

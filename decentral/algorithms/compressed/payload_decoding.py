@@ -7,7 +7,13 @@ from torch import Tensor
 
 from decentral.compression import Compressor, CompressorSpec, RandomKey, Space, build_compressor
 from decentral.compression.compressor import MalformedMessageError
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer
+
+COMPRESSED_LIMITS: Limits = {
+    Guarantee.WHOLE_MODELS: "adds up compressed messages",
+    Guarantee.EXTRA_GOSSIP: "sends compressed models, and whole ones would undo the saving and outdate any copies",
+}
 
 
 def decode_messages(

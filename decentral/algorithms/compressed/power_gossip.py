@@ -26,7 +26,7 @@ Reference: Vogels, Karimireddy and Jaggi 2020 (arXiv:2008.01425), Algorithms 1 a
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Annotated, Any, ClassVar, Literal, NamedTuple
+from typing import Annotated, Any, ClassVar, NamedTuple
 
 import torch
 from pydantic import Field
@@ -39,16 +39,21 @@ from decentral.algorithms.compressed.low_rank_factors import (
     orthonormalize,
     split_layout,
 )
+from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS
+from decentral.algorithms.gossip.gossip import Gossip, OrderAfterGradient
+from decentral.algorithms.mixers.mixer import Mixer
+from decentral.algorithms.mixers.rounded import COMPRESSED_GUARANTEES
 from decentral.config.resolved_methods import given
 from decentral.errors import ConfigError
-from decentral.interface.algorithm import ORDERS, Algorithm, State
-from decentral.interface.peer import Payload, Peer
+from decentral.interface.algorithm import ORDERS
+from decentral.interface.guarantees import Guarantee, Limits
+from decentral.interface.peer import Payload, Peer, Ticket
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.topology import Topology
 
 
 @dataclass(slots=True)
-class PowerGossipState(State):
+class FactorState:
     factors: dict[int, Tensor]  # by neighbor: P^T or Q^T of each matrix, from the last iteration
 
 
@@ -66,13 +71,103 @@ class _Sent(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class PowerGossip(Algorithm):
+class PowerIteration(Mixer):
+    guarantees: ClassVar[Guarantee] = COMPRESSED_GUARANTEES & ~Guarantee.ABSENCE
+    limits: ClassVar[Limits] = COMPRESSED_LIMITS
+    mixing: ClassVar[MatrixKind] = "symmetric"
+
+    rank: int
+    iterations: int
+    diffusion: float
+
+    def init(self, x: Tensor, peer: Peer) -> FactorState:  # noqa: ARG002
+        return FactorState({})
+
+    def forget(self, state: FactorState, neighbor: int) -> None:
+        state.factors.pop(neighbor, None)
+
+    async def mix_(self, state: FactorState, x: Tensor, peer: Peer, turn: int) -> None:
+        for iteration in self._iterations(peer):
+            sent = self._multiply(state, x, peer, iteration, turn * self.iterations + iteration)
+            self._add(state, x, peer, sent, await peer.exchange_each(sent.payloads), self.diffusion)
+
+    async def start(self, state: FactorState, x: Tensor, peer: Peer, turn: int) -> tuple[_Sent, Ticket] | None:
+        if not (turn and self._iterations(peer)):  # at first, all nodes have the same model
+            return None
+        # The authors' program counts from the first round that gossips, which multiplies M Q if iterations is odd.
+        sent = self._multiply(state, x, peer, 0, turn * self.iterations + 1)
+        return sent, await peer.post_each(sent.payloads)
+
+    async def wait(self, state: FactorState, x: Tensor, pending: Any, peer: Peer, turn: int) -> None:
+        if pending is None:
+            return
+        self._add(state, x, peer, pending[0], await peer.collect(pending[1]), 1.0)
+        for iteration in self._iterations(peer)[1:]:
+            sent = self._multiply(state, x, peer, iteration, turn * self.iterations + 1 + iteration)
+            self._add(state, x, peer, sent, await peer.exchange_each(sent.payloads), 1.0)
+
+    async def apply_(self, state: FactorState, x: Tensor, pending: None, peer: Peer, turn: int) -> None:
+        """Do nothing: each iteration needs the change of the one before, so `wait` has made them all."""
+
+    def _iterations(self, peer: Peer) -> range:
+        """Return the iterations of a round in which the node has neighbors; one is enough if there are no matrices."""
+        has_matrices = bool(split_layout(peer.layout, self.rank)[0])
+        return range(0 if not peer.row().to else self.iterations if has_matrices else 1)
+
+    def _multiply(self, state: FactorState, x: Tensor, peer: Peer, iteration: int, turn: int) -> _Sent:
+        """Compute what a node sends in an iteration; `turn` counts them over all rounds."""
+        matrices, others = split_layout(peer.layout, self.rank)
+        to, is_odd = peer.row().to, turn % 2 == 1
+        known = {j: orthonormalize(state.factors.get(j), x, matrices, peer, j, turn) for j in to}
+        found = {j: compute_products(x, matrices, factors, is_odd) for j, factors in known.items()}
+        rest = torch.cat([x[:0], *(other.block.of(x).reshape(-1) for other in others if iteration == 0)])
+        return _Sent(known, found, rest, is_odd)
+
+    def _add(
+        self, state: FactorState, x: Tensor, peer: Peer, sent: _Sent, received: Mapping[int, Payload], rest_share: float
+    ) -> None:
+        """Add the neighbors' answers to the model.
+
+        Args:
+            rest_share: factor of the mixing weights for tensors that are no matrices.
+        """
+        matrices, others = split_layout(peer.layout, self.rank)
+        weights = peer.row().weights
+        for j, payload in sorted(received.items()):
+            if matrices:
+                # Both ends subtract the lower node's product from the higher node's, to get the same bits.
+                difference = payload[0] - sent.found[j] if peer.node < j else sent.found[j] - payload[0]
+                weight = (1 if peer.node < j else -1) * self.diffusion * weights[j]
+                add_products(x, matrices, difference, sent.known[j], sent.is_odd, weight)
+                state.factors[j] = difference
+        if sent.rest.numel():
+            shares = {j: rest_share * weights[j] for j in received}
+            self._mix_rest(x, others, sent.rest, received, shares)
+
+    def _mix_rest(
+        self,
+        x: Tensor,
+        others: list[MatrixBlock],
+        rest: Tensor,
+        received: Mapping[int, Payload],
+        weights: Mapping[int, float],
+    ) -> None:
+        change = torch.zeros_like(rest)
+        for j, payload in sorted(received.items()):
+            change.add_(payload[-1] - rest, alpha=weights[j])
+        parts = torch.split(change, [other.rows * other.columns for other in others])
+        for other, part in zip(others, parts, strict=True):
+            view = other.block.of(x)
+            view.add_(part.view(view.shape))
+
+
+@dataclass(frozen=True, kw_only=True)
+class PowerGossip(Gossip):
     """PowerGossip (Vogels et al. 2020): low-rank parts of the differences between neighbors, by power iteration."""
 
-    mixing: ClassVar[MatrixKind] = "symmetric"
-    survives: ClassVar[bool] = True
+    mixer_class: ClassVar[type[Mixer]] = PowerIteration
 
-    order: Literal["adapt-then-combine", "adapt-while-communicate"] = "adapt-then-combine"
+    order: OrderAfterGradient = "adapt-then-combine"
     """Order of the local step and the mixing; adapt-while-communicate sends while the gradient is computed, as the
     authors' program does, and like it mixes tensors that are no matrices without s."""
     rank: Annotated[int, Field(ge=1, le=1024)] = 1
@@ -94,88 +189,3 @@ class PowerGossip(Algorithm):
                 ("algorithm", "iterations"),
             )
         return graph, ""
-
-    def init(self, x: Tensor, peer: Peer) -> PowerGossipState:
-        return PowerGossipState(x=x, local=self.local.bind(x, peer.layout), factors={})
-
-    def forget(self, state: PowerGossipState, neighbor: int) -> None:
-        state.factors.pop(neighbor, None)
-
-    async def step(self, state: PowerGossipState, peer: Peer) -> Tensor:
-        if self.order == "adapt-while-communicate":
-            return await self._adapt_while_communicating(state, peer)
-        loss, gradient = await peer.gradient(state.x)
-        state.local.step(gradient)
-        for iteration in self._iterations(peer):
-            sent = self._multiply(state, peer, iteration, peer.round * self.iterations + iteration)
-            self._add(state, peer, sent, await peer.exchange_each(sent.payloads), self.diffusion)
-        return loss
-
-    async def _adapt_while_communicating(self, state: PowerGossipState, peer: Peer) -> Tensor:
-        iterations = self._iterations(peer) if peer.round else range(0)  # at first, all nodes have the same model
-        # The authors' program counts from the first round that gossips, which multiplies M Q if iterations is odd.
-        first_turn = peer.round * self.iterations + 1
-        if not iterations:
-            loss, gradient = await peer.gradient(state.x)
-            state.local.step(gradient)
-            return loss
-        sent = self._multiply(state, peer, 0, first_turn)
-        ticket = await peer.post_each(sent.payloads)
-        loss, gradient = await peer.gradient(state.x)
-        self._add(state, peer, sent, await peer.collect(ticket), 1.0)
-        for iteration in iterations[1:]:
-            sent = self._multiply(state, peer, iteration, first_turn + iteration)
-            self._add(state, peer, sent, await peer.exchange_each(sent.payloads), 1.0)
-        state.local.step(gradient)
-        return loss
-
-    def _iterations(self, peer: Peer) -> range:
-        """Return the iterations of a round in which the node has neighbors; one is enough if there are no matrices."""
-        has_matrices = bool(split_layout(peer.layout, self.rank)[0])
-        return range(0 if not peer.row().to else self.iterations if has_matrices else 1)
-
-    def _multiply(self, state: PowerGossipState, peer: Peer, iteration: int, turn: int) -> "_Sent":
-        """Compute what a node sends in an iteration; `turn` counts them over all rounds."""
-        matrices, others = split_layout(peer.layout, self.rank)
-        to, is_odd = peer.row().to, turn % 2 == 1
-        known = {j: orthonormalize(state.factors.get(j), state.x, matrices, peer, j, turn) for j in to}
-        found = {j: compute_products(state.x, matrices, factors, is_odd) for j, factors in known.items()}
-        rest = torch.cat([state.x[:0], *(other.block.of(state.x).reshape(-1) for other in others if iteration == 0)])
-        return _Sent(known, found, rest, is_odd)
-
-    def _add(
-        self, state: PowerGossipState, peer: Peer, sent: "_Sent", received: Mapping[int, Payload], rest_share: float
-    ) -> None:
-        """Add the neighbors' answers to the model.
-
-        Args:
-            rest_share: factor of the mixing weights for tensors that are no matrices.
-        """
-        matrices, others = split_layout(peer.layout, self.rank)
-        weights = peer.row().weights
-        for j, payload in sorted(received.items()):
-            if matrices:
-                # Both ends subtract the lower node's product from the higher node's, to get the same bits.
-                difference = payload[0] - sent.found[j] if peer.node < j else sent.found[j] - payload[0]
-                weight = (1 if peer.node < j else -1) * self.diffusion * weights[j]
-                add_products(state.x, matrices, difference, sent.known[j], sent.is_odd, weight)
-                state.factors[j] = difference
-        if sent.rest.numel():
-            shares = {j: rest_share * weights[j] for j in received}
-            self._mix_rest(state.x, others, sent.rest, received, shares)
-
-    def _mix_rest(
-        self,
-        x: Tensor,
-        others: list[MatrixBlock],
-        rest: Tensor,
-        received: Mapping[int, Payload],
-        weights: Mapping[int, float],
-    ) -> None:
-        change = torch.zeros_like(rest)
-        for j, payload in sorted(received.items()):
-            change.add_(payload[-1] - rest, alpha=weights[j])
-        parts = torch.split(change, [other.rows * other.columns for other in others])
-        for other, part in zip(others, parts, strict=True):
-            view = other.block.of(x)
-            view.add_(part.view(view.shape))

@@ -47,6 +47,7 @@ from decentral.algorithms.directed.push_sum import divide_sums_, record_distance
 from decentral.double_precision import find_widest_dtype
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.sum_conditions import check_push_sum
@@ -69,6 +70,12 @@ class PushState(State):
 class StochasticGradientPush(Algorithm):
     """SGP (Assran et al. 2019): D-SGD by push-sum, for directed graphs whose nodes may send more than they receive."""
 
+    limits: ClassVar[Limits] = {
+        **dict.fromkeys(
+            (Guarantee.EXTRA_GOSSIP, Guarantee.WHOLE_MODELS), "divides two sums, which must be mixed alike"
+        ),
+        Guarantee.ABSENCE: "with a delay has messages that would be due at absent nodes",
+    }
     mixing: ClassVar[MatrixKind] = "column-stochastic"
     survives: ClassVar[bool] = True
 
@@ -85,6 +92,10 @@ class StochasticGradientPush(Algorithm):
                 f"found both order: adapt-while-communicate and delay {self.delay}; either hides the messages behind "
                 "the gradient: leave one of them out"
             )
+
+    @property
+    def allows_absence(self) -> bool:  # type: ignore[override]
+        return not self.delay
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_push_sum(graph, self.delay)

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from decentral.algorithms.distillation.separate_models_method import SeparateModelsMethod
 from decentral.interface.algorithm import State
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 
 
@@ -21,6 +22,8 @@ from decentral.interface.peer import Peer
 class Alone(SeparateModelsMethod):
     """Baseline: every node trains its own model on its own samples, and sends nothing."""
 
+    communicates: ClassVar[bool] = False
+    limits: ClassVar[Limits] = {**SeparateModelsMethod.limits, Guarantee.SIZE_AGREEMENT: "sends no messages"}
     centralized: ClassVar[bool] = True  # it has no topology
 
     @property

@@ -1,7 +1,8 @@
 """What methods of distillation have in common: their work on the M unlabeled samples that all nodes share."""
 
-from dataclasses import dataclass
-from typing import Annotated
+import warnings
+from dataclasses import dataclass, replace
+from typing import Annotated, Self
 
 import torch
 from pydantic import Field
@@ -9,6 +10,8 @@ from torch import Tensor
 
 from decentral.algorithms.distillation.separate_models_method import SeparateModelsMethod
 from decentral.config.options import Internal
+from decentral.errors import ConfigError, Notice
+from decentral.interface.algorithm import RunData
 from decentral.interface.local_problem import Batch, LocalProblem, differentiate_in_parts
 from decentral.interface.peer import Computation, LossAndGradient
 from decentral.interface.sample_weights import split_evenly
@@ -34,6 +37,17 @@ class DistillationMethod(SeparateModelsMethod):
     def first_teaching_round(self) -> int:
         """The first round, counted from 1, in which the predictions of others change a model."""
         return self.every
+
+    def for_data(self, data: RunData, name: str) -> Self:
+        if data.prediction_shape is None:
+            raise ConfigError(
+                f"found no unlabeled samples, for which the nodes of {name} exchange predictions; set training "
+                "samples aside, such as unlabeled: 500"
+            )
+        if (first := self.first_teaching_round) > data.rounds:
+            text = f"{name} learns from others from round {first} on, and the run has {data.rounds}"
+            warnings.warn(text, Notice, stacklevel=2)
+        return replace(self, shape=data.prediction_shape, groups=data.model_groups)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

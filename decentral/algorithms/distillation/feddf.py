@@ -44,7 +44,7 @@ class FedDF(DistillationMethod):
 
     centralized: ClassVar[bool] = True
     weighs_samples: ClassVar[bool] = True
-    averages_equal_models: ClassVar[bool] = True
+    has_averaged_model: ClassVar[bool] = True
 
     steps: Annotated[int, Field(ge=0)] = 50
     """K: steps of Adam on unlabeled samples after each average; 0 leaves FedAvg among nodes with the same model."""

@@ -25,6 +25,7 @@ from decentral.algorithms.federated.pacing import AdmittedGradient, Order, Pacin
 from decentral.algorithms.federated.server_method import ClientState, ServerMethod
 from decentral.errors import ConfigError
 from decentral.interface.absence import NO_LOSS
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 from decentral.seeding import build_turn_generator
 
@@ -68,6 +69,10 @@ class Curriculum(ServerMethod):
             if getattr(self, option) != getattr(Curriculum, option):
                 orders = f"sample_order: {self.sample_order} and client_order: {self.client_order}"
                 raise ConfigError(f"found {option}, which changes nothing with {orders}; leave it out")
+
+    def list_limits(self) -> Limits:
+        order = {} if self.sample_order == "all" else {Guarantee.SAMPLE_ORDER: "orders samples by its sample_order"}
+        return {**super().list_limits(), **order, Guarantee.BATCH_GROWTH: "chooses the samples of its batches itself"}
 
     @property
     def needs_samples(self) -> bool:

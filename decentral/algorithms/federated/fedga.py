@@ -11,7 +11,7 @@ Reference: Dandi, Barba and Jaggi 2022 (arXiv:2106.13897), as the authors' progr
 """
 
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from pydantic import Field
 from torch import Tensor
@@ -20,6 +20,7 @@ from decentral.algorithms.federated.cohort import Cohort
 from decentral.algorithms.federated.server_method import ClientState, ServerMethod
 from decentral.config.options import Internal
 from decentral.interface.algorithm import buffer
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 
 
@@ -31,6 +32,8 @@ class FedGAState(ClientState):
 @dataclass(frozen=True, kw_only=True)
 class FedGA(ServerMethod):
     """FedGA (Dandi et al. 2022): local steps from a model that is displaced by the client's own gradient."""
+
+    limits: ClassVar[Limits] = {**ServerMethod.limits, Guarantee.OWN_RATES: "needs the same rate at all nodes"}
 
     displacement: Annotated[float, Field(ge=0)] = 0.05
     """beta: factor of the difference between a client's gradient and the mean; it follows the rate's schedule."""

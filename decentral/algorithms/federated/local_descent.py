@@ -12,20 +12,21 @@ Reference: Haddadpour and Mahdavi 2019 (arXiv:1910.14425); from its abstract and
 """
 
 from dataclasses import dataclass
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Literal
 
 from pydantic import Field
 from torch import Tensor
 
-from decentral.interface.algorithm import Algorithm, State
-from decentral.interface.peer import Peer
+from decentral.algorithms.gossip.gossip import Gossip
+from decentral.interface.peer import (
+    LossAndGradient,
+    Peer,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
-class LocalDescent(Algorithm):
+class LocalDescent(Gossip):
     """Local descent with periodic averaging over a graph (Haddadpour and Mahdavi 2019)."""
-
-    survives: ClassVar[bool] = True
 
     every: Annotated[int, Field(ge=1)] = 10
     """tau: rounds between gossip steps."""
@@ -37,16 +38,8 @@ class LocalDescent(Algorithm):
         return self.gradient == "full"
 
     @property
-    def allows_extra_gossip(self) -> bool:
-        return True
+    def takes_all_samples(self) -> bool:
+        return self.needs_samples
 
-    @property
-    def allows_robust_aggregation(self) -> bool:
-        return True
-
-    async def step(self, state: State, peer: Peer) -> Tensor:
-        loss, gradient = await (peer.full_gradient(state.x) if self.needs_samples else peer.gradient(state.x))
-        state.local.step(gradient)
-        if (peer.round + 1) % self.every == 0:
-            await peer.mix_(state.x, peer.round // self.every)
-        return loss
+    async def compute_gradient(self, x: Tensor, peer: Peer) -> LossAndGradient:
+        return await (peer.full_gradient(x) if self.needs_samples else peer.gradient(x))

@@ -22,7 +22,8 @@ from decentral.algorithms.federated.cohort import SERVER, Cohort
 from decentral.config.options import Internal
 from decentral.errors import ConfigError
 from decentral.interface.absence import NO_LOSS
-from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.algorithm import Algorithm, RunData, State
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 from decentral.topology.participation import ParticipationSchedule
 from decentral.topology.topology import Topology
@@ -37,6 +38,9 @@ class ClientState(State):
 class ServerMethod(Algorithm):
     """A method in rounds whose clients talk to the server alone."""
 
+    has_server: ClassVar[bool] = True
+    allows_absence: ClassVar[bool] = True
+    limits: ClassVar[Limits] = {Guarantee.EXTRA_GOSSIP: "has clients that talk to a server alone"}
     centralized: ClassVar[bool] = True
 
     every: Annotated[int, Field(ge=1)] = 10
@@ -55,6 +59,13 @@ class ServerMethod(Algorithm):
 
     def for_topology(self, graph: Topology) -> Self:
         return replace(self, participation=graph.participation)
+
+    def for_data(self, data: RunData, name: str) -> Self:  # noqa: ARG002
+        return replace(self, samples=data.samples) if self.weighs_samples else self
+
+    def list_limits(self) -> Limits:
+        absent = {Guarantee.SIZE_AGREEMENT: "does not reach the clients that are absent"} if self.participation else {}
+        return {**super().list_limits(), **absent}
 
     def weighted_model(self, state: ClientState, peer: Peer) -> tuple[Tensor, float]:
         return (state.x, 1.0) if peer.node == SERVER else (torch.zeros_like(state.x), 0.0)

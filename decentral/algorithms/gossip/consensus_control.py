@@ -36,12 +36,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass, fields, replace
-from typing import Annotated, Any
+from typing import Annotated, Any, Self, cast
 
 import torch
 from pydantic import Field
 from torch import Tensor
 
+from decentral.algorithms.wrapper import Wrapper
 from decentral.config.algorithms import Controllable
 from decentral.config.options import InFile, Internal
 from decentral.config.resolved_methods import label_words
@@ -49,12 +50,11 @@ from decentral.config.section import Section
 from decentral.double_precision import find_widest_dtype
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.guarantees import Guarantee, Part
 from decentral.interface.optimizer import NodeOptimizer
 from decentral.interface.peer import LossAndGradient, Payload, Peer
 from decentral.topology.extra_gossip import ExtraGossip
 from decentral.topology.mixing import Row
-from decentral.topology.schedule import weakest_kind
-from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.topology import Topology
 
 AVERAGE_DECAY = 0.9
@@ -101,7 +101,7 @@ class ControlPhase(Section):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ConsensusControl(Algorithm):
+class ConsensusControl(Wrapper):
     """Consensus control (Kong et al. 2021): a gossip method plus as many extra gossip steps as a target requires.
 
     After each round, the nodes bound their consensus distance by the differences between neighbors, agree on the bound
@@ -138,33 +138,30 @@ class ConsensusControl(Algorithm):
         words += ["relative"] if options.relative else []
         return words + ([f"in {len(options.phases) + 1} phases"] if options.phases else [])
 
-    @property
-    def needs_equal_models(self) -> bool:
-        return self.of.needs_equal_models
+    @classmethod
+    def describe_part(cls) -> Part:
+        needs, remedy = Guarantee.ROUNDS | Guarantee.EXTRA_GOSSIP, "control another method, such as dsgd or qg-dsgdm"
+        return Part("consensus-control", needs=needs, remedy=remedy)
 
-    @property
-    def needs_common_init(self) -> bool:
-        return self.of.needs_common_init
+    @classmethod
+    def from_section(cls, section: Any, local: Any, build_inner: Any) -> Algorithm | None:
+        phases = [(phase.start, phase.target) for phase in section.phases]
+        method = super().from_section(section.model_copy(update={"phases": ()}), local, build_inner)
+        try:
+            return replace(cast(ConsensusControl, method), phases=phases)
+        except ConfigError as error:
+            raise ConfigError(str(error), (*section.path, "phases")) from error
 
-    @property
-    def needs_samples(self) -> bool:
-        return self.of.needs_samples
+    def for_topology(self, graph: Topology) -> Self:
+        return replace(super().for_topology(graph), gossip=ExtraGossip.from_topology(graph))
 
-    @property
-    def needs_whole_model(self) -> bool:
-        return self.of.needs_whole_model
-
-    def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
-        needed: MatrixKind = self.of.mixing
-        if weakest_kind(needed, graph.schedule.kind) != needed:
-            raise ConfigError(
-                f"the mixing matrix of {graph.name} is {graph.schedule.kind}, and {type(self.of).__name__} needs one "
-                f"that is {needed}"
-            )
-        return self.of.adapt_topology(graph)
-
-    def for_topology(self, graph: Topology) -> "ConsensusControl":
-        return replace(self, of=self.of.for_topology(graph), gossip=ExtraGossip.from_topology(graph))
+    def describe_traffic(self, nodes: int) -> str:
+        assert self.gossip is not None
+        return (
+            "the bytes are the method's own and those to measure the consensus distance: in each controlled round a "
+            f"model to each neighbor, and {self.gossip.hops} times {16 * nodes} bytes; not included are extra gossip "
+            f"steps, up to {self.max_steps} per round, each of which but the first sends a model to each neighbor"
+        )
 
     def weighted_model(self, state: ControlState, peer: Peer) -> tuple[Tensor, float] | None:
         with attach_model(state) as inner:

@@ -16,47 +16,48 @@ Reference: Yuan, Chen, Huang, Zhang, Pan, Xu and Yin 2021 (arXiv:2104.11981), Al
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
-import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.gossip.quasi_global_momentum import MomentumState
-from decentral.algorithms.rising_rate import RescalingMethod
+from decentral.algorithms.gossip.gossip import Gossip
+from decentral.algorithms.rising_rate import Rescaling
+from decentral.algorithms.updates.quasi_global_momentum import MomentumBuffers
+from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
 from decentral.interface.algorithm import buffer
+from decentral.interface.guarantees import EVERYTHING, Guarantee, Limits
 from decentral.interface.peer import Peer
 from decentral.topology.stochastic_matrices import MatrixKind
 
 
 @dataclass(frozen=True, kw_only=True)
-class DecentLaM(RescalingMethod):
+class DecentLaMRule(Rescaling, UpdateRule):
+    guarantees: ClassVar[Guarantee] = EVERYTHING & ~Guarantee.ABSENCE
+    limits: ClassVar[Limits] = {Guarantee.ABSENCE: "has the mixing in its momentum, and diverges if neighbors change"}
+    replaces_optimizer: ClassVar[bool] = True
+
+    momentum: float
+
+    def init(self, x: Tensor, peer: Peer) -> MomentumBuffers:  # noqa: ARG002
+        return MomentumBuffers(buffer(x), buffer(x))
+
+    def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
+        self.follow_rate_(state.rule, state.local.lr, state.rule.momentum)
+        state.rule.start.copy_(state.x)
+        state.x.add_(state.local.decay_(gradient), alpha=-state.local.lr)
+
+    def observe(self, state: GossipState, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
+        m, lr = state.rule.momentum, state.rule.lr
+        change = state.rule.start.sub_(state.x)  # eta gt
+        state.x.add_(m, alpha=-lr * self.momentum)
+        m.mul_(self.momentum).add_(change, alpha=1 / lr)
+
+
+@dataclass(frozen=True, kw_only=True)
+class DecentLaM(Rescaling, Gossip):
     """DecentLaM (Yuan et al. 2021): momentum that adds no bias, whatever its size; for large batches."""
 
+    rule_class: ClassVar[type[UpdateRule]] = DecentLaMRule
     mixing: ClassVar[MatrixKind] = "symmetric"
-    replaces_optimizer: ClassVar[bool] = True
-    survives: ClassVar[bool] = True
 
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """beta: decay of the momentum buffer."""
-
-    @property
-    def allows_extra_gossip(self) -> bool:
-        return True
-
-    @property
-    def allows_robust_aggregation(self) -> bool:
-        return True
-
-    def init(self, x: Tensor, peer: Peer) -> MomentumState:
-        return MomentumState(x=x, local=self.local.bind(x, peer.layout), momentum=buffer(x), half=buffer(x))
-
-    async def step(self, state: MomentumState, peer: Peer) -> Tensor:
-        x, m = state.x, state.momentum
-        loss, gradient = await peer.gradient(x)
-        lr = self.follow_rate_(state, m)
-        torch.add(x, state.local.decay_(gradient), alpha=-state.local.lr, out=state.half)
-        await peer.mix_(peer.meter.mark(state.half))
-        change = x.sub_(state.half)  # eta gt
-        torch.add(state.half, m, alpha=-lr * self.momentum, out=state.half)
-        m.mul_(self.momentum).add_(change, alpha=1 / lr)
-        x.copy_(state.half)
-        return loss

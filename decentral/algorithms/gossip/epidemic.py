@@ -18,26 +18,35 @@ from typing import ClassVar
 
 from torch import Tensor
 
+from decentral.algorithms.gossip.gossip import Gossip
+from decentral.algorithms.mixers.exact import Exact, ExactState
+from decentral.algorithms.mixers.mixer import Mixer
 from decentral.errors import ConfigError
-from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.topology import Topology
 
 
 @dataclass(frozen=True, kw_only=True)
-class EpidemicLearning(Algorithm):
+class PlainMean(Exact):
+    guarantees: ClassVar[Guarantee] = Exact.guarantees & ~(Guarantee.KEPT_MEAN | Guarantee.EXTRA_GOSSIP)
+    limits: ClassVar[Limits] = {Guarantee.EXTRA_GOSSIP: "does not keep the mean, and its random links give no bound"}
+    mixing: ClassVar[MatrixKind] = "column-stochastic"
+
+    async def mix_(self, state: ExactState, x: Tensor, peer: Peer, turn: int) -> None:  # noqa: ARG002
+        row = peer.row(turn)
+        await peer.mix_with_(x, row._replace(weights=dict.fromkeys(row.weights, 1 / len(row.weights)), given=None))
+
+
+@dataclass(frozen=True, kw_only=True)
+class EpidemicLearning(Gossip):
     """Epidemic Learning (de Vos et al. 2023): each node takes the plain mean of its model and those it receives.
 
     Recipients are drawn by `topology: epidemic`; with its `balanced: false`, each node draws its own (EL-Local).
     """
 
-    mixing: ClassVar[MatrixKind] = "column-stochastic"
-    survives: ClassVar[bool] = True
-
-    @property
-    def allows_robust_aggregation(self) -> bool:
-        return True
+    mixer_class: ClassVar[type[Mixer]] = PlainMean
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         if graph.schedule.period is not None:
@@ -46,11 +55,3 @@ class EpidemicLearning(Algorithm):
                 "most; use topology epidemic, which draws new recipients in every round, or dsgd, which has weights"
             )
         return graph, ""
-
-    async def step(self, state: State, peer: Peer) -> Tensor:
-        loss, gradient = await peer.gradient(state.x)
-        state.local.step(gradient)
-        row = peer.row()
-        plain = dict.fromkeys(row.weights, 1 / len(row.weights))
-        await peer.mix_with_(state.x, row._replace(weights=plain, given=None))
-        return loss

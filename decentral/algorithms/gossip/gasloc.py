@@ -31,9 +31,14 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from decentral.algorithms.gossip.any_mixer import GossipWithAnyMixer
+from decentral.algorithms.updates.outer_step import OuterStep
+from decentral.algorithms.updates.update_rule import UpdateRule
 from decentral.errors import ConfigError
-from decentral.interface.algorithm import Algorithm, State, buffer
-from decentral.interface.peer import Peer
+from decentral.interface.algorithm import buffer
+from decentral.interface.peer import (
+    Peer,
+)
 from decentral.topology.lazy_mixing import EIGENVALUE_TOLERANCE, least_eigenvalue
 from decentral.topology.topology import Topology
 
@@ -42,18 +47,41 @@ SAFE_MOMENTUM = 0.6
 
 
 @dataclass(slots=True)
-class GASLoCState(State):
+class GASLoCBuffers:
     anchor: Tensor  # (d,) z
     before: Tensor  # (d,) y or u
-    ahead: Tensor  # (d,) scratch: y+, which is sent, then the mixed models
-    is_new: bool = False  # until the first step of a run that survives failures: x may be another node's
+    is_new: bool
 
 
 @dataclass(frozen=True, kw_only=True)
-class GASLoC(Algorithm):
+class GASLoCRule(OuterStep):
+    outer_lr: float
+    outer_momentum: float
+    momentum_of: str
+
+    def init(self, x: Tensor, peer: Peer) -> GASLoCBuffers:
+        return GASLoCBuffers(buffer(x).copy_(x), buffer(x).copy_(x), peer.survives)
+
+    def offer_(self, own: GASLoCBuffers, x: Tensor) -> None:
+        x.copy_(own.anchor.lerp_(x.to(own.anchor.dtype), self.outer_lr))
+        if self.momentum_of == "own":
+            self._keep_change(own, x)
+
+    def move_anchor_(self, own: GASLoCBuffers, x: Tensor) -> None:
+        if self.momentum_of == "mixed":
+            self._keep_change(own, x)
+        own.anchor.mul_(self.outer_momentum).add_(x)
+
+    def _keep_change(self, own: GASLoCBuffers, x: Tensor) -> None:
+        torch.sub(x, own.before, out=own.anchor)
+        own.before.copy_(x)
+
+
+@dataclass(frozen=True, kw_only=True)
+class GASLoC(GossipWithAnyMixer):
     """GASLoC (Cagnasso et al. 2026): many local steps, then gossip with momentum; DiLoCo without a collective."""
 
-    survives: ClassVar[bool] = True
+    rule_class: ClassVar[type[UpdateRule]] = GASLoCRule
 
     every: Annotated[int, Field(ge=1)] = 50
     """H: rounds between outer steps; each outer step exchanges the models."""
@@ -65,11 +93,8 @@ class GASLoC(Algorithm):
     """own: momentum of each node's own model, as in the paper; on the complete graph the mean of all nodes is DiLoCo.
     mixed: momentum of the mixed models; on the complete graph every node is DiLoCo."""
 
-    @property
-    def allows_robust_aggregation(self) -> bool:
-        return True
-
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
+        graph, warning = super().adapt_topology(graph)
         if self.momentum_of == "mixed" and graph.schedule.period == 1 and graph.schedule.kind == "symmetric":
             bound, last = -1 / (1 + 2 * self.outer_momentum), least_eigenvalue(graph)
             if last <= bound + EIGENVALUE_TOLERANCE:
@@ -83,41 +108,4 @@ class GASLoC(Algorithm):
                 f"{graph.name} changes from turn to turn, so outer_momentum {self.outer_momentum:g} may drive nodes "
                 f"apart, as it does on random pairs from 0.8 on; take {SAFE_MOMENTUM:g} or less"
             )
-        return graph, ""
-
-    def init(self, x: Tensor, peer: Peer) -> GASLoCState:
-        anchor, before = (buffer(x).copy_(x) for _ in range(2))
-        return GASLoCState(
-            x=x,
-            local=self.local.bind(x, peer.layout),
-            anchor=anchor,
-            before=before,
-            ahead=buffer(x),
-            is_new=peer.survives,
-        )
-
-    async def step(self, state: GASLoCState, peer: Peer) -> Tensor:
-        if state.is_new:
-            state.anchor.copy_(state.x)
-            state.before.copy_(state.x)
-            state.is_new = False
-        loss, gradient = await peer.gradient(state.x)
-        state.local.step(gradient)
-        if (peer.round + 1) % self.every == 0:
-            await self._outer_step(state, peer)
-        return loss
-
-    async def _outer_step(self, state: GASLoCState, peer: Peer) -> None:
-        turn, gamma = peer.round // self.every, self.outer_momentum
-        torch.lerp(state.anchor, state.x.to(state.anchor.dtype), self.outer_lr, out=state.ahead)
-        peer.meter.mark(state.ahead)
-        if self.momentum_of == "own":
-            torch.sub(state.ahead, state.before, out=state.anchor)
-            state.before.copy_(state.ahead)
-            await peer.mix_(state.ahead, turn)
-        else:
-            await peer.mix_(state.ahead, turn)
-            torch.sub(state.ahead, state.before, out=state.anchor)
-            state.before.copy_(state.ahead)
-        state.anchor.mul_(gamma).add_(state.ahead)
-        state.x.copy_(state.anchor)
+        return graph, warning

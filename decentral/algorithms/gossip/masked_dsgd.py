@@ -9,19 +9,47 @@ models stay equal. A weight that no neighbor keeps is not mixed. One that only s
 not of a difference; gamma < 1 damps that. This scheme is our own, and has no proof of convergence.
 """
 
-from dataclasses import dataclass
-from typing import Annotated
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Annotated, ClassVar
 
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import decode_messages
-from decentral.algorithms.gossip.dsgd import DSGD, DSGDState
+from decentral.algorithms.gossip.dsgd import DSGD
+from decentral.algorithms.mixers.mixer import Mixer
+from decentral.algorithms.mixers.rounded import Rounded, RoundedState
 from decentral.compression import Compressor, Space, build_compressor, to_section, warm_up
 from decentral.compression.pruning_mask import PruningMask
 from decentral.compression.sparse import Sparsifier
-from decentral.interface.peer import Payload, Peer
+from decentral.errors import ConfigError
+from decentral.interface.algorithm import Algorithm
+from decentral.interface.peer import (
+    Payload,
+    Peer,
+    first_tensors,
+)
 from decentral.nn.dynamic_pruning import DynamicPruning
+
+
+@dataclass(frozen=True, kw_only=True)
+class Masked(Rounded):
+    needs_whole_model: ClassVar[bool] = True
+
+    pruning: DynamicPruning
+    consensus_step: float
+
+    def build_compressor(self, space: Space) -> Compressor:
+        mask = PruningMask(space, self.pruning)
+        return Sparsifier(space, mask, build_compressor(self.compression, Space(mask.count, space.dtype)))
+
+    def init(self, x: Tensor, peer: Peer) -> RoundedState:
+        if not x.is_meta:  # top-k has the same compiled functions
+            warm_up(to_section({"name": "top-k", "values": to_section(self.compression).name}), x.dtype)
+        return RoundedState(self.build_compressor(Space.of(x, peer.layout)).allocate_message(x.device))
+
+    def add_(self, state: RoundedState, x: Tensor, received: Mapping[int, Payload], peer: Peer, turn: int) -> None:
+        self.add_differences_(x, first_tensors(peer.node, state.message, received), self.consensus_step, peer, turn)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,35 +61,19 @@ class MaskedDSGD(DSGD):
     consensus_step: Annotated[float, Field(gt=0, le=1)] = 0.3
     """gamma: factor on the mixing."""
 
-    @property
-    def allows_extra_gossip(self) -> bool:
-        return False
-
-    @property
-    def allows_robust_aggregation(self) -> bool:
-        return False
-
-    @property
-    def needs_whole_model(self) -> bool:
-        return True
-
-    @property
-    def _mixing_factor(self) -> float:
-        return self.consensus_step
-
     def build_compressor(self, space: Space) -> Compressor:
         """Build the compressor P."""
-        mask = PruningMask(space, self.pruning)
-        return Sparsifier(space, mask, build_compressor(self.compression, Space(mask.count, space.dtype)))
+        return self.build_part(Masked).build_compressor(space)
 
-    def _compressor(self, x: Tensor, peer: Peer) -> Compressor:
-        return self.build_compressor(Space.of(x, peer.layout))
+    def build_mixer(self) -> Mixer:
+        if self.mixer is not None:
+            raise ConfigError("found a mixer for masked messages, which have their own; leave it out")
+        return self.build_part(Masked)
 
-    def init(self, x: Tensor, peer: Peer) -> DSGDState:
-        if not x.is_meta:  # top-k has the same compiled functions
-            warm_up(to_section({"name": "top-k", "values": to_section(self.compression).name}), x.dtype)
-        message = self._compressor(x, peer).allocate_message(x.device)
-        return DSGDState(x=x, local=self.local.bind(x, peer.layout), drift=None, message=message)
 
-    def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
-        return decode_messages(self._compressor(x, peer), payload, x, peer)
+def add_mask(method: Algorithm | None, pruning: DynamicPruning, consensus_step: float | None, name: str) -> MaskedDSGD:
+    """Return the form of a method that sends pruned models; raise ConfigError if it has none."""
+    if type(method) is not DSGD:
+        raise ConfigError(f"found mask with {name}, which has messages of its own; use dsgd, or gossip: dense")
+    options = {option.name: getattr(method, option.name) for option in fields(method)}
+    return MaskedDSGD(**options | {"consensus_step": consensus_step or MaskedDSGD.consensus_step}, pruning=pruning)

@@ -20,14 +20,35 @@ from torch import Tensor
 from decentral.algorithms.centralized.allreduce import AllReduceSGD
 from decentral.algorithms.centralized.fedavg import FedAvg, FedAvgState
 from decentral.algorithms.federated.served_fedavg import ServedFedAvg
-from decentral.algorithms.gossip.dsgd import DSGD, DSGDState
+from decentral.algorithms.gossip.dsgd import DSGD
+from decentral.algorithms.mixers.exact import Exact, ExactState
+from decentral.algorithms.mixers.mixer import Mixer
 from decentral.compression import to_section
 from decentral.errors import ConfigError
 from decentral.fused import discard_rounding
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.peer import Payload, Peer
+from decentral.interface.peer import Payload, Peer, Ticket
 from decentral.nn.permutation_search import invert
 from decentral.nn.weight_matching import WeightMatching
+
+
+@dataclass(frozen=True, kw_only=True)
+class Matched(Exact):
+    matching: WeightMatching
+
+    async def mix_(self, state: ExactState, x: Tensor, peer: Peer, turn: int) -> None:  # noqa: ARG002
+        x.copy_(peer.combine(x, self._align(await peer.exchange((x,), turn), x, peer), turn))
+
+    async def wait(self, state: ExactState, x: Tensor, pending: Ticket, peer: Peer, turn: int) -> Tensor:
+        assert state.drift is not None
+        return peer.drift(x, self._align(await peer.collect(pending), x, peer), turn, out=state.drift)
+
+    def _align(self, received: Mapping[int, Payload], x: Tensor, peer: Peer) -> dict[int, Payload]:
+        matching, layout = self.matching, peer.layout
+        return {
+            sender: (matching.permute_vector(theirs, matching.match_vector(theirs, x, layout), layout),)
+            for sender, (theirs,) in received.items()
+        }
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,25 +57,8 @@ class MatchedDSGD(DSGD):
 
     matching: WeightMatching
 
-    async def _mix(self, state: DSGDState, peer: Peer, turn: int) -> None:
-        received = self._align(await peer.exchange((state.x,), turn), state.x, peer)
-        state.x.copy_(peer.combine(state.x, received, turn))
-
-    async def _adapt_while_communicating(self, state: DSGDState, peer: Peer, turn: int) -> Tensor:
-        assert state.drift is not None
-        ticket = await peer.post((state.x,), turn)
-        loss, gradient = await peer.gradient(state.x)
-        peer.drift(state.x, self._align(await peer.collect(ticket), state.x, peer), turn, out=state.drift)
-        state.local.step(gradient)
-        state.x.add_(state.drift)
-        return loss
-
-    def _align(self, received: Mapping[int, Payload], x: Tensor, peer: Peer) -> dict[int, Payload]:
-        matching, layout = self.matching, peer.layout
-        return {
-            sender: (matching.permute_vector(theirs, matching.match_vector(theirs, x, layout), layout),)
-            for sender, (theirs,) in received.items()
-        }
+    def build_mixer(self) -> Mixer:
+        return self.build_part(Matched)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,7 +90,7 @@ def add_matching(method: Algorithm, matching: WeightMatching, name: str, remedy:
         return method
     if type(method) is ServedFedAvg:
         problem = "with participation, whose server does not match models; give it participation: 1"
-    elif type(method) is not DSGD and type(method) is not FedAvg:
+    elif (type(method) is not DSGD and type(method) is not FedAvg) or getattr(method, "mixer", None):
         problem = "as the method; only plain dsgd and fedavg match the models that they average: use one of them"
     elif to_section(method.compression).name != "none":
         problem = "with compression, which adds up differences, and matching needs whole models; leave it out"

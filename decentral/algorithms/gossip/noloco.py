@@ -9,8 +9,8 @@ With W the mixing matrix, z_i node i's model at its last outer step, and x_i the
 `- eta g` stands for the step of the local optimizer, whose buffers each node keeps across outer steps. The paper's W
 pairs all nodes at random in each outer step, with weights 1/2: topology complete, schedule random-matchings.
 
-The two sums are one, sum_j w_ij v_j with v = beta x + (gamma - beta) z, so one vector is sent; the authors' code sends
-two. With alpha = 0 and beta = gamma = 1 this is D-SGD with local steps.
+The two sums are one, gamma sum_j w_ij v_j with v = z + (beta / gamma) (x - z), so one vector is sent; the authors' code
+sends two. With alpha = 0 and beta = gamma = 1 this is D-SGD with local steps.
 
 A node that returns after a failure starts z from the model that it has taken, and m from 0.
 
@@ -20,30 +20,51 @@ Reference: Kolehmainen et al. 2025 (arXiv:2506.10911), whose code has gamma = be
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
-import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.interface.algorithm import Algorithm, State, buffer
-from decentral.interface.peer import Peer
+from decentral.algorithms.gossip.any_mixer import GossipWithAnyMixer
+from decentral.algorithms.updates.outer_step import OuterStep
+from decentral.algorithms.updates.update_rule import UpdateRule
+from decentral.interface.algorithm import buffer
+from decentral.interface.peer import (
+    Peer,
+)
 
 
 @dataclass(slots=True)
-class NoLoCoState(State):
+class NoLoCoBuffers:
     momentum: Tensor  # (d,) m
     anchor: Tensor  # (d,) z
-    sent: Tensor  # (d,) scratch: v, then its mixture
-    is_new: bool = False  # until the first step of a run that survives failures: x may be another node's
+    is_new: bool
 
 
 @dataclass(frozen=True, kw_only=True)
-class NoLoCo(Algorithm):
+class NoLoCoRule(OuterStep):
+    outer_lr: float
+    outer_momentum: float
+    pull: float | None
+
+    def init(self, x: Tensor, peer: Peer) -> NoLoCoBuffers:
+        return NoLoCoBuffers(buffer(x), buffer(x).copy_(x), peer.survives)
+
+    def offer_(self, own: NoLoCoBuffers, x: Tensor) -> None:
+        if self.pull is not None:
+            x.sub_(own.anchor).mul_(self.outer_lr / self.pull).add_(own.anchor)
+
+    def move_anchor_(self, own: NoLoCoBuffers, x: Tensor) -> None:
+        own.momentum.mul_(self.outer_momentum).add_(x.sub_(own.anchor), alpha=self.pull or self.outer_lr)
+        own.anchor.add_(own.momentum)
+
+
+@dataclass(frozen=True, kw_only=True)
+class NoLoCo(GossipWithAnyMixer):
     """NoLoCo (Kolehmainen et al. 2025): many local steps, then an outer momentum step with a random other node.
 
     The pairs are `topology: {name: complete, schedule: random-matchings}`; any other graph works too.
     """
 
-    survives: ClassVar[bool] = True
+    rule_class: ClassVar[type[UpdateRule]] = NoLoCoRule
 
     every: Annotated[int, Field(ge=1)] = 50
     """H: rounds between outer steps; each outer step exchanges one vector."""
@@ -53,30 +74,3 @@ class NoLoCo(Algorithm):
     """alpha: momentum of the outer steps."""
     pull: Annotated[float | None, Field(gt=0)] = None
     """gamma: how far a node moves to its pair's mean model; outer_lr unless given."""
-
-    @property
-    def allows_robust_aggregation(self) -> bool:
-        return True
-
-    def init(self, x: Tensor, peer: Peer) -> NoLoCoState:
-        local, anchor = self.local.bind(x, peer.layout), buffer(x).copy_(x)
-        return NoLoCoState(x=x, local=local, momentum=buffer(x), anchor=anchor, sent=buffer(x), is_new=peer.survives)
-
-    async def step(self, state: NoLoCoState, peer: Peer) -> Tensor:
-        if state.is_new:
-            state.anchor.copy_(state.x)
-            state.is_new = False
-        loss, gradient = await peer.gradient(state.x)
-        state.local.step(gradient)
-        if (peer.round + 1) % self.every == 0:
-            await self._outer_step(state, peer)
-        return loss
-
-    async def _outer_step(self, state: NoLoCoState, peer: Peer) -> None:
-        gamma = self.outer_lr if self.pull is None else self.pull
-        scaled = state.anchor * gamma  # rounded once, so that it cancels to the bit where no model has changed
-        torch.sub(state.x, state.anchor, out=state.sent).mul_(self.outer_lr).add_(scaled)
-        await peer.mix_(peer.meter.mark(state.sent, gamma), peer.round // self.every)
-        state.momentum.mul_(self.outer_momentum).add_(state.sent.sub_(scaled))
-        state.anchor.add_(state.momentum)
-        state.x.copy_(state.anchor)

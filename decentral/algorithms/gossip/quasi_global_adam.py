@@ -16,7 +16,8 @@ This is variant `paper`. The authors' code has three files that differ from it a
                          that of its column, which is an input
     local                decentralized_qg_adam_v2.py: m is kept and not replaced by mhat, so it is the node's own
 
-`normalized` takes the output channels of matrices too, which are their rows. No published program does.
+`normalized` takes the output channels of matrices too, which are their rows. No published program does. With
+AdamW as the optimizer, g has no weight decay, and x_j is multiplied by 1 - eta weight_decay before its step.
 
 Reference: Lin, Karimireddy, Stich and Jaggi 2021 (arXiv:2102.04761), Algorithm 2.
 """
@@ -26,33 +27,24 @@ from typing import Annotated, ClassVar, Literal
 
 import torch
 from pydantic import Field
-from torch import Tensor
 
-from decentral.interface.algorithm import Algorithm, State, buffer
-from decentral.interface.peer import Layout, Peer
-
-TINY = 1e-8
-"""Added to a norm before dividing by it."""
+from decentral.algorithms.gossip.any_mixer import GossipWithAnyTiming
+from decentral.algorithms.updates.optimizer_settings import check_settings
+from decentral.algorithms.updates.quasi_global_adam import AdamRule, read_adam_options
+from decentral.algorithms.updates.update_rule import UpdateRule
 
 Variant = Literal["paper", "sum", "normalized", "normalized-columns", "local"]
 
 
-@dataclass(slots=True)
-class AdamState(State):
-    first: Tensor  # (d,) mhat; m of variant local
-    second: Tensor  # (d,) vhat
-    half: Tensor  # (d,) scratch: what is sent, then x+
-
-
 @dataclass(frozen=True, kw_only=True)
-class QuasiGlobalAdam(Algorithm):
+class QuasiGlobalAdam(GossipWithAnyTiming):
     """QG-DAdam (Lin et al. 2021): Adam whose two moments are those of the difference of mixed models."""
 
-    replaces_optimizer: ClassVar[bool] = True
-    survives: ClassVar[bool] = True
+    rule_class: ClassVar[type[UpdateRule]] = AdamRule
+    steps_like_adam: ClassVar[bool] = True
 
     beta1: Annotated[float, Field(ge=0, lt=1)] = 0.9
-    """Decay of the first moment."""
+    """Decay of the first moment. An optimizer Adam or AdamW sets this, `beta2` and `epsilon`."""
     beta2: Annotated[float, Field(ge=0, lt=1)] = 0.999
     """Decay of the second moment."""
     epsilon: Annotated[float, Field(gt=0)] = 1e-8
@@ -64,50 +56,8 @@ class QuasiGlobalAdam(Algorithm):
     moment is the node's own, as in their _v2.py."""
 
     @property
-    def allows_extra_gossip(self) -> bool:
-        return True
-
-    @property
     def needs_whole_model(self) -> bool:
         return self.variant.startswith("normalized")
 
-    @property
-    def allows_robust_aggregation(self) -> bool:
-        return True
-
-    def init(self, x: Tensor, peer: Peer) -> AdamState:
-        local = self.local.bind(x, peer.layout)
-        return AdamState(x=x, local=local, first=buffer(x), second=buffer(x), half=buffer(x))
-
-    async def step(self, state: AdamState, peer: Peer) -> Tensor:
-        x, beta1, beta2, t = state.x, self.beta1, self.beta2, peer.round + 1
-        loss, gradient = await peer.gradient(x)
-        if self.variant.startswith("normalized"):
-            normalize_(gradient, peer.layout, by_columns=self.variant == "normalized-columns")
-        g = state.local.decay_(gradient)
-        first = state.first.mul_(beta1) if self.variant == "local" else state.first * beta1
-        first.add_(g, alpha=1 if self.variant == "sum" else 1 - beta1)
-        second = (state.second * beta2).addcmul_(g, g, value=1 - beta2)
-        denominator = second.div_(1 - beta2**t).sqrt_().add_(self.epsilon)
-        torch.addcdiv(x, first, denominator, value=-state.local.lr / (1 - beta1**t), out=state.half)
-        await peer.mix_(peer.meter.mark(state.half))
-        change = x.sub_(state.half)
-        change.div_(peer.compute_norm(change) + TINY)
-        if self.variant != "local":
-            state.first.mul_(beta1).add_(change, alpha=1 - beta1)
-        state.second.mul_(beta2).addcmul_(change, change, value=1 - beta2)
-        x.copy_(state.half)
-        return loss
-
-
-def normalize_(gradient: Tensor, layout: Layout, by_columns: bool = False) -> None:
-    """Divide each output channel of `gradient: (d,)` by its norm; a block of one dimension is a single channel.
-
-    Args:
-        by_columns: divide the columns of blocks of two dimensions instead.
-    """
-    for block in layout:
-        rows = block.of(gradient)
-        takes_columns = by_columns and rows.dim() == 2
-        rows = rows.view(rows.shape[0], -1) if rows.dim() > 1 else rows.view(1, -1)
-        rows.div_(rows.norm(dim=0 if takes_columns else 1, keepdim=True) + TINY)
+    def check_optimizer(self, name: str) -> str:
+        return check_settings(self, name, (torch.optim.Adam, torch.optim.AdamW), read_adam_options)

@@ -20,56 +20,26 @@ from typing import Annotated, ClassVar
 
 import torch
 from pydantic import Field
-from torch import Tensor
 
-from decentral.algorithms.rising_rate import RescalingMethod
-from decentral.interface.algorithm import State, buffer
-from decentral.interface.peer import Peer
-
-
-@dataclass(slots=True)
-class MomentumState(State):
-    momentum: Tensor  # (d,) mhat
-    half: Tensor  # (d,) scratch: x - eta d, which is sent, then x+
-    lr: float = 0.0  # eta of the last round; 0 before the first
+from decentral.algorithms.gossip.any_mixer import GossipWithAnyTiming
+from decentral.algorithms.rising_rate import Rescaling
+from decentral.algorithms.updates.optimizer_settings import check_settings
+from decentral.algorithms.updates.quasi_global_momentum import MomentumRule, read_sgd_options
+from decentral.algorithms.updates.update_rule import UpdateRule
 
 
 @dataclass(frozen=True, kw_only=True)
-class QuasiGlobalMomentum(RescalingMethod):
+class QuasiGlobalMomentum(Rescaling, GossipWithAnyTiming):
     """QG-DSGDm (Lin et al. 2021): momentum from the difference of mixed models, which points where all nodes go."""
 
-    replaces_optimizer: ClassVar[bool] = True
-    survives: ClassVar[bool] = True
+    rule_class: ClassVar[type[UpdateRule]] = MomentumRule
 
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
-    """beta: weight of the buffer in a step."""
+    """beta: weight of the buffer in a step. An optimizer with `momentum` sets this and `nesterov`."""
     mu: Annotated[float, Field(ge=0, le=1)] = 0.9
     """Decay of the buffer per round."""
     nesterov: bool = True
     """Whether to use Nesterov's form, QG-DSGDm-N, instead of heavy ball, QG-DSGDm."""
 
-    @property
-    def allows_extra_gossip(self) -> bool:
-        return True
-
-    @property
-    def allows_robust_aggregation(self) -> bool:
-        return True
-
-    def init(self, x: Tensor, peer: Peer) -> MomentumState:
-        return MomentumState(x=x, local=self.local.bind(x, peer.layout), momentum=buffer(x), half=buffer(x))
-
-    async def step(self, state: MomentumState, peer: Peer) -> Tensor:
-        x, mhat, beta = state.x, state.momentum, self.momentum
-        loss, gradient = await peer.gradient(x)
-        lr = self.follow_rate_(state, mhat)
-        direction = state.local.decay_(gradient)
-        if self.nesterov:
-            direction.mul_(1 + beta).add_(mhat, alpha=beta * beta)  # g + beta (beta mhat + g)
-        else:
-            direction.add_(mhat, alpha=beta)
-        torch.add(x, direction, alpha=-state.local.lr, out=state.half)
-        await peer.mix_(peer.meter.mark(state.half))
-        mhat.mul_(self.mu).add_(x.sub_(state.half), alpha=(1 - self.mu) / lr)
-        x.copy_(state.half)
-        return loss
+    def check_optimizer(self, name: str) -> str:
+        return check_settings(self, name, (torch.optim.SGD,), read_sgd_options)

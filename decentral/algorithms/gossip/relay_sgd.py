@@ -41,6 +41,7 @@ from torch import Tensor
 from decentral.errors import ConfigError
 from decentral.fused import discard_rounding
 from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer, Ticket, first_tensors, weighted_sum
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.sum_conditions import check_relay_sum
@@ -85,6 +86,10 @@ class RelaySGD(Algorithm):
     The tree is the topology's; its weights are not used. The paper's best learning rates are 3 to 5 times D-SGD's.
     """
 
+    limits: ClassVar[Limits] = {
+        Guarantee.EXTRA_GOSSIP: "relays sums with models of earlier rounds, which would be outdated",
+        Guarantee.WHOLE_MODELS: "relays sums, in which no rule can tell a lie from the rest",
+    }
     mixing: ClassVar[MatrixKind] = "column-stochastic"  # any
     uses_weights: ClassVar[bool] = False
     survives: ClassVar[bool] = True

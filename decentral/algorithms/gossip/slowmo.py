@@ -16,28 +16,59 @@ Reference: Wang, Tantia, Ballas and Rabbat 2020 (arXiv:1910.00643), Algorithm 1,
 """
 
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.rising_rate import RescalingMethod
+from decentral.algorithms.gossip.any_mixer import GossipWithAnyMixer
+from decentral.algorithms.rising_rate import Rescaling
+from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
+from decentral.errors import ConfigError
 from decentral.fused import discard_rounding
-from decentral.interface.algorithm import State, buffer
+from decentral.interface.algorithm import buffer
+from decentral.interface.guarantees import EVERYTHING, Guarantee, Limits, Part, check_parts
 from decentral.interface.peer import Peer
+
+NEVER = 2**62
 
 
 @dataclass(slots=True)
-class SlowMoState(State):
+class SlowBuffers:
     momentum: Tensor  # (d,) u
     anchor: Tensor  # (d,) z
     lr: float = 0.0  # eta of the last slow step; 0 before the first
+    is_new: bool = False  # until the first step of a run that survives failures: x may be another node's
 
 
 @dataclass(frozen=True, kw_only=True)
-class SlowMo(RescalingMethod):
+class SlowRule(UpdateRule):
+    """The local optimizer, beside the buffers of slow steps."""
+
+    guarantees: ClassVar[Guarantee] = EVERYTHING & ~Guarantee.ABSENCE
+
+    def init(self, x: Tensor, peer: Peer) -> SlowBuffers:
+        return SlowBuffers(buffer(x), buffer(x).copy_(x), is_new=peer.survives)
+
+    def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
+        if state.rule.is_new:
+            state.rule.anchor.copy_(state.x)
+            state.rule.is_new = False
+        state.local.step(gradient)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SlowMo(Rescaling, GossipWithAnyMixer):
     """SlowMo (Wang et al. 2020): D-SGD or local SGD, with a momentum step along the change of every tau rounds."""
+
+    rule_class: ClassVar[type[UpdateRule]] = SlowRule
+    limits: ClassVar[Limits] = {
+        Guarantee.EXTRA_GOSSIP: "has a slow model at each node with average: none, which would not change",
+        Guarantee.WHOLE_MODELS: "takes them only with gossip: true and average: none; one liar decides an all-reduce",
+        Guarantee.SURVIVAL: "needs every node for its all-reduce, unless it has average: none",
+        Guarantee.OWN_RATES: "needs the same rate at all nodes",
+    }
 
     every: Annotated[int, Field(ge=1)] = 48
     """tau: rounds between slow steps."""
@@ -51,39 +82,44 @@ class SlowMo(RescalingMethod):
     """exact: all models are averaged before a slow step, by an all-reduce over all nodes. none: each node uses its own
     model, and only gossip is sent (SGP-SlowMo-noaverage)."""
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.average == "exact":
+            exact = Part("`average: exact`", needs=Guarantee.ROUNDS, remedy="use another mixer, or average: none")
+            check_parts(exact, self.to_part("its mixer"))
+        if not self.gossip and (unused := self.list_additions(self)):
+            raise ConfigError(f"found {unused[0]}, which changes nothing with gossip: false; leave it out")
+
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
-        return [options.name, graph]
+        return [options.name, graph, options.mixer.name if options.mixer else ""]
+
+    @property
+    def survives(self) -> bool:  # type: ignore[override]
+        return self.average == "none" and super().survives
 
     @property
     def allows_extra_gossip(self) -> bool:
-        return self.average == "exact"
+        return self.average == "exact" and super().allows_extra_gossip
 
     @property
     def allows_robust_aggregation(self) -> bool:
-        return self.gossip and self.average == "none"
+        return self.gossip and self.average == "none" and super().allows_robust_aggregation
 
     @property
     def needs_equal_models(self) -> bool:
         return self.average == "exact"
 
-    def init(self, x: Tensor, peer: Peer) -> SlowMoState:
-        return SlowMoState(x=x, local=self.local.bind(x, peer.layout), momentum=buffer(x), anchor=buffer(x).copy_(x))
+    @property
+    def mixing_period(self) -> int:
+        return 1 if self.gossip else NEVER
 
-    async def step(self, state: SlowMoState, peer: Peer) -> Tensor:
-        loss, gradient = await peer.gradient(state.x)
-        state.local.step(gradient)
-        if self.gossip:
-            await peer.mix_(state.x)
+    async def step(self, state: GossipState, peer: Peer) -> Tensor:
+        loss, own = await super().step(state, peer), state.rule
         if (peer.round + 1) % self.every == 0:
             if self.average == "exact":
-                discard_rounding(await peer.all_reduce(state.x), state.anchor, peer.nodes, out=state.x)
-            self._slow_step(state)
+                discard_rounding(await peer.all_reduce(state.x), own.anchor, peer.nodes, out=state.x)
+            lr = self.follow_rate_(own, state.local.lr, own.momentum)
+            own.momentum.mul_(self.slow_momentum).add_(torch.sub(own.anchor, state.x), alpha=1 / lr)
+            state.x.copy_(own.anchor.add_(own.momentum, alpha=-self.slow_lr * lr))
         return loss
-
-    def _slow_step(self, state: SlowMoState) -> None:
-        lr = self.follow_rate_(state, state.momentum)
-        change = torch.sub(state.anchor, state.x)
-        state.momentum.mul_(self.slow_momentum).add_(change, alpha=1 / lr)
-        state.anchor.add_(state.momentum, alpha=-self.slow_lr * lr)
-        state.x.copy_(state.anchor)

@@ -29,7 +29,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import decode_messages
+from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS, decode_messages
 from decentral.algorithms.compressed.public_copy import (
     ConsensusStep,
     EdgeCopies,
@@ -37,8 +37,10 @@ from decentral.algorithms.compressed.public_copy import (
     build_contractive_compressor,
     check_consensus_step,
 )
+from decentral.algorithms.updates.outer_step import OUTER_LIMITS
 from decentral.compression import CompressorSpec, RandomKey, Space, build_compressor
 from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.interface.guarantees import Limits
 from decentral.interface.peer import Payload, Peer
 from decentral.topology.stochastic_matrices import MatrixKind
 
@@ -57,6 +59,8 @@ class SparseLoCoState(State):
 class SparseLoCo(Algorithm):
     """SparseLoCo (Sarfi et al. 2025) over gossip: many local steps, then compressed changes with error feedback."""
 
+    allows_absence: ClassVar[bool] = True
+    limits: ClassVar[Limits] = {**COMPRESSED_LIMITS, **OUTER_LIMITS}
     mixing: ClassVar[MatrixKind] = "symmetric"
     survives: ClassVar[bool] = True
 

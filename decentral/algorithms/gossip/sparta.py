@@ -14,69 +14,65 @@ ICLR), with the mean over neighbors in place of that over all nodes.
 """
 
 from dataclasses import dataclass
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, ClassVar
 
 import numpy as np
 import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.compression import RandomKey
+from decentral.algorithms.gossip.gossip import Gossip, OrderAfterGradient
+from decentral.algorithms.mixers.exact import Exact
+from decentral.algorithms.mixers.mixer import Mixer
+from decentral.algorithms.mixers.rounded import build_key
 from decentral.compression.random_k import draw_indices
-from decentral.interface.algorithm import Algorithm, State
-from decentral.interface.peer import Peer
+from decentral.interface.guarantees import Guarantee
+from decentral.interface.peer import Peer, Ticket
 
 
 @dataclass(slots=True)
-class SpartaState(State):
+class PartState:
     part: Tensor  # (k,) scratch: the numbers at S_k, which are sent
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sparta(Algorithm):
+class RandomPart(Mixer):
+    guarantees: ClassVar[Guarantee] = Exact.guarantees
+    has_memory: ClassVar[bool] = False
+
+    fraction: float
+
+    def init(self, x: Tensor, peer: Peer) -> PartState:  # noqa: ARG002
+        return PartState(x.new_zeros(max(1, int(self.fraction * x.numel()))))
+
+    async def mix_(self, state: PartState, x: Tensor, peer: Peer, turn: int) -> None:
+        indices = self._select_part(state, x, peer)
+        x.index_copy_(0, indices, await peer.mix_(state.part, turn))
+
+    async def start(self, state: PartState, x: Tensor, peer: Peer, turn: int) -> tuple[Tensor, Ticket]:
+        return self._select_part(state, x, peer), await peer.post((state.part,), turn)
+
+    async def apply_(self, state: PartState, x: Tensor, pending: tuple[Tensor, Ticket], peer: Peer, turn: int) -> None:
+        indices, ticket = pending
+        x.index_add_(
+            0, indices, peer.drift(state.part, await peer.collect(ticket), turn, out=torch.empty_like(state.part))
+        )
+
+    def _select_part(self, state: PartState, x: Tensor, peer: Peer) -> Tensor:
+        """Copy the numbers at S_k to `state.part`, and return S_k."""
+        drawn = draw_indices(x.numel(), state.part.numel(), build_key(peer).shared_stream)
+        indices = torch.from_numpy(drawn.astype(np.int64)).to(x.device)
+        torch.index_select(x, 0, indices, out=peer.meter.mark(state.part))
+        return indices
+
+
+@dataclass(frozen=True, kw_only=True)
+class Sparta(Gossip):
     """SPARTA (Beton et al. 2025) over gossip: in every round nodes mix a small random part of their models."""
 
-    survives: ClassVar[bool] = True
+    mixer_class: ClassVar[type[Mixer]] = RandomPart
 
     fraction: Annotated[float, Field(gt=0, le=1)] = 0.005
     """p: share of the model that is mixed in a round. All nodes draw the same indices, so none are sent."""
-    order: Literal["adapt-then-combine", "adapt-while-communicate"] = "adapt-then-combine"
+    order: OrderAfterGradient = "adapt-then-combine"
     """Order of the local step and the mixing; adapt-while-communicate sends while the gradient is computed."""
-
-    @property
-    def allows_extra_gossip(self) -> bool:
-        return True
-
-    @property
-    def allows_robust_aggregation(self) -> bool:
-        return True
-
-    def init(self, x: Tensor, peer: Peer) -> SpartaState:
-        count = max(1, int(self.fraction * x.numel()))
-        return SpartaState(x=x, local=self.local.bind(x, peer.layout), part=x.new_zeros(count))
-
-    async def step(self, state: SpartaState, peer: Peer) -> Tensor:
-        indices = self._draw_indices(state, peer)
-        peer.meter.mark(state.part)
-        if self.order == "adapt-then-combine":
-            loss = await self._local_step(state, peer)
-            torch.index_select(state.x, 0, indices, out=state.part)
-            await peer.mix_(state.part)
-            state.x.index_copy_(0, indices, state.part)
-            return loss
-        torch.index_select(state.x, 0, indices, out=state.part)
-        ticket = await peer.post((state.part,))
-        loss = await self._local_step(state, peer)
-        drift = peer.drift(state.part, await peer.collect(ticket), out=torch.empty_like(state.part))
-        state.x.index_add_(0, indices, drift)
-        return loss
-
-    def _draw_indices(self, state: SpartaState, peer: Peer) -> Tensor:
-        stream = RandomKey(peer.seed, peer.round, peer.node).shared_stream
-        indices = draw_indices(state.x.numel(), state.part.numel(), stream)
-        return torch.from_numpy(indices.astype(np.int64)).to(state.x.device)
-
-    async def _local_step(self, state: SpartaState, peer: Peer) -> Tensor:
-        loss, gradient = await peer.gradient(state.x)
-        state.local.step(gradient)
-        return loss

@@ -27,6 +27,7 @@ from typing import ClassVar, Literal
 from torch import Tensor
 
 from decentral.algorithms.hub.hub_method import HubMethod, HubState, Result
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 
 
@@ -34,6 +35,7 @@ from decentral.interface.peer import Peer
 class AsyncSGD(HubMethod):
     """Asynchronous SGD at a hub, with steps that may depend on the delay (Mishchenko et al., Koloskova et al. 2022)."""
 
+    limits: ClassVar[Limits] = {Guarantee.OWN_RATES: "takes the steps at its hub, which does not know the sizes"}
     replaces_optimizer: ClassVar[bool] = True
 
     rule: Literal["constant", "mishchenko", "koloskova"] = "constant"

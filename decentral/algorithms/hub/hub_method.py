@@ -55,6 +55,7 @@ Its mark is 1 if the node keeps the job instead, which it has begun and will con
 class HubMethod(AsynchronousMethod):
     """A method in which the hub hands out jobs to all other nodes."""
 
+    has_idle_hub: ClassVar[bool] = True
     mixing: ClassVar[MatrixKind] = "symmetric"
     works_on_request: ClassVar[bool] = True
     uses_weights: ClassVar[bool] = False
@@ -88,8 +89,11 @@ class HubMethod(AsynchronousMethod):
         return 1
 
     def describe_speed_bias(self) -> str:
-        """Return the options that make the data of fast nodes count more, for the user; empty if none does."""
         return "assign: ready, by which fast nodes get more jobs" if self.assign == "ready" else ""
+
+    def describe_traffic(self, nodes: int) -> str:
+        own = f"the hub counts one step for every {nodes - 1} gradients that it receives"
+        return f"{super().describe_traffic(nodes)}; {own}"
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         is_star = graph.neighbors(HUB) == (*range(1, graph.nodes),) and len(graph.edges) == graph.nodes - 1 > 0

@@ -18,7 +18,7 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Annotated, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import Field
 from torch import Tensor
@@ -39,6 +39,8 @@ class DIFF2State(State):
 @dataclass(frozen=True, kw_only=True)
 class DIFF2(PrivateMethod):
     """Differentially private descent on all samples, by differences of gradients, whose noise shrinks with the step."""
+
+    takes_all_samples: ClassVar[bool] = True
 
     restart_every: Annotated[int, Field(ge=1)] = 10
     """Rounds from one noisy gradient to the next, with differences in between; 1 is private gradient descent."""

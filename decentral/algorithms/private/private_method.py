@@ -17,6 +17,7 @@ from decentral.algorithms.private.random_source import RandomSource
 from decentral.config.options import Internal
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 
 
@@ -24,6 +25,11 @@ from decentral.interface.peer import Peer
 class PrivateMethod(Algorithm):
     """A centralized method that learns of the samples only by one noisy mean of clipped vectors in each round."""
 
+    is_private: ClassVar[bool] = True
+    limits: ClassVar[Limits] = {
+        Guarantee.BATCH_GROWTH: "would reveal its samples by the size, which no noise protects",
+        Guarantee.SAMPLE_ORDER: "chooses its samples itself, as its accounting of privacy requires",
+    }
     centralized: ClassVar[bool] = True
 
     epsilon: Annotated[float | None, Field(gt=0)] = None

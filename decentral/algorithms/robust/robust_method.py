@@ -6,7 +6,7 @@ They do not survive failures: a node that comes back takes one neighbor's model 
 from abc import abstractmethod
 from collections.abc import Collection
 from dataclasses import dataclass, fields, replace
-from typing import Annotated, Self
+from typing import Annotated, ClassVar, Self
 
 from decentral.algorithms.robust.aggregation import RobustRule, Rule
 from decentral.algorithms.robust.attacks import Attack, AttackSection, Dissensus, LabelFlip
@@ -14,7 +14,8 @@ from decentral.algorithms.robust.graph_conditions import check_agreement, check_
 from decentral.algorithms.robust.robust_peer import RobustPeer
 from decentral.config.options import InFile, Internal
 from decentral.errors import ConfigError
-from decentral.interface.algorithm import Algorithm
+from decentral.interface.algorithm import Algorithm, RunData
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 from decentral.topology.topology import Topology
 
@@ -22,6 +23,12 @@ from decentral.topology.topology import Topology
 @dataclass(frozen=True, kw_only=True)
 class RobustMethod(Algorithm):
     """A method whose gossip steps go through `protect(peer)`."""
+
+    limits: ClassVar[Limits] = {
+        Guarantee.EXTRA_GOSSIP: "must not take weighted means, which one liar decides",
+        Guarantee.WHOLE_MODELS: "has a rule of its own",
+        Guarantee.SIZE_AGREEMENT: "expects liars, of which one could set the size of all nodes",
+    }
 
     attack: Annotated[Attack | None, InFile(AttackSection | None)] = None
     """Simulated liars to test the method with, such as `{name: alie, nodes: [2, 7]}`; none by default."""
@@ -57,6 +64,9 @@ class RobustMethod(Algorithm):
             check_degrees(self.rule, graph)
             warnings += [check_agreement(self.rule, graph)] if self.check_agreement else []
         return graph, "; ".join(filter(None, warnings))
+
+    def for_data(self, data: RunData, name: str) -> Self:  # noqa: ARG002
+        return self.for_experiment(data.classes, data.diagnostics)
 
     def for_experiment(self, classes: int | None, diagnostics: Collection[str]) -> Self:
         """Return the method configured for data with a number of classes, or None for regression.

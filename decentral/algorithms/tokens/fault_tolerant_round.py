@@ -97,7 +97,7 @@ class FaultTolerantRound(TokenRound):
             if holder in self.custody.testimonies:
                 await self.restore_lost_tokens()
         elif kind in (TOKEN, BACKUP):
-            await self.receive_token(Token.from_message(message, self.node, self.method.carries_counts), sender, kind)
+            await self.receive_token(self.read_token(message), sender, kind)
         else:
             (reporter, dead), report = message.payload[0].tolist(), message.payload[1]
             await self.handle_death_report(reporter, dead, report.clone())
@@ -147,7 +147,7 @@ class FaultTolerantRound(TokenRound):
         if backup_nodes[number] not in self.living_neighbors:
             backup_nodes[number] = min(self.living_neighbors, default=NO_NODE)
         if backup_nodes[number] != NO_NODE:
-            *carried, loss = token.to_payload()
+            *carried, loss = token.to_payload(self.state.rounding)
             await self.peer.send(backup_nodes[number], (*carried, loss.view(1)), self.kinds)
 
     async def rest(self, token: Token) -> None:

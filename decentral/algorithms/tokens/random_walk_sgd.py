@@ -15,7 +15,7 @@ Reference: Sun, Sun and Yin 2018 (arXiv:1809.04216).
 """
 
 from dataclasses import dataclass
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, ClassVar, Self
 
 from pydantic import Field
 from torch import Tensor
@@ -36,6 +36,10 @@ from decentral.topology.walk_steps import Floats
 class RandomWalkSGD(TokenMethod):
     """Random-walk SGD, also Markov chain gradient descent (Sun, Sun and Yin 2018): each visit is one step."""
 
+    beyond_paper: ClassVar[tuple[str, ...]] = ("compression", "every")
+
+    every: Annotated[int, Field(ge=1)] = 1
+    """tau: steps of each visit, so that a token travels once for tau gradients."""
     decay: Annotated[float, Field(ge=0, le=1)] = 0.0
     """q: visit t = 0, 1, ... uses the learning rate times (t + 2)^-q."""
     step_by: TokenOptimizerName = "sgd"
@@ -101,13 +105,17 @@ class RandomWalkSGD(TokenMethod):
     def vector_count(self) -> int:
         return 1 + BUFFER_COUNTS[self.step_by]
 
+    def steps_per_round(self, nodes: int) -> int:
+        return super().steps_per_round(nodes) * self.every
+
     async def visit(self, state: Any, token: Token, peer: Peer) -> Tensor:
         model, *buffers = token.vectors
         x = state.x.copy_(model)
-        loss, gradient = await peer.gradient(x)
-        number = token.visit + 1
-        rate = state.local.lr * (number + 1) ** -self.decay
-        optimizer = TokenOptimizer(self.step_by, self.beta1, self.beta2, self.epsilon)
-        optimizer.step(x, state.local.decay_(gradient), buffers, rate, number)
+        optimizer, losses = TokenOptimizer(self.step_by, self.beta1, self.beta2, self.epsilon), []
+        for number in range(token.visit * self.every + 1, (token.visit + 1) * self.every + 1):
+            loss, gradient = await peer.gradient(x)
+            rate = state.local.lr * (token.visit + 2) ** -self.decay
+            optimizer.step(x, state.local.decay_(gradient), buffers, rate, number)
+            losses.append(loss)
         model.copy_(x)
-        return loss
+        return losses[0]

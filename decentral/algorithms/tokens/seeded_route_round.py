@@ -64,12 +64,14 @@ class SeededRouteRound(TokenRound):
     async def exchange_tokens(self, hops: list[Hop]) -> None:
         """Send the tokens that leave this node, and receive those that arrive."""
         tokens, own = self.state.held, self.peer.node
-        leaving = {hop.receiver: tokens.pop(hop.token).to_payload() for hop in hops if hop.sender == own}
+        leaving = {
+            hop.receiver: tokens.pop(hop.token).to_payload(self.state.rounding) for hop in hops if hop.sender == own
+        }
         sources = {hop.sender: hop.token for hop in hops if hop.receiver == own}
         like = self.kinds[TOKEN] if leaving or sources else ()
         received = await Exchange(ExchangeMessages(leaving, tuple(sorted(sources)), like))
         for sender, number in sources.items():
-            tokens[number] = Token.from_message(Message(sender, TOKEN, received[sender]), own, has_counts=False)
+            tokens[number] = self.read_token(Message(sender, TOKEN, received[sender]))
 
 
 def start_routes(method: WalkingMethod, seed: int, nodes: int) -> list[Route]:

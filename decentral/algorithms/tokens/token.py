@@ -8,6 +8,7 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
+from decentral.algorithms.tokens.token_rounding import TokenRounding
 from decentral.errors import DecentralError
 from decentral.interface.peer import Message, Payload
 
@@ -41,15 +42,18 @@ class Token:
         """The model `(d,)`."""
         return self.vectors[0]
 
-    def to_payload(self) -> Payload:
+    def to_payload(self, rounding: TokenRounding | None = None) -> Payload:
         """Return the token as a payload."""
-        carried = self.vectors if self.counts is None else [*self.vectors, self.counts]
+        carried = [self.x if rounding is None else rounding.encode(self.x), *self.vectors[1:]]
+        carried += [] if self.counts is None else [self.counts]
         numbers = [self.number, self.visit, self.generation, self.came_from, compute_digest(carried)]
         numbers += [] if self.forked is None else [int(self.forked)]
         return (*carried, torch.tensor(numbers), torch.tensor(self.loss, dtype=torch.float64))
 
     @classmethod
-    def from_message(cls, message: Message, node: int, has_counts: bool) -> "Token":
+    def from_message(
+        cls, message: Message, node: int, has_counts: bool, rounding: TokenRounding | None = None
+    ) -> "Token":
         """Return the token in a message.
 
         Raises:
@@ -64,6 +68,8 @@ class Token:
                 f"is {compute_digest(carried):08x}, required: {digest:08x}; check the memory and the network of "
                 "both hosts"
             )
+        if rounding is not None:
+            carried[0] = rounding.decode(carried[0])
         counts = carried.pop() if has_counts else None
         return cls(
             number, visit, generation, came_from, float(loss), carried, counts, bool(*forked) if forked else None

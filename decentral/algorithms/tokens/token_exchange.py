@@ -36,6 +36,7 @@ from decentral.algorithms.tokens.token import Token
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.algorithms.tokens.token_round import TokenState
 from decentral.errors import ConfigError
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 from decentral.seeding import derive_seed
 from decentral.topology.topology import Topology
@@ -57,6 +58,7 @@ class TokenExchange(TokenMethod):
     The learning rate is 1 / sigma: each loss, weight decay included, must have curvature of (1 + tokens / nodes) sigma.
     """
 
+    limits: ClassVar[Limits] = {**TokenMethod.limits, Guarantee.OWN_RATES: "needs the same rate at all nodes"}
     model_walks: ClassVar[bool] = False
 
     rho: Annotated[float, Field(gt=0, le=1)] = 0.05

@@ -12,6 +12,7 @@ Reference: in the manner of Hendrikx 2022, "A principled framework for the desig
 where tokens are vertices without data of a graph between them and the nodes.
 """
 
+from copy import copy
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar
 
@@ -29,9 +30,12 @@ from decentral.interface.peer import Peer
 class TokenGossip(TokenMethod):
     """Gossip through tokens: each node trains its own model, and walking models pull them together."""
 
+    beyond_paper: ClassVar[tuple[str, ...]] = ("compression", "every")
     replaces_optimizer: ClassVar[bool] = False
     model_walks: ClassVar[bool] = False
 
+    every: Annotated[int, Field(ge=1)] = 1
+    """tau: tokens walk in every tau-th round only, and nodes take local steps in between."""
     pull: Annotated[float, Field(gt=0, lt=1)] = 0.5
     """p: how far a visit moves the node's model and the token's towards each other; at 0.5 they meet."""
 
@@ -41,7 +45,10 @@ class TokenGossip(TokenMethod):
     async def step(self, state: Any, peer: Peer) -> Tensor:
         loss, gradient = await peer.gradient(state.x)
         state.local.step(gradient)
-        await super().step(state, peer)
+        if (peer.round + 1) % self.every == 0:
+            walking = copy(peer)
+            walking.round //= self.every  # tokens count their visits by it
+            await super().step(state, walking)
         return loss
 
     async def visit(self, state: Any, token: Token, peer: Peer) -> Tensor:  # noqa: ARG002

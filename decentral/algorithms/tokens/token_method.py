@@ -33,16 +33,19 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from decentral.algorithms.centralized.averaging_method import DTYPES
 from decentral.algorithms.tokens.counting_round import COUNT_MESSAGE_KINDS, CountingRound
 from decentral.algorithms.tokens.fault_tolerant_round import FaultTolerantRound, build_fault_tolerant_message_kinds
 from decentral.algorithms.tokens.seeded_route_round import SeededRouteRound
 from decentral.algorithms.tokens.token import Token
 from decentral.algorithms.tokens.token_backups import BackupRecords, TokenBackup
 from decentral.algorithms.tokens.token_round import TokenRound, TokenState, build_message_kinds
+from decentral.algorithms.tokens.token_rounding import TokenRounding
 from decentral.config.options import Internal
 from decentral.double_precision import find_widest_dtype
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer, weighted_sum
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.markov_chain import TOLERANCE, Chain, build_chain, build_walk_graph
@@ -56,6 +59,12 @@ from decentral.topology.walk_steps import NO_NODE
 class TokenMethod(Algorithm):
     """Base of methods whose models walk."""
 
+    passes_tokens: ClassVar[bool] = True
+    beyond_paper: ClassVar[tuple[str, ...]] = ("compression",)
+    limits: ClassVar[Limits] = {
+        Guarantee.EXTRA_GOSSIP: "has models that walk from node to node",
+        Guarantee.SIZE_AGREEMENT: "follows its tokens, and has none",
+    }
     mixing: ClassVar[MatrixKind] = "column-stochastic"  # any, since it is not used
     replaces_optimizer: ClassVar[bool] = True
     survives: ClassVar[bool] = True
@@ -84,6 +93,8 @@ class TokenMethod(Algorithm):
     route: Literal["letters", "seeded"] = "letters"
     """How a node knows that a token arrives. letters: it waits for a message of any neighbor. seeded: every node
     computes the routes of all tokens from the seed, so only tokens are sent, over any link, also NCCL's."""
+    compression: Literal["none", "bf16", "fp16"] = "none"
+    """16 bits for each number of a token's model, which travels as its change since the start."""
     chain: Internal[Chain | None] = None
     """Walk on the run's graph, set by `for_topology`."""
     survive: Internal[bool] = False
@@ -93,7 +104,9 @@ class TokenMethod(Algorithm):
     def label(cls, options: Any, graph: str) -> list[str]:
         words = [options.name, graph, options.kernel, f"alpha={options.alpha:g}" if options.alpha else ""]
         words += ["counts at nodes"] if options.counts_at == "nodes" else []
-        return words + ([f"tokens={options.tokens}"] if options.tokens > 1 else [])
+        words += [f"tokens={options.tokens}"] if options.tokens > 1 else []
+        words += [f"tau={every}"] if (every := getattr(options, "every", 1)) > 1 else []
+        return words + ([] if options.compression == "none" else [options.compression])
 
     @property
     def vector_count(self) -> int:
@@ -127,6 +140,17 @@ class TokenMethod(Algorithm):
     @property
     def uses_weights(self) -> bool:
         return self.kernel == "weighted"
+
+    @property
+    def sends_messages(self) -> bool:
+        return self.route == "letters"
+
+    @property
+    def needs_common_init(self) -> bool:
+        return self.compression != "none"
+
+    def for_survival(self) -> Self:
+        return replace(self, survive=True)
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_static_mixing(graph, "a walk")
@@ -175,6 +199,7 @@ class TokenMethod(Algorithm):
             "held": self.create_tokens(x, peer),
             "custody": self.create_backups(x, peer),
             "tally": self.initial_tally(peer.node),
+            "rounding": None if self.compression == "none" else TokenRounding.of(x, self.compression),
         }
 
     def create_tokens(self, x: Tensor, peer: Peer) -> dict[int, Token]:
@@ -246,7 +271,8 @@ class TokenMethod(Algorithm):
     def carried_tensors(self, x: Tensor) -> list[Tensor]:
         """Return tensors of the shapes and dtypes that a token carries, for models like `x: (d,)`."""
         counts = self.initial_counts() if self.carries_counts else None
-        return [x] * self.vector_count + ([] if counts is None else [counts])
+        model = x if self.compression == "none" else x.new_empty(x.shape, dtype=DTYPES[self.compression])
+        return [model] + [x] * (self.vector_count - 1) + ([] if counts is None else [counts])
 
     @abstractmethod
     async def visit(self, state: Any, token: Token, peer: Peer) -> Tensor:

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from decentral.algorithms.tokens.token import Route, Token
 from decentral.algorithms.tokens.token_backups import BackupRecords
+from decentral.algorithms.tokens.token_rounding import TokenRounding
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import State
 from decentral.interface.peer import Message, Payload, Peer
@@ -51,6 +52,7 @@ class TokenState(State):
     crowd: TokenPopulation | None = field(default=None, kw_only=True)  # if the number of tokens changes
     tally: float = field(default=0.0, kw_only=True)  # count of visits here, if nodes keep the counts
     routes: list[Route] = field(default_factory=list, kw_only=True)  # of all tokens, if nodes compute them
+    rounding: TokenRounding | None = field(default=None, kw_only=True)  # if tokens have 16 bits
 
 
 class WalkingMethod(Protocol):
@@ -116,10 +118,14 @@ class TokenRound:
     async def handle_message(self, message: Message) -> None:
         """Host a token, or handle a notice."""
         if message.kind == TOKEN:
-            await self.host(Token.from_message(message, self.peer.node, self.method.carries_counts))
+            await self.host(self.read_token(message))
         else:
             self.pending_notices -= 1
             await self.handle_notice(message.payload)
+
+    def read_token(self, message: Message) -> Token:
+        """Return the token in a message."""
+        return Token.from_message(message, self.peer.node, self.method.carries_counts, self.state.rounding)
 
     async def host(self, token: Token) -> None:
         """Make visits until the token moves on or has made all visits of the round."""
@@ -140,6 +146,8 @@ class TokenRound:
                 f"{type(self.method).__name__}.visit returned {found}; it must return the minibatch loss, one number"
             )
         token.loss += 0.0 if loss.is_meta else float(loss)
+        if self.state.rounding is not None:
+            self.state.rounding.round_(token.x)
         self.count_visit(token)
         token.visit += 1
         to = await self.next_node(token)
@@ -148,7 +156,7 @@ class TokenRound:
 
     async def pass_on(self, token: Token, to: int) -> None:
         """Send the token to the node of its next visit."""
-        await self.peer.send(to, token.to_payload(), self.kinds)
+        await self.peer.send(to, token.to_payload(self.state.rounding), self.kinds)
 
     async def stay(self, token: Token) -> None:
         """Do nothing; called if the token's next visit is at this node again."""

@@ -20,7 +20,7 @@ Reference: Mao, Yuan, Hu, Gu, Sayed and Yin 2020 (arXiv:1804.06568).
 """
 
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 import torch
 from pydantic import Field
@@ -30,6 +30,7 @@ from decentral.algorithms.tokens.token import Token
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.algorithms.tokens.token_round import TokenState
 from decentral.errors import ConfigError
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 
 
@@ -42,6 +43,8 @@ class WalkmanState(TokenState):
 @dataclass(frozen=True, kw_only=True)
 class Walkman(TokenMethod):
     """Walkman (Mao et al. 2020): ADMM by a walking token, exact with heterogeneous data at a constant learning rate."""
+
+    limits: ClassVar[Limits] = {**TokenMethod.limits, Guarantee.OWN_RATES: "needs the same rate at all nodes"}
 
     kernel: Literal["simple", "weighted", "metropolis", "non-backtracking", "srrw", "hdt"] = "simple"
     """How the token hops."""

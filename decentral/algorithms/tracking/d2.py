@@ -27,6 +27,7 @@ from torch import Tensor
 from decentral.algorithms.tracking.laplacian_update import Flows, add_correction_, correction_buffer, take_back_flow_
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 from decentral.topology.lazy_mixing import EIGENVALUE_TOLERANCE, check_static_mixing, least_eigenvalue, make_lazy
 from decentral.topology.stochastic_matrices import MatrixKind
@@ -47,6 +48,10 @@ class D2State(State):
 class D2(Algorithm):
     """D2 (Tang et al. 2018): D-SGD with a correction that removes the bias of heterogeneous data, at no more bytes."""
 
+    needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
+    limits: ClassVar[Limits] = {
+        Guarantee.EXTRA_GOSSIP: "sums the changes by its own mixing, and would miss those by extra gossip"
+    }
     mixing: ClassVar[MatrixKind] = "symmetric"
     survives: ClassVar[bool] = True
 

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from decentral.algorithms.tracking.laplacian_update import Flows, add_correction_, correction_buffer, take_back_flow_
 from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.stochastic_matrices import MatrixKind
@@ -37,6 +38,10 @@ class ExactDiffusionState(State):
 class ExactDiffusion(Algorithm):
     """Exact Diffusion (Yuan et al. 2019): adapt, correct, combine with (I+W)/2; exact with heterogeneous data."""
 
+    needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
+    limits: ClassVar[Limits] = {
+        Guarantee.EXTRA_GOSSIP: "sums the changes by its own mixing, and would miss those by extra gossip"
+    }
     mixing: ClassVar[MatrixKind] = "symmetric"
     survives: ClassVar[bool] = True
 

@@ -32,6 +32,7 @@ from torch import Tensor
 
 from decentral.algorithms.rising_rate import RescalingMethod
 from decentral.interface.algorithm import State, buffer
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 from decentral.topology.lazy_mixing import EIGENVALUE_TOLERANCE, check_static_mixing, least_eigenvalue, make_lazy
 from decentral.topology.topology import Topology
@@ -47,6 +48,11 @@ class UpdateTrackingState(State):
 class GlobalUpdateTracking(RescalingMethod):
     """Global update tracking, GUT (Aketi, Hashemi and Roy 2023): tracks the mean update from the models alone."""
 
+    needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
+    limits: ClassVar[Limits] = {
+        Guarantee.EXTRA_GOSSIP: "would count extra gossip as a difference from its last round",
+        Guarantee.OWN_RATES: "needs the same rate at all nodes",
+    }
     replaces_optimizer: ClassVar[bool] = True
     survives: ClassVar[bool] = True
 
@@ -69,7 +75,7 @@ class GlobalUpdateTracking(RescalingMethod):
         loss, gradient = await peer.gradient(x)
         state.local.decay_(gradient)
         change = torch.sub(x, state.half) if state.lr else torch.zeros_like(state.half)
-        last_lr, lr = state.lr, self.follow_rate_(state, change)
+        last_lr, lr = state.lr, self.follow_rate_(state, state.local.lr, change)
         torch.add(x, gradient, alpha=-state.local.lr, out=state.half)
         torch.add(state.half, change, alpha=self.mu * lr / (last_lr or lr), out=x)
         return loss

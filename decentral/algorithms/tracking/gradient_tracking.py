@@ -32,6 +32,7 @@ from decentral.algorithms.tracking.laplacian_update import (
     take_back_flow_,
 )
 from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.interface.guarantees import Guarantee
 from decentral.interface.peer import LossAndGradient, Peer
 
 TrackingOrder = Literal["mixed", "adapt-then-combine", "adapt-while-communicate"]
@@ -49,6 +50,8 @@ class TrackingState(State):
 class GradientTracking(Algorithm):
     """Gradient tracking: each node steps along a running estimate of all nodes' mean gradient, which is mixed too."""
 
+    needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
+    allows_absence: ClassVar[bool] = True
     survives: ClassVar[bool] = True
 
     order: TrackingOrder = "mixed"

@@ -17,7 +17,7 @@ optimization". The equations are second-hand: from memory, and compared with ano
 """
 
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from pydantic import Field
 from torch import Tensor
@@ -38,6 +38,8 @@ class HybridState(TrackingState):
 @dataclass(frozen=True, kw_only=True)
 class GTHSGD(GradientTracking):
     """GT-HSGD (Xin et al. 2021): gradient tracking with less noise, for two gradients of each minibatch."""
+
+    allows_absence: ClassVar[bool] = False
 
     order: TrackingOrder = "adapt-then-combine"
     """Recursion of the tracking, as in gradient-tracking; the paper's is adapt-then-combine."""

@@ -32,6 +32,7 @@ from decentral.algorithms.tracking.laplacian_update import (
     take_back_flow_,
 )
 from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.interface.guarantees import Guarantee
 from decentral.interface.peer import Peer
 
 
@@ -48,6 +49,7 @@ class MomentumTrackingState(State):
 class MomentumTracking(Algorithm):
     """Momentum Tracking (Takezawa et al. 2023): gradient tracking of local momenta. Each message has two vectors."""
 
+    needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
     replaces_optimizer: ClassVar[bool] = True
     survives: ClassVar[bool] = True
 

@@ -35,6 +35,7 @@ from decentral.algorithms.rising_rate import RescalingMethod
 from decentral.algorithms.tracking.global_update_tracking import keep_eigenvalues_above
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import State, buffer
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 from decentral.topology.topology import Topology
 
@@ -51,6 +52,11 @@ class QuasiGlobalTrackingState(State):
 class QuasiGlobalUpdateTracking(RescalingMethod):
     """QG-GUTm (Aketi, Hashemi and Roy 2023): global update tracking with quasi-global momentum."""
 
+    needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
+    limits: ClassVar[Limits] = {
+        Guarantee.EXTRA_GOSSIP: "would count extra gossip as a difference from its last round",
+        Guarantee.OWN_RATES: "needs the same rate at all nodes",
+    }
     replaces_optimizer: ClassVar[bool] = True
     survives: ClassVar[bool] = True
 
@@ -86,7 +92,7 @@ class QuasiGlobalUpdateTracking(RescalingMethod):
         await peer.mix_(x)
         loss, gradient = await peer.gradient(x)
         correction = state.reference.sub_(x)
-        last_lr, lr = state.lr, self.follow_rate_(state, m, correction)
+        last_lr, lr = state.lr, self.follow_rate_(state, state.local.lr, m, correction)
         state.local.decay_(gradient)
         torch.sub(x, change, out=change)
         m.mul_(self.momentum).add_(gradient).add_(change, alpha=-1 / lr)

@@ -3,28 +3,20 @@
 import warnings
 from dataclasses import replace
 from statistics import fmean
-from typing import Any
 
-from decentral.algorithms.federated.server_method import ServerMethod
-from decentral.algorithms.private.private_method import PrivateMethod
 from decentral.config import Experiment
 from decentral.config.batch_sizes import BatchScaling, DiveBatch, GrowingBatch
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError, Notice
 from decentral.interface.algorithm import Algorithm
+from decentral.interface.guarantees import Guarantee, Part, check_parts
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.optim.batch_scaling import compute_lr_factor, find_scaling_rule
 from decentral.optim.sample_gradients import sum_sample_gradients
-from decentral.registry import class_of
 from decentral.training.adaptive_batches import BatchPolicy
-from decentral.training.batch_agreement import find_obstacle
+from decentral.training.method_loading import describe_part
 from decentral.training.optimizer import find_stepping_class
 from decentral.training.task import Task
-
-_NEED_ONE_RATE = ("lead", "gut", "qg-gutm", "slowmo", "fedga", "walkman", "token-exchange")
-"""Methods, with their subclasses, in which terms with the rate must cancel or be equal between nodes."""
-_KEEP_OWN_MODELS = ("fedavg", "diloco", "feddf", "alone")
-"""Methods without a graph whose nodes do not all take the same step."""
 
 
 def scale_learning_rate(
@@ -64,12 +56,6 @@ def _select_rule(section: BatchScaling, method: ResolvedMethod) -> str:
     raise ConfigError(f"found auto; no rule is known for {method.optimizer.name}: give linear or sqrt", section.path)
 
 
-def _unwrap(method: Any) -> Any:
-    """Return the algorithm, or the one within consensus control or robust aggregation."""
-    inner = getattr(method, "of", None)
-    return inner if isinstance(inner, Algorithm) else method
-
-
 def set_up_batches(task: Task, algorithm: Algorithm | None, method: ResolvedMethod) -> Task:
     """Return the task with the batch policy of a method; `algorithm` is bound to its graph, and None for DDP.
 
@@ -86,32 +72,13 @@ def set_up_batches(task: Task, algorithm: Algorithm | None, method: ResolvedMeth
         _check_task(section, policy, task)
         if scaling is not None:
             _check_changing_rate(scaling, section, algorithm, method)
-    elif section is not None and _describe_other_samples(algorithm) is None:
+    elif section is not None and Guarantee.BATCH_GROWTH in describe_part(algorithm, "").guarantees:
         policy = BatchPolicy(section)
     return task if policy == task.batch_policy else replace(task, batch_policy=policy)
 
 
-def _takes_all_samples(algorithm: Algorithm | None) -> bool:
-    return _is_one_of(algorithm, "diff2") or (
-        _is_one_of(algorithm, "local-descent") and _unwrap(algorithm).needs_samples
-    )
-
-
-def _describe_other_samples(algorithm: Algorithm | None) -> str | None:
-    """Say why a method does not train on the node's minibatches; None if it does."""
-    if _takes_all_samples(algorithm):
-        return "takes all samples in every step"
-    if isinstance(algorithm, PrivateMethod):
-        return "would reveal its samples by the size, which no noise protects"
-    return "chooses the samples of its batches itself" if _is_one_of(algorithm, "curriculum") else None
-
-
-def _is_one_of(algorithm: Algorithm | None, *names: str) -> bool:
-    return isinstance(_unwrap(algorithm), tuple(map(class_of, names)))
-
-
 def _check_fixed_size(section: BatchScaling, task: Task, algorithm: Algorithm | None, name: str) -> None:
-    if _takes_all_samples(algorithm):
+    if algorithm is not None and algorithm.takes_all_samples:
         raise ConfigError(f"{name} takes all samples in every step, whatever batch_size; leave this out", section.path)
     if task.data.stream is None and (most := max(map(len, task.shards))) < max(task.batch_sizes):
         raise ConfigError(
@@ -122,11 +89,11 @@ def _check_fixed_size(section: BatchScaling, task: Task, algorithm: Algorithm | 
 
 
 def _check_method(section: GrowingBatch, algorithm: Algorithm | None, name: str) -> None:
-    if reason := _describe_other_samples(algorithm):
-        raise ConfigError(f"{name} {reason}; give it adaptive_batch: none", section.path)
-    if section.agree_every and (reason := find_obstacle(algorithm)):
-        advice = "leave agree_every out, so that each node has its own size"
-        raise ConfigError(f"{name} {reason}; {advice}", (*section.path, "agree_every"))
+    method, remedy = describe_part(algorithm, name), "give it adaptive_batch: none"
+    check_parts(Part("adaptive_batch", needs=Guarantee.BATCH_GROWTH, remedy=remedy, at=section.path), method)
+    if section.agree_every:
+        remedy, at = "leave agree_every out, so that each node has its own size", (*section.path, "agree_every")
+        check_parts(Part("agree_every", needs=Guarantee.SIZE_AGREEMENT, remedy=remedy, at=at), method)
 
 
 def _check_task(section: GrowingBatch, policy: BatchPolicy, task: Task) -> None:
@@ -152,27 +119,16 @@ def _check_changing_rate(
     scaling: BatchScaling, section: GrowingBatch, algorithm: Algorithm | None, method: ResolvedMethod
 ) -> None:
     name = method.stepping_algorithm.name
-    advice = "leave out batch_scaling or adaptive_batch"
-    if _is_one_of(algorithm, "async-sgd"):
-        raise ConfigError(f"the hub of {name} takes the steps, and does not know the sizes; {advice}", scaling.path)
-    if _is_one_of(algorithm, *_NEED_ONE_RATE):
-        reason = "needs the same rate at all nodes, and their sizes differ at times"
-        raise ConfigError(f"{name} {reason}; {advice}", scaling.path)
-    if section.agree_every or _is_one_of(algorithm, "alone"):
+    remedy = "leave out batch_scaling or adaptive_batch"
+    part = Part("batch_scaling with adaptive_batch", needs=Guarantee.OWN_RATES, remedy=remedy, at=scaling.path)
+    check_parts(part, describe_part(algorithm, name))
+    if section.agree_every or (algorithm and not algorithm.communicates):
         return
-    if _has_common_steps(algorithm):
+    if algorithm is None or algorithm.takes_common_steps:
         reason = "must take the same step, and their sizes differ"
         raise ConfigError(f"nodes of {name} {reason}; give adaptive_batch an agree_every, such as 10", scaling.path)
     text = f"{method.label}: nodes with larger batches take longer steps, so their samples weigh more in the result"
     warnings.warn(text, Notice, stacklevel=2)
-
-
-def _has_common_steps(algorithm: Algorithm | None) -> bool:
-    """Whether nodes average gradients, and keep the same model only by taking the same step."""
-    if algorithm is None or _is_one_of(algorithm, "hierarchical"):
-        return True
-    has_server = isinstance(algorithm, ServerMethod)
-    return algorithm.centralized and not has_server and not _is_one_of(algorithm, *_KEEP_OWN_MODELS)
 
 
 def report_first_size(task: Task) -> None:

@@ -2,16 +2,17 @@
 
 import warnings
 
-from decentral.algorithms.private.private_method import PrivateMethod
 from decentral.config import Experiment
 from decentral.config.order import PacedOrder
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError, Notice
-from decentral.registry import METHODS, class_of
+from decentral.interface.algorithm import Algorithm
+from decentral.interface.guarantees import Guarantee, Part, check_parts
+from decentral.training.method_loading import describe_part
 from decentral.training.task import Task
 
 
-def check_order(task: Task, method: ResolvedMethod, experiment: Experiment) -> None:
+def check_order(task: Task, algorithm: Algorithm | None, method: ResolvedMethod, experiment: Experiment) -> None:
     """Raise ConfigError if a method cannot follow its `order`, and report one that the run makes no full use of."""
     order = method.local_training.order
     if order is None or order.name == "default":
@@ -19,8 +20,9 @@ def check_order(task: Task, method: ResolvedMethod, experiment: Experiment) -> N
     if task.data.stream is not None:
         problem = "a stream can only be read in its own order; remove order, or use a data set with a length"
         raise ConfigError(f"found {order.name}, but {problem}", order.path)
-    if reason := _describe_own_sampling(method):
-        raise ConfigError(f"found {order.name}, but {reason}; give this method order: default", order.path)
+    remedy = "give this method order: default"
+    part = Part(f"`order: {order.name}`", needs=Guarantee.SAMPLE_ORDER, remedy=remedy, at=order.path)
+    check_parts(part, describe_part(algorithm, method.stepping_algorithm.name))
     is_full = all(len(shard) <= size for shard, size in zip(task.shards, task.batch_sizes, strict=True))
     if is_full and order.name != "with-replacement":
         text = f"order: {order.name} changes nothing: every minibatch is all samples of its node; lower batch_size"
@@ -32,15 +34,3 @@ def check_order(task: Task, method: ResolvedMethod, experiment: Experiment) -> N
     if order.batches > experiment.rounds and experiment.duration_s is None:
         text = f"order: {order.name} admits all samples after {order.batches} minibatches of a node (order.batches)"
         warnings.warn(f"{text}, and the run has {experiment.rounds} rounds", Notice, stacklevel=2)
-
-
-def _describe_own_sampling(method: ResolvedMethod) -> str | None:
-    """Say how a method chooses samples if it does not train on the node's minibatches; None if it does."""
-    section = method.stepping_algorithm
-    if section.name in METHODS and issubclass(class_of(section.name), PrivateMethod):
-        return f"{section.name} chooses its samples itself, as its accounting of privacy requires"
-    if section.name == "local-descent" and section.gradient == "full":
-        return "local-descent with gradient: full takes all samples in every step"
-    if section.name == "curriculum" and section.sample_order != "all":
-        return "the algorithm curriculum orders samples itself, by its sample_order"
-    return None

@@ -8,7 +8,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.algorithms.private.private_method import PrivateMethod
 from decentral.errors import ConfigError
 from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.run import simulate
@@ -72,7 +71,7 @@ def _check_pilot(prepared: PreparedRun) -> None:
     section = prepared.method.algorithm
     if prepared.is_ddp:
         raise ConfigError("a pilot is simulated, and DDP cannot be; refine with -s algorithm=allreduce", section.path)
-    if isinstance(prepared.algorithm, PrivateMethod):
+    if prepared.algorithm and prepared.algorithm.is_private:
         problem = f"a refined schedule tells of exact gradients, which the privacy of {section.name} does not cover"
         raise ConfigError(f"{problem}; use linear, or refine with another method on public data", section.path)
     if prepared.is_timed:

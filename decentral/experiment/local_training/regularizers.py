@@ -2,7 +2,6 @@
 
 from copy import deepcopy
 
-from decentral.algorithms.private.private_method import PrivateMethod
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
 from decentral.training.regularizers import regularize
@@ -12,7 +11,7 @@ from decentral.training.task import Task
 def check_regularizers(task: Task, algorithm: Algorithm | None, name: str) -> None:
     """Raise ConfigError if a regularizer does not fit the method, which is None for DDP, or the task."""
     for section in task.local_training.regularizers or ():
-        if isinstance(algorithm, PrivateMethod):
+        if algorithm is not None and algorithm.is_private:
             raise ConfigError(
                 f"found {section.name} with {name}, which steps by the clipped gradients of single samples alone; "
                 "set regularizers: none for it",

@@ -46,7 +46,7 @@ def set_up_local_training(
     if task.local_training != method.local_training:  # a new task computes its fingerprint anew
         task = replace(task, local_training=method.local_training)
     warn_of_large_history(method.optimizer, local, task, experiment.nodes)
-    check_order(task, method, experiment)
+    check_order(task, algorithm, method, experiment)
     check_regularizers(task, algorithm, method.algorithm.name)
     algorithm = set_up_matching(set_up_sparsity(algorithm, task, method), task, method.algorithm.name)
     algorithm = skip_unused_parameters(algorithm, task)

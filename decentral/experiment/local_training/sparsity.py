@@ -1,12 +1,11 @@
 """Fits a method to the section `sparsity:`, and deploys the dense models of checkpoints."""
 
 from collections.abc import Mapping
-from dataclasses import fields, replace
+from dataclasses import fields
 from typing import Any
 
 from pydantic import TypeAdapter
 
-from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.compression import Space, build_compressor
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.config.sparsity import DPF, SparsitySection
@@ -16,7 +15,7 @@ from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Layout
 from decentral.nn.dynamic_pruning import DynamicPruning
 from decentral.training.averaged_model import StateDict
-from decentral.training.sparsity import SparseOptimizerFactory, build_rule, replaces_optimizer
+from decentral.training.sparsity import SparseOptimizerFactory, build_rule
 from decentral.training.task import Task
 
 
@@ -42,7 +41,7 @@ def set_up_sparsity(algorithm: Algorithm | None, task: Task, method: ResolvedMet
             rule.init_state({name: p for name, p in model.named_parameters() if p.requires_grad})
         except ValueError as error:
             raise ConfigError(str(error), section.path) from error
-    if rule.changes_updates and algorithm is not None and replaces_optimizer(algorithm):
+    if rule.changes_updates and algorithm is not None and algorithm.stepping_method.replaces_optimizer:
         raise ConfigError(
             f"found {section.name}, which works within the step of the local optimizer, and {method.algorithm.name} "
             "takes that step itself; use dpf or none for it, or a method such as dsgd",
@@ -54,28 +53,25 @@ def set_up_sparsity(algorithm: Algorithm | None, task: Task, method: ResolvedMet
         raise ConfigError("found consensus_step without gossip: mask; set that, or leave it out", section.path)
     if section.gossip == "dense" or (method.baseline and method.algorithm.centralized):
         return algorithm
-    if type(algorithm) is not DSGD:
-        raise ConfigError(
-            f"found mask with {method.algorithm.name}, which has messages of its own; use dsgd, or gossip: dense",
-            (*section.path, "gossip"),
-        )
-    return _mask_messages(algorithm, task, section)
+    try:
+        return _mask_messages(algorithm, task, section, method.algorithm.name)
+    except ConfigError as error:
+        raise ConfigError(str(error), (*section.path, "gossip")) from error
 
 
-def _mask_messages(algorithm: DSGD, task: Task, section: DPF) -> DSGD:
-    from decentral.algorithms.gossip.masked_dsgd import MaskedDSGD  # it imports numba, which few runs need
+def _mask_messages(algorithm: Algorithm | None, task: Task, section: DPF, name: str) -> Algorithm:
+    from decentral.algorithms.gossip.masked_dsgd import add_mask  # it imports numba, which few runs need
 
     assert isinstance(task.sparsity, DynamicPruning)
-    masked = MaskedDSGD(**_read_fields(algorithm), pruning=task.sparsity)
+    masked = add_mask(algorithm, task.sparsity, section.consensus_step, name)
     space = Space(task.parameter_count, task.dtype, task.layout)
     sent = masked.build_compressor(space).message_bytes
-    if sent >= (dense := build_compressor(algorithm.compression, space).message_bytes):
+    if sent >= (dense := build_compressor(masked.compression, space).message_bytes):
         raise ConfigError(
             f"found mask, whose values and indices take {sent} bytes, and the dense model {dense}; prune more, or use "
-            "gossip: dense",
-            (*section.path, "gossip"),
+            "gossip: dense"
         )
-    return replace(masked, consensus_step=section.consensus_step or masked.consensus_step)
+    return masked
 
 
 def deploy_saved(model: StateDict, experiment: Mapping[str, Any], layout: Layout) -> StateDict:

@@ -1,0 +1,74 @@
+"""The options by which a user gives a method another mixer, or another timing."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Annotated, Any, ClassVar
+
+from pydantic import Field, TypeAdapter
+
+from decentral.algorithms.compressed.public_copy import ConsensusStep
+from decentral.algorithms.gossip.gossip import ROUNDING_COMPRESSORS, Gossip, OrderAfterGradient
+from decentral.algorithms.mixers.mixer import Mixer
+from decentral.compression import CompressorSpec, to_section
+from decentral.config import algorithms as config
+from decentral.config.options import InFile
+from decentral.config.section import Section
+from decentral.errors import ConfigError
+from decentral.registry import class_of
+
+_SECTIONS: TypeAdapter[Any] = TypeAdapter(config.Mixer)
+
+
+@dataclass(frozen=True, kw_only=True)
+class GossipWithAnyMixer(Gossip):
+    """A preset whose update rule works with each mixer of `registry.MIXERS`."""
+
+    beyond_paper: ClassVar[tuple[str, ...]] = ("mixer", "compression")
+
+    mixer: Annotated[str | Mapping[str, Any] | Section | None, InFile(config.Mixer | None)] = None
+    """How models are mixed. By default exact; rounded for bf16 and fp16; public-copies for other compression."""
+    compression: CompressorSpec = "none"
+    """Compression of the messages: bf16 or fp16, which halve the bytes, or any contractive compressor."""
+    consensus_step: ConsensusStep | None = None
+    """gamma of public copies: how far a model moves to its neighbors'; by default found by a search, as in choco."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        step = getattr(self.parts[1], "consensus_step", None)
+        if step is None and self.consensus_step is not None:
+            raise ConfigError(
+                f"found consensus_step: {self.consensus_step}, which the mixer {type(self.parts[1]).__name__} does not "
+                "have; leave it out, or give a compression such as sign"
+            )
+        object.__setattr__(self, "consensus_step", step)
+
+    @classmethod
+    def label(cls, options: Any, graph: str) -> list[str]:
+        return [*super().label(options, graph), options.mixer.name if options.mixer else ""]
+
+    def choose_mixer(self, compression: str) -> str:
+        """Return the name of the mixer for a compressor's name, if the user gives none."""
+        if compression == "none":
+            return "exact"
+        return "rounded" if compression in ROUNDING_COMPRESSORS else "public-copies"
+
+    def build_mixer(self) -> Mixer:
+        step = {"consensus_step": self.consensus_step or "auto"}
+        if self.mixer is None:
+            kind: type[Mixer] = class_of(self.choose_mixer(to_section(self.compression).name))
+            return self.build_part(kind, **step)
+        section: Any = self.mixer if isinstance(self.mixer, Section) else _SECTIONS.validate_python(self.mixer)
+        kind = class_of(section.name)
+        return self.build_part(kind, **step, **dict(section))
+
+
+@dataclass(frozen=True, kw_only=True)
+class GossipWithAnyTiming(GossipWithAnyMixer):
+    """A preset whose update rule also works with local steps and with overlap."""
+
+    beyond_paper: ClassVar[tuple[str, ...]] = ("mixer", "compression", "order", "every")
+
+    order: OrderAfterGradient = "adapt-then-combine"
+    """Order of the local step and the mixing; adapt-while-communicate sends while the gradient is computed."""
+    every: Annotated[int, Field(ge=1)] = 1
+    """tau: mix in every tau-th round only, and take local steps in between."""

@@ -1,0 +1,176 @@
+"""A round of gossip from three parts: an update rule, a mixer, and the timing, which is written here.
+
+With U the update by the gradient at x, and M the mixing:
+
+    adapt-then-combine        x+ = M(U(x))
+    combine-then-adapt        x+ = U(M(x))
+    adapt-while-communicate   x+ = U(x) + M(x) - x        the messages travel while the gradient is computed
+
+With `every = tau` only the rounds k with (k + 1) mod tau = 0 mix; the others have x+ = U(x). Asynchronous mixers have
+the third order. A published method is a preset: a subclass that names its parts, and declares their options.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field, fields, replace
+from functools import cached_property
+from typing import Any, ClassVar, Literal, Self, TypeVar
+
+import torch
+from torch import Tensor
+
+from decentral.algorithms.asynchronous.asynchronous_method import ASYNCHRONOUS_TRAFFIC
+from decentral.algorithms.mixers.exact import Exact
+from decentral.algorithms.mixers.mixer import LOCAL_STEP, Mixer
+from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
+from decentral.compression import to_section
+from decentral.config.options import Internal
+from decentral.interface.algorithm import Algorithm
+from decentral.interface.guarantees import EVERYTHING, NOTHING, Guarantee, Limits, Part, check_parts
+from decentral.interface.peer import LossAndGradient, Payload, Peer
+from decentral.topology.topology import Topology
+
+P = TypeVar("P", bound=Mixer | UpdateRule)
+Order = Literal["adapt-then-combine", "combine-then-adapt", "adapt-while-communicate"]
+OrderAfterGradient = Literal["adapt-then-combine", "adapt-while-communicate"]
+ROUNDING_COMPRESSORS = ("bf16", "fp16")
+
+
+class _OfParts:
+    """A trait that follows from a method's rule and mixer; that of a class follows from its preset ones."""
+
+    def __init__(self, read: Callable[[Any, Any], object]) -> None:
+        self._read = read
+
+    def __get__(self, method: "Gossip | None", kind: "type[Gossip]") -> Any:
+        return self._read(kind.rule_class, kind.mixer_class) if method is None else self._read(*method.parts)
+
+
+def _of_parts(read: Callable[[Any, Any], object]) -> Any:
+    return _OfParts(read)
+
+
+def _if_guaranteed(guarantee: Guarantee) -> Any:
+    return _OfParts(lambda rule, mixer: guarantee in rule.guarantees & mixer.guarantees)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Gossip(Algorithm):
+    """Base of the methods that are made of parts; these get the method's options of the same names."""
+
+    rule_class: ClassVar[type[UpdateRule]] = UpdateRule
+    mixer_class: ClassVar[type[Mixer]] = Exact
+    every = 1
+    order = "adapt-then-combine"
+
+    replaces_optimizer = _of_parts(lambda rule, _: rule.replaces_optimizer)
+    mixing = _of_parts(lambda _, mixer: mixer.mixing)
+    is_asynchronous = _of_parts(lambda _, mixer: mixer.is_asynchronous)
+    staleness_counts = _of_parts(lambda _, mixer: mixer.staleness_counts)
+    uses_weights = _of_parts(lambda _, mixer: mixer.uses_weights)
+    needs_common_init = _of_parts(lambda _, mixer: mixer.needs_common_init)
+    needs_whole_model = _of_parts(lambda _, mixer: mixer.needs_whole_model)
+    has_memory = _of_parts(lambda rule, mixer: mixer.has_memory or type(rule) is not UpdateRule)
+    survives = _if_guaranteed(Guarantee.SURVIVAL)
+    allows_absence = _if_guaranteed(Guarantee.ABSENCE)
+    allows_extra_gossip = _if_guaranteed(Guarantee.EXTRA_GOSSIP)
+    allows_robust_aggregation = _if_guaranteed(Guarantee.WHOLE_MODELS)
+
+    bound_graph: Internal[Topology | None] = field(default=None, repr=False, compare=False)
+    """The run's topology, set by `for_topology`."""
+
+    def __post_init__(self) -> None:
+        rule, mixer = self.parts
+        remedy = "use bf16 or fp16 with a mixer that rounds, or any compressor with choco or `mixer: public-copies`"
+        section = to_section(getattr(self, "compression", "none"))
+        needs = Guarantee.ROUNDING if section.name in ROUNDING_COMPRESSORS else Guarantee.ERROR_FEEDBACK
+        check_parts(
+            Part(
+                f"`compression: {section.name}`", EVERYTHING, NOTHING if section.name == "none" else needs, {}, remedy
+            ),
+            Part(f"`order: {self.order}`", needs=Guarantee.ROUNDS if self.order == "combine-then-adapt" else NOTHING),
+            Part(type(self).__name__, needs=rule.needs, remedy="use another mixer"),
+            Part(f"the mixer {type(mixer).__name__}", mixer.guarantees, limits=mixer.limits, at=section.path or None),
+        )
+
+    @cached_property
+    def parts(self) -> tuple[UpdateRule, Mixer]:
+        """The update rule and the mixer."""
+        mixer = self.build_mixer()
+        return self.build_part(self.rule_class), mixer.for_topology(self.bound_graph) if self.bound_graph else mixer
+
+    def build_mixer(self) -> Mixer:
+        """Build the mixer, before it knows the graph."""
+        return self.build_part(self.mixer_class)
+
+    def build_part(self, kind: type[P], **given: Any) -> P:
+        """Build a rule or a mixer with the given options, and with this method's for the others."""
+        options = {option.name: getattr(self, option.name) for option in fields(self)} | given
+        return kind(**{option.name: options[option.name] for option in fields(kind) if option.name in options})
+
+    def list_limits(self) -> Limits:
+        rule, mixer = self.parts
+        return {**super().list_limits(), **rule.limits, **mixer.limits}
+
+    @property
+    def mixing_period(self) -> int:
+        """Number of rounds from one mixing to the next."""
+        return self.every
+
+    def init(self, x: Tensor, peer: Peer) -> GossipState:
+        rule, mixer = self.parts
+        return GossipState(x, self.local.bind(x, peer.layout), rule.init(x, peer), mixer.init(x, peer))
+
+    async def step(self, state: GossipState, peer: Peer) -> Tensor:
+        (rule, mixer), x, period = self.parts, state.x, self.mixing_period
+        mixes = (peer.round + 1) % period == 0
+        # Count mixings, not rounds: if tau shared a factor with the schedule's period, some turns would never come.
+        turn = peer.round // period if mixes else LOCAL_STEP
+        overlaps = mixer.is_asynchronous or (mixes and self.order == "adapt-while-communicate")
+        if overlaps:
+            pending = await mixer.start(state.mixer, x, peer, turn)
+        elif mixes and self.order == "combine-then-adapt":
+            await mixer.mix_(state.mixer, x, peer, turn)
+        loss, gradient = await self.compute_gradient(x, peer)
+        if overlaps:
+            pending = await mixer.wait(state.mixer, x, pending, peer, turn)
+        # The step comes before the mixer's change: weight decay must use the point of the gradient.
+        rule.update_(state, gradient, peer, mixes)
+        if overlaps:
+            await mixer.apply_(state.mixer, x, pending, peer, turn)
+        elif mixes and self.order == "adapt-then-combine":
+            await mixer.mix_(state.mixer, x, peer, turn)
+        rule.observe(state, peer, mixes)
+        return loss
+
+    async def compute_gradient(self, x: Tensor, peer: Peer) -> LossAndGradient:
+        """Return the loss and the gradient with which the rule steps."""
+        return await peer.gradient(x)
+
+    async def serve(self, state: GossipState, peer: Peer) -> Tensor:
+        await self.parts[1].serve(state.mixer, state.x, peer)
+        return torch.zeros(())
+
+    def forget(self, state: GossipState, neighbor: int) -> None:
+        self.parts[1].forget(state.mixer, neighbor)
+
+    def resume(self, state: GossipState, peer: Peer) -> None:
+        self.parts[1].resume(state.mixer, peer)
+
+    def staleness(self, state: GossipState) -> list[int]:
+        return self.parts[1].staleness(state.mixer)
+
+    def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
+        return self.parts[1].decode_payload(payload, x, peer)
+
+    def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
+        return self.parts[1].adapt_topology(graph)
+
+    def for_topology(self, graph: Topology) -> Self:
+        return replace(self, bound_graph=graph)
+
+    def describe_traffic(self, nodes: int) -> str:  # noqa: ARG002
+        return ASYNCHRONOUS_TRAFFIC + self.parts[1].describe_traffic() if self.is_asynchronous else ""
+
+    def list_messages(self, x: Tensor, graph: Topology, node: int) -> list[tuple[float, Payload]] | None:
+        messages = self.parts[1].list_messages(x, graph, node)
+        return messages and [(count / self.mixing_period, payload) for count, payload in messages]

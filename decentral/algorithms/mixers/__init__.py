@@ -1,0 +1,1 @@
+"""Mixers: how a node brings its model together with those of its neighbors. `registry.MIXERS` names them."""

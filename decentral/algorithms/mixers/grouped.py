@@ -1,0 +1,127 @@
+"""A mixer between groups of nodes that hold one model each; `hierarchical` describes the three ways."""
+
+from copy import copy
+from dataclasses import dataclass
+from typing import Any, ClassVar, Literal
+
+import torch
+from torch import Tensor
+
+from decentral.algorithms.mixers.exact import Exact
+from decentral.algorithms.mixers.mixer import Mixer
+from decentral.fused import discard_rounding
+from decentral.interface.guarantees import Guarantee, Limits
+from decentral.interface.peer import (
+    Block,
+    Payload,
+    Peer,
+)
+from decentral.topology.mixing import Row
+
+GroupExchange = Literal["leaders", "ranks", "slices"]
+_NOT_FOR_GROUPS = Guarantee.WHOLE_MODELS | Guarantee.EXTRA_GOSSIP | Guarantee.ABSENCE
+
+
+@dataclass(slots=True)
+class GroupedState:
+    inner: Any  # of the mixer between the groups
+    part: Tensor | None  # (ceil(d / k),) of slices: this node's part of the model, padded with zeros
+    whole: Tensor | None  # (d,) of leaders and slices: this node's term in the all-reduce that spreads the result
+
+
+@dataclass(frozen=True, kw_only=True)
+class Grouped(Mixer):
+    """Runs `inner` on what a member exchanges for its group of `group` nodes, and gives all members the result."""
+
+    guarantees: ClassVar[Guarantee] = Exact.guarantees & ~_NOT_FOR_GROUPS
+    limits: ClassVar[Limits] = {
+        Guarantee.WHOLE_MODELS: "takes an all-reduce in each group, which one liar decides",
+        Guarantee.EXTRA_GOSSIP: "has one model at all nodes of a group, which would be sent many times",
+    }
+
+    inner: Mixer
+    group: int
+    between: GroupExchange
+
+    def __post_init__(self) -> None:
+        for trait in ("mixing", "uses_weights", "needs_common_init", "needs_whole_model", "has_memory"):
+            object.__setattr__(self, trait, getattr(self.inner, trait))
+        object.__setattr__(self, "consensus_step", getattr(self.inner, "consensus_step", None))
+        object.__setattr__(self, "guarantees", self.inner.guarantees & ~_NOT_FOR_GROUPS)
+
+    def init(self, x: Tensor, peer: Peer) -> GroupedState:
+        is_split = self.group > 1 and self.between != "ranks"
+        part = x.new_zeros(-(-x.numel() // self.group)) if is_split and self.between == "slices" else None
+        state = GroupedState(None, part, torch.zeros_like(x) if is_split else None)
+        state.inner = self.inner.init(*self._select(state, x, peer))
+        return state
+
+    async def mix_(self, state: GroupedState, x: Tensor, peer: Peer, turn: int) -> None:
+        message, narrowed = self._select(state, x, peer)
+        await self.inner.mix_(state.inner, message, narrowed, turn)
+        if state.whole is None:
+            await self._equalize_(x, peer)
+        else:
+            discard_rounding(await self._spread(message, state.whole, peer), x, 0, out=x)
+
+    async def start(self, state: GroupedState, x: Tensor, peer: Peer, turn: int) -> Any:
+        message, narrowed = self._select(state, x, peer)
+        return message, narrowed, await self.inner.start(state.inner, message, narrowed, turn)
+
+    async def wait(self, state: GroupedState, x: Tensor, pending: Any, peer: Peer, turn: int) -> Any:  # noqa: ARG002
+        message, narrowed, pending = pending
+        return message, narrowed, await self.inner.wait(state.inner, message, pending, narrowed, turn)
+
+    async def apply_(self, state: GroupedState, x: Tensor, pending: Any, peer: Peer, turn: int) -> None:
+        message, narrowed, pending = pending
+        if state.whole is None:
+            await self.inner.apply_(state.inner, x, pending, peer, turn)
+            await self._equalize_(x, peer)
+            return
+        mixed = message.clone()
+        await self.inner.apply_(state.inner, mixed, pending, narrowed, turn)
+        x.add_(await self._spread(mixed.sub_(message), state.whole, peer))
+
+    def forget(self, state: GroupedState, neighbor: int) -> None:
+        self.inner.forget(state.inner, neighbor)
+
+    def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
+        is_of_member = len(payload) == 1 and (payload[0].dtype, payload[0].shape) == (x.dtype, x.shape)
+        return payload if is_of_member else self.inner.decode_payload(payload, x, peer)
+
+    async def average(self, x: Tensor, peer: Peer) -> Tensor:
+        """Return the mean of `x: (d,)` over the group; over its living members, by their links, if the run survives."""
+        first = peer.node - peer.node % self.group
+        members = tuple(j for j in range(first, first + self.group) if j not in peer.lost)
+        if not peer.survives:
+            return await peer.all_reduce(x, members)
+        others = tuple(j for j in members if j != peer.node)
+        return await peer.mix_with_(x, Row(peer.node, dict.fromkeys(members, 1 / len(members)), others))
+
+    async def _equalize_(self, x: Tensor, peer: Peer) -> None:
+        """Average the members' models where they may differ: after a failure, or by a compressor's random numbers."""
+        if self.group > 1 and (peer.survives or Guarantee.WHOLE_MODELS not in self.inner.guarantees):
+            discard_rounding(await self.average(x, peer), x, self.group, out=x)
+
+    def _select(self, state: GroupedState, x: Tensor, peer: Peer) -> tuple[Tensor, Peer]:
+        """Return what this node exchanges, its model or its part of the model, and a peer with that layout."""
+        if state.part is None:
+            return x, peer
+        own, narrowed = x[self._own_slice(x, peer)], copy(peer)
+        state.part[: own.numel()] = own
+        narrowed.layout = (Block("part", (len(state.part),), 0),)
+        return peer.meter.mark(state.part), narrowed
+
+    def _own_slice(self, x: Tensor, peer: Peer) -> slice:
+        """Return the slice of the spread result that this node contributes."""
+        member, d = peer.node % self.group, x.numel()
+        if self.between == "leaders":
+            return slice(0, 0 if member else d)
+        size = -(-d // self.group)
+        return slice(min(member * size, d), min((member + 1) * size, d))
+
+    async def _spread(self, message: Tensor, whole: Tensor, peer: Peer) -> Tensor:
+        own_slice = self._own_slice(whole, peer)
+        # The all-reduce takes the mean of this number and k - 1 zeros, so multiply by k first.
+        torch.mul(message[: own_slice.stop - own_slice.start], self.group, out=whole[own_slice])
+        return await self.average(whole, peer)

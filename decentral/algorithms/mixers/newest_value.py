@@ -1,0 +1,133 @@
+"""The mixer of `swift`, whose file has the equations: the last models that neighbors have pushed."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Literal, Self
+
+import torch
+from pydantic import Field
+from torch import Tensor
+
+from decentral.algorithms.asynchronous.asynchronous_method import Arrivals
+from decentral.algorithms.mixers.asynchronous_mixer import AsynchronousMixer
+from decentral.algorithms.mixers.mixer import LOCAL_STEP
+from decentral.config.options import Internal
+from decentral.errors import ConfigError
+from decentral.interface.peer import (
+    Arrival,
+    Peer,
+    weighted_sum,
+)
+from decentral.topology.influence_weights import compute_influence_weights
+from decentral.topology.lazy_mixing import check_static_mixing
+from decentral.topology.topology import Topology
+
+
+@dataclass(slots=True)
+class NewestState(Arrivals):
+    drift: Tensor  # (d,) scratch: the change by averaging, until the local step is taken
+    known: dict[int, Tensor]  # (d,) x_j' by neighbor
+    expires: dict[int, float] = field(default_factory=dict)  # by neighbor, the last step in which x_j' is used
+
+
+@dataclass(frozen=True, kw_only=True)
+class NewestValueOptions:
+    """Options of the mixer, and of `swift`."""
+
+    memory: bool = True
+    """Whether a neighbor's model is used until a newer one arrives; if not, it is used once, and no copies are kept."""
+    weights: Literal["topology", "ccs"] = "topology"
+    """Averaging weights: the topology's; or ccs, by which each node's loss counts in proportion to influence."""
+    influence: list[Annotated[float, Field(gt=0)]] = field(default_factory=list)
+    """p_i of nodes 0, 1, ..., up to a common factor, for ccs; equal unless given. If they are the nodes' shares of all
+    steps, the mean of all models is kept in expectation."""
+    coefficients: Internal[Sequence[Mapping[int, float]]] = ()
+    """w_ij of each node i for ccs, set by `for_topology`."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class NewestValue(NewestValueOptions, AsynchronousMixer):
+    """Wait-free gossip with the last models that neighbors have sent, as in swift."""
+
+    @property
+    def uses_weights(self) -> bool:  # type: ignore[override]
+        return self.weights == "topology"
+
+    def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
+        check_static_mixing(graph, "an asynchronous method whose nodes push to all neighbors")
+        return graph, ""
+
+    def for_topology(self, graph: Topology) -> Self:
+        if self.weights == "topology":
+            if self.influence:
+                raise ConfigError("found influence, which the topology's weights do not use; add weights: ccs")
+            return self
+        if graph.schedule.kind != "symmetric":
+            raise ConfigError(f"found one-way links in {graph.name}; weights: ccs needs links in both directions")
+        return replace(self, coefficients=compute_influence_weights(graph, self.influence))
+
+    def describe_traffic(self) -> str:
+        return "" if self.uses_weights else "; it computes its own weights, so the eigenvalues above do not apply"
+
+    def init(self, x: Tensor, peer: Peer) -> NewestState:  # noqa: ARG002
+        return NewestState(staleness=[], came={}, drift=torch.zeros_like(x), known={})
+
+    async def start(self, state: NewestState, x: Tensor, peer: Peer, turn: int) -> None:  # noqa: ARG002
+        await peer.push((self.round(x),))
+
+    async def wait(self, state: NewestState, x: Tensor, pending: None, peer: Peer, turn: int) -> None:  # noqa: ARG002
+        if turn != LOCAL_STEP:
+            await self._receive_models(state, x, peer)
+            self._average(state, x, peer)
+
+    async def apply_(self, state: NewestState, x: Tensor, pending: None, peer: Peer, turn: int) -> None:  # noqa: ARG002
+        if turn != LOCAL_STEP:
+            x.add_(state.drift)
+
+    async def serve(self, state: NewestState, x: Tensor, peer: Peer) -> None:
+        if self.max_delay is not None:  # otherwise no neighbor waits for pushes
+            await peer.push((self.round(x),), last=True)
+        while True:  # keep the newest models for a next segment
+            self._record_models(state, x, await peer.poll((self.round(x),), wait=True), peer)
+
+    def forget(self, state: NewestState, neighbor: int) -> None:
+        super().forget(state, neighbor)
+        state.known.pop(neighbor, None)
+        state.expires.pop(neighbor, None)
+
+    async def _receive_models(self, state: NewestState, x: Tensor, peer: Peer) -> None:
+        """Read the models that have arrived; wait if one neighbor's is older than allowed."""
+        if not self.memory:
+            state.known.clear()
+        arrivals = await peer.poll((self.round(x),))
+        leaders = self.find_leaders(state, arrivals, peer)
+        self._record_models(state, x, arrivals, peer)
+        if leaders:
+            state.known = {leader: state.known[leader] for leader in leaders}
+            x.copy_(state.known[leaders[0]])
+        while self.has_stale_neighbor(state, peer):
+            self._record_models(state, x, await peer.poll((self.round(x),), wait=True), peer)
+
+    def _record_models(self, state: NewestState, x: Tensor, arrivals: Mapping[int, Arrival], peer: Peer) -> None:
+        for sender, arrival in arrivals.items():
+            steps, sender_steps = state.count_steps(sender, arrival, peer)
+            state.known[sender] = self.widen(arrival.payload[0], x)
+            state.expires[sender] = peer.round + self.slowdown_limit * min(steps, sender_steps)
+            if (discount := self.compute_discount(steps / sender_steps)) < 1:
+                state.known[sender] = torch.lerp(x, state.known[sender], discount)
+                state.expires[sender] = peer.round
+        state.record_arrivals(arrivals, peer)
+
+    def _average(self, state: NewestState, x: Tensor, peer: Peer) -> None:
+        weights = dict(peer.row().weights if self.weights == "topology" else self.coefficients[peer.node])
+        for neighbor in sorted(weights.keys() - {peer.node}):
+            if neighbor in state.known and neighbor not in peer.lost and not self._has_expired(state, neighbor, peer):
+                state.record_staleness(peer.round - state.came[neighbor])
+            else:
+                weights[peer.node] += weights.pop(neighbor)
+        weights[peer.node] -= 1
+        weighted_sum(weights, {peer.node: x} | state.known, out=state.drift)
+
+    def _has_expired(self, state: NewestState, neighbor: int, peer: Peer) -> bool:
+        # Older checkpoints lack `expires`.
+        return peer.round > state.expires.get(neighbor, state.came[neighbor] + self.slowdown_limit)

@@ -1,0 +1,1 @@
+"""Update rules: how a node steps with its own gradient, and what it learns from a round's whole change."""

@@ -1,0 +1,44 @@
+"""Update rules with an outer step: local steps from an anchor z, and in rounds that mix a step from there."""
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+from torch import Tensor
+
+from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
+from decentral.interface.guarantees import EVERYTHING, Guarantee, Limits
+from decentral.interface.peer import (
+    Peer,
+)
+
+OUTER_LIMITS: Limits = {Guarantee.EXTRA_GOSSIP: "starts its outer steps from a separate model, which would not change"}
+
+
+@dataclass(frozen=True, kw_only=True)
+class OuterStep(UpdateRule, ABC):
+    """A rule whose state has `anchor: (d,)`, and `is_new` until the first step of a run that survives failures."""
+
+    guarantees: ClassVar[Guarantee] = EVERYTHING & ~Guarantee.EXTRA_GOSSIP
+    limits: ClassVar[Limits] = OUTER_LIMITS
+
+    @abstractmethod
+    def offer_(self, own: Any, x: Tensor) -> None:
+        """Replace the model after the local steps by the one that is mixed."""
+
+    @abstractmethod
+    def move_anchor_(self, own: Any, x: Tensor) -> None:
+        """Take the outer step, given the mixed model."""
+
+    def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:
+        if state.rule.is_new:  # x may be another node's
+            state.rule = self.init(state.x, peer)
+            state.rule.is_new = False
+        state.local.step(gradient)
+        if mixes:
+            self.offer_(state.rule, state.x)
+
+    def observe(self, state: GossipState, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
+        if mixes:
+            self.move_anchor_(state.rule, state.x)
+            state.x.copy_(state.rule.anchor)

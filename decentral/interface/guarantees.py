@@ -1,0 +1,87 @@
+"""What the parts of a run guarantee and need, and the one comparison of both.
+
+Parts are a method's update rule, mixer, timing and compression, a method that wraps it, and settings such as `survive`.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import Flag, auto
+from itertools import permutations
+
+from decentral.config.section import KeyPath
+from decentral.errors import ConfigError
+
+
+class Guarantee(Flag):
+    """What one part may need of all others; see `WORDS`."""
+
+    ROUNDS = auto()
+    LINEAR = auto()
+    KEPT_MEAN = auto()
+    WHOLE_MODELS = auto()
+    ROUNDING = auto()
+    ERROR_FEEDBACK = auto()
+    EXTRA_GOSSIP = auto()
+    ABSENCE = auto()
+    SURVIVAL = auto()
+    OWN_RATES = auto()
+    SIZE_AGREEMENT = auto()
+    BATCH_GROWTH = auto()
+    SAMPLE_ORDER = auto()
+
+
+NOTHING = Guarantee(0)
+EVERYTHING = ~NOTHING
+
+WORDS = {
+    Guarantee.ROUNDS: ("rounds in which neighbors meet", "is asynchronous"),
+    Guarantee.LINEAR: ("linear mixing", "is not linear"),
+    Guarantee.KEPT_MEAN: ("mixing that keeps the mean of all models", "may move it"),
+    Guarantee.WHOLE_MODELS: ("weighted means of the neighbors' whole models", "takes none"),
+    Guarantee.ROUNDING: ("a mixer that can round its messages", "cannot"),
+    Guarantee.ERROR_FEEDBACK: ("error feedback", "has none, so what a message leaves out would be lost"),
+    Guarantee.EXTRA_GOSSIP: ("a state that stays valid under extra gossip", "does not guarantee that"),
+    Guarantee.ABSENCE: ("nodes that can skip rounds", "needs every node at all times"),
+    Guarantee.SURVIVAL: ("a method that goes on without some nodes", "needs every node"),
+    Guarantee.OWN_RATES: ("nodes that may differ in their learning rates", "needs the same rate at all nodes"),
+    Guarantee.SIZE_AGREEMENT: ("an exchange in which all neighbors meet", "has none"),
+    Guarantee.BATCH_GROWTH: ("minibatches of any size", "chooses the samples of its batches itself"),
+    Guarantee.SAMPLE_ORDER: ("a method that trains on the node's minibatches", "chooses its samples itself"),
+}
+"""What a part needs, and what is said of a part that lacks it and gives no reason."""
+
+Limits = Mapping[Guarantee, str]
+"""Why a part does not give a guarantee, each as a predicate, such as "keeps models of earlier rounds"."""
+
+
+@dataclass(frozen=True)
+class Part:
+    """A part of a run, as `check_parts` sees it.
+
+    Args:
+        name: for messages.
+        remedy: what to do if this part's needs are not met.
+        at: key path of the part.
+    """
+
+    name: str
+    guarantees: Guarantee = EVERYTHING
+    needs: Guarantee = NOTHING
+    limits: Limits = field(default_factory=dict)
+    remedy: str = "leave one of them out"
+    at: KeyPath | None = None
+
+
+def check_parts(*parts: Part) -> None:
+    """Raise ConfigError if a part needs what another one does not guarantee.
+
+    Example:
+        >>> check_parts(Part("survive", needs=Guarantee.SURVIVAL), method.to_part("dsgd"))
+    """
+    for part, other in permutations(parts, 2):
+        for missing in part.needs & ~other.guarantees:
+            need, lack = WORDS[missing]
+            reason = other.limits.get(missing, lack)
+            raise ConfigError(
+                f"{part.name} needs {need}, but {other.name} {reason}; {part.remedy}", part.at or other.at
+            )

@@ -1,0 +1,170 @@
+"""What the runtime may know of a method. It asks for these traits, never for a method's class or name."""
+
+from collections.abc import Collection
+from typing import ClassVar
+
+from decentral.interface.guarantees import EVERYTHING, NOTHING, Guarantee, Limits, Part
+from decentral.topology.stochastic_matrices import MatrixKind
+
+FLAGS = {
+    Guarantee.WHOLE_MODELS: "allows_robust_aggregation",
+    Guarantee.EXTRA_GOSSIP: "allows_extra_gossip",
+    Guarantee.ABSENCE: "allows_absence",
+    Guarantee.SURVIVAL: "survives",
+}
+"""Guarantees that a method gives only if it sets a trait; it gives the others unless they are among its `limits`."""
+
+
+class Traits:
+    """The traits of a method; its class sets those in which it differs, as attributes or properties."""
+
+    centralized: ClassVar[bool] = False
+    """Whether all nodes communicate in every round, so that there is no topology."""
+
+    mixing: ClassVar[MatrixKind] = "doubly-stochastic"
+    """Kind of mixing matrix that the method requires; a stricter kind is accepted too."""
+
+    replaces_optimizer: ClassVar[bool] = False
+    """Whether the method takes the local step itself and reads only learning rate and weight decay of the optimizer."""
+
+    survives: ClassVar[bool] = False
+    """Whether the other nodes can go on if one fails, as `transport.survive` requires."""
+
+    can_rejoin: ClassVar[bool] = True
+    """Whether a node that has failed can come back, if the method survives that."""
+
+    is_asynchronous: ClassVar[bool] = False
+    """Whether nodes step at their own pace, without common rounds."""
+
+    works_on_request: ClassVar[bool] = False
+    """Whether a node computes when a token or a job reaches it, so that the user's loop must be `optimizer.steps`."""
+
+    weighs_samples: ClassVar[bool] = False
+    """Whether nodes are weighted by their number of training samples; most methods weight all nodes equally."""
+
+    model_walks: ClassVar[bool] = False
+    """Whether tokens carry the trained model, so that a node only has a copy from the last visit."""
+
+    staleness_counts: ClassVar[str | None] = None
+    """Description of what `staleness` counts, for reports; None for synchronous methods."""
+
+    allows_absence: ClassVar[bool] = False
+    """Whether the state stays valid while nodes skip rounds, as `participation` requires."""
+
+    communicates: ClassVar[bool] = True
+    """Whether nodes send anything."""
+
+    has_server: ClassVar[bool] = False
+    """Whether node 0 serves the others in rounds, and is a client too."""
+
+    has_server_if_absent: ClassVar[bool] = False
+    """Whether `for_absence` gives the method a server."""
+
+    has_idle_hub: ClassVar[bool] = False
+    """Whether node 0 hands out jobs and computes no gradient, as in subclasses of `HubMethod`."""
+
+    passes_tokens: ClassVar[bool] = False
+    """Whether tokens walk over the graph, as in subclasses of `TokenMethod`."""
+
+    is_private: ClassVar[bool] = False
+    """Whether the method accounts for differential privacy, as subclasses of `PrivateMethod` do."""
+
+    allows_different_models: ClassVar[bool] = False
+    """Whether nodes may have models of different shapes, whose parameters are never mixed."""
+
+    has_averaged_model: ClassVar[bool] = True
+    """Whether the mean of all nodes' parameters is a trained model, if all have the same shapes."""
+
+    steps_like_adam: ClassVar[bool] = False
+    """Whether the method's own step is Adam's, whatever the local optimizer."""
+
+    needs_of_mixing: ClassVar[Guarantee] = NOTHING
+    """What the method needs of a part that changes its mixing."""
+
+    limits: ClassVar[Limits] = {}
+    """Why the method does not give some guarantees."""
+
+    @property
+    def uses_weights(self) -> bool:
+        """Whether the method depends on the mixing weights, and not only on who the neighbors are."""
+        return True
+
+    @property
+    def needs_common_init(self) -> bool:
+        """True if all nodes must start from the same model; otherwise their copies of neighbors' models stay wrong."""
+        return False
+
+    @property
+    def needs_equal_models(self) -> bool:
+        """True if nodes cannot follow one whose model is replaced, as when all take the same steps from one model."""
+        return self.centralized
+
+    @property
+    def needs_samples(self) -> bool:
+        """Whether a step needs more than gradients of minibatches, which is all that the user's own loop gives."""
+        return False
+
+    @property
+    def needs_whole_model(self) -> bool:
+        """Whether a step needs whole parameters, which no rank has if FSDP divides the model over several."""
+        return False
+
+    @property
+    def allows_extra_gossip(self) -> bool:
+        """True if extra gossip steps between rounds, as in consensus control, leave the state valid."""
+        return False
+
+    @property
+    def allows_robust_aggregation(self) -> bool:
+        """True if a rule that is not linear, and does not keep the mean of all, may replace the weighted means."""
+        return False
+
+    @property
+    def liars(self) -> Collection[int]:
+        """Nodes that lie in a simulated attack; evaluations and the averaged model leave them out."""
+        return ()
+
+    @property
+    def has_memory(self) -> bool:
+        """Whether the next round needs more of the State than the model; only asked if the State has more."""
+        return True
+
+    @property
+    def takes_common_steps(self) -> bool:
+        """Whether nodes average gradients, and keep the same model only by taking the same step."""
+        return self.centralized and not self.has_server
+
+    @property
+    def takes_all_samples(self) -> bool:
+        """Whether each step uses all samples of a node, whatever the batch size."""
+        return False
+
+    @property
+    def sends_messages(self) -> bool:
+        """Whether a round consists of single messages, and not of exchanges."""
+        return False
+
+    @property
+    def group_size(self) -> int:
+        """Number of nodes that are one vertex of the topology."""
+        return 1
+
+    def list_limits(self) -> Limits:
+        """Return `limits`, with those that follow from other traits and from the options."""
+        implied: dict[Guarantee, str] = {}
+        if not type(self).__module__.startswith("decentral."):
+            implied = {key: f"does not say so: if it holds, let its {name} be True" for key, name in FLAGS.items()}
+        elif self.centralized:
+            implied[Guarantee.EXTRA_GOSSIP] = "is centralized: its nodes hold the same model already"
+        if self.is_asynchronous:
+            implied |= dict.fromkeys((Guarantee.ROUNDS, Guarantee.SIZE_AGREEMENT), "is asynchronous")
+        whole = (Guarantee.BATCH_GROWTH, Guarantee.SAMPLE_ORDER) if self.takes_all_samples else ()
+        return {**implied, **self.limits, **dict.fromkeys(whole, "takes all samples in every step")}
+
+    def to_part(self, name: str) -> Part:
+        """Return what the method guarantees and needs, for `check_parts`."""
+        limits, guarantees = self.list_limits(), EVERYTHING
+        for guarantee in Guarantee:
+            if not getattr(self, FLAGS[guarantee]) if guarantee in FLAGS else guarantee in limits:
+                guarantees &= ~guarantee
+        return Part(name, guarantees, self.needs_of_mixing, limits, "use another method, such as dsgd or qg-dsgdm")
