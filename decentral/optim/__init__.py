@@ -1,4 +1,4 @@
-"""Optimizers for any PyTorch loop. Each is imported on first use, since pytorch-optimizer is slow to import."""
+"""Optimizers for any PyTorch loop. Each is imported on first use."""
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any

@@ -1,4 +1,4 @@
-"""AdaBelief: Adam that divides by how far gradients lie from their mean. The package pytorch-optimizer takes the step.
+"""AdaBelief: Adam that divides by how far gradients lie from their mean.
 
     m = beta1 m + (1 - beta1) g
     s = beta2 s + (1 - beta2) (g - m)^2 + eps
@@ -9,13 +9,19 @@ m^ and s^ are m and s divided by 1 - beta^t, where t counts the steps of the gro
 Reference: Zhuang et al. 2020 (arXiv:2010.07468); the equations are those of the authors' code.
 """
 
-import pytorch_optimizer
+from math import sqrt
+
+from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
-from decentral.optim.packaged import PackagedAdam
+from decentral.optim.adam_variant import AdamVariant, scale_
+from decentral.optim.base import Group
+
+_MIN_AVERAGE_LENGTH = 5
+"""With `rectify`, steps are those of SGD with momentum while s averages fewer gradients than this."""
 
 
-class AdaBelief(PackagedAdam, pytorch_optimizer.AdaBelief):
+class AdaBelief(AdamVariant):
     """Implements AdaBelief.
 
     Args:
@@ -23,6 +29,8 @@ class AdaBelief(PackagedAdam, pytorch_optimizer.AdaBelief):
         weight_decouple: False adds the weight decay to the gradient instead.
         rectify: scale the first steps as RAdam does, which the authors' package does by default.
     """
+
+    _moments = ("exp_avg_var",)
 
     def __init__(
         self,
@@ -34,13 +42,27 @@ class AdaBelief(PackagedAdam, pytorch_optimizer.AdaBelief):
         weight_decouple: bool = True,
         rectify: bool = False,
     ) -> None:
-        pytorch_optimizer.AdaBelief.__init__(
-            self,
-            params,
-            lr,
-            betas,
-            weight_decay=weight_decay,
-            weight_decouple=weight_decouple,
-            rectify=rectify,
-            eps=eps,
-        )
+        defaults = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay}
+        super().__init__(params, defaults | {"weight_decouple": weight_decouple, "rectify": rectify})
+
+    def _move(self, x: Tensor, gradient: Tensor, moments: dict[str, Tensor], group: Group) -> None:
+        (beta1, beta2), step, eps = group["betas"], group["step"], group["eps"]
+        mean, variance = moments["exp_avg"], moments["exp_avg_var"]
+        residual = gradient - mean
+        scale_(variance, beta2, group).addcmul_(residual, residual, value=1 - beta2).add_(eps)
+        lr, correction = group["lr"], 1 - beta1**step
+        if not group["rectify"]:
+            x.addcdiv_(mean, variance.sqrt().div_(sqrt(1 - beta2**step)).add_(eps), value=-lr / correction)
+        elif (factor := _compute_rectification(beta2, step)) is not None:
+            x.addcdiv_(mean, variance.sqrt().add_(eps), value=-lr * factor / correction)
+        else:
+            x.add_(mean, alpha=-lr / correction)
+
+
+def _compute_rectification(beta2: float, step: int) -> float | None:
+    """Return RAdam's factor of the step, with the bias correction of s; None in the first steps, which have none."""
+    limit, decay = 2 / (1 - beta2) - 1, beta2**step
+    length = limit - 2 * step * decay / (1 - decay)
+    if length < _MIN_AVERAGE_LENGTH:
+        return None
+    return sqrt((1 - decay) * (length - 4) / (limit - 4) * (length - 2) / length * limit / (limit - 2))

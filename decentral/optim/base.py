@@ -18,7 +18,9 @@ Group = dict[str, Any]
 
 
 class DenseOptimizer(Optimizer, ABC):
-    """An optimizer of real parameters with dense gradients, which it leaves as they are."""
+    """An optimizer of real parameters with dense gradients, which it leaves as they are, unless it says otherwise."""
+
+    _accepts_complex = False
 
     def add_param_group(self, param_group: Group) -> None:
         """Add a group of parameters; raise ValueError if one of its options is invalid."""
@@ -36,7 +38,7 @@ class DenseOptimizer(Optimizer, ABC):
         with torch.enable_grad():
             loss = None if closure is None else closure()
         for _, _, gradient in self._iterate_gradients():
-            if gradient.layout != torch.strided or gradient.is_complex():
+            if gradient.layout != torch.strided or (gradient.is_complex() and not self._accepts_complex):
                 raise RuntimeError(f"found a sparse or complex gradient; {type(self).__name__} needs dense real ones")
         with torch.no_grad():
             self._update()

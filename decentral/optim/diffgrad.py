@@ -1,24 +1,31 @@
-"""diffGrad: Adam that slows down where the gradient changes little. The package pytorch-optimizer takes the step.
+"""diffGrad: Adam that slows down where the gradient changes little.
 
     x -= lr sqrt(1 - beta2^t) / (1 - beta1^t) sigmoid(|g' - g|) m / (sqrt(v + 1e-15) + eps)
 
 m and v are Adam's moments, g' is the gradient before g, at first 0, and t counts the steps of the group.
 
-Reference: Dubey et al. 2019 (arXiv:1909.11015); the equation is that of the authors' code, but for the package's 1e-15.
+Reference: Dubey et al. 2019 (arXiv:1909.11015); the equation is that of the authors' code, but for the 1e-15, which
+is that of the package pytorch-optimizer.
 """
 
-import pytorch_optimizer
+from math import sqrt
+
+from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
-from decentral.optim.packaged import PackagedAdam
+from decentral.optim.adam_variant import AdamVariant, scale_
+from decentral.optim.base import Group
+from decentral.optim.options import OFF, check_options
 
 
-class DiffGrad(PackagedAdam, pytorch_optimizer.DiffGrad):
+class DiffGrad(AdamVariant):
     """Implements diffGrad.
 
     Args:
         weight_decouple: decay the weights as AdamW does, instead of adding the decay to the gradient.
     """
+
+    _moments = ("exp_avg_sq", "previous_grad")
 
     def __init__(
         self,
@@ -29,6 +36,18 @@ class DiffGrad(PackagedAdam, pytorch_optimizer.DiffGrad):
         weight_decay: float = 0.0,
         weight_decouple: bool = False,
     ) -> None:
-        pytorch_optimizer.DiffGrad.__init__(
-            self, params, lr, betas, weight_decay=weight_decay, weight_decouple=weight_decouple, eps=eps
-        )
+        defaults = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay}
+        super().__init__(params, defaults | {"weight_decouple": weight_decouple, "rectify": False})
+
+    def _check(self, options: Group) -> None:
+        super()._check(options)
+        check_options(options, rectify=OFF)
+
+    def _move(self, x: Tensor, gradient: Tensor, moments: dict[str, Tensor], group: Group) -> None:
+        (beta1, beta2), step, eps = group["betas"], group["step"], group["eps"]
+        square, previous = moments["exp_avg_sq"], moments["previous_grad"]
+        scale_(square, beta2, group).addcmul_(gradient, gradient, value=1 - beta2)
+        slowed_mean = previous.sub_(gradient).abs_().sigmoid_().mul_(moments["exp_avg"])
+        step_size = group["lr"] * sqrt(1 - beta2**step) / (1 - beta1**step)
+        x.addcdiv_(slowed_mean, square.add(1e-15).sqrt_().add_(eps), value=-step_size)
+        previous.copy_(gradient)

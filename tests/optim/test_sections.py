@@ -2,6 +2,7 @@
 
 import re
 import sys
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -66,9 +67,10 @@ def test_a_mistake_is_named(section: dict[str, Any], message: str) -> None:
 
 
 def test_a_missing_package_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "pytorch_optimizer", None)
-    monkeypatch.delitem(sys.modules, "decentral.optim.diffgrad", raising=False)
-    with pytest.raises(MissingEnvironmentError, match="pip install pytorch_optimizer"):
+    """A package of optimizers may import each on first use, and only then find that it lacks another."""
+    monkeypatch.setitem(sys.modules, "absent_package", None)
+    monkeypatch.setattr(optim, "__getattr__", lambda _: import_module("absent_package"))
+    with pytest.raises(MissingEnvironmentError, match="pip install absent_package"):
         load("diffgrad")
 
 

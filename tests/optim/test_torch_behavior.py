@@ -127,7 +127,9 @@ def test_gradients_of_zero_do_no_harm_and_those_of_nan_show_in_the_model(case: s
     ("name", "option", "value"),
     [
         ("AdaBelief", "eps", 0),
+        ("AdaBelief", "ams_bound", True),
         ("DiffGrad", "betas", 0.9),
+        ("DiffGrad", "rectify", True),
         ("AdaGradNorm", "lr", float("nan")),
         ("AdaGradNorm", "initial_accumulator_value", 0),
         ("MFAC", "history", 2.5),
@@ -143,6 +145,16 @@ def test_gradients_of_zero_do_no_harm_and_those_of_nan_show_in_the_model(case: s
 def test_a_bad_option_of_a_group_is_refused(name: str, option: str, value: Any) -> None:
     with pytest.raises(ValueError, match=f"found {option}={value!r}; required: "):
         getattr(optim, name)([{"params": draw().parameters(), option: value}])
+
+
+@pytest.mark.parametrize(
+    ("case", "keys"), [("adabelief", {"exp_avg_var"}), ("diffgrad", {"exp_avg_sq", "previous_grad"})]
+)
+def test_variants_of_adam_keep_the_keys_of_their_saved_states(case: str, keys: set[str]) -> None:
+    train(model := draw(), optimizer := build(case, model.parameters()))
+    saved = optimizer.state_dict()
+    assert set(saved["state"][0]) == {"exp_avg", *keys}
+    assert saved["param_groups"][0]["step"] == 7
 
 
 def test_other_mistakes_are_refused() -> None:
