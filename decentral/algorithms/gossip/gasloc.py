@@ -103,9 +103,10 @@ class GASLoC(GossipWithAnyMixer):
                     f"mixed and outer_momentum {self.outer_momentum:g} needs all above {bound:.4f}; take "
                     "topology.scaling: lazy, which is (I+W)/2, or momentum_of: own"
                 )
-        if graph.schedule.period != 1 and self.outer_momentum > SAFE_MOMENTUM:
+        if (graph.schedule.period != 1 or self.is_asynchronous) and self.outer_momentum > SAFE_MOMENTUM:
+            changing = "asynchronous mixing" if self.is_asynchronous else graph.name
             return graph, (
-                f"{graph.name} changes from turn to turn, so outer_momentum {self.outer_momentum:g} may drive nodes "
+                f"{changing} changes from turn to turn, so outer_momentum {self.outer_momentum:g} may drive nodes "
                 f"apart, as it does on random pairs from 0.8 on; take {SAFE_MOMENTUM:g} or less"
             )
         return graph, warning

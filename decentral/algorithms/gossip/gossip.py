@@ -133,6 +133,8 @@ class Gossip(Algorithm):
         loss, gradient = await self.compute_gradient(x, peer)
         if overlaps:
             pending = await mixer.wait(state.mixer, x, pending, peer, turn)
+            if mixer.has_jumped(pending):
+                rule.follow_jump(state)
         # The step comes before the mixer's change: weight decay must use the point of the gradient.
         rule.update_(state, gradient, peer, mixes)
         if overlaps:

@@ -39,7 +39,7 @@ class SlowBuffers:
     momentum: Tensor  # (d,) u
     anchor: Tensor  # (d,) z
     lr: float = 0.0  # eta of the last slow step; 0 before the first
-    is_new: bool = False  # until the first step of a run that survives failures: x may be another node's
+    is_new: bool = False  # after a jump, and at first if the run survives failures: x may be another node's
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,6 +50,10 @@ class SlowRule(UpdateRule):
 
     def init(self, x: Tensor, peer: Peer) -> SlowBuffers:
         return SlowBuffers(buffer(x), buffer(x).copy_(x), is_new=peer.survives)
+
+    def follow_jump(self, state: GossipState) -> None:
+        state.rule.momentum.zero_()
+        state.rule.is_new = True
 
     def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
         if state.rule.is_new:

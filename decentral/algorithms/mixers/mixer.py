@@ -47,6 +47,10 @@ class Mixer(ABC):
         """Do what needs x as it was at `start`; return what `apply_` gets as `pending`."""
         return pending
 
+    def has_jumped(self, pending: Any) -> bool:  # noqa: ARG002
+        """Tell by what `wait` has returned whether it has replaced x, so that a node that was behind catches up."""
+        return False
+
     @abstractmethod
     async def apply_(self, state: Any, x: Tensor, pending: Any, peer: Peer, turn: int) -> None:
         """Add the change by mixing to x."""

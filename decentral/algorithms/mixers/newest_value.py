@@ -75,12 +75,17 @@ class NewestValue(NewestValueOptions, AsynchronousMixer):
     async def start(self, state: NewestState, x: Tensor, peer: Peer, turn: int) -> None:  # noqa: ARG002
         await peer.push((self.round(x),))
 
-    async def wait(self, state: NewestState, x: Tensor, pending: None, peer: Peer, turn: int) -> None:  # noqa: ARG002
-        if turn != LOCAL_STEP:
-            await self._receive_models(state, x, peer)
-            self._average(state, x, peer)
+    async def wait(self, state: NewestState, x: Tensor, pending: None, peer: Peer, turn: int) -> bool:  # noqa: ARG002
+        if turn == LOCAL_STEP:
+            return False
+        has_jumped = await self._receive_models(state, x, peer)
+        self._average(state, x, peer)
+        return has_jumped
 
-    async def apply_(self, state: NewestState, x: Tensor, pending: None, peer: Peer, turn: int) -> None:  # noqa: ARG002
+    def has_jumped(self, pending: bool) -> bool:
+        return pending
+
+    async def apply_(self, state: NewestState, x: Tensor, pending: bool, peer: Peer, turn: int) -> None:  # noqa: ARG002
         if turn != LOCAL_STEP:
             x.add_(state.drift)
 
@@ -95,8 +100,8 @@ class NewestValue(NewestValueOptions, AsynchronousMixer):
         state.known.pop(neighbor, None)
         state.expires.pop(neighbor, None)
 
-    async def _receive_models(self, state: NewestState, x: Tensor, peer: Peer) -> None:
-        """Read the models that have arrived; wait if one neighbor's is older than allowed."""
+    async def _receive_models(self, state: NewestState, x: Tensor, peer: Peer) -> bool:
+        """Read the models that have arrived, and wait if one is older than allowed; return whether x is a leader's."""
         if not self.memory:
             state.known.clear()
         arrivals = await peer.poll((self.round(x),))
@@ -107,6 +112,7 @@ class NewestValue(NewestValueOptions, AsynchronousMixer):
             x.copy_(state.known[leaders[0]])
         while self.has_stale_neighbor(state, peer):
             self._record_models(state, x, await peer.poll((self.round(x),), wait=True), peer)
+        return bool(leaders)
 
     def _record_models(self, state: NewestState, x: Tensor, arrivals: Mapping[int, Arrival], peer: Peer) -> None:
         for sender, arrival in arrivals.items():

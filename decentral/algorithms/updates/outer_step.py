@@ -17,7 +17,7 @@ OUTER_LIMITS: Limits = {Guarantee.EXTRA_GOSSIP: "starts its outer steps from a s
 
 @dataclass(frozen=True, kw_only=True)
 class OuterStep(UpdateRule, ABC):
-    """A rule whose state has `anchor: (d,)`, and `is_new` until the first step of a run that survives failures."""
+    """A rule whose state has `anchor: (d,)`, and `is_new` after a jump, and at first if the run survives failures."""
 
     guarantees: ClassVar[Guarantee] = EVERYTHING & ~Guarantee.EXTRA_GOSSIP
     limits: ClassVar[Limits] = OUTER_LIMITS
@@ -29,6 +29,9 @@ class OuterStep(UpdateRule, ABC):
     @abstractmethod
     def move_anchor_(self, own: Any, x: Tensor) -> None:
         """Take the outer step, given the mixed model."""
+
+    def follow_jump(self, state: GossipState) -> None:
+        state.rule.is_new = True
 
     def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:
         if state.rule.is_new:  # x may be another node's

@@ -37,6 +37,9 @@ class AdamRule(UpdateRule):
     def init(self, x: Tensor, peer: Peer) -> AdamBuffers:  # noqa: ARG002
         return AdamBuffers(buffer(x), buffer(x), buffer(x))
 
+    def follow_jump(self, state: GossipState) -> None:
+        state.rule.first.zero_()
+
     def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
         own, local, t = state.rule, state.local, peer.round + 1
         beta1, beta2, epsilon, is_decoupled = self._read_options(state)

@@ -32,6 +32,9 @@ class MomentumRule(Rescaling, UpdateRule):
     def init(self, x: Tensor, peer: Peer) -> MomentumBuffers:  # noqa: ARG002
         return MomentumBuffers(buffer(x), buffer(x))
 
+    def follow_jump(self, state: GossipState) -> None:
+        state.rule.momentum.zero_()
+
     def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
         own, local = state.rule, state.local
         beta, is_nesterov = read_sgd_options(local.settings).values() or (self.momentum, self.nesterov)

@@ -41,5 +41,8 @@ class UpdateRule:
         """Step with `gradient: (d,)`, which may be overwritten; `mixes` says whether this round mixes."""
         state.local.step(gradient)
 
+    def follow_jump(self, state: GossipState) -> None:
+        """Take note, before `update_`, that x has been replaced by another node's model, which is no progress."""
+
     def observe(self, state: GossipState, peer: Peer, mixes: bool) -> None:
         """End the round; since `update_` began, x has changed by the step and by mixing."""
