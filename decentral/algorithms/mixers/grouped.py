@@ -2,6 +2,8 @@
 
 from copy import copy
 from dataclasses import dataclass
+from itertools import pairwise
+from math import prod
 from typing import Any, ClassVar, Literal
 
 import torch
@@ -11,11 +13,7 @@ from decentral.algorithms.mixers.exact import Exact
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.fused import discard_rounding
 from decentral.interface.guarantees import Guarantee, Limits
-from decentral.interface.peer import (
-    Block,
-    Payload,
-    Peer,
-)
+from decentral.interface.peer import Block, Layout, Payload, Peer
 from decentral.topology.mixing import Row
 
 GroupExchange = Literal["leaders", "ranks", "slices"]
@@ -78,9 +76,9 @@ class Grouped(Mixer):
             await self.inner.apply_(state.inner, x, pending, peer, turn)
             await self._equalize_(x, peer)
             return
-        mixed = message.clone()
-        await self.inner.apply_(state.inner, mixed, pending, narrowed, turn)
-        x.add_(await self._spread(mixed.sub_(message), state.whole, peer))
+        change = torch.zeros_like(message)
+        await self.inner.apply_(state.inner, change, pending, narrowed, turn)
+        x.add_(await self._spread(change, state.whole, peer))
 
     def forget(self, state: GroupedState, neighbor: int) -> None:
         self.inner.forget(state.inner, neighbor)
@@ -107,9 +105,9 @@ class Grouped(Mixer):
         """Return what this node exchanges, its model or its part of the model, and a peer with that layout."""
         if state.part is None:
             return x, peer
-        own, narrowed = x[self._own_slice(x, peer)], copy(peer)
-        state.part[: own.numel()] = own
-        narrowed.layout = (Block("part", (len(state.part),), 0),)
+        own, narrowed = self._own_slice(x, peer), copy(peer)
+        state.part[: own.stop - own.start] = x[own]
+        narrowed.layout = _cut_layout(peer.layout, own.start, len(state.part))
         return peer.meter.mark(state.part), narrowed
 
     def _own_slice(self, x: Tensor, peer: Peer) -> slice:
@@ -125,3 +123,9 @@ class Grouped(Mixer):
         # The all-reduce takes the mean of this number and k - 1 zeros, so multiply by k first.
         torch.mul(message[: own_slice.stop - own_slice.start], self.group, out=whole[own_slice])
         return await self.average(whole, peer)
+
+
+def _cut_layout(layout: Layout, start: int, size: int) -> Layout:
+    """Return the pieces of parameters, and the padding, in `size` numbers from `start`; each gets its own scale."""
+    ends = {min(max(block.start + prod(block.shape) - start, 0), size) for block in layout}
+    return tuple(Block(f"part.{first}", (end - first,), first) for first, end in pairwise(sorted({0, *ends, size})))
