@@ -15,6 +15,8 @@ from nbclient import NotebookClient
 
 from decentral.config.loading import load_experiment
 from decentral.config.reference import build_reference
+from decentral.errors import Notice
+from tests.docs import combinations
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
@@ -36,6 +38,10 @@ def anchors(page: Path) -> set[str]:
 def test_the_page_of_all_keys_is_current() -> None:
     page = ROOT / "docs" / "experiment-file.md"
     assert page.read_text() == build_reference(), "run python -m decentral.config.reference > docs/experiment-file.md"
+
+
+def test_the_tables_of_what_combines_are_current() -> None:
+    assert combinations.PAGE.read_text() == combinations.build_page(), "run python -m tests.docs.combinations"
 
 
 @every_page
@@ -83,6 +89,16 @@ def test_the_loop_of_the_readme_runs(tmp_path: Path, capsys: pytest.CaptureFixtu
     rank, accuracy = capsys.readouterr().out.split()
     assert rank == "0"
     assert float(accuracy) > 0.9
+
+
+def test_the_loop_of_parts_trains(tmp_path: Path) -> None:
+    (program,) = blocks(combinations.PAGE, "python")
+    (tmp_path / "parts.py").write_text(program)
+    torch.manual_seed(0)
+    with pytest.warns(Notice) as notices:
+        names = runpy.run_path(str(tmp_path / "parts.py"), run_name="__main__")
+    assert any("no paper has" in str(notice.message) for notice in notices)
+    assert names["loss"] < 0.2
 
 
 def list_results(cell: Any) -> list[list[str]]:
