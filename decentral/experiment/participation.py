@@ -38,9 +38,9 @@ def adapt_method(algorithm: Algorithm | None, method: ResolvedMethod, experiment
         return _limit_jobs(cast(HubMethod, algorithm), section, method, experiment.nodes - 1)
     algorithm, remedy = (
         algorithm and algorithm.for_absence(),
-        "use a method such as dsgd, or give this participation: 1",
+        "use a method such as dsgd or fedavg, or give this one participation: 1",
     )
-    part = Part(section.describe(), needs=Guarantee.ABSENCE, remedy=remedy, at=section.path)
+    part = Part("participation", needs=Guarantee.ABSENCE, remedy=remedy, at=section.path)
     check_parts(part, describe_part(algorithm, name))
     return algorithm
 

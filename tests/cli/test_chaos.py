@@ -59,4 +59,4 @@ def test_a_method_that_needs_all_is_refused(tmp_path: Path) -> None:
     (tmp_path / "run.yaml").write_text(FILE.format(rounds=10, algorithm="allreduce"))
     code, _, err = finished(tmp_path, "chaos", "run.yaml")
     assert code == 2
-    assert "survive, but allreduce needs every node" in err
+    assert "but allreduce needs every node" in err

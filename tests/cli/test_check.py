@@ -138,7 +138,10 @@ def test_a_yaml_alias_bomb(decentral: Command, small: Path) -> None:
         ("model=nowhere:build", "no module 'nowhere'"),
         ("data=quadratics", "quadratics"),
         ("algorithm={name: dsgd, compression: fp16}", None),
-        ("algorithm={name: dsgd, compression: {name: top-k, fraction: 0.01}}", "algorithm.compression: found top-k; "),
+        (
+            "algorithm={name: dsgd, compression: {name: top-k, fraction: 0.01}}",
+            "`compression: top-k` needs error feedback",
+        ),
         ("algorithm={name: dsgd, compression: topk}", "algorithm.compression.name: unknown name 'topk'; did you mean"),
         (
             "algorithm={name: dsgd, compression: {name: top-k, fraction: 2}}",

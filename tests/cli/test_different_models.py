@@ -43,7 +43,7 @@ def _mixed(tmp_path: Path) -> None:
         ("transport.survive=true", 2, "trust-distillation needs every node"),
         ("topology.weights=uniform", 2, "uses no mixing weights"),
         ("algorithm.compression=sign", 2, "compression: unknown key"),
-        ("algorithm={name: consensus-control, of: feddf, target: 1}", 2, "cannot control feddf"),
+        ("algorithm={name: consensus-control, of: feddf, target: 1}", 2, "but feddf may have different models"),
         ("algorithm.warmup=3", 0, "from round 7 on, and the run has 6"),
         ("diagnostics=[edges];compare=[];baselines=[]", 0, "edges cannot be measured"),
     ],

@@ -255,7 +255,7 @@ def test_a_state_that_lacks_the_senders_steps_leaves_nobody_behind(name: str) ->
         play_freely(method(name), graph("path-4"), problem.answers(), common_start(4), even(4), rounds=20)[0]
         for _ in range(2)
     )
-    for state in old.states:
+    for state in (getattr(state, "mixer", state) for state in old.states):
         state.sent.clear()
         getattr(state, "expires", {}).clear()
     before = new.final

@@ -139,16 +139,16 @@ def test_a_wrapped_loop_is_the_simulator_and_takes_no_attack(algorithm: dict[str
 
 @for_each(
     case=[
-        ({"of": "gradient-tracking"}, {}, "cannot protect gradient-tracking: its correction needs linear mixing"),
-        ({"of": {"name": "dsgd", "compression": "bf16"}}, {}, "with compression"),
+        ({"of": "gradient-tracking"}, {}, "gradient-tracking needs linear mixing, but robust is not"),
+        ({"of": {"name": "dsgd", "compression": "bf16"}}, {}, "adds up compressed messages"),
         ({"of": "slowmo"}, {}, "average: none"),
-        ({"of": "swift"}, {}, "no common rounds"),
-        ({"of": "ddp"}, {}, "takes no weighted mean"),
+        ({"of": "swift"}, {}, "swift is asynchronous"),
+        ({"of": "ddp"}, {}, "ddp is centralized"),
         ({"of": "monna"}, {}, "a rule of its own"),
         ({"of": Undeclared}, {}, "allows_robust_aggregation"),
         ({"of": {"name": Own, "by": "hand"}}, {}, "reads a neighbor's payload itself"),
         ({"of": {"name": Own, "by": "all_reduce"}}, {}, "awaits peer.all_reduce"),
-        ({"of": "qg-dsgdm"}, {"optimizer": {"lr": 0.1, "momentum": 0.9}}, "takes the local step itself"),
+        ({"of": "decentlam"}, {"optimizer": {"lr": 0.1, "momentum": 0.9}}, "takes the local step itself"),
         ({"of": "decentlam"}, {"topology": "directed_exponential"}, "needs one that is symmetric"),
         ({"aggregation": "krumm"}, {}, "did you mean 'krum'"),
         ({"aggregation": {"name": "clipping", "bucket_size": 2}}, {}, "aggregation.bucket_size: unknown key"),
@@ -168,7 +168,7 @@ def test_what_does_not_go_together_is_refused(case: tuple[dict[str, Any], dict[s
 
 
 def test_consensus_control_refuses_it() -> None:
-    with pytest.raises(ConfigError, match="extra gossip takes weighted means"):
+    with pytest.raises(ConfigError, match="must not take weighted means"):
         prepare({"name": "consensus-control", "of": TRIMMED, "target": 1})
 
 

@@ -240,6 +240,7 @@ class Forgetting(Invariant):
     def on_event(self, at_s: float) -> None:
         while self.stepped:
             state = self.view.states[node := self.stepped.pop()]
+            state = getattr(state, "mixer", state)
             held = {
                 *state.came,
                 *getattr(state, "known", ()),

@@ -98,12 +98,12 @@ def ready(folder: Path, **more: Any) -> PreparedRun:
         ),
         (
             {"algorithm": {"name": "consensus-control", "of": "d2", "target": 1}},
-            "consensus-control cannot control d2: its correction sums the changes by its own mixing",
+            "under extra gossip, but d2 sums the changes by its own mixing",
             ("algorithm", "of"),
         ),
         (
             {"algorithm": {"name": "consensus-control", "of": "ddp", "target": 1}},
-            "consensus-control cannot control ddp: it is centralized",
+            "but ddp is centralized",
             ("algorithm", "of"),
         ),
         (
@@ -118,7 +118,7 @@ def ready(folder: Path, **more: Any) -> PreparedRun:
         ),
         (
             {"algorithm": "slowmo", "transport": {"survive": True}},
-            "survive, but slowmo needs every node; leave survive out, or use a method that goes on without some",
+            "goes on without some nodes, but slowmo needs every node for its all-reduce",
             ("transport", "survive"),
         ),
         (

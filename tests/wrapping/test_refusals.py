@@ -100,7 +100,10 @@ def test_models_and_optimizers_that_do_not_fit(
             "topology.weights: found uniform; RelaySGD uses no mixing weights",
         ),
         ({"compression": "top_k"}, "algorithm.compression.name: unknown name 'top_k'; did you mean 'top-k'?"),
-        ({"compression": "top-k"}, "algorithm.compression: found top-k; dsgd has no error feedback"),
+        (
+            {"compression": "top-k"},
+            "algorithm.compression: `compression: top-k` needs error feedback, but DSGD has none",
+        ),
         ({"algorithm": "exact-diffusion", "compression": "bf16"}, "algorithm.compression: unknown key"),
         ({"algorithm": "diana", "compression": "sign"}, "algorithm.compression: found sign of"),
         ({"buffers": "sum"}, "found buffers 'sum'; required: 'local' or 'average'"),

@@ -74,7 +74,7 @@ class StochasticGradientPush(Algorithm):
         **dict.fromkeys(
             (Guarantee.EXTRA_GOSSIP, Guarantee.WHOLE_MODELS), "divides two sums, which must be mixed alike"
         ),
-        Guarantee.ABSENCE: "with a delay has messages that would be due at absent nodes",
+        Guarantee.ABSENCE: "has delayed messages, which would be due at absent nodes; leave delay out",
     }
     mixing: ClassVar[MatrixKind] = "column-stochastic"
     survives: ClassVar[bool] = True

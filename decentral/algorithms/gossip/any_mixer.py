@@ -37,7 +37,7 @@ class GossipWithAnyMixer(Gossip):
         step = getattr(self.parts[1], "consensus_step", None)
         if step is None and self.consensus_step is not None:
             raise ConfigError(
-                f"found consensus_step: {self.consensus_step}, which the mixer {type(self.parts[1]).__name__} does not "
+                f"found consensus_step: {self.consensus_step}, which only public copies "
                 "have; leave it out, or give a compression such as sign"
             )
         object.__setattr__(self, "consensus_step", step)

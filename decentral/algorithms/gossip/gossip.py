@@ -89,8 +89,13 @@ class Gossip(Algorithm):
             ),
             Part(f"`order: {self.order}`", needs=Guarantee.ROUNDS if self.order == "combine-then-adapt" else NOTHING),
             Part(type(self).__name__, needs=rule.needs, remedy="use another mixer"),
-            Part(f"the mixer {type(mixer).__name__}", mixer.guarantees, limits=mixer.limits, at=section.path or None),
+            Part(self.name_mixer(), mixer.guarantees, limits=mixer.limits, at=section.path or None),
         )
+
+    def name_mixer(self) -> str:
+        """Name the mixer for messages: as the user has, or else by the method."""
+        given = getattr(self, "mixer", None)
+        return f"`mixer: {getattr(given, 'name', given)}`" if given else type(self).__name__
 
     @cached_property
     def parts(self) -> tuple[UpdateRule, Mixer]:

@@ -78,7 +78,7 @@ class Hierarchical(GossipWithAnyMixer):
     def build_mixer(self) -> Grouped:
         inner = super().build_mixer()
         groups = Part("hierarchical", needs=Guarantee.ROUNDS, remedy="its members step together: use another mixer")
-        check_parts(groups, Part(f"the mixer {type(inner).__name__}", inner.guarantees))
+        check_parts(groups, Part(self.name_mixer(), inner.guarantees))
         return Grouped(inner=inner, group=self.group, between="ranks" if self.survive else self.between)
 
     def for_survival(self) -> Self:

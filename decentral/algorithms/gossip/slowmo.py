@@ -90,7 +90,7 @@ class SlowMo(Rescaling, GossipWithAnyMixer):
         super().__post_init__()
         if self.average == "exact":
             exact = Part("`average: exact`", needs=Guarantee.ROUNDS, remedy="use another mixer, or average: none")
-            check_parts(exact, self.to_part("its mixer"))
+            check_parts(exact, self.to_part(self.name_mixer()))
         if not self.gossip and (unused := self.list_additions(self)):
             raise ConfigError(f"found {unused[0]}, which changes nothing with gossip: false; leave it out")
 
