@@ -103,7 +103,9 @@ def _build_labels(resolved: Sequence[ResolvedMethod]) -> Iterator[str]:
         differences = _list_differences(method, similar_methods, _collect_settings)
         # Even if the algorithms differ too: a pruned model must not pass for the work of its algorithm.
         differences += _list_differences(method, unlabeled, _collect_local_training)
-        label = numbered = " ".join([_describe(method), *differences])
+        section = method.stepping_algorithm
+        is_new = isinstance(section, MethodSection) and section.method.list_additions(section)
+        label = numbered = " ".join([_describe(method), *differences, *([NO_PAPER] if is_new else [])])
         count = 1
         while numbered in taken:
             count += 1
@@ -125,9 +127,7 @@ def label_words(algorithm: Algorithm, graph: str) -> list[str]:
     name = algorithm.name.removeprefix("__main__:")  # code of a notebook or script
     words = [name, graph] if isinstance(algorithm, OwnCode) else algorithm.method.label(algorithm, graph)
     compression = getattr(algorithm, "compression", None)
-    words += describe_compression(compression) if isinstance(compression, Section) else []
-    is_new = isinstance(algorithm, MethodSection) and algorithm.method.list_additions(algorithm)
-    return [*words, NO_PAPER] if is_new else words
+    return [*words, *(describe_compression(compression) if isinstance(compression, Section) else [])]
 
 
 def given(section: Section, *options: str) -> list[str]:
@@ -171,6 +171,8 @@ def _collect_local_training(method: ResolvedMethod) -> dict[str, str]:
 
 def _collect_settings(method: ResolvedMethod) -> dict[str, Any]:
     settings = method.algorithm.model_dump(exclude={"name"})
+    if settings.get("consensus_step", 0) is None:
+        del settings["consensus_step"]
     for key in settings:
         if isinstance(section := getattr(method.algorithm, key), Section):
             settings[key] = " ".join(describe_compression(section)) or "none"

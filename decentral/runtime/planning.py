@@ -235,4 +235,4 @@ def _label(algorithm: Algorithm, keys: MethodKeys) -> str:
     """Say that no paper has a method with these options; empty if one has."""
     method = algorithm.stepping_method
     added = " and ".join(method.list_additions(method))
-    return added and f"no paper has {keys.name} with {added}, so no proof covers it; the manual has what was measured"
+    return added and f"no paper has {keys.name} with {added}, so no proof covers it"

@@ -36,9 +36,11 @@ def build_algorithm(section: config.Algorithm, local: OptimizerFactory, folder: 
     if isinstance(section, config.OwnCode):
         own = import_function(section.name, folder, section.path)
         return build_user_algorithm(own, section.options, local, section.name, section.path)
-    algorithm: Algorithm | None = section.method.from_section(
-        section, local, partial(build_algorithm, local=local, folder=folder)
-    )
+    build_inner = partial(build_algorithm, local=local, folder=folder)
+    try:
+        algorithm: Algorithm | None = section.method.from_section(section, local, build_inner)
+    except ConfigError as error:
+        raise ConfigError(str(error), error.at or section.path) from error
     return algorithm
 
 

@@ -55,8 +55,8 @@ def ready(folder: Path, **more: Any) -> PreparedRun:
     ("more", "told", "at"),
     [
         (
-            {"algorithm": "qg-dsgdm", "optimizer": {"momentum": 0.9}},
-            "found momentum=0.9; qg-dsgdm takes the local step itself",
+            {"algorithm": "decentlam", "optimizer": {"momentum": 0.9}},
+            "found momentum=0.9; decentlam takes the local step itself",
             ("optimizer",),
         ),
         ({"algorithm": "decentlam", "optimizer": {"name": "torch.optim.AdamW"}}, "found AdamW;", ("optimizer",)),
@@ -107,8 +107,8 @@ def ready(folder: Path, **more: Any) -> PreparedRun:
             ("algorithm", "of"),
         ),
         (
-            {"algorithm": {"name": "consensus-control", "of": "qg-dsgdm", "target": 1}, "optimizer": {"momentum": 0.9}},
-            "found momentum=0.9; QuasiGlobalMomentum takes the local step itself",
+            {"algorithm": {"name": "consensus-control", "of": "decentlam", "target": 1}, "optimizer": {"momentum": 0.9}},
+            "found momentum=0.9; DecentLaM takes the local step itself",
             ("optimizer",),
         ),
         (

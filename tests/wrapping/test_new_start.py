@@ -115,7 +115,7 @@ def test_one_rank_loads_while_the_others_wait_elsewhere() -> None:
         if session.world.rank == 0:
             load(loop, 5.0)
         loop.train([2])
-        anchor: Tensor = loop.wrapped.state_dict()["algorithm"]["anchor"]
+        anchor: Tensor = loop.wrapped.state_dict()["algorithm"]["rule.anchor"]
         session.join([loop.model])
         return anchor
 

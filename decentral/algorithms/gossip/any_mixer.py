@@ -46,6 +46,10 @@ class GossipWithAnyMixer(Gossip):
     def label(cls, options: Any, graph: str) -> list[str]:
         return [*super().label(options, graph), options.mixer.name if options.mixer else ""]
 
+    @classmethod
+    def list_additions(cls, options: Any) -> list[str]:
+        return [added for added in super().list_additions(options) if added != "mixer=exact"]
+
     def choose_mixer(self, compression: str) -> str:
         """Return the name of the mixer for a compressor's name, if the user gives none."""
         if compression == "none":

@@ -16,7 +16,7 @@ References: Lian et al. 2017 (arXiv:1705.09056), Algorithm 1, for adapt-while-co
 """
 
 from dataclasses import dataclass
-from typing import Annotated, ClassVar
+from typing import Annotated, Any
 
 from pydantic import Field
 
@@ -29,14 +29,17 @@ from decentral.compression import CompressorSpec
 class DSGD(GossipWithAnyMixer):
     """Decentralized (gossip) SGD, Lian et al. 2017, in one of its three orders."""
 
-    beyond_paper: ClassVar[tuple[str, ...]] = ("mixer",)
-
     order: Order = "adapt-then-combine"
     """Order of the local step and the mixing; adapt-while-communicate sends while the gradient is computed."""
     every: Annotated[int, Field(ge=1)] = 1
     """tau: mix in every tau-th round only, and take local steps in between (PA-SGD)."""
     compression: CompressorSpec = "none"
     """Compression of the models sent: none, or values rounded to 16 bits (bf16, fp16), which halves the bytes."""
+
+    @classmethod
+    def list_additions(cls, options: Any) -> list[str]:
+        added = super().list_additions(options)  # with each mixer alone it is a published method
+        return added if len(added) > 1 and added[0] not in ("mixer=rounded", "mixer=public-copies") else []
 
     def choose_mixer(self, compression: str) -> str:
         return "exact" if compression == "none" else "rounded"  # with public copies, the method is choco

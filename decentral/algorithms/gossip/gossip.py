@@ -27,6 +27,7 @@ from decentral.config.options import Internal
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.guarantees import EVERYTHING, NOTHING, Guarantee, Limits, Part, check_parts
 from decentral.interface.peer import LossAndGradient, Payload, Peer
+from decentral.interface.traits import FLAGS
 from decentral.topology.topology import Topology
 
 P = TypeVar("P", bound=Mixer | UpdateRule)
@@ -80,7 +81,7 @@ class Gossip(Algorithm):
 
     def __post_init__(self) -> None:
         rule, mixer = self.parts
-        remedy = "use bf16 or fp16 with a mixer that rounds, or any compressor with choco or `mixer: public-copies`"
+        remedy = "use bf16 or fp16 where the mixer rounds, or a method with public copies, such as choco"
         section = to_section(getattr(self, "compression", "none"))
         needs = Guarantee.ROUNDING if section.name in ROUNDING_COMPRESSORS else Guarantee.ERROR_FEEDBACK
         check_parts(
@@ -114,7 +115,9 @@ class Gossip(Algorithm):
 
     def list_limits(self) -> Limits:
         rule, mixer = self.parts
-        return {**super().list_limits(), **rule.limits, **mixer.limits}
+        lacks = [guarantee for guarantee in FLAGS if getattr(self, "mixer", None) and guarantee not in mixer.guarantees]
+        of_mixer = dict.fromkeys(lacks, f"has {self.name_mixer()}, which does not guarantee that")
+        return {**super().list_limits(), **of_mixer, **rule.limits, **mixer.limits}
 
     @property
     def mixing_period(self) -> int:

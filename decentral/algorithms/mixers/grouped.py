@@ -94,7 +94,8 @@ class Grouped(Mixer):
         if not peer.survives:
             return await peer.all_reduce(x, members)
         others = tuple(j for j in members if j != peer.node)
-        return await peer.mix_with_(x, Row(peer.node, dict.fromkeys(members, 1 / len(members)), others))
+        row = Row(peer.node, dict.fromkeys(members, 1 / len(members)), others)
+        return x if self.group == 1 else await peer.mix_with_(x, row)
 
     async def _equalize_(self, x: Tensor, peer: Peer) -> None:
         """Average the members' models where they may differ: after a failure, or by a compressor's random numbers."""
