@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from decentral.algorithms.compressed.ecd import ECDState
-from decentral.algorithms.compressed.power_gossip import PowerGossipState
+from decentral.algorithms.compressed.power_gossip import FactorState
 from decentral.algorithms.compressed.public_copy import EdgeCopies, PublicCopy
 from decentral.algorithms.compressed.public_laplacian import EdgeLaplacian
 from decentral.algorithms.directed.stochastic_gradient_push import PushState, StochasticGradientPush
@@ -68,10 +68,11 @@ def check_corrections(states: list[Any]) -> None:
 
 def check_edge(one: Any, other: Any, i: int, j: int) -> None:
     """Nodes i and j hold the same bits of their edge, or both hold nothing."""
+    one, other = (getattr(state, "mixer", state) for state in (one, other))
     for here, there in zip(find_copies(one), find_copies(other), strict=True):
         assert is_same(here.own.get(j), there.theirs.get(i))
         assert is_same(here.theirs.get(j), there.own.get(i))
-    if isinstance(one, PowerGossipState):
+    if isinstance(one, FactorState):
         assert is_same(one.factors.get(j), other.factors.get(i))
     if isinstance(one, ECDState) and (j in one.edges or i in other.edges):
         assert one.edges[j].t == other.edges[i].t

@@ -23,7 +23,9 @@ COMPRESSING = [
 
 
 def build_method(name: str, compression: Any) -> Any:
-    return ALGORITHMS[name](local=sgd(0.1), **{**next(iter(CASES[name].values())).settings, "compression": compression})
+    settings = {**next(iter(CASES[name].values())).settings, "compression": compression}
+    settings |= {"group": 1} if "group" in settings else {}  # members would first exchange their gradients
+    return ALGORITHMS[name](local=sgd(0.1), **settings)
 
 
 def build_peer(layout: Any = LAYOUTS["one block"]) -> Peer:

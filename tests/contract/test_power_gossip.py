@@ -8,8 +8,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.algorithms.compressed.power_gossip import PowerGossip, PowerGossipState
+from decentral.algorithms.compressed.power_gossip import PowerGossip
 from decentral.algorithms.gossip.dsgd import DSGD
+from decentral.algorithms.updates.update_rule import GossipState
 from decentral.config.loading import validate_sections
 from decentral.drivers.lockstep import LockstepDriver
 from decentral.errors import ConfigError
@@ -139,7 +140,7 @@ def test_real_ranks_on_a_changing_graph_give_the_same_bits_and_both_ends_hold_th
         assert same(run.states[rank], simulated.states[rank])
     states = simulated.states
     for node, state in states.items():
-        assert isinstance(state, PowerGossipState)
+        assert isinstance(state, GossipState)
         assert state.mixer.factors
         for j, factors in state.mixer.factors.items():
             assert torch.equal(factors, states[j].mixer.factors[node])  # type: ignore[attr-defined]

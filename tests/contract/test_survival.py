@@ -30,7 +30,8 @@ SURVIVING = [
     pytest.param(name, case, id=f"{name} {label}".strip())
     for name, cases in CASES.items()
     for label, case in cases.items()
-    if ALGORITHMS[name].survives and case.settings.get("form", "arrived") == "arrived"
+    if ALGORITHMS[name](local=sgd(0.1), **case.settings).survives and case.settings.get("form", "arrived") == "arrived"
+    if name != "hierarchical"  # whose members need links that these graphs lack; see tests/laws
 ]
 every_surviving_case = pytest.mark.parametrize(("name", "case"), SURVIVING)
 

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 import torch
 
-from decentral.cli.explain import describe_asynchronous_traffic
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
 from decentral.experiment.compare import compare_simulated
@@ -233,7 +232,8 @@ def test_bytes_of_pairs_are_foretold_in_the_mean(topology: Any, tmp_path: Path) 
 
 def test_what_foretold_bytes_are_of_is_said(tmp_path: Path) -> None:
     def told(**changed: Any) -> str:
-        return describe_asynchronous_traffic(prepared(tmp_path, DIGITS, SWIFT, changed)[0]) or "nothing"
+        run = prepared(tmp_path, DIGITS, SWIFT, changed)[0]
+        return (run.algorithm and run.algorithm.describe_traffic(run.nodes)) or "nothing"
 
     assert told(algorithm="dsgd", duration_s=None, evaluate_every_s=None) == "nothing"
     assert told().startswith("the bytes are those of one step of a node")

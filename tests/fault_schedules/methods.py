@@ -16,7 +16,7 @@ LR = 0.05
 STABLE_SETTINGS = {"lead random half": {"consensus_step": 0.2, "copy_step": 0.2}}
 """In place of those of the oracle's case, with which models diverge in the long run even without faults."""
 FURTHER_SETTINGS = {
-    "ad-psgd": [{"max_slowdown": 2}],
+    "ad-psgd": [{"max_slowdown": 2}, {"every": 2}],
     "swift": [{"memory": False}, {"every": 2}, {"max_slowdown": 2}],
     "async-gradient-push": [{"weigh": False, "max_delay": 1}, {"max_slowdown": 2}],
 }

@@ -107,7 +107,10 @@ def ready(folder: Path, **more: Any) -> PreparedRun:
             ("algorithm", "of"),
         ),
         (
-            {"algorithm": {"name": "consensus-control", "of": "decentlam", "target": 1}, "optimizer": {"momentum": 0.9}},
+            {
+                "algorithm": {"name": "consensus-control", "of": "decentlam", "target": 1},
+                "optimizer": {"momentum": 0.9},
+            },
             "found momentum=0.9; DecentLaM takes the local step itself",
             ("optimizer",),
         ),

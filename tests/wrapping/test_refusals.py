@@ -119,8 +119,8 @@ def test_arguments(arguments: dict[str, Any], told: str, session: Session) -> No
 
 def test_an_optimizer_that_a_method_would_ignore(session: Session) -> None:
     model = mlp()
-    with pytest.raises(ConfigError, match=r"optimizer: found momentum=0.9; QuasiGlobalMomentum takes the local step"):
-        session.wrap(model, SGD(model.parameters(), lr=0.1, momentum=0.9), algorithm="qg-dsgdm")
+    with pytest.raises(ConfigError, match=r"optimizer: found momentum=0.9; DecentLaM takes the local step"):
+        session.wrap(model, SGD(model.parameters(), lr=0.1, momentum=0.9), algorithm="decentlam")
     with pytest.raises(ConfigError, match="optimizer: found AdamW; GlobalUpdateTracking takes"):
         session.wrap(model, torch.optim.AdamW(model.parameters()), algorithm="gut")
 

@@ -71,7 +71,7 @@ def test_other_states_are_refused(session: Session) -> None:
         (loop.optimizer.state_dict(), "give it what decentral.state_dict returned"),
         (saved | {"version": 99}, "update decentral"),
         (saved | {"layout": 1}, "other shapes"),
-        (saved | {"algorithm": {}}, "state.rule.momentum cannot be restored"),
+        (saved | {"algorithm": {}}, "state.momentum cannot be restored"),
     ]:
         with pytest.raises(ConfigError, match=message):
             loop.wrapped.load_state_dict(wrong)
