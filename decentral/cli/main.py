@@ -42,6 +42,7 @@ from decentral.cli import (
 from decentral.cli.console import JsonOutput, report_error
 from decentral.errors import INTERRUPTED, explain_error
 from decentral.launch.detection import RETURNS, STARTED_BY, is_first_rank, is_rank
+from decentral.launch.process_settings import IS_COMMAND_LINE
 from decentral.notices import print_stderr, print_warnings
 
 UsageError: Any = typer.BadParameter.__base__  # not imported from click, which newer versions of typer bundle
@@ -82,6 +83,7 @@ app.add_typer(trace.app, name="trace")
 
 def run() -> None:
     """Run the command line: the entry point of `decentral` and `python -m decentral`."""
+    IS_COMMAND_LINE.set()
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # no socket warnings of torch beside our one-line errors
     if is_first_rank() and RETURNS not in os.environ:
         print_warnings()

@@ -16,7 +16,10 @@ _CACHE = "__dynamo_disable"
 
 
 def defer_exclusion() -> None:
-    """Exclude optimizers' methods from torch.compile only once torch._dynamo is imported."""
+    """Exclude optimizers' methods from torch.compile only once torch._dynamo is imported.
+
+    This changes torch.optim for the whole process, so only the command line may call for it.
+    """
     for method in vars(Optimizer).values():
         function = getattr(method, "__wrapped__", None)
         if function is not None and not hasattr(function, _CACHE):

@@ -9,11 +9,9 @@ import torch
 from torch import Tensor
 
 from decentral.errors import ConfigError
-from decentral.interface.lazy_dynamo import defer_exclusion, take_step
+from decentral.interface.lazy_dynamo import take_step
 from decentral.interface.moved_views import MovedViews
 from decentral.interface.peer import Block, Layout
-
-defer_exclusion()
 
 
 @runtime_checkable

@@ -5,6 +5,7 @@ import os
 import resource
 import signal
 import sys
+import threading
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -13,6 +14,9 @@ _SET_PARENT_DEATH_SIGNAL = 1
 _FILES_OF_A_RANK, _FILES_OF_A_LINK = 30, 5
 _FILES_ON_MACOS = 10_240  # OPEN_MAX; its hard limit is infinite, which it may refuse, and its soft one is 256
 _LIBC = ctypes.CDLL(None) if sys.platform == "linux" else None  # loaded here: a fresh child must not load libraries
+
+IS_COMMAND_LINE = threading.Event()
+"""Set if this process is the command `decentral`, or one of its ranks, and not a program of the user."""
 
 
 def count_cores() -> int:

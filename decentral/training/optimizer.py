@@ -12,8 +12,9 @@ from decentral import config
 from decentral.config import KeyPath
 from decentral.config.rates import Constant, Step
 from decentral.errors import ConfigError, MissingEnvironmentError, Notice, suggest_name
-from decentral.interface.lazy_dynamo import take_step
+from decentral.interface.lazy_dynamo import defer_exclusion, take_step
 from decentral.interface.optimizer import TorchOptimizerFactory
+from decentral.launch.process_settings import IS_COMMAND_LINE
 from decentral.optim.lookahead import MultilayerLookahead
 from decentral.optim.options import OptionError
 from decentral.optim.state import iterate_state_tensors
@@ -31,6 +32,8 @@ def build_optimizer_factory(section: config.Optimizer, rounds: int) -> TorchOpti
     Raises:
         ConfigError: the class does not exist or is no optimizer, refuses an option, or needs a closure.
     """
+    if IS_COMMAND_LINE.is_set():
+        defer_exclusion()
     factory, options = _load(section.name, section.lr, section.options, section.path)
     parameter = torch.nn.Parameter(torch.zeros(2, 2))
     parameter.grad = torch.zeros_like(parameter)

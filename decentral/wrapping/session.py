@@ -4,7 +4,6 @@ import gc
 import warnings
 from collections.abc import Iterator, Sequence
 from hashlib import sha256
-from importlib import import_module
 from itertools import count
 from numbers import Integral
 from weakref import finalize, ref
@@ -99,8 +98,6 @@ class Session:
         self._notify_of_excluded_parameters(flat)
         if flat.x.is_cpu:
             warm_up(flat.x.dtype)
-        if world.transport.survive:  # or torch's optimizers import it in the first step, for which neighbors wait
-            import_module("torch._dynamo")
         driver = plan.node_plan.connect(
             world, flat.x, flat.layout, experiment_digest=run, run_index=epoch, sent_dtype=flat.dtype
         )

@@ -43,3 +43,27 @@ assert x.grad is None
 def test_steps_are_the_same_before_and_after_dynamo_is_imported() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr
+
+
+USER_PROGRAM = """
+import torch
+import decentral
+from decentral import config
+from decentral.training.optimizer import build_optimizer_factory
+
+decentral.init()
+model = torch.nn.Linear(2, 1)
+model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1))
+model(torch.ones(2)).sum().backward()
+optimizer.step()
+build_optimizer_factory(config.Optimizer(), 1)
+for method in vars(torch.optim.Optimizer).values():
+    excluded = getattr(getattr(method, "__wrapped__", None), "__dynamo_disable", None)
+    assert not getattr(excluded, "__module__", "").startswith("decentral"), method
+"""
+
+
+def test_a_program_of_the_user_keeps_torch_as_it_is() -> None:
+    """Importing the package once patched torch.optim in every program; only the command line may do that."""
+    done = subprocess.run([sys.executable, "-c", USER_PROGRAM], capture_output=True, text=True, timeout=100)
+    assert done.returncode == 0, done.stderr
