@@ -85,7 +85,6 @@ class DryRun:
 
     def __init__(self, nodes: int) -> None:
         self.bytes_sent = 0
-        self.messages_sent = 0
         self.max_frame_bytes = 0  # bytes, header included
         self.rounds: list[RoundRecord] = []
         self._nodes = nodes
@@ -142,13 +141,11 @@ class DryRun:
     def _count_sent(self, receivers: int, payload: Payload) -> None:
         """Count messages that are sent without waiting for their arrival."""
         size = HEADER_BYTES + payload_bytes(payload)
-        self.messages_sent += receivers
         self.bytes_sent += receivers * size
         self.max_frame_bytes = max(self.max_frame_bytes, size)
         self.rounds[-1].exchanges.append(ExchangeRecord(receivers, 0, size, min(receivers, 1)))
 
     def _post(self, messages: ExchangeMessages) -> Ticket:
-        self.messages_sent += len(messages.to)
         size = HEADER_BYTES + payload_bytes(messages.like)
         exchange = ExchangeRecord(len(messages.to), len(messages.sources), size, len(messages.distinct_payloads))
         self.bytes_sent += exchange.receivers * size

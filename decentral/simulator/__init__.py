@@ -9,7 +9,7 @@ The payloads of an exchange do not depend on time, so the times of exchanges and
 lockstep simulator. Messages reach a node in the order of virtual time, so time decides which one is handled first. In
 an asynchronous run, whose nodes have no rounds in common, everything depends on time.
 
-The `surviving` simulators go on without nodes that fail, over a `network` with `faults`.
+The `surviving` simulator goes on without nodes that fail, over a `network` whose links break.
 """
 
 from decentral.simulator.asynchronous import AsynchronousSimulator
@@ -19,7 +19,6 @@ from decentral.simulator.event_log import EventLog, RecordedRun
 from decentral.simulator.exchanges import ExchangeSimulator
 from decentral.simulator.messages import MessageSimulator
 from decentral.simulator.outages import Intervals, Outages, Slowdowns
-from decentral.simulator.surviving_asynchronous import SurvivingAsynchronousSimulator
 from decentral.simulator.surviving_rounds import SurvivingRoundSimulator
 
 __all__ = [
@@ -33,7 +32,6 @@ __all__ = [
     "Scenario",
     "SimulatedLink",
     "Slowdowns",
-    "SurvivingAsynchronousSimulator",
     "SurvivingRoundSimulator",
     "VirtualTime",
 ]

@@ -16,9 +16,9 @@ from decentral.config.experiment import Transport
 from decentral.interface.peer import SENDER_DIED, Payload
 from decentral.simulator.durations import VirtualTime
 from decentral.simulator.event_queue import Event, EventQueue, Phase
-from decentral.simulator.faults import NetworkFaults, Observer, Packet
-from decentral.simulator.network import FaultyNetwork, LinkEnd
+from decentral.simulator.network import LinkEnd, Network
 from decentral.simulator.outages import next_up_s
+from decentral.simulator.packets import Observer, Packet
 from decentral.transport.activity import compute_silence_s
 from decentral.transport.edges import Edge, Listener
 from decentral.transport.frames import FrameError
@@ -38,13 +38,14 @@ class Scenario:
     Attributes:
         neighbors: of each node, in either direction.
         can_return: whether nodes come back; those of token methods do not.
+        network: builds the links of all nodes.
         decode: returns the numbers that a payload stands for at a node, as `Algorithm.decode_payload` does.
     """
 
     neighbors: Sequence[Sequence[int]]
     transport: Transport = PATIENT
     can_return: bool = True
-    faults: NetworkFaults = field(default_factory=NetworkFaults)
+    network: Callable[..., Network] = Network
     observer: Observer = field(default_factory=Observer)
     decode: Callable[[int, Payload], Payload] = lambda _, payload: payload
 
@@ -91,9 +92,7 @@ class Cluster:
         self.down: dict[int, float] = {}
         self.lost: dict[int, set[int]] = {node: set() for node in nodes}
         self.inboxes: list[list[Packet]] = [[] for _ in nodes]
-        self.network = FaultyNetwork(
-            self.time, self.queue, scenario.faults, self._observer, self._deliver, self._handle_close
-        )
+        self.network = scenario.network(self.time, self.queue, self._observer, self._deliver, self._handle_close)
         self.memberships = [self._build_membership(node) for node in nodes]
         self._edges: dict[tuple[int, int], SimulatedEdge] = {}  # the newest ones
         for node, neighbor in self._graph.edges:
@@ -103,7 +102,7 @@ class Cluster:
             membership.start(self._edges[node, neighbor] for neighbor in membership.neighbors)
             for edge in membership.open_edges:  # all are linked at once, so none has to be given time for that
                 membership.receive(edge, Heartbeat())
-            self._use(membership.open_edges)
+            self.use_edges(membership.open_edges)
             self._schedule_crashes(node, 0.0)
         self._tick(0.0)
 
@@ -170,12 +169,6 @@ class Cluster:
             self.memberships[node].lose(neighbor, CLOSED)
         return neighbor in self.lost[node]
 
-    def notice_all(self, node: int) -> None:
-        """Notice all closed links of a node, each with a message of the kind SENDER_DIED after the last one."""
-        for neighbor in self.memberships[node].neighbors:
-            if neighbor not in self.lost[node] and self.notice(node, neighbor):
-                self.inboxes[node].append(Packet(neighbor, node, (SENDER_DIED,), ()))
-
     def take(self, packet: Packet, own: Payload | None) -> bool:
         """Take a message out of its inbox; return False if it is refused, which closes its link.
 
@@ -214,13 +207,10 @@ class Cluster:
 
     def admit(self, node: int, round: int, rounds: float | None) -> None:
         """Let a node use its new links, between two of its steps; arguments as of `Membership.admit`."""
-        self._use(self.memberships[node].admit(round, rounds))
+        self.use_edges(self.memberships[node].admit(round, rounds))
 
-    def stop_admitting(self, node: int) -> None:
-        """Let a node take no further links."""
-        self._use(self.memberships[node].stop_admitting())
-
-    def _use(self, edges: Sequence[SimulatedEdge]) -> None:
+    def use_edges(self, edges: Sequence[SimulatedEdge]) -> None:
+        """Begin to pass on messages at ends that their memberships have admitted."""
         for edge in edges:
             self.drop_unread(edge.node, edge.neighbor)
             # An unread SENDER_DIED would be taken for the end of the new link.

@@ -1,4 +1,4 @@
-"""Links that break and are made anew, over a network that delays, loses, duplicates and damages messages.
+"""Links that break and are made anew, over a network that may delay, lose and duplicate messages.
 
 Each end of a link passes messages on once and in the order of their numbers, until it is closed. The other end closes a
 latency later, and what has not arrived by then is dropped. A partition holds messages back. A link takes no message of
@@ -10,13 +10,10 @@ Every event concerns one node, so nodes may be simulated ahead of each other.
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from random import Random
-
-import torch
 
 from decentral.simulator.durations import VirtualTime
 from decentral.simulator.event_queue import EventQueue, Phase
-from decentral.simulator.faults import NetworkFaults, Observer, Packet
+from decentral.simulator.packets import Observer, Packet
 from decentral.transport.frames import HEADER_BYTES, payload_bytes
 
 
@@ -44,7 +41,7 @@ class LinkEnd:
 
 
 @dataclass
-class FaultyNetwork:
+class Network:
     """The links of all nodes.
 
     Args:
@@ -55,16 +52,11 @@ class FaultyNetwork:
 
     time: VirtualTime
     queue: EventQueue
-    faults: NetworkFaults
     observer: Observer
     deliver: Callable[[Packet], None]
     on_close: Callable[[int, int], None]
     ends: dict[tuple[int, int], LinkEnd] = field(default_factory=dict)
-
-    def __post_init__(self) -> None:
-        self._random, self._links = Random(self.faults.seed), 0
-        self._corruptions = [*self.faults.corruptions]
-        self._partitions = sorted(self.faults.partitions, key=lambda partition: partition.from_s)
+    _links: int = field(default=0, init=False)
 
     def connect(self, node: int, neighbor: int, at_s: float) -> tuple[LinkEnd, LinkEnd]:
         """Link two nodes, in place of any earlier link; return their ends."""
@@ -88,11 +80,8 @@ class FaultyNetwork:
         noticed_s = self.reachable_s(end.node, other.node, at_s + self.time.link(end.node, other.node).latency_s)
         self._schedule(noticed_s, other.node, partial(self._close_end, other))
 
-    def reachable_s(self, node: int, other: int, at_s: float) -> float:
-        """Return the first time from `at_s` on at which no partition separates two nodes."""
-        for each in self._partitions:
-            if each.from_s <= at_s < each.until_s and each.separates(node, other):
-                at_s = each.until_s
+    def reachable_s(self, node: int, other: int, at_s: float) -> float:  # noqa: ARG002
+        """Return the first time from `at_s` on at which no partition separates two nodes; this network has none."""
         return at_s
 
     def send(self, packet: Packet, at_s: float) -> int:
@@ -109,45 +98,21 @@ class FaultyNetwork:
             other.expected[own.sent] = packet
         else:
             self.observer.on_drop(packet)
-        self._corrupt(packet, at_s)
         nbytes = HEADER_BYTES + payload_bytes(packet.payload)
         found = self.time.transfer(sender, receiver, nbytes, at_s)
         for _ in range(found.tries - len(found.arrivals_s)):
             self.observer.on_fault("loss", receiver)
         arrive = partial(self._arrive, packet, own.number, own.sent)
-        for arrival_s in self._disturb([*found.arrivals_s], receiver, at_s):
+        for arrival_s in self._disturb(packet, [*found.arrivals_s], at_s):
             if (held_s := self.reachable_s(sender, receiver, arrival_s)) > arrival_s:
                 self.observer.on_fault("partition", receiver)
             self._schedule(held_s, receiver, arrive)
         own.sent += 1
         return nbytes * found.tries
 
-    def _disturb(self, arrivals_s: list[float], receiver: int, at_s: float) -> list[float]:
-        faults, draw = self.faults, self._random.random
-        if at_s >= faults.until_s:
-            return arrivals_s
-        if draw() < faults.delayed:
-            self.observer.on_fault("delay", receiver)
-            delay_s = draw() * faults.delay_s
-            arrivals_s = [each + delay_s for each in arrivals_s]
-        if draw() < faults.duplicated:
-            arrivals_s.append(arrivals_s[0] + draw() * faults.delay_s)
+    def _disturb(self, packet: Packet, arrivals_s: list[float], at_s: float) -> list[float]:  # noqa: ARG002
+        """Return the times at which copies of a message arrive; a subclass may add faults here."""
         return arrivals_s
-
-    def _corrupt(self, packet: Packet, at_s: float) -> None:
-        due = next((each for each in self._corruptions if each.node == packet.sender and each.at_s <= at_s), None)
-        if due is None:
-            return
-        payload = tuple(tensor.contiguous().clone() for tensor in packet.payload)
-        if floats := [tensor.view(-1) for tensor in payload if tensor.is_floating_point() and tensor.numel()]:
-            numbers = self._random.choice(floats)
-            numbers[self._random.randrange(len(numbers))] = due.value
-        elif payload and payload[0].dtype == torch.uint8:
-            payload[0].fill_(255)
-        else:
-            return
-        packet.payload = payload
-        self._corruptions.remove(due)
 
     def _arrive(self, packet: Packet, link: int, number: int, _at_s: float) -> None:
         end = self.ends[packet.receiver, packet.sender]

@@ -10,13 +10,12 @@ from torch import Tensor
 
 from decentral.drivers.driver import FinishedStep, GradientFunction, Simulator, Step, advance_step
 from decentral.drivers.lockstep import DeadlockError
-from decentral.interface.peer import Computation, Effect, Message, Payload, Receive, Send
+from decentral.interface.peer import Computation, Effect, Payload
 from decentral.simulator.cluster import Cluster, Scenario
 from decentral.simulator.durations import VirtualTime
 from decentral.simulator.event_queue import Event, Phase
-from decentral.simulator.faults import Packet
+from decentral.simulator.packets import Packet
 from decentral.simulator.watchdog import describe_waiting
-from decentral.transport.payload_checks import kind_of
 
 PENDING = object()
 """In place of the answer to an effect that has to wait for a neighbor."""
@@ -73,28 +72,14 @@ class SurvivingSimulator(Simulator):
     def _end_gradient(self, node: int, effect: Computation[Any], at_s: float) -> None:
         self._resume(node, effect.ask(self._gradients[node]), at_s)
 
-    def _answer(self, node: int, effect: Effect[Any], at_s: float) -> object:
+    def _answer(self, node: int, effect: Effect[Any], at_s: float) -> object:  # noqa: ARG002
         """Answer an effect, or return PENDING: then this is called again when something has happened at the node."""
-        match effect:
-            case Send():
-                self._send(node, {effect.to: effect.payload}, (kind_of(effect.payload, effect.kinds, node),), at_s)
-                return None
-            case Receive() if effect.until_s == inf:
-                return self._receive(node) or (PENDING if effect.wait else None)
         raise TypeError(f"{type(self).__name__} does not answer this {type(effect).__name__}")
 
     def _send(self, node: int, payloads: Mapping[int, Payload], tag: tuple[int, ...], at_s: float) -> None:
         for receiver, payload in payloads.items():
             packet = Packet(node, receiver, tag, tuple([tensor.clone() for tensor in payload]))
             self.bytes_sent[node] += self.cluster.network.send(packet, at_s)
-
-    def _receive(self, node: int) -> Message | None:
-        self.cluster.notice_all(node)
-        if not (inbox := self.cluster.inboxes[node]):
-            return None
-        if self.cluster.take(packet := inbox[0], None):
-            return Message(packet.sender, packet.tag[0], packet.payload)
-        return self._receive(node)
 
     def _wake(self, node: int) -> None:
         if node in self._waiting and not isinstance(self._waiting[node][0], Computation):

@@ -1,4 +1,4 @@
-"""Rounds in virtual time that go on without nodes that fail: exchanges of gossip, and messages of token methods.
+"""Rounds in virtual time that go on without nodes that fail: exchanges of gossip.
 
 Rounds are simulated one after the other, but nodes do not wait for that: each begins a round at the time at which it
 ended the last, and events at a node that has ended its round are put off until then.

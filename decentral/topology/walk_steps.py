@@ -22,7 +22,6 @@ from decentral.compiled import jit
 
 Floats = NDArray[np.float64]
 Integers = NDArray[np.int64]
-Keys = NDArray[np.uint64]
 
 STAY = -1
 NO_NODE = -1

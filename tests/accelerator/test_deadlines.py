@@ -28,10 +28,10 @@ from decentral.launch.world import World
 from decentral.transport import gather, process_group_links, transfer_watch
 from decentral.transport.frames import RunInfo
 from decentral.transport.process_group_links import Backend
-from decentral.transport.streams import BlockingStream
 from decentral.transport.transfer_watch import Transfer, TransferWatch
 from decentral.wrapping.session import Session
 from tests.contract.ranks import on_ranks
+from tests.transport.blocking_stream import BlockingStream
 
 PATIENCE_S = 60.0
 EFFECTS = {"dsgd": "node 1 in round 1 (Post", "allreduce": "all nodes in round 1 (AllReduce"}

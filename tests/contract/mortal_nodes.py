@@ -10,17 +10,18 @@ from torch import Tensor
 
 from decentral.drivers.driver import FinishedStep, GradientFunction, Step, advance_step
 from decentral.interface.peer import Effect
-from decentral.simulator import Scenario, SimulatedLink, SurvivingRoundSimulator, VirtualTime
+from decentral.simulator import Scenario, SimulatedLink, VirtualTime
 from decentral.simulator.event_queue import Phase
 from decentral.simulator.surviving import PENDING
 from decentral.topology.topology import Topology
+from tests.fault_schedules.simulators import SurvivingMessageSimulator
 
 
 class Death(Effect[None]):
     """Awaited in place of the effect at which a node fails."""
 
 
-class MortalNodes(SurvivingRoundSimulator):
+class MortalNodes(SurvivingMessageSimulator):
     """Nodes of which some fail; nothing takes time, and only `link` makes new links.
 
     Args:

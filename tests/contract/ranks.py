@@ -12,7 +12,7 @@ from decentral.config import Transport
 from decentral.launch.world import World
 from decentral.transport.gloo import create_gloo_device, create_gloo_group
 from decentral.transport.process_group_links import Backend
-from decentral.transport.streams import BlockingStream
+from tests.transport.blocking_stream import BlockingStream
 
 T = TypeVar("T")
 

@@ -83,7 +83,7 @@ def test_messages_are_counted_by_neighbor() -> None:
     hub, leaf = DryRun(NODES), DryRun(NODES)
     hub.advance(step(peer(0)))
     leaf.advance(step(peer(1)))
-    assert (hub.messages_sent, leaf.messages_sent) == (4, 1)
+    assert [sum(exchange.receivers for exchange in run.rounds[-1].exchanges) for run in (hub, leaf)] == [4, 1]
     assert (hub.bytes_sent, leaf.bytes_sent) == (4 * (64 + 16 + 8), 64 + 16 + 8)
 
 

@@ -14,13 +14,14 @@ from torch import Tensor
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.data.minibatches import Batches
 from decentral.interface.peer import LossAndGradient, Payload, Peer
-from decentral.simulator import Scenario, SurvivingAsynchronousSimulator, SurvivingRoundSimulator
+from decentral.simulator import Scenario
 from decentral.training.asynchronous_loop import train_asynchronously
 from decentral.training.hosted_nodes import HostedNodes
 from decentral.training.loop import TrainingSchedule, train
 from decentral.training.objective import Objective
 from decentral.training.segments import SegmentPolicy
 from tests.contract.problems import DIMENSION
+from tests.fault_schedules.faulty_network import FaultyNetwork
 from tests.fault_schedules.invariants import (
     MAX_STEPS,
     Delivery,
@@ -34,6 +35,7 @@ from tests.fault_schedules.invariants import (
 from tests.fault_schedules.ledgers import choose_ledgers
 from tests.fault_schedules.methods import list_methods
 from tests.fault_schedules.schedule import CALM_S, draw_schedule
+from tests.fault_schedules.simulators import SurvivingAsynchronousSimulator, SurvivingMessageSimulator
 
 
 class Recovered(Exception):  # noqa: N818  no error
@@ -123,8 +125,10 @@ def run_schedule(label: str, seed: int) -> tuple[Counter[str], Any]:
             raise Recovered
 
     neighbors, can_return = [topology.neighbors(n) for n in nodes], not isinstance(algorithm, TokenMethod)
-    scenario = Scenario(neighbors, schedule.transport, can_return, schedule.faults, observer, decode)
-    simulator = SurvivingAsynchronousSimulator if algorithm.is_asynchronous else SurvivingRoundSimulator
+    scenario = Scenario(
+        neighbors, schedule.transport, can_return, partial(FaultyNetwork, schedule.faults), observer, decode
+    )
+    simulator = SurvivingAsynchronousSimulator if algorithm.is_asynchronous else SurvivingMessageSimulator
     driver = simulator([partial(compute_gradient, n) for n in nodes], schedule.build_time(), scenario)
     view.cluster = driver.cluster
     objective = Objective(torch.nn.Module(), torch.dist, Batches(start, start, 1, seed, 0))  # computes nothing

@@ -10,9 +10,9 @@ import networkx as nx
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.config.experiment import Transport
 from decentral.simulator import Intervals, Outages, SimulatedLink, VirtualTime
-from decentral.simulator.faults import Corruption, NetworkFaults, Partition
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.topology import Topology
+from tests.fault_schedules.faulty_network import Corruption, NetworkFaults, Partition
 from tests.fault_schedules.methods import Method
 
 LAST_FAULT_S, LONGEST_S, PATIENCE_S = 7.0, 3.5, 1.5

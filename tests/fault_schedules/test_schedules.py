@@ -12,7 +12,7 @@ from decentral.algorithms import ADPSGD, GradientTracking, MomentumTracking, Swi
 from decentral.algorithms.tokens.fault_tolerant_round import FaultTolerantRound
 from decentral.registry import METHODS, class_of
 from decentral.simulator import cluster
-from decentral.simulator.network import FaultyNetwork, LinkEnd
+from decentral.simulator.network import LinkEnd, Network
 from decentral.topology.mixing import Row
 from decentral.transport.membership import Membership
 from tests.fault_schedules.__main__ import COMMAND, check_seed, main, parse_runs
@@ -65,7 +65,7 @@ async def await_nothing(*_: Any) -> None:
     return None
 
 
-def pass_on_at_once(network: FaultyNetwork, end: LinkEnd) -> None:
+def pass_on_at_once(network: Network, end: LinkEnd) -> None:
     for number in [*end.arrived] if end.is_admitted else ():
         end.due = number + 1
         del end.expected[number]
@@ -104,7 +104,7 @@ async def pass_on_too_old(round: FaultTolerantRound, token: Any, to: int) -> Non
 MUTATIONS = {
     "no deduplication": (LinkEnd, "is_duplicate", do_nothing, "swift", "twice"),
     "no incarnation fence": (LinkEnd, "is_outdated", do_nothing, "swift", "old incarnation"),
-    "no order": (FaultyNetwork, "_pass_on", pass_on_at_once, "swift", "out of order"),
+    "no order": (Network, "_pass_on", pass_on_at_once, "swift", "out of order"),
     "no check of values": (cluster, "check_values", do_nothing, "dsgd atc", "damaged"),
     "one-sided drop": (Membership, "tick", tick_at_one_end, "swift", "one side only"),
     "endless patience": (Membership, "tick", do_nothing, "dsgd atc", "DeadlockError"),

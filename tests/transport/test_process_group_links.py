@@ -25,9 +25,10 @@ from decentral.transport.connect import Links
 from decentral.transport.frames import FrameError, Header
 from decentral.transport.links import BrokenLinkError, Link
 from decentral.transport.process_group_links import StreamGroup, close_group
-from decentral.transport.streams import BlockingStream, StreamEvent
+from decentral.transport.streams import StreamEvent
 from tests.contract.ranks import on_ranks
 from tests.contract.stepped_rank import build_rank
+from tests.transport.blocking_stream import BlockingStream
 from tests.transport.messages import both_ways
 
 pytestmark = pytest.mark.timeout(90)

@@ -114,26 +114,6 @@ def transition_matrix(chain: Chain) -> csr_array:
     return csr_array(coo_array((np.concatenate([hop_probabilities, own]), ends), shape=(chain.n, chain.n)))
 
 
-def kernel_matrix(chain: Chain, counts: Floats) -> Floats:
-    """Return K[x] `(n, n)` at the counts x as a dense array; P itself for a walk without memory."""
-    P, alpha = transition_matrix(chain).toarray(), chain.walk.alpha
-    excess = np.log(counts) - chain.log_target
-    match KERNELS[chain.walk.kernel].kind:
-        case walk_steps.SELF_REPELLENT:
-            weights = np.where(P > 0, -alpha * excess, -inf)
-            weights = P * np.exp(weights - weights.max(axis=1, keepdims=True))
-            return np.asarray(weights / weights.sum(axis=1, keepdims=True))
-        case walk_steps.HISTORY_DRIVEN:
-            degrees = np.diff(chain.starts)
-            rows = np.repeat(np.arange(chain.n), degrees)
-            log_rates = chain.log_rates - alpha * (excess[chain.neighbors] - excess[rows])
-            K = np.zeros((chain.n, chain.n))
-            K[rows, chain.neighbors] = np.exp(np.minimum(log_rates, 0)) / degrees[rows]
-            return np.asarray(K + np.diag(1 - K.sum(axis=1)))
-        case _:
-            return np.asarray(P)
-
-
 @dataclass(frozen=True, eq=False)
 class MemorylessChain:
     """The Markov chain of a walk without its memory: on nodes, or on arcs if the walk is non-backtracking."""

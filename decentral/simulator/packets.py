@@ -1,51 +1,8 @@
-"""Faults of a simulated network, and the interface of an observer that checks what becomes of each message."""
+"""The messages of a simulated network, and the interface of an observer that checks what becomes of each."""
 
-from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from math import inf
-from typing import NamedTuple
 
 from decentral.interface.peer import SENDER_DIED, Payload
-
-
-class Partition(NamedTuple):
-    """A time in which nothing passes between the nodes of `side` and the others."""
-
-    side: Collection[int]
-    from_s: float
-    until_s: float = inf
-
-    def separates(self, node: int, other: int) -> bool:
-        """Whether two nodes are on different sides."""
-        return (node in self.side) != (other in self.side)
-
-
-class Corruption(NamedTuple):
-    """From `at_s` on, the first message of `node` has `value` in place of a number; if compressed, all bits set."""
-
-    node: int
-    at_s: float
-    value: float
-
-
-@dataclass(frozen=True)
-class NetworkFaults:
-    """Faults besides the crashes and lost messages of `VirtualTime`; none by default.
-
-    Attributes:
-        seed: of the draws for each message.
-        delayed: share of messages that take up to `delay_s` longer, so that later ones may overtake them.
-        duplicated: share of messages of which a copy arrives up to `delay_s` later.
-        until_s: time from which messages are neither delayed nor duplicated.
-    """
-
-    seed: int = 0
-    delayed: float = 0.0
-    duplicated: float = 0.0
-    delay_s: float = 0.0
-    until_s: float = inf
-    partitions: Sequence[Partition] = ()
-    corruptions: Sequence[Corruption] = ()
 
 
 @dataclass(slots=True, eq=False)

@@ -1,25 +1,60 @@
-"""Asynchronous runs in virtual time that go on without nodes that fail, in one segment.
+"""Surviving simulators that only tests need: of token methods, and of asynchronous runs in one segment.
 
 Unlike in `AsynchronousSimulator`, every push is sent, however busy its link is: the only slot is the receiver's.
 """
 
 from collections.abc import Mapping
+from math import inf
 from typing import Any
 
 from torch import Tensor
 
 from decentral.drivers.driver import AsynchronousRun, Step
-from decentral.interface.peer import Arrival, Effect, Now, Poll, Push
+from decentral.interface.peer import SENDER_DIED, Arrival, Effect, Message, Now, Poll, Push, Receive, Send
+from decentral.simulator import SurvivingRoundSimulator
+from decentral.simulator.packets import Packet
 from decentral.simulator.surviving import PENDING, SurvivingSimulator
+from decentral.transport.payload_checks import kind_of
 
 
-class SurvivingAsynchronousSimulator(SurvivingSimulator):
+class AnswersMessages(SurvivingSimulator):
+    """Adds `Send` and `Receive` to a surviving simulator."""
+
+    def _answer(self, node: int, effect: Effect[Any], at_s: float) -> object:
+        match effect:
+            case Send():
+                self._send(node, {effect.to: effect.payload}, (kind_of(effect.payload, effect.kinds, node),), at_s)
+                return None
+            case Receive() if effect.until_s == inf:
+                return self._receive(node) or (PENDING if effect.wait else None)
+        return super()._answer(node, effect, at_s)
+
+    def _receive(self, node: int) -> Message | None:
+        self._notice_all(node)
+        if not (inbox := self.cluster.inboxes[node]):
+            return None
+        if self.cluster.take(packet := inbox[0], None):
+            return Message(packet.sender, packet.tag[0], packet.payload)
+        return self._receive(node)
+
+    def _notice_all(self, node: int) -> None:
+        """Notice all closed links of a node, each with a message of the kind SENDER_DIED after the last one."""
+        for neighbor in self.cluster.memberships[node].neighbors:
+            if neighbor not in self.cluster.lost[node] and self.cluster.notice(node, neighbor):
+                self.cluster.inboxes[node].append(Packet(neighbor, node, (SENDER_DIED,), ()))
+
+
+class SurvivingMessageSimulator(SurvivingRoundSimulator, AnswersMessages):
+    """Simulator of any method of rounds whose nodes fail, token methods included."""
+
+
+class SurvivingAsynchronousSimulator(AnswersMessages):
     """Simulator of an asynchronous method whose nodes fail and come back."""
 
     def read_clock(self) -> float:
         return self._queue.now_s
 
-    def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:  # noqa: ARG002
+    def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
         raise TypeError(f"{type(self).__name__} does not run in rounds")
 
     def run_asynchronous(self, run: AsynchronousRun) -> None:
@@ -49,7 +84,7 @@ class SurvivingAsynchronousSimulator(SurvivingSimulator):
             self.cluster.drop_unread(node, neighbor)
         if (step := self._run.begin_step(node, at_s)) is None:
             self._serving.add(node)
-            self.cluster.stop_admitting(node)
+            self.cluster.use_edges(self.cluster.memberships[node].stop_admitting())
             step = self._run.serve(node)
         self._start_step(node, step, at_s)
 
@@ -66,7 +101,7 @@ class SurvivingAsynchronousSimulator(SurvivingSimulator):
         self._begin(node, at_s)
 
     def _wake(self, node: int) -> None:
-        self.cluster.notice_all(node)  # also in the middle of a step, as the threads of a rank do
+        self._notice_all(node)  # also in the middle of a step, as the threads of a rank do
         super()._wake(node)
 
     def _answer(self, node: int, effect: Effect[Any], at_s: float) -> object:
