@@ -1,0 +1,89 @@
+"""Groups, and outer steps with compressed messages, go on without a node that has died."""
+
+from time import sleep
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from decentral.experiment.run import simulate
+from decentral.launch.world import World
+from decentral.results.comparison import Evaluation
+from decentral.training.objective import flat_parameters
+from decentral.transport.liveness import Liveness
+from decentral.wrapping.session import Session
+from tests.contract.ranks import on_ranks
+from tests.laws.combinations import CHOICES, Section, build_combination, describe
+from tests.laws.methods import prepare_run
+from tests.wrapping.every_method import Loop
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+
+MESSAGES: list[Section] = [{}, {"compression": "bf16"}, {"compression": "sign", "consensus_step": 0.4}]
+GROUPS = [
+    {"name": "hierarchical", "group": group, "between": between, **messages}
+    for group in CHOICES["group"]
+    for between in CHOICES["between"]
+    for messages in MESSAGES
+]
+GROUPS += [{"name": "hierarchical", "group": 2, "order": "adapt-while-communicate", "every": 2, **m} for m in MESSAGES]
+OUTER_STEPS = [
+    {**method, "every": 2, **messages}
+    for method in ({"name": "slowmo", "average": "none"}, {"name": "gasloc", "outer_momentum": 0.5}, {"name": "noloco"})
+    for messages in MESSAGES
+]
+CRASHES: dict[str, dict[str, Any]] = {
+    "leader": {"node": 0, "from_s": 4.5},
+    "member": {"node": 1, "from_s": 4.5},
+    "member comes back": {"node": 1, "from_s": 4.5, "until_s": 9.5},
+}
+
+
+@pytest.mark.long_except(every=13)
+@pytest.mark.parametrize("crash", CRASHES)
+@pytest.mark.parametrize("section", GROUPS + OUTER_STEPS, ids=describe)
+def test_the_others_go_on_in_the_simulator(section: Section, crash: str) -> None:
+    group, clock = section.get("group", 1), {"gradient_s": 1.0, "crashes": [CRASHES[crash]]}
+    settings = {"nodes": 3 * group, "topology": "ring", "rounds": 20, "evaluate_every": 5, "optimizer": {"lr": 0.2}}
+    evaluations: list[Evaluation] = []
+    run = prepare_run(build_combination(section, **settings, clock=clock, transport={"survive": True}))
+    modules = simulate(run, evaluations.append)
+    living = [node for node, loss in enumerate(evaluations[-1].node_test_loss) if loss is not None]
+    assert len(living) == run.nodes - ("until_s" not in CRASHES[crash])
+    assert (evaluations[-1].test_loss or 9) < (evaluations[1].test_loss or 0)
+    by_group = {node // group: flat_parameters(modules[node]) for node in living}
+    assert [node for node in living if not torch.equal(flat_parameters(modules[node]), by_group[node // group])] == []
+
+
+def die(session: Session, loop: Loop) -> None:
+    assert loop.wrapped.driver.membership is not None
+    loop.wrapped.driver.membership.leave("it was killed")
+    loop.wrapped.driver.close(graceful=False)
+    session.counts.stop()
+    Liveness(session.world.store).declare_dead(session.world.rank)  # as its supervisor does
+
+
+@pytest.mark.long_except(every=9)
+@pytest.mark.parametrize("killed", [0, 1], ids=["leader", "member"])
+@pytest.mark.parametrize("section", [GROUPS[11], GROUPS[15], GROUPS[13], *OUTER_STEPS[::4]], ids=describe)
+def test_the_others_go_on_in_their_own_loops(section: Section, killed: int) -> None:
+    group = section.get("group", 1)
+
+    def work(world: World) -> tuple[Tensor, Tensor] | None:
+        session = Session(world)
+        loop = Loop.start(session, {"algorithm": section, "topology": "complete"}, lr=0.1)
+        before = loop.train(range(5))
+        if world.rank == killed:
+            sleep(0.05)
+            return die(session, loop)
+        after = loop.train(range(5, 30))
+        session.close()
+        return before, after
+
+    results = on_ranks(max(2 * group, 3), work, wire="shared-memory", survive=True)
+    living = {rank: result for rank, result in enumerate(results) if result}
+    by_group = {rank // group: after for rank, (_, after) in living.items()}
+    for rank, (before, after) in living.items():
+        assert (after - 1).norm() < 0.7 * (before - 1).norm()
+        assert torch.equal(after, by_group[rank // group])
