@@ -178,6 +178,13 @@ def test_a_consensus_step_that_is_left_out_is_searched(section: Section) -> None
     assert (evaluations[-1].test_loss or 9) < (evaluations[0].test_loss or 0)
 
 
+@pytest.mark.parametrize("mixer", [{"mixer": "newest-value"}, {"compression": "sign", "consensus_step": 0.4}], ids=str)
+def test_gasloc_warns_of_its_default_momentum_with_a_mixer_that_lags(mixer: Section) -> None:
+    """With few local steps it diverges, where momentum 0.5 or exact gossip converges."""
+    with pytest.warns(UserWarning, match="lag behind the models"):
+        prepare_run(build_combination({"name": "gasloc", **mixer}))
+
+
 RULES: dict[str, dict[str, Any]] = {
     "noloco": {"every": 2},
     "qg-dsgdm": {},

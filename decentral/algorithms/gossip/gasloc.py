@@ -43,7 +43,7 @@ from decentral.topology.lazy_mixing import EIGENVALUE_TOLERANCE, least_eigenvalu
 from decentral.topology.topology import Topology
 
 SAFE_MOMENTUM = 0.6
-"""Largest momentum without a warning if the mixing matrix changes."""
+"""Largest momentum without a warning if the mixing matrix changes, or the mixer lags."""
 
 
 @dataclass(slots=True)
@@ -103,10 +103,14 @@ class GASLoC(GossipWithAnyMixer):
                     f"mixed and outer_momentum {self.outer_momentum:g} needs all above {bound:.4f}; take "
                     "topology.scaling: lazy, which is (I+W)/2, or momentum_of: own"
                 )
-        if (graph.schedule.period != 1 or self.is_asynchronous) and self.outer_momentum > SAFE_MOMENTUM:
-            changing = "asynchronous mixing" if self.is_asynchronous else graph.name
+        if graph.schedule.period != 1 and self.outer_momentum > SAFE_MOMENTUM:
             return graph, (
-                f"{changing} changes from turn to turn, so outer_momentum {self.outer_momentum:g} may drive nodes "
+                f"{graph.name} changes from turn to turn, so outer_momentum {self.outer_momentum:g} may drive nodes "
                 f"apart, as it does on random pairs from 0.8 on; take {SAFE_MOMENTUM:g} or less"
+            )
+        if self.parts[1].has_memory and self.outer_momentum > SAFE_MOMENTUM:
+            return graph, (
+                "public copies and asynchronous mixers lag behind the models, so outer_momentum "
+                f"{self.outer_momentum:g} may drive nodes apart; take {SAFE_MOMENTUM:g} or less"
             )
         return graph, warning
