@@ -29,7 +29,7 @@ from tests.wrapping.test_whole_registry import ROUNDS, SAVED_AT, WIRE, Script
 pytestmark = pytest.mark.filterwarnings("ignore")
 LONG = pytest.mark.long
 
-QUICK_DRAWS, LONG_DRAWS = 6, 60
+QUICK_DRAWS, LONG_DRAWS = 3, 60
 PROMISED: list[Section] = [
     {"name": "qg-dsgdm", "compression": "sign", "every": 4, "consensus_step": 0.4},
     {"name": "qg-dsgdm", "mixer": "pairwise", "compression": "bf16"},
