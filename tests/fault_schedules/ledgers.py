@@ -94,7 +94,7 @@ class PairLedger(Ledger):
     def on_take(self, packet: Packet) -> None:
         if packet in self.under_way:
             super().on_take(packet)
-        elif self.view.states[packet.receiver].asked == packet.sender:
+        elif self.view.states[packet.receiver].mixer.asked == packet.sender:
             request, offered = self.requests[packet.receiver]
             self.load(request, (offered - np.append(packet.payload[0].numpy(), 0.0)) / 2)
 

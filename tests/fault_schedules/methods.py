@@ -49,6 +49,8 @@ def _list_gossip() -> Iterator[Method]:
         if name == "deepsqueeze":  # it compresses the models themselves, which keeps them apart even without faults
             yield replace(method, label="deepsqueeze uncompressed", algorithm=replace(algorithm, compression="none"))
         yield replace(method, agrees=name != "deepsqueeze")
+    pairs = ALGORITHMS["hierarchical"](local=sgd(LR), group=2, between="ranks").for_survival()
+    yield Method("hierarchical", pairs, lambda graph: pairs.adapt_topology(graph)[0])
 
 
 def _list_asynchronous() -> Iterator[Method]:

@@ -58,6 +58,7 @@ def draw_schedule(method: Method, seed: int) -> Schedule:
     graph = nx.gnp_random_graph(nodes, 0.3, seed=random)
     graph.add_edges_from((nx.cycle_graph(nodes) if has_tokens else nx.random_labeled_tree(nodes, seed=random)).edges)
     topology = method.suit(Topology.static("drawn", validate_graph(graph, nodes, "drawn"), "metropolis"))
+    nodes = topology.nodes  # more, if the graph is one of groups
     victims = random.sample(range(nodes), nodes - 1)
 
     def draw_interval() -> tuple[float, float]:
