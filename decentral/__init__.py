@@ -9,10 +9,10 @@ from os import environ
 __version__ = "0.1.0"
 
 _MODULES = {
-    "decentral.api.experiments": ("simulate", "speedup", "train"),
-    "decentral.api.graph": ("Graph",),
-    "decentral.api.results": ("ComparisonResult", "RunResult"),
-    "decentral.api.settings": ("load",),
+    "decentral.experiment.api.experiments": ("simulate", "speedup", "train"),
+    "decentral.experiment.api.graph": ("Graph",),
+    "decentral.experiment.api.results": ("ComparisonResult", "RunResult"),
+    "decentral.experiment.api.settings": ("load",),
     "decentral.errors": (
         "ConfigError",
         "DecentralError",
@@ -23,7 +23,7 @@ _MODULES = {
     ),
     "decentral.experiment.recorded_encoding": ("load_encoding",),
     "decentral.interface": ("Algorithm", "Peer", "State"),
-    "decentral.wrapping.api": (
+    "decentral.integrations.loop.api": (
         "agree_on_batch_size",
         "evaluate_averaged",
         "finish_steps",
@@ -61,4 +61,4 @@ def __dir__() -> list[str]:
 
 # Here, since a script may call torch's `init_process_group` before `decentral.init`. See `launch.detection`.
 if "DECENTRAL_RETURNS" in environ and "DECENTRAL_SUPERVISED_SCRIPT" in environ:
-    import_module("decentral.launch.default_group").prepare_return()
+    import_module("decentral.runtime.launch.default_group").prepare_return()

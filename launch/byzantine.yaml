@@ -1,7 +1,7 @@
 # Two of ten nodes lie: plain gossip and seven robust aggregation rules, on the complete graph.
 #   decentral speedup byzantine --simulated
 # The same rules against every attack, also on a dumbbell and on a ring with chords, in one table:
-#   python -m decentral.benchmarks.byzantine
+#   python -m decentral.experiment.benchmarks.byzantine
 nodes: 10
 rounds: 60
 batch_size: 16

@@ -6,13 +6,13 @@ import sys
 
 import pytest
 
-from decentral.events import disable_logging, log_membership
+from decentral.runtime.events import disable_logging, log_membership
 
 LEFT_OUT = "node 2 is left out in round 7: 100% of its messages are late"
 BACK = "node 2 is back, with its own model"
 SCRIPT = f"""
 import logging, sys
-from decentral.events import log_membership
+from decentral.runtime.events import log_membership
 {{setup}}
 log_membership({LEFT_OUT!r})
 log_membership({BACK!r})

@@ -6,9 +6,16 @@ import numpy as np
 import pytest
 import torch
 
-from decentral import fused
-from decentral.fused import add_differences_, add_weighted_differences, discard_rounding, is_fusible, sum_into, warm_up
-from decentral.fused_loops import CHUNK, STREAMED_BYTES
+from decentral.interface import fused
+from decentral.interface.fused import (
+    add_differences_,
+    add_weighted_differences,
+    discard_rounding,
+    is_fusible,
+    sum_into,
+    warm_up,
+)
+from decentral.interface.fused_loops import CHUNK, STREAMED_BYTES
 from decentral.interface.peer import weighted_sum
 from tests.combinations import for_each
 

@@ -10,7 +10,6 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
-
 from decentral.benchmarks.startup import EXPERIMENT
 
 PACKAGE = Path(__file__).parents[1] / "decentral"

@@ -6,8 +6,8 @@ import pytest
 
 from decentral.config import Experiment
 from decentral.config.faults import _SchemaEntry
+from decentral.config.registry import METHODS
 from decentral.errors import suggest_name
-from decentral.registry import METHODS
 from decentral.synonyms import MISSING, OPTIMIZERS, SHORT_OPTIMIZERS, SYNONYMS, simplify_name
 from decentral.topology.gallery import list_names
 

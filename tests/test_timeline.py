@@ -2,7 +2,7 @@
 
 import pytest
 
-from decentral.timeline import Timeline
+from decentral.runtime.timeline import Timeline
 
 
 def test_the_last_rounds_are_kept_and_the_others_counted() -> None:

@@ -10,8 +10,14 @@ import pytest
 from pydantic import Field
 
 from decentral.config.strict_yaml import parse_yaml
+from decentral.config.user_code import (
+    call_user_function,
+    describe_error,
+    get_function,
+    import_function,
+    validate_options,
+)
 from decentral.errors import ConfigError
-from decentral.user_code import call_user_function, describe_error, get_function, import_function, validate_options
 
 AT = ("model",)
 

@@ -1,4 +1,4 @@
-"""The methods, one file each, named as in the literature; `decentral.registry` lists them.
+"""The methods, one file each, named as in the literature; `decentral.config.registry` lists them.
 
 `from decentral.algorithms import DSGD` imports only that method's module. Each family of FAMILIES is also a dict of its
 methods, by the names that experiments use, and has its own battery of tests.
@@ -7,7 +7,7 @@ methods, by the names that experiments use, and has its own battery of tests.
 from functools import cache
 from typing import Any
 
-from decentral.registry import METHODS, class_of, import_class, method_named
+from decentral.config.registry import METHODS, class_of, import_class, method_named
 
 FAMILIES = {
     "CONTROLLERS": "decentral.algorithms.gossip.consensus_control:ConsensusControl",

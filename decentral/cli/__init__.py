@@ -1,5 +1,5 @@
 """The command line, one file per verb."""
 
-from decentral.operating_system import exit_on_windows
+from decentral.config.operating_system import exit_on_windows
 
 exit_on_windows()

@@ -10,8 +10,8 @@ import typer
 
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, File, Jitter, Latency, Loss, Netlab, Out, Overrides, Rate
-from decentral.notices import print_stderr
-from decentral.report.console import print_table, stdout
+from decentral.config.notices import print_stderr
+from decentral.experiment.report.console import print_table, stdout
 
 app = typer.Typer(help="Run benchmarks with interleaved measurements.", no_args_is_help=True)
 
@@ -43,13 +43,13 @@ def step(
 
     FILE is by default the shipped experiment bench_step.
     """
-    from decentral.benchmarks.step import bench_step
     from decentral.config.loading import load_experiment
+    from decentral.experiment.benchmarks.step import bench_step
     from decentral.experiment.jobs import ranks
     from decentral.experiment.jobs.netlab import build_lab
     from decentral.experiment.progress import LINE_EVERY_S
-    from decentral.launch.world import World
-    from decentral.results.run_folder import write_json
+    from decentral.experiment.results.run_folder import write_json
+    from decentral.runtime.launch.world import World
 
     overrides = set_ or []
     lab = build_lab(netlab, rate=rate, latency=latency, jitter=jitter, loss=loss)
@@ -87,7 +87,7 @@ def startup(
     json: AsJson = False,
 ) -> None:
     """Compare the processor time of a simulation of ten rounds with that of `import torch`."""
-    from decentral.benchmarks.startup import bench_startup
+    from decentral.experiment.benchmarks.startup import bench_startup
 
     document = bench_startup(repetitions)
     if json:
@@ -107,10 +107,10 @@ def _prediction_cells(row: dict[str, float]) -> tuple[str, str]:
 
 
 def _print(document: dict[str, object], folder: Path) -> None:
-    from decentral.report.quantities import format_value, in_bytes
-    from decentral.report.tables import describe_network
-    from decentral.report.transport_note import summarize_transports
-    from decentral.results.comparison import Network
+    from decentral.experiment.report.quantities import format_value, in_bytes
+    from decentral.experiment.report.tables import describe_network
+    from decentral.experiment.report.transport_note import summarize_transports
+    from decentral.experiment.results.comparison import Network
 
     subjects: list[dict[str, float]] = document["subjects"]  # type: ignore[assignment]
     titles = ("one step", "median", "from, to", "efficiency", "over DDP", "overhead", "sent", "predicted", "ratio")

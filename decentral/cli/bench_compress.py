@@ -7,9 +7,9 @@ import typer
 
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
+from decentral.config.notices import print_stderr
 from decentral.errors import ConfigError, suggest_name
-from decentral.notices import print_stderr
-from decentral.report.console import print_table, stdout
+from decentral.experiment.report.console import print_table, stdout
 
 _FACTORS = {"": 1, "k": 10**3, "m": 10**6}
 _MAX_PARAMETERS = 2**32 - 1
@@ -37,8 +37,8 @@ def compress(
         raise ConfigError(f"--device: found {device!r}; required: auto, cpu, cuda or cuda:N")
     import torch
 
-    from decentral.benchmarks.compression import SUBJECTS, bench_compress, list_subjects
-    from decentral.transport.devices import resolve_device
+    from decentral.experiment.benchmarks.compression import SUBJECTS, bench_compress, list_subjects
+    from decentral.runtime.transport.devices import resolve_device
 
     torch_device = resolve_device(device)
     if torch_device.type == "cuda" and dtype != "float32":

@@ -7,13 +7,13 @@ import typer
 
 from decentral.cli.console import print_json, report_error
 from decentral.cli.options import AsJson, File, Out, Overrides
+from decentral.config.notices import print_stderr
 from decentral.errors import JobFailedError
-from decentral.events import log_consensus_step
-from decentral.notices import print_stderr
-from decentral.report.console import print_table, stdout
+from decentral.experiment.report.console import print_table, stdout
+from decentral.runtime.events import log_consensus_step
 
 if TYPE_CHECKING:
-    from decentral.chaos.outcome import ChaosOutcome
+    from decentral.experiment.chaos.outcome import ChaosOutcome
 
 
 def chaos(
@@ -38,16 +38,16 @@ def chaos(
 
     Killed processes are started again, and come back to the run with a neighbor's model.
     """
-    from decentral.chaos.faults import FaultPlan, ProcessFaults
-    from decentral.chaos.invariants import find_violations
-    from decentral.chaos.outcome import OUTCOME_FILE, measure_outcome
     from decentral.config.loading import load_experiment
+    from decentral.experiment.chaos.faults import FaultPlan, ProcessFaults
+    from decentral.experiment.chaos.invariants import find_violations
+    from decentral.experiment.chaos.outcome import OUTCOME_FILE, measure_outcome
     from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
     from decentral.experiment.jobs import ranks
     from decentral.experiment.preparation import check_transport_support, prepare_main_method
-    from decentral.results.round_log import FOLDER_VARIABLE, has_begun
-    from decentral.results.run_folder import create_run_folder, lock_run_folder, write_json
-    from decentral.training.method_loading import can_return
+    from decentral.experiment.results.round_log import FOLDER_VARIABLE, has_begun
+    from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder, write_json
+    from decentral.runtime.planning.method_loading import can_return
 
     overrides = ["transport.survive=true", *(set_ or [])]
     if can_return(load_experiment(file, overrides).experiment):

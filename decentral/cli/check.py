@@ -7,19 +7,19 @@ from decentral.cli import privacy
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, File, Overrides
 from decentral.errors import ConfigError, Notice
-from decentral.report.console import stdout
+from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
     from decentral.config import Experiment
     from decentral.experiment.preparation import PreparedRun
-    from decentral.training.consensus_step import ConsensusSteps
+    from decentral.runtime.planning.consensus_step import ConsensusSteps
 
 
 def check(file: File, set_: Overrides = None, json: AsJson = False) -> None:
     """Check an experiment: the file, the data, the graphs, the model and every method."""
     from decentral.config.loading import load_experiment
     from decentral.data.encoding import ColumnNotice
-    from decentral.training.consensus_step import ConsensusSteps
+    from decentral.runtime.planning.consensus_step import ConsensusSteps
 
     messages: list[str] = []
     steps = ConsensusSteps(log=messages.append)
@@ -60,8 +60,8 @@ def _prepare_for_train(experiment: "Experiment", steps: "ConsensusSteps") -> "Pr
     """Prepare the file's own method, and check what `train` checks on any machine."""
     from decentral.experiment.preparation import check_transport_support, prepare_main_method
     from decentral.experiment.resume import is_checkpointed
-    from decentral.launch.transport_choice import check_transport_device
-    from decentral.transport.devices import CPU
+    from decentral.runtime.launch.transport_choice import check_transport_device
+    from decentral.runtime.transport.devices import CPU
 
     if experiment.device == "cpu":  # this machine need not have the GPUs of the run
         check_transport_device(experiment.transport, CPU)

@@ -7,12 +7,12 @@ import typer
 
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, Out
+from decentral.config.notices import print_stderr
 from decentral.errors import INTERRUPTED, ConfigError
-from decentral.notices import print_stderr
-from decentral.report.console import print_table, stdout
+from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
-    from decentral.own_script.document import ScriptComparison
+    from decentral.experiment.scripts.document import ScriptComparison
 
 DEFAULT_SECONDS = 10.0
 
@@ -61,10 +61,10 @@ def compare(
 
     By default these are the script's own method, torch's DDP and gossip.
     """
-    from decentral.own_script.comparing import Plan, ScriptComparer
-    from decentral.own_script.target import Target
-    from decentral.own_script.variants import check_environment, parse_rates, parse_variants
-    from decentral.results.run_folder import create_run_folder
+    from decentral.experiment.results.run_folder import create_run_folder
+    from decentral.experiment.scripts.comparing import Plan, ScriptComparer
+    from decentral.experiment.scripts.target import Target
+    from decentral.experiment.scripts.variants import check_environment, parse_rates, parse_variants
 
     if until is None and (pattern or lr):
         raise ConfigError(f"{'--pattern' if pattern else '--lr'} without --until; say which value counts: accuracy=0.9")
@@ -96,8 +96,8 @@ def report_script_comparison(comparison: "ScriptComparison", folder: Path, json:
     """Write the page, and print the table or the document."""
     from rich.text import Text
 
-    from decentral.own_script.page import write_script_page
-    from decentral.own_script.table import build_caption, build_headline, build_rows, list_titles
+    from decentral.experiment.scripts.page import write_script_page
+    from decentral.experiment.scripts.table import build_caption, build_headline, build_rows, list_titles
 
     page = write_script_page(comparison, folder)
     if json:

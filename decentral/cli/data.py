@@ -9,7 +9,7 @@ import typer
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, File, Overrides
 from decentral.errors import ConfigError
-from decentral.report.console import print_table, stdout
+from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.experiment.data_distribution import DataDistribution
@@ -44,8 +44,8 @@ def show(
     """Show the samples of each class on each node, and how much the nodes' data differ."""
     from decentral.config.loading import load_experiment
     from decentral.experiment.data_distribution import compute_data_distribution, compute_initial_heterogeneity
+    from decentral.experiment.training.task import build_task
     from decentral.topology import gallery
-    from decentral.training.task import build_task
 
     kind = _check_picture(picture)
     loaded = load_experiment(file, set_ or ())
@@ -78,8 +78,8 @@ def _check_picture(picture: Path | None) -> str:
 
 
 def _write_picture(picture: Path, distribution: "DataDistribution", kind: str) -> None:
-    from decentral.report.data_distribution_figure import draw_data_distribution
-    from decentral.results.atomic_write import write_atomically
+    from decentral.experiment.report.data_distribution_figure import draw_data_distribution
+    from decentral.experiment.results.atomic_write import write_atomically
 
     drawing = draw_data_distribution(distribution, kind)
     try:
@@ -104,7 +104,7 @@ def _header_lines(distribution: "DataDistribution") -> Iterator[str]:
 
 
 def _print_table(distribution: "DataDistribution", node_names: Mapping[int, str]) -> None:
-    from decentral.report.quantities import to_printable
+    from decentral.experiment.report.quantities import to_printable
 
     wide = distribution.classes is not None and len(distribution.classes) <= MAX_CLASS_COLUMNS
     titles = ["node", "samples", *map(to_printable, distribution.classes or () if wide else ())]
@@ -120,7 +120,7 @@ def _print_table(distribution: "DataDistribution", node_names: Mapping[int, str]
 def _rows(
     distribution: "DataDistribution", node_names: Mapping[int, str], wide: bool, origins: bool
 ) -> Iterator[list[str]]:
-    from decentral.report.quantities import to_printable
+    from decentral.experiment.report.quantities import to_printable
 
     for number, node in enumerate(distribution.nodes[:MAX_NODE_ROWS]):
         row = [to_printable(f"{number} {node_names.get(number, '')}".strip()), f"{node.samples:,}"]

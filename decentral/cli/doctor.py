@@ -5,7 +5,7 @@ import typer
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
 from decentral.errors import MissingEnvironmentError
-from decentral.report.console import stdout
+from decentral.experiment.report.console import stdout
 
 COLORS = {"ok": "green", "missing": "yellow", "broken": "red"}
 
@@ -16,9 +16,9 @@ def doctor(json: AsJson = False) -> None:
     Started by a launcher on several ranks, it also checks the job's hosts together: versions, clocks, limits and links.
     The exit code is 3 if something that every run needs is broken.
     """
-    from decentral.launch.detection import detect_launcher, is_rank
-    from decentral.launch.doctor import examine
-    from decentral.launch.job_doctor import examine_job
+    from decentral.runtime.launch.detection import detect_launcher, is_rank
+    from decentral.runtime.launch.doctor import examine
+    from decentral.runtime.launch.job_doctor import examine_job
 
     launched = detect_launcher() if is_rank() else None  # what is wrong with a launcher's variables is a finding
     job = examine_job(launched) if launched is not None and launched.size > 1 else []

@@ -2,8 +2,8 @@
 
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
-from decentral.report.console import print_table, stdout
-from decentral.shipped import find_shipped_folder, list_shipped_experiments
+from decentral.config.shipped import find_shipped_folder, list_shipped_experiments
+from decentral.experiment.report.console import print_table, stdout
 
 
 def list_(json: AsJson = False) -> None:

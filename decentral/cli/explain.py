@@ -10,7 +10,7 @@ from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, File, Overrides
 from decentral.cli.refine import print_refinement, write_refined_schedule
 from decentral.errors import ConfigError
-from decentral.report.console import print_table, stdout
+from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.config import Transport
@@ -63,8 +63,8 @@ def explain(
     """Show an experiment's graphs, their gaps, bytes per round, memory per node, step times, and how to launch it."""
     from decentral.config.loading import load_experiment
     from decentral.config.resolved_methods import resolve_methods
+    from decentral.experiment.prediction.plan import launch_commands
     from decentral.experiment.preparation import check_transport_support, prepare_all
-    from decentral.prediction.plan import launch_commands
 
     for option, value in {"--out": out, "--norm": norm, "--smoothing": smoothing}.items():
         if value is not None and not refine:
@@ -109,9 +109,9 @@ def describe_cost(prepared: "PreparedRun", transport: "Transport") -> dict[str, 
     """Return the predicted costs of one method as a document."""
     from decentral.config.resolved_methods import describe_local_training
     from decentral.experiment.participation import describe_participation
-    from decentral.prediction.plan import bytes_per_round, memory_bytes
+    from decentral.experiment.prediction.plan import bytes_per_round, memory_bytes
+    from decentral.runtime.transport.devices import NCCL_LINK_BYTES
     from decentral.topology.analysis.summary import analyze_topology
-    from decentral.transport.devices import NCCL_LINK_BYTES
 
     links = prepared.plan.count_nccl_links(transport, prepared.task.device_name)
     memories = [memory_bytes(prepared, node) for node in prepared.busiest_nodes]
@@ -132,8 +132,8 @@ def describe_cost(prepared: "PreparedRun", transport: "Transport") -> dict[str, 
 
 
 def _print(document: dict[str, Any], prepared: "list[PreparedRun]") -> None:
-    from decentral.report.quantities import format_value, in_bytes
-    from decentral.results.summary import topology_key
+    from decentral.experiment.report.quantities import format_value, in_bytes
+    from decentral.experiment.results.summary import topology_key
     from decentral.topology.analysis.summary import analyze_topology
     from decentral.topology.drawing.terminal import draw
 

@@ -7,7 +7,7 @@ import typer
 
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, From
-from decentral.report.console import stdout
+from decentral.experiment.report.console import stdout
 
 HELP = """Write one model of a run as a safetensors file: of a finished run, or of its newest checkpoint.
 

@@ -2,10 +2,10 @@
 
 from typing import TYPE_CHECKING, Any
 
-from decentral.report.console import stdout
+from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
-    from decentral.training.task import Task
+    from decentral.experiment.training.task import Task
 
 
 def estimate_noise(task: "Task") -> dict[str, Any]:

@@ -7,7 +7,7 @@ import typer
 
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
-from decentral.report.console import stdout
+from decentral.experiment.report.console import stdout
 
 
 def join(

@@ -11,13 +11,13 @@ import typer
 
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, File, Overrides, add_override
+from decentral.config.notices import print_stderr
 from decentral.errors import ConfigError, Notice
-from decentral.notices import print_stderr
-from decentral.report.console import stdout
+from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
     from decentral.config import Experiment
-    from decentral.launch.job_script import Job, RenderedJob
+    from decentral.runtime.launch.job_script import Job, RenderedJob
 
 With = Annotated[
     str,
@@ -105,7 +105,7 @@ def launch(
     on from its newest checkpoint.
     """
     from decentral.config.loading import find_experiment, load_experiment
-    from decentral.launch.job_script import (
+    from decentral.runtime.launch.job_script import (
         CARRIES_FILE,
         LAUNCHERS,
         STARTS_MPI,
@@ -114,7 +114,7 @@ def launch(
         render,
         resolve_launcher,
     )
-    from decentral.launch.own_files import OwnFiles, collect_own_files
+    from decentral.runtime.launch.own_files import OwnFiles, collect_own_files
 
     launcher = resolve_launcher(with_)
     overrides = set_ or []
@@ -191,7 +191,7 @@ def _run_folder(experiment: "Experiment", out: Path | None, folder: Path | None)
 
 
 def _write_files(rendered: "RenderedJob", folder: Path, force: bool) -> None:
-    from decentral.results.atomic_write import write_atomically
+    from decentral.experiment.results.atomic_write import write_atomically
 
     existing = [folder / name for name in rendered.files if (folder / name).exists()]
     if existing and not force:
@@ -203,7 +203,7 @@ def _write_files(rendered: "RenderedJob", folder: Path, force: bool) -> None:
 
 
 def _make_secret(path: Path, launcher: str, job: "Job") -> None:
-    from decentral.launch.job_secret import write_secret
+    from decentral.runtime.launch.job_secret import write_secret
 
     if not path.exists():  # hosts may have copies of it
         write_secret(path, token_hex(32))

@@ -8,9 +8,9 @@ import typer
 
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
+from decentral.config.shipped import find_shipped_folder
 from decentral.errors import ConfigError
-from decentral.report.console import stdout
-from decentral.shipped import find_shipped_folder
+from decentral.experiment.report.console import stdout
 
 COMMANDS = (
     "decentral check experiment.yaml",

@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
+from decentral.config.shipped import list_shipped_experiments
 from decentral.errors import ConfigError, Notice
-from decentral.launch.detection import STARTED_BY
-from decentral.shipped import list_shipped_experiments
+from decentral.runtime.launch.detection import STARTED_BY
 
 
 def _note_file(file: Path) -> Path:

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 from decentral.cli.units import parse_duration, parse_rate
 from decentral.errors import ConfigError
-from decentral.report.console import print_table, stdout
+from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.config import Experiment
+    from decentral.experiment.prediction.step_time import Machine, Prediction, Setting
     from decentral.experiment.preparation import PreparedRun
-    from decentral.prediction.step_time import Machine, Prediction, Setting
 
 NO_LINK = "none"
 
@@ -57,10 +57,10 @@ def predict_steps(
     """Predict the step time of each method, after a short measurement of this machine; return a document."""
     import torch
 
-    from decentral.launch.process_settings import count_cores
-    from decentral.prediction.machine_probe import measure_step_seconds, probe_machine
-    from decentral.prediction.plan import predict_step
-    from decentral.prediction.step_time import Link, Setting
+    from decentral.experiment.prediction.machine_probe import measure_step_seconds, probe_machine
+    from decentral.experiment.prediction.plan import predict_step
+    from decentral.experiment.prediction.step_time import Link, Setting
+    from decentral.runtime.launch.process_settings import count_cores
 
     local_ranks = experiment.nodes if request.rate_bit_s is None else 1  # ranks on this machine
     model_bytes = prepared[0].meta_vector().nbytes
@@ -109,7 +109,7 @@ def _describe_machine(machine: "Machine") -> str:
 
 
 def _row(method: "PreparedRun", cost: "Prediction", ddp: "Prediction | None") -> dict[str, Any]:
-    from decentral.prediction.plan import bytes_per_round
+    from decentral.experiment.prediction.plan import bytes_per_round
 
     return {
         "name": method.label,
@@ -124,7 +124,7 @@ def _row(method: "PreparedRun", cost: "Prediction", ddp: "Prediction | None") ->
 
 def print_prediction(document: dict[str, Any]) -> None:
     """Print the predictions as a table, under a line with the link and the number of nodes."""
-    from decentral.report.quantities import format_value, in_bytes
+    from decentral.experiment.report.quantities import format_value, in_bytes
 
     out, link = stdout(), document["link"]
     where = " on one host"

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from decentral.report.console import stdout
+from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
     from decentral.config import Experiment
@@ -21,8 +21,8 @@ def predict_statements(prepared: "Sequence[PreparedRun]", experiment: "Experimen
 
 def print_statements(statements: dict[str, Any]) -> None:
     """Print the result of `predict_statements`."""
-    from decentral.report.privacy_texts import describe_statements
-    from decentral.results.privacy import Privacy
+    from decentral.experiment.report.privacy_texts import describe_statements
+    from decentral.experiment.results.privacy import Privacy
 
     for line in describe_statements({label: Privacy(**document) for label, document in statements.items()}):
         stdout().print(line, soft_wrap=True)
@@ -30,10 +30,10 @@ def print_statements(statements: dict[str, Any]) -> None:
 
 def print_run_privacy(folder: Path) -> None:
     """Print the final score of a private run with its epsilon and delta; nothing for other runs."""
-    from decentral.report.privacy_texts import describe_run
-    from decentral.results.comparison import COMPARISON_FILE
-    from decentral.results.privacy_ledger import LEDGER_FILE
-    from decentral.results.reading import read_comparison
+    from decentral.experiment.report.privacy_texts import describe_run
+    from decentral.experiment.results.comparison import COMPARISON_FILE
+    from decentral.experiment.results.privacy_ledger import LEDGER_FILE
+    from decentral.experiment.results.reading import read_comparison
 
     if (folder / LEDGER_FILE).exists():
         for line in describe_run(read_comparison(folder / COMPARISON_FILE).methods[0]):

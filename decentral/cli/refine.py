@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from decentral.errors import ConfigError
 from decentral.experiment.progress import show_progress
-from decentral.report.console import print_table, stdout
+from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.config import Experiment

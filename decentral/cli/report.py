@@ -9,7 +9,7 @@ from decentral.cli.compare import report_script_comparison
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
 from decentral.cli.speedup import report_comparison
-from decentral.report.console import print_captioned, stdout
+from decentral.experiment.report.console import print_captioned, stdout
 
 
 def report(
@@ -18,15 +18,15 @@ def report(
 ) -> None:
     """Write RUN/report.html and print its table; several runs get one page, in the folder that contains them all."""
     if len(runs) == 1:
-        from decentral.own_script.document import DOCUMENT_FILE, read_script_comparison
+        from decentral.experiment.scripts.document import DOCUMENT_FILE, read_script_comparison
 
         if (runs[0] / DOCUMENT_FILE).exists():
             report_script_comparison(read_script_comparison(runs[0]), runs[0], json)
         else:
             report_comparison(runs[0], json)
         return
-    from decentral.report.joint_table import read_joint_comparison, write_joint_report
-    from decentral.report.terminal_table import build_joint_table
+    from decentral.experiment.report.joint_table import read_joint_comparison, write_joint_report
+    from decentral.experiment.report.terminal_table import build_joint_table
 
     joint = read_joint_comparison(runs)
     page = write_joint_report(joint)

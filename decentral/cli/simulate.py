@@ -4,9 +4,9 @@ from decentral.cli.console import print_json
 from decentral.cli.imports import import_without_collection
 from decentral.cli.options import AsJson, File, From, Out, Overrides, Resume
 from decentral.cli.privacy import print_run_privacy
-from decentral.events import log_consensus_step
 from decentral.experiment.progress import show_progress
-from decentral.report.console import stdout
+from decentral.experiment.report.console import stdout
+from decentral.runtime.events import log_consensus_step
 
 
 def simulate(
@@ -21,9 +21,9 @@ def simulate(
     with import_without_collection():
         from decentral.config.loading import load_experiment
         from decentral.experiment.jobs import ranks, resuming
+        from decentral.experiment.results.comparison import COMPARISON_FILE
+        from decentral.experiment.results.reading import read_comparison
         from decentral.experiment.simulation import Output, simulate_experiment
-        from decentral.results.comparison import COMPARISON_FILE
-        from decentral.results.reading import read_comparison
 
     overrides = set_ or []
     loaded = load_experiment(file, overrides)

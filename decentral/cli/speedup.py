@@ -24,9 +24,9 @@ from decentral.cli.options import (
     Tune,
 )
 from decentral.errors import ConfigError
-from decentral.events import log_consensus_step
 from decentral.experiment.progress import show_progress
-from decentral.report.console import print_captioned, stdout
+from decentral.experiment.report.console import print_captioned, stdout
+from decentral.runtime.events import log_consensus_step
 
 if TYPE_CHECKING:
     from decentral.config.loading import LoadedExperiment
@@ -81,7 +81,7 @@ def speedup(
 
 
 def _check_predict(loaded: "LoadedExperiment", tune: bool) -> None:
-    from decentral.prediction.comparison import check_predictable
+    from decentral.experiment.prediction.comparison import check_predictable
 
     if tune:
         raise ConfigError("--predict with --tune, which would choose the rates again; tune first, then set the rates")
@@ -93,7 +93,7 @@ def _predict(file: Path, loaded: "LoadedExperiment", overrides: list[str], folde
     import torch
 
     from decentral.experiment.jobs import ranks
-    from decentral.prediction.comparison import predict_comparison
+    from decentral.experiment.prediction.comparison import predict_comparison
 
     torch.set_num_threads(loaded.experiment.threads)
     with (
@@ -124,10 +124,10 @@ def _simulate(file: Path, loaded: "LoadedExperiment", overrides: list[str], out:
 
 def report_comparison(folder: Path, json: bool) -> None:
     """Write the report of a finished comparison, and print its table or document."""
-    from decentral.report.page import write_report
-    from decentral.report.terminal_table import build_comparison_table, build_predicted_table
-    from decentral.results.comparison import COMPARISON_FILE
-    from decentral.results.reading import read_comparison
+    from decentral.experiment.report.page import write_report
+    from decentral.experiment.report.terminal_table import build_comparison_table, build_predicted_table
+    from decentral.experiment.results.comparison import COMPARISON_FILE
+    from decentral.experiment.results.reading import read_comparison
 
     page = write_report(folder)
     comparison = read_comparison(folder / COMPARISON_FILE)

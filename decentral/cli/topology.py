@@ -10,7 +10,7 @@ from decentral.cli import topology_gallery
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
 from decentral.errors import ConfigError
-from decentral.report.console import print_table, stdout
+from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral import config

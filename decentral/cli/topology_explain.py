@@ -10,7 +10,7 @@ from decentral.cli.options import AsJson
 from decentral.cli.topology import format_names, get_names, load_topology
 from decentral.cli.units import parse_parameters, parse_size
 from decentral.errors import ConfigError
-from decentral.report.console import print_table, stdout
+from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.topology.analysis.explanation import Explanation
@@ -99,7 +99,7 @@ def _notes(analysis: "TopologyAnalysis") -> list[str]:
 
 
 def _format_traffic(traffic: "Traffic", model_bytes: float | None) -> str:
-    from decentral.report.quantities import format_value, in_bytes
+    from decentral.experiment.report.quantities import format_value, in_bytes
 
     mean, busiest = traffic.messages_mean, traffic.messages_busiest
     text = f"messages per node and round {mean:.4g}, busiest node {busiest}"

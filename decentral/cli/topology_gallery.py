@@ -8,7 +8,7 @@ import typer
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
 from decentral.errors import ConfigError
-from decentral.report.console import stdout
+from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
     from decentral.topology.drawing.gallery_page import Card
@@ -95,7 +95,7 @@ def write_file(output: Path, content: bytes) -> None:
     Raises:
         ConfigError: the file cannot be written.
     """
-    from decentral.results.atomic_write import write_atomically
+    from decentral.experiment.results.atomic_write import write_atomically
 
     try:
         write_atomically(output, content)

@@ -8,10 +8,10 @@ from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
 from decentral.cli.topology import load_topology
 from decentral.errors import ConfigError
-from decentral.report.console import print_table, stdout
+from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
-    from decentral.topology.walk_steps import Integers
+    from decentral.topology.walks.walk_steps import Integers
 
 RECOVERED_SHARE = 0.8  # share of the initial tokens at which their number counts as recovered after a loss
 
@@ -59,9 +59,9 @@ def population(
     json: AsJson = False,
 ) -> None:
     """Simulate tokens that get lost, and count how many remain with or without a rule for forking."""
-    from decentral.topology.markov_chain import build_chain, build_walk_graph
-    from decentral.topology.random_walk import Walk
-    from decentral.topology.token_population import Population, PopulationControl
+    from decentral.topology.walks.markov_chain import build_chain, build_walk_graph
+    from decentral.topology.walks.random_walk import Walk
+    from decentral.topology.walks.token_population import Population, PopulationControl
 
     kills = _parse_kills(kill or (), steps)
     if drop_above is not None and fork_below is None:
@@ -93,7 +93,7 @@ def _count_recovered(tokens: int) -> int:
 
 
 def _to_document(population: "Integers", kills: dict[int, int], tokens: int) -> dict[str, Any]:
-    from decentral.topology.token_population import count_recovery_steps
+    from decentral.topology.walks.token_population import count_recovery_steps
 
     last = len(population) - 1
     after = [

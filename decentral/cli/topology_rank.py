@@ -11,7 +11,7 @@ from decentral.cli.options import AsJson
 from decentral.cli.topology_explain import ModelBytes, Noise, Parameters, check_nodes, parse_model_bytes
 from decentral.cli.units import parse_duration, parse_rate
 from decentral.errors import ConfigError
-from decentral.report.console import print_table, stdout
+from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.topology.analysis.ranking import Criterion, LinkProfile, RankedTopology

@@ -12,12 +12,12 @@ from decentral.cli.options import AsJson
 from decentral.cli.topology import load_topology
 from decentral.cli.topology_gallery import Nodes
 from decentral.errors import ConfigError
-from decentral.report.console import print_table, stdout
+from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.topology.analysis.walk_analysis import WalkAnalysis, WalkStatistics
-    from decentral.topology.markov_chain import Chain
     from decentral.topology.topology import Topology
+    from decentral.topology.walks.markov_chain import Chain
 
 DEFAULT_ALPHA = 10.0
 SHOWN_DISTANCES = 4
@@ -88,8 +88,8 @@ def _build_chains(
     topology: "Topology", kernel: str, alpha: float | None, target: str | None
 ) -> tuple["Chain", list["Chain"]]:
     """Build the requested walk, and for comparison the same walk without memory and the simple walk."""
-    from decentral.topology.markov_chain import build_chain, build_walk_graph
-    from decentral.topology.random_walk import Walk
+    from decentral.topology.walks.markov_chain import build_chain, build_walk_graph
+    from decentral.topology.walks.random_walk import Walk
 
     graph = build_walk_graph(topology, kernel)
     plain = Walk(kernel)
@@ -246,8 +246,8 @@ def _check_figure(out: Path) -> None:
 
 
 def _draw(walks: list[WalkResult], topology: "Topology", seed: int, out: Path) -> None:
-    from decentral.report.walk_figure import Curve, WalkVisits, draw_walks
-    from decentral.results.atomic_write import write_atomically
+    from decentral.experiment.report.walk_figure import Curve, WalkVisits, draw_walks
+    from decentral.experiment.results.atomic_write import write_atomically
 
     shown = [walks[0], *walks[-1:]] if len(walks) > 1 else walks
     target = walks[0].chain.target

@@ -8,10 +8,10 @@ import typer
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson
 from decentral.errors import ConfigError
-from decentral.report.console import print_table, stdout
+from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
-    from decentral.tracing.summary import RankSummary, TraceSummary
+    from decentral.experiment.tracing.summary import RankSummary, TraceSummary
 
 app = typer.Typer(help="Merge or summarize the timelines of a run.", no_args_is_help=True)
 
@@ -27,8 +27,8 @@ def merge(
     json: AsJson = False,
 ) -> None:
     """Merge the ranks' traces on rank 0's clock, for Perfetto (ui.perfetto.dev) or chrome://tracing."""
-    from decentral.tracing import files
-    from decentral.tracing.summary import summarize_traces
+    from decentral.experiment.tracing import files
+    from decentral.experiment.tracing.summary import summarize_traces
 
     ranks = files.read_rank_traces(run)
     out = out or run / "trace.json"
@@ -45,8 +45,8 @@ def merge(
 @app.command("summary")
 def summarize(run: Run, json: AsJson = False) -> None:
     """Show how each rank spent the time of its rounds."""
-    from decentral.tracing.files import read_rank_traces
-    from decentral.tracing.summary import summarize_traces
+    from decentral.experiment.tracing.files import read_rank_traces
+    from decentral.experiment.tracing.summary import summarize_traces
 
     found = summarize_traces(read_rank_traces(run))
     if json:
@@ -61,7 +61,7 @@ def parse_trace_rounds(trace: bool, trace_rounds: int | None) -> int | None:
     Raises:
         ConfigError: `--trace-rounds` is given without `--trace`.
     """
-    from decentral.timeline import DEFAULT_ROUNDS
+    from decentral.runtime.timeline import DEFAULT_ROUNDS
 
     if not trace and trace_rounds is not None:
         raise ConfigError(f"--trace-rounds {trace_rounds} without --trace; add --trace, or leave --trace-rounds out")

@@ -20,7 +20,7 @@ from decentral.cli.options import (
     TraceRounds,
 )
 from decentral.cli.privacy import print_run_privacy
-from decentral.report.console import stdout
+from decentral.experiment.report.console import stdout
 
 
 def train(
@@ -46,8 +46,8 @@ def train(
     from decentral.cli.trace import parse_trace_rounds
     from decentral.experiment.jobs.netlab import build_lab
     from decentral.experiment.jobs.train import train_experiment
-    from decentral.results.comparison import COMPARISON_FILE
-    from decentral.results.reading import read_comparison
+    from decentral.experiment.results.comparison import COMPARISON_FILE
+    from decentral.experiment.results.reading import read_comparison
 
     overrides, traced = add_straggler_override(set_ or [], straggler), parse_trace_rounds(trace, trace_rounds)
     folder = train_experiment(

@@ -14,7 +14,7 @@ from decentral.config import compression as config
 from decentral.config.options import InFile
 from decentral.config.section import Section
 from decentral.errors import Notice
-from decentral.fused import DTYPES
+from decentral.interface.fused import DTYPES
 
 __all__ = [
     "Compressor",

@@ -18,8 +18,8 @@ from decentral.compression.compiled_passes import count_unfit, load_difference, 
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
 from decentral.compression.gpu_dispatch import GPUKernels, is_on_gpu
 from decentral.compression.random_key import RandomKey
-from decentral.fused import add_bfloat16, add_differences_, is_fusible
-from decentral.fused_loops import CHUNK
+from decentral.interface.fused import add_bfloat16, add_differences_, is_fusible
+from decentral.interface.fused_loops import CHUNK
 
 
 @dataclass(frozen=True)

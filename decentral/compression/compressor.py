@@ -30,7 +30,7 @@ from decentral.compression.deferred_checks import check_later
 from decentral.compression.gpu_dispatch import GPUKernels, flatten_for_kernels, is_on_gpu
 from decentral.compression.random_key import RandomKey
 from decentral.errors import DivergedError, LostNeighborError
-from decentral.fused import is_fusible
+from decentral.interface.fused import is_fusible
 from decentral.interface.peer import Layout
 
 Array = np.ndarray[Any, Any]

@@ -31,7 +31,7 @@ from decentral.compression.compiled_passes import (
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
 from decentral.compression.random_key import RandomKey, halves, random_bits
 from decentral.compression.sign import check_scales
-from decentral.fused_loops import CHUNK
+from decentral.interface.fused_loops import CHUNK
 
 
 class Parts(NamedTuple):

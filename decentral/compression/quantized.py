@@ -35,7 +35,7 @@ from decentral.compression.compressor import Array, Compressor, MalformedMessage
 from decentral.compression.gpu_dispatch import GPUKernels
 from decentral.compression.random_key import RandomKey, halves, random_bits_16
 from decentral.compression.sign import check_scales
-from decentral.fused_loops import CHUNK
+from decentral.interface.fused_loops import CHUNK
 
 
 class Parts(NamedTuple):

@@ -28,7 +28,7 @@ from decentral.compression.compiled_passes import (
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
 from decentral.compression.gpu_dispatch import GPUKernels
 from decentral.compression.random_key import RandomKey
-from decentral.fused_loops import CHUNK
+from decentral.interface.fused_loops import CHUNK
 
 
 class Parts(NamedTuple):

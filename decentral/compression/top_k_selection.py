@@ -13,7 +13,7 @@ from decentral.compiled import jit
 from decentral.compression.compiled_passes import load_difference, mask_differences, prefetch_block, trailing_zeros
 from decentral.compression.compressor import Array, Source
 from decentral.compression.random_key import random_bits
-from decentral.fused_loops import CHUNK
+from decentral.interface.fused_loops import CHUNK
 
 SAMPLE_SIZE = 8192
 _DIGIT = 11

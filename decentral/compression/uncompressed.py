@@ -11,7 +11,7 @@ from decentral.compression.compiled_passes import count_unfit, infinity_key, loa
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
 from decentral.compression.gpu_dispatch import GPUKernels
 from decentral.compression.random_key import RandomKey
-from decentral.fused_loops import CHUNK
+from decentral.interface.fused_loops import CHUNK
 
 
 @dataclass(frozen=True)

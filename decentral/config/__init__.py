@@ -40,6 +40,7 @@ from decentral.config.data import (
 )
 from decentral.config.experiment import Checkpoint, Experiment, Method, Metric, Transport, Tune
 from decentral.config.options import MethodSection, method_section
+from decentral.config.registry import method_named
 from decentral.config.section import (
     DATA_FOLDER,
     OWN_CODE,
@@ -51,7 +52,6 @@ from decentral.config.section import (
     Section,
 )
 from decentral.config.topology import Matcha, Matchings, RandomMatchings, Schedule, Static, Topology
-from decentral.registry import method_named
 
 __all__ = [
     "CIFAR10",

@@ -7,8 +7,8 @@ from pydantic import Discriminator, Field, Tag, field_validator
 from decentral.config.batch_sizes import BatchScaling
 from decentral.config.options import MethodSection, Registered
 from decentral.config.rates import Constant, LearningRate
+from decentral.config.registry import METHODS, MIXERS
 from decentral.config.section import OWN_CODE, NameShorthand, OpenSection, OwnCode, get_tag
-from decentral.registry import METHODS, MIXERS
 from decentral.synonyms import SHORT_OPTIMIZERS
 
 

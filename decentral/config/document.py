@@ -20,8 +20,8 @@ from decentral.config.strict_yaml import (
     one_line,
     parse_yaml,
 )
+from decentral.config.text_encoding import LEGACY, find_encoding
 from decentral.errors import ConfigError
-from decentral.text_encoding import LEGACY, find_encoding
 
 _FORM = "required: -s key=value, such as -s optimizer.lr=0.05 or -s compare.0.topology.name=ring"
 

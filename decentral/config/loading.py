@@ -26,9 +26,9 @@ from decentral.config import (
 )
 from decentral.config.document import Document, format_key_path
 from decentral.config.faults import Fault, extract_faults, to_config_error
+from decentral.config.shipped import list_shipped_experiments
 from decentral.config.strict_yaml import Unquoted, format_value, one_line
 from decentral.errors import ConfigError, suggest_name
-from decentral.shipped import list_shipped_experiments
 
 _PLACEHOLDERS = {"nodes": 1, "rounds": 1, "data": "digits", "model": "linear", "algorithm": "dsgd", "topology": "ring"}
 

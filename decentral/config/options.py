@@ -16,8 +16,8 @@ from pydantic import ConfigDict, Field, GetCoreSchemaHandler, GetJsonSchemaHandl
 from pydantic.json_schema import JsonSchemaValue
 from pydantic_core import CoreSchema, core_schema
 
+from decentral.config.registry import class_of
 from decentral.config.section import Section
-from decentral.registry import class_of
 
 T = TypeVar("T")
 _INTERNAL = object()

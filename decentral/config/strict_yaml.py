@@ -12,7 +12,7 @@ from typing import Any
 import yaml
 
 from decentral.config import KeyPath
-from decentral.text_encoding import SPACES, decode, remove_invisible
+from decentral.config.text_encoding import SPACES, decode, remove_invisible
 
 Position = tuple[int, int]
 """Line and column, both from 1."""

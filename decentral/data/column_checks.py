@@ -10,11 +10,11 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral import config
+from decentral.config.text_encoding import remove_invisible
 from decentral.data.column_choice import ColumnChoice
+from decentral.data.readers.text_numbers import PROBES, is_number
 from decentral.data.table import MISSING, Array, Table, convert_to_text, find_missing, is_text, list_names
-from decentral.data.text_numbers import PROBES, is_number
 from decentral.errors import ConfigError
-from decentral.text_encoding import remove_invisible
 
 MAX_CATEGORIES = 64
 """Largest number of texts that become one input each."""

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral import config
-from decentral.data import earlier_tables
+from decentral.data.readers import earlier_tables
 from decentral.data.table import Array, Table, find_missing, is_text, is_whole, list_names
 from decentral.errors import ConfigError, suggest_name
 

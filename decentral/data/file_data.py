@@ -10,16 +10,22 @@ import torch
 
 from decentral import config
 from decentral.config.data import TABLE_SUFFIXES
-from decentral.data.array_archives import read_array_archive
-from decentral.data.arrow_tables import is_saved_dataset, limit_memory, list_parts, read_parquet, read_saved_dataset
 from decentral.data.data_files import describe_content, digest_files, list_files, resolve_path
 from decentral.data.dataset import Data
-from decentral.data.picture_folders import find_classes, read_picture_folder
 from decentral.data.raw_images import standardize_images
+from decentral.data.readers.array_archives import read_array_archive
+from decentral.data.readers.arrow_tables import (
+    is_saved_dataset,
+    limit_memory,
+    list_parts,
+    read_parquet,
+    read_saved_dataset,
+)
+from decentral.data.readers.picture_folders import find_classes, read_picture_folder
+from decentral.data.readers.text_tables import Expected, read_text_table
 from decentral.data.table import Table, is_text
 from decentral.data.table_data import build_table_data
 from decentral.data.targets import TargetKind
-from decentral.data.text_tables import Expected, read_text_table
 from decentral.errors import ConfigError
 
 READ = f"a table or arrays ({', '.join(TABLE_SUFFIXES)})"

@@ -21,12 +21,12 @@ from torch import Tensor
 
 from decentral import config
 from decentral.data import text
-from decentral.data.cifar import CIFAR10, CIFAR100, read_cifar
 from decentral.data.data_files import resolve_path
 from decentral.data.dataset import Data, half_mean_squared_error
 from decentral.data.digits import read_digits, read_mnist_5k
-from decentral.data.mnist import read_mnist
 from decentral.data.raw_images import standardize_images
+from decentral.data.readers.cifar import CIFAR10, CIFAR100, read_cifar
+from decentral.data.readers.mnist import read_mnist
 from decentral.data.targets import TargetKind
 from decentral.data.user_data import load_user_data
 from decentral.errors import ConfigError

@@ -15,9 +15,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.algorithms.federated.pacing import count_admitted
 from decentral.config.order import DataOrder, HardFirst, PacedOrder, SingleShuffle, WithReplacement
 from decentral.data.minibatches import BatchOrder
+from decentral.data.pacing import count_admitted
 from decentral.data.stored_samples import CPU
 from decentral.seeding import build_turn_generator
 

@@ -12,11 +12,13 @@ import numpy as np
 import pyarrow as pa
 from torch import Tensor
 
-from decentral.data.arrow_tables import convert_column
 from decentral.data.column_checks import simplify_text
 from decentral.data.column_choice import list_columns, simplify
 from decentral.data.encoding import ColumnEncoding, Encoding, arrange_images
 from decentral.data.file_data import find_table_file, read_table_file
+from decentral.data.readers.arrow_tables import convert_column
+from decentral.data.readers.text_numbers import TextColumn, is_number
+from decentral.data.readers.text_tables import Expected
 from decentral.data.table import (
     MISSING,
     MISSING_TEXT,
@@ -28,8 +30,6 @@ from decentral.data.table import (
     is_text,
     list_names,
 )
-from decentral.data.text_numbers import TextColumn, is_number
-from decentral.data.text_tables import Expected
 from decentral.errors import ConfigError
 
 _TRUTH = {"false": "0", "true": "1"}

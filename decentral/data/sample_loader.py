@@ -22,10 +22,10 @@ import torch
 from torch import Tensor
 from torch.utils.data import default_collate
 
-from decentral.data.array_archives import TARGETS
+from decentral.config.user_code import describe_error
+from decentral.data.readers.array_archives import TARGETS
 from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
-from decentral.user_code import describe_error
 
 Pair = tuple[Tensor, Tensor]
 PARENT_CHECK_S = 0.2

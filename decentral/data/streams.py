@@ -11,11 +11,11 @@ from typing import Any
 
 import torch
 
+from decentral.config.user_code import describe_error
 from decentral.data.sample_loader import GlobalGenerators, Pair, collate_pairs, split_sample
 from decentral.data.sample_types import SampleTypes
 from decentral.errors import ConfigError
 from decentral.seeding import derive_seed
-from decentral.user_code import describe_error
 
 Sample = tuple[Any, Any]
 READ_AT_ONCE = 32

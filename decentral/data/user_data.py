@@ -12,13 +12,13 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 from decentral import config
+from decentral.config.user_code import call_user_function, import_function, validate_options
 from decentral.data.dataset import Data, half_mean_squared_error
 from decentral.data.outputs import IGNORED
 from decentral.data.sanity_checks import warn_of_split
 from decentral.data.targets import VOID, TargetKind, find_ignored, read_targets
 from decentral.data.torch_datasets import are_datasets, build_dataset_data, find_tensors
 from decentral.errors import ConfigError, Notice
-from decentral.user_code import call_user_function, import_function, validate_options
 
 PARTS = ("train_inputs", "train_targets", "test_inputs", "test_targets")
 ALIKE = "both must be of one kind"

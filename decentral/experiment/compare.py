@@ -18,11 +18,7 @@ from decentral.experiment.evaluation import EvaluationCallback
 from decentral.experiment.preparation import PreparedRun, prepare_all
 from decentral.experiment.privacy_claims import account_privacy, is_private, keep_ledger
 from decentral.experiment.recorded_encoding import save_encoding
-from decentral.experiment.run import experiment_digest, run_rank, simulate
-from decentral.experiment.simulator_setup import clock_kind
-from decentral.experiment.tuning import Progress, TunedMethods, tune
-from decentral.launch.world import World
-from decentral.results.comparison import (
+from decentral.experiment.results.comparison import (
     COMPARISON_FILE,
     ClockKind,
     Comparison,
@@ -31,7 +27,7 @@ from decentral.results.comparison import (
     ScoreName,
     SeedResult,
 )
-from decentral.results.run_folder import (
+from decentral.experiment.results.run_folder import (
     MetricsWriter,
     collect_versions,
     method_folder_name,
@@ -42,12 +38,22 @@ from decentral.results.run_folder import (
     write_json,
     write_run_description,
 )
-from decentral.results.speedups import add_speedups, compare_with_best_baseline
-from decentral.results.summary import describe_metric, find_target, summarize_method, summarize_run, topology_key
-from decentral.results.throughput import has_unequal_speeds, remove_throughputs
-from decentral.tracing.recording import TraceSettings
-from decentral.training.averaged_model import TrainedModules
-from decentral.training.consensus_step import ConsensusSteps
+from decentral.experiment.results.speedups import add_speedups, compare_with_best_baseline
+from decentral.experiment.results.summary import (
+    describe_metric,
+    find_target,
+    summarize_method,
+    summarize_run,
+    topology_key,
+)
+from decentral.experiment.results.throughput import has_unequal_speeds, remove_throughputs
+from decentral.experiment.run import experiment_digest, run_rank, simulate
+from decentral.experiment.simulator_setup import clock_kind
+from decentral.experiment.tracing.recording import TraceSettings
+from decentral.experiment.tuning import Progress, TunedMethods, tune
+from decentral.runtime.averaged_model import TrainedModules
+from decentral.runtime.launch.world import World
+from decentral.runtime.planning.consensus_step import ConsensusSteps
 
 Runner = Callable[[EvaluationCallback], TrainedModules]
 """Performs one run, reporting its evaluations; returns the trained modules of the nodes of this process."""

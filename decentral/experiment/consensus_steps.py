@@ -6,9 +6,9 @@ from pathlib import Path
 from pydantic import TypeAdapter, ValidationError
 
 from decentral.errors import ConfigError
-from decentral.launch.world import World
-from decentral.results.atomic_write import write_atomically
-from decentral.training.consensus_step import ConsensusStepResult, ConsensusSteps
+from decentral.experiment.results.atomic_write import write_atomically
+from decentral.runtime.launch.world import World
+from decentral.runtime.planning.consensus_step import ConsensusStepResult, ConsensusSteps
 
 CONSENSUS_STEPS_FILE = "consensus_steps.json"
 _ADAPTER = TypeAdapter(dict[str, ConsensusStepResult])

@@ -14,10 +14,10 @@ from numpy.typing import NDArray
 
 from decentral.config import Experiment, Section
 from decentral.data.stored_samples import StoredColumn
-from decentral.double_precision import squared_norm
 from decentral.experiment.diagnostics import compute_gradient, draw_fixed_sample, gradient_diversity
-from decentral.results.comparison import Document
-from decentral.training.task import Task
+from decentral.experiment.results.comparison import Document
+from decentral.experiment.training.task import Task
+from decentral.interface.double_precision import squared_norm
 
 Floats = NDArray[np.float64]
 

@@ -22,14 +22,14 @@ from statistics import fmean, median, pstdev
 import torch
 from torch import Tensor, nn
 
-from decentral.double_precision import squared_norm
+from decentral.experiment.results.comparison import NodeSpread
+from decentral.experiment.training.task import Task
+from decentral.interface.double_precision import squared_norm
 from decentral.interface.local_problem import LossFunction, use_evaluation_mode
 from decentral.interface.sample_weights import MAX_PASS_SIZE, split_batch
-from decentral.results.comparison import NodeSpread
 from decentral.seeding import build_generator
 from decentral.topology.analysis.summary import mean_matrix_and_gap, spectrum
 from decentral.topology.topology import Topology
-from decentral.training.task import Task
 
 SAMPLE = 256
 """Training samples of a node on which its gradient is computed, the same in every round; all if it has fewer."""

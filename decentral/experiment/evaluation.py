@@ -9,8 +9,6 @@ from typing import TypeVar
 import torch
 from torch import Tensor, nn
 
-from decentral.double_precision import squared_norm
-from decentral.drivers.driver import Driver
 from decentral.experiment.diagnostics import (
     build_consensus_bound,
     compute_gradient,
@@ -19,18 +17,20 @@ from decentral.experiment.diagnostics import (
     summarize_accuracies,
 )
 from decentral.experiment.local_training.weight_matching import build_matching, is_matched
+from decentral.experiment.results.comparison import AsynchronousProgress, ControlStatistics, Evaluation, TokenLocation
 from decentral.experiment.sharpness import measure_sharpness
+from decentral.experiment.training.deferred_evaluation import AsynchronousStatistics
+from decentral.experiment.training.loop import TrainingSchedule
+from decentral.experiment.training.objective import Objective
+from decentral.experiment.training.running_statistics import StatisticsEstimator
+from decentral.experiment.training.scoring import Score, score
+from decentral.experiment.training.task import Task
 from decentral.interface.absence import average_losses, read_loss
-from decentral.results.comparison import AsynchronousProgress, ControlStatistics, Evaluation, TokenLocation
+from decentral.interface.double_precision import squared_norm
+from decentral.runtime.averaged_model import StateDict, average_buffers, average_vectors, copy_state_dict, load_buffers
+from decentral.runtime.drivers.driver import Driver
+from decentral.runtime.matched_models import match_models
 from decentral.topology.topology import Topology
-from decentral.training.averaged_model import StateDict, average_buffers, average_vectors, copy_state_dict, load_buffers
-from decentral.training.deferred_evaluation import AsynchronousStatistics
-from decentral.training.loop import TrainingSchedule
-from decentral.training.matched_models import match_models
-from decentral.training.objective import Objective
-from decentral.training.running_statistics import StatisticsEstimator
-from decentral.training.scoring import Score, score
-from decentral.training.task import Task
 
 T = TypeVar("T")
 

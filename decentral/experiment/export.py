@@ -14,16 +14,16 @@ from safetensors import SafetensorError
 from safetensors.torch import load, save
 
 from decentral.algorithms.hub.hub_method import HUB
-from decentral.checkpoint.store import METRICS_FILE, CheckpointStore
+from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError, Notice
+from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore
 from decentral.experiment.local_training.sparsity import deploy_saved
 from decentral.experiment.participation import has_server
-from decentral.registry import METHODS, class_of
-from decentral.results.atomic_write import write_atomically
-from decentral.results.comparison import Evaluation
-from decentral.results.reading import read_evaluations
-from decentral.results.run_folder import AVERAGED_MODEL_FILE
-from decentral.training.averaged_model import StateDict, to_summation_dtype
+from decentral.experiment.results.atomic_write import write_atomically
+from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.results.reading import read_evaluations
+from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE
+from decentral.runtime.averaged_model import StateDict, to_summation_dtype
 
 
 @dataclass(frozen=True)

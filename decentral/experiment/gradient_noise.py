@@ -20,11 +20,11 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from decentral.double_precision import squared_norm
 from decentral.experiment.diagnostics import compute_gradient, draw_fixed_sample
+from decentral.experiment.training.task import Task
+from decentral.interface.double_precision import squared_norm
 from decentral.interface.sample_weights import SampleWeights
 from decentral.seeding import build_generator
-from decentral.training.task import Task
 
 MAX_SAMPLES = 256
 """Maximum number of samples whose gradients are computed one by one."""

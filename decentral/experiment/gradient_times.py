@@ -10,8 +10,8 @@ import numpy as np
 from decentral import config
 from decentral.config.clock import ConstantTime, ExponentialTime, LogNormalTime, SlowTime, TraceTime, TwoSpeedTime
 from decentral.errors import ConfigError
+from decentral.runtime.simulator import Intervals
 from decentral.seeding import build_generator
-from decentral.simulator import Intervals
 
 _TIMES = "slowdown", "from_s", "until_s", "every_s", "lasting_s"
 

@@ -5,29 +5,29 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from decentral.checkpoint.policy import CheckpointPolicy
-from decentral.checkpoint.store import METRICS_FILE
 from decentral.config import Experiment
+from decentral.experiment.checkpoint.policy import CheckpointPolicy
+from decentral.experiment.checkpoint.store import METRICS_FILE
 from decentral.experiment.compare import LogCallback, Recording, Runner, run_and_record, write_comparison
 from decentral.experiment.consensus_steps import load_consensus_steps
 from decentral.experiment.preparation import PreparedRun, check_simulatable, prepare_main_method
 from decentral.experiment.recorded_experiment import keep_table_rules
+from decentral.experiment.results.comparison import (
+    Comparison,
+)
+from decentral.experiment.results.round_log import open_round_log
+from decentral.experiment.results.run_folder import (
+    MetricsWriter,
+    read_metrics,
+)
+from decentral.experiment.results.summary import summarize_run
 from decentral.experiment.resume import ResumePoint, build_checkpoint_policy, restore_run_folder, validate_checkpoint
 from decentral.experiment.run import experiment_digest, run_rank, simulate
 from decentral.experiment.same_inputs import check_all_can_resume
 from decentral.experiment.simulator_setup import clock_kind
+from decentral.experiment.tracing.recording import TraceSettings
 from decentral.experiment.tuning import Progress
-from decentral.launch.world import World
-from decentral.results.comparison import (
-    Comparison,
-)
-from decentral.results.round_log import open_round_log
-from decentral.results.run_folder import (
-    MetricsWriter,
-    read_metrics,
-)
-from decentral.results.summary import summarize_run
-from decentral.tracing.recording import TraceSettings
+from decentral.runtime.launch.world import World
 
 
 def run_main_method(

@@ -10,9 +10,9 @@ from decentral.errors import ConfigError
 from decentral.experiment.export import RunModels, load_run_models, select_model
 from decentral.experiment.local_training.weight_matching import build_matching
 from decentral.experiment.recorded_experiment import restore_experiment
+from decentral.experiment.training.task import build_task
 from decentral.nn.weight_matching import WeightMatching
-from decentral.training.averaged_model import StateDict
-from decentral.training.task import build_task
+from decentral.runtime.averaged_model import StateDict
 
 
 def load_model(

@@ -8,13 +8,13 @@ from time import perf_counter
 import torch
 from torch import Tensor
 
-from decentral.drivers.driver import Driver
 from decentral.experiment.diagnostics import summarize_accuracies
 from decentral.experiment.evaluation import TIMEOUT_FACTOR, EvaluationCallback, finite_or_none
-from decentral.results.comparison import Evaluation
-from decentral.training.objective import Objective
-from decentral.training.scoring import Score, score
-from decentral.training.task import Task
+from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.training.objective import Objective
+from decentral.experiment.training.scoring import Score, score
+from decentral.experiment.training.task import Task
+from decentral.runtime.drivers.driver import Driver
 
 
 class NodeEvaluator:

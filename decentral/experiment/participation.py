@@ -10,15 +10,15 @@ import networkx as nx
 from decentral.algorithms.hub.hub_method import HubMethod
 from decentral.config import Experiment
 from decentral.config.participation import Participation
+from decentral.config.registry import METHODS, class_of
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError, Notice
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.guarantees import Guarantee, Part, check_parts
-from decentral.registry import METHODS, class_of
+from decentral.runtime.planning.method_loading import build_node_topology, describe_part
 from decentral.topology.participation import build_participation, count_drawn
 from decentral.topology.schedule import AperiodicSchedule
 from decentral.topology.topology import Topology
-from decentral.training.method_loading import build_node_topology, describe_part
 
 
 def adapt_method(algorithm: Algorithm | None, method: ResolvedMethod, experiment: Experiment) -> Algorithm | None:

@@ -13,7 +13,7 @@ from decentral.compression import Space
 from decentral.config import Clock, Experiment, OwnCode, Transport
 from decentral.config.clock import SlowTime
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
-from decentral.drivers.dry_run import DryRun
+from decentral.config.user_code import describe_error
 from decentral.errors import ConfigError
 from decentral.experiment.gradient_times import read_gradient_seconds
 from decentral.experiment.local_training.schedule_file import read_schedule_file
@@ -23,18 +23,18 @@ from decentral.experiment.private_setup import select_diagnostics, set_up_privac
 from decentral.experiment.separate_models import check_models, has_averaged_model
 from decentral.experiment.simulator_setup import build_virtual_time
 from decentral.experiment.stragglers import add_stragglers, build_straggler
+from decentral.experiment.training.loop import TrainingSchedule
+from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.training.task import Task, build_task
 from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import Algorithm, RunData, State
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Peer
-from decentral.runtime.planning import MethodKeys, NodePlan, plan_node
-from decentral.topology import gallery
-from decentral.topology.topology import Topology
-from decentral.training.consensus_step import ConsensusSteps
-from decentral.training.cpu_share import create_cgroup
-from decentral.training.ddp_communication import DDPCommunication
-from decentral.training.loop import TrainingSchedule
-from decentral.training.method_loading import (
+from decentral.runtime.cpu_share import create_cgroup
+from decentral.runtime.ddp.ddp_communication import DDPCommunication
+from decentral.runtime.drivers.dry_run import DryRun
+from decentral.runtime.planning.consensus_step import ConsensusSteps
+from decentral.runtime.planning.method_loading import (
     build_algorithm,
     check_mixing_weights,
     check_surviving_checkpoints,
@@ -42,10 +42,10 @@ from decentral.training.method_loading import (
     report_equal_weighting,
     warn_of_bias,
 )
-from decentral.training.objective import flat_parameters
-from decentral.training.stragglers import Straggler
-from decentral.training.task import Task, build_task
-from decentral.user_code import describe_error
+from decentral.runtime.planning.node_plan import MethodKeys, NodePlan, plan_node
+from decentral.runtime.stragglers import Straggler
+from decentral.topology import gallery
+from decentral.topology.topology import Topology
 
 DRY_ROUNDS = 2000
 

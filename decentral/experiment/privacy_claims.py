@@ -16,9 +16,9 @@ from decentral.config import Experiment
 from decentral.errors import Notice
 from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.private_setup import get_private_method
-from decentral.results.comparison import SeedResult
-from decentral.results.privacy import Privacy
-from decentral.results.privacy_ledger import LEDGER_FILE, LedgerEntry, append_entry, read_ledger
+from decentral.experiment.results.comparison import SeedResult
+from decentral.experiment.results.privacy import Privacy
+from decentral.experiment.results.privacy_ledger import LEDGER_FILE, LedgerEntry, append_entry, read_ledger
 
 EXACT_GRADIENTS = "evaluations record statistics of exact gradients (leave gradients out of diagnostics)"
 TUNED = "the learning rate was chosen by exact scores on training samples (tune on public data, and leave out --tune)"

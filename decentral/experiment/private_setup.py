@@ -12,9 +12,9 @@ from decentral.config import Experiment
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.evaluation import EvaluationCallback
+from decentral.experiment.training.loss_weights import is_weighted_mean
+from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
-from decentral.training.loss_weights import is_weighted_mean
-from decentral.training.task import Task
 
 
 def get_private_method(algorithm: Algorithm | None) -> PrivateMethod | None:

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 
-from decentral.notices import print_stderr
+from decentral.config.notices import print_stderr
 
 if TYPE_CHECKING:
     from rich.progress import Progress
 
-    from decentral.results.comparison import Evaluation
+    from decentral.experiment.results.comparison import Evaluation
 
 LINE_EVERY_S = 10.0
 

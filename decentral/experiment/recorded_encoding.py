@@ -16,7 +16,7 @@ from decentral.data.loading import load_data
 from decentral.errors import ConfigError
 from decentral.experiment.export import refuse_comparison
 from decentral.experiment.recorded_experiment import restore_experiment
-from decentral.results.run_folder import write_json
+from decentral.experiment.results.run_folder import write_json
 
 ENCODING_FILE = "encoding.json"
 METADATA_KEY = "encoding"

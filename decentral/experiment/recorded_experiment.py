@@ -6,11 +6,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from decentral.checkpoint.store import CheckpointStore
 from decentral.config import Experiment
 from decentral.config.data import Columns
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
+from decentral.experiment.checkpoint.store import CheckpointStore
 
 
 def restore_experiment(settings: Mapping[str, Any]) -> Experiment:

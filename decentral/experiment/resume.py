@@ -9,18 +9,18 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from decentral.checkpoint.policy import CheckpointPolicy, RestoredCheckpoint
-from decentral.checkpoint.store import METRICS_FILE, CheckpointStore, Manifest
 from decentral.config import Checkpoint, Experiment, KeyPath
 from decentral.config.rates import Refined, needs_rounds
+from decentral.config.user_code import digest_user_files
 from decentral.errors import ConfigError, Notice
+from decentral.experiment.checkpoint.policy import CheckpointPolicy, RestoredCheckpoint
+from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore, Manifest
 from decentral.experiment.preparation import PreparedRun
-from decentral.results.atomic_write import write_atomically
-from decentral.results.comparison import COMPARISON_FILE, ClockKind, Evaluation
-from decentral.results.run_folder import AVERAGED_MODEL_FILE, collect_versions, write_run_description
+from decentral.experiment.results.atomic_write import write_atomically
+from decentral.experiment.results.comparison import COMPARISON_FILE, ClockKind, Evaluation
+from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE, collect_versions, write_run_description
 from decentral.synonyms import MOVED_OPTIMIZERS
 from decentral.topology import gallery
-from decentral.user_code import digest_user_files
 
 CHANGEABLE_KEYS = (
     "name",

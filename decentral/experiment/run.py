@@ -11,13 +11,8 @@ from typing import Any
 import torch
 
 from decentral.algorithms.hub.hub_method import HUB
-from decentral.checkpoint.asynchronous_policy import open_segment_checkpointer
-from decentral.checkpoint.checkpointers import open_checkpointer
-from decentral.checkpoint.policy import CheckpointPolicy
 from decentral.config import Experiment
-from decentral.drivers.driver import Driver
-from decentral.drivers.rank import RankDriver
-from decentral.drivers.traced_steps import StepTracer
+from decentral.config.user_code import describe_error
 from decentral.errors import (
     ConfigError,
     DecentralError,
@@ -27,35 +22,40 @@ from decentral.errors import (
     LostNeighborError,
     PreemptedError,
 )
+from decentral.experiment.checkpoint.asynchronous_policy import open_segment_checkpointer
+from decentral.experiment.checkpoint.checkpointers import open_checkpointer
+from decentral.experiment.checkpoint.policy import CheckpointPolicy
 from decentral.experiment.evaluation import EvaluationCallback, Evaluator
 from decentral.experiment.local_training.batch_meter import BatchMeter
 from decentral.experiment.node_evaluation import NodeEvaluator
 from decentral.experiment.preparation import PreparedRun, check_simulatable, check_transport_support, is_user_method
 from decentral.experiment.private_setup import omit_withheld_loss
+from decentral.experiment.results.round_log import log_link
 from decentral.experiment.same_inputs import check_same_inputs
 from decentral.experiment.separate_models import has_averaged_model
 from decentral.experiment.simulator_setup import build_simulator, build_virtual_time, open_event_log
 from decentral.experiment.stragglers import find_cpu_share
 from decentral.experiment.token_recovery import build_token_recovery
+from decentral.experiment.tracing.recording import TraceSettings, record_timeline
+from decentral.experiment.training.asynchronous_loop import train_asynchronously
+from decentral.experiment.training.ddp import HostedDDP, ddp_group
+from decentral.experiment.training.hosted_nodes import HostedNodes
+from decentral.experiment.training.loop import EvaluateFunction, train
+from decentral.experiment.training.objective import Objective
+from decentral.experiment.training.running_statistics import StatisticsEstimator
+from decentral.experiment.training.segments import read_progress
+from decentral.experiment.training.traced_objective import TracedGradient, trace_optimizer
 from decentral.experiment.transport_names import gather_transports
-from decentral.fused import warm_up
-from decentral.launch.world import World
-from decentral.results.round_log import log_link
-from decentral.runtime.ddp_node import PlainStep
-from decentral.timeline import Timeline
-from decentral.tracing.recording import TraceSettings, record_timeline
-from decentral.training.asynchronous_loop import train_asynchronously
-from decentral.training.averaged_model import TrainedModules, load_buffers
-from decentral.training.cpu_share import limit_cpu
-from decentral.training.ddp import HostedDDP, ddp_group
-from decentral.training.hosted_nodes import HostedNodes
-from decentral.training.initial_model import broadcast_initial_model
-from decentral.training.loop import EvaluateFunction, train
-from decentral.training.objective import Objective
-from decentral.training.running_statistics import StatisticsEstimator
-from decentral.training.segments import read_progress
-from decentral.training.traced_objective import TracedGradient, trace_optimizer
-from decentral.user_code import describe_error
+from decentral.interface.fused import warm_up
+from decentral.runtime.averaged_model import TrainedModules, load_buffers
+from decentral.runtime.cpu_share import limit_cpu
+from decentral.runtime.ddp.ddp_node import PlainStep
+from decentral.runtime.drivers.driver import Driver
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.drivers.traced_steps import StepTracer
+from decentral.runtime.initial_model import broadcast_initial_model
+from decentral.runtime.launch.world import World
+from decentral.runtime.timeline import Timeline
 
 
 def simulate(

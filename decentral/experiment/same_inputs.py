@@ -11,7 +11,7 @@ from decentral.config import Experiment
 from decentral.errors import ConfigError
 from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.resume import ResumePoint, validate_checkpoint
-from decentral.launch.world import World
+from decentral.runtime.launch.world import World
 
 FAULTS = {
     "data": "loaded other samples than node 0; all nodes must load identical data: seed all random numbers",

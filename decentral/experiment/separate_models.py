@@ -5,8 +5,8 @@ import warnings
 from decentral.config import Experiment, OwnCode
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError, Notice
+from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
-from decentral.training.task import Task
 
 
 def has_averaged_model(algorithm: Algorithm | None, task: Task) -> bool:

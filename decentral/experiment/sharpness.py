@@ -23,14 +23,14 @@ import torch
 from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from decentral.drivers.driver import Driver
+from decentral.config.user_code import describe_error
 from decentral.errors import ConfigError
 from decentral.experiment.diagnostics import draw_fixed_sample
+from decentral.experiment.training.task import Task
 from decentral.interface.local_problem import LossFunction, use_evaluation_mode
 from decentral.interface.sample_weights import split_batch
+from decentral.runtime.drivers.driver import Driver
 from decentral.seeding import build_generator
-from decentral.training.task import Task
-from decentral.user_code import describe_error
 
 PROBES = 16
 """Products with its Hessian that a node computes for each of the two traces; a power of 2."""

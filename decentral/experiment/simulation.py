@@ -15,12 +15,12 @@ from decentral.experiment.consensus_steps import load_consensus_steps, write_con
 from decentral.experiment.main_method import simulate_main_method
 from decentral.experiment.preparation import check_simulatable, prepare_all, prepare_main_method
 from decentral.experiment.recorded_experiment import keep_table_rules
+from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
 from decentral.experiment.resume import ResumePoint, select_checkpoint
+from decentral.experiment.training.precision import Precision
 from decentral.experiment.tuning import Progress, build_trial_task
 from decentral.experiment.unused_settings import warn_unused_grid, warn_unused_settings
-from decentral.launch.own_device import resolve_own_device
-from decentral.results.run_folder import create_run_folder, lock_run_folder
-from decentral.training.precision import Precision
+from decentral.runtime.launch.own_device import resolve_own_device
 
 
 @dataclass(frozen=True)

@@ -6,8 +6,6 @@ from math import inf
 from pathlib import Path
 
 from decentral import config
-from decentral.drivers.driver import Driver, GradientFunction
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.errors import ConfigError
 from decentral.experiment.gradient_times import (
     build_intervals,
@@ -15,10 +13,11 @@ from decentral.experiment.gradient_times import (
     compute_slowdown,
     read_gradient_seconds,
 )
+from decentral.experiment.results.comparison import ClockKind
 from decentral.interface.algorithm import Algorithm
-from decentral.results.comparison import ClockKind
-from decentral.seeding import build_generator
-from decentral.simulator import (
+from decentral.runtime.drivers.driver import Driver, GradientFunction
+from decentral.runtime.drivers.lockstep import LockstepDriver
+from decentral.runtime.simulator import (
     AsynchronousSimulator,
     EventLog,
     ExchangeSimulator,
@@ -31,6 +30,7 @@ from decentral.simulator import (
     SurvivingRoundSimulator,
     VirtualTime,
 )
+from decentral.seeding import build_generator
 from decentral.topology.topology import Topology
 
 EVENT_LOG_FILE = "events.jsonl"

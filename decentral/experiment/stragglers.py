@@ -6,8 +6,8 @@ from decentral.config import Clock
 from decentral.config.clock import SlowTime
 from decentral.errors import ConfigError
 from decentral.experiment.gradient_times import build_intervals, compute_slowdown
-from decentral.simulator import Slowdowns
-from decentral.training.stragglers import Straggler
+from decentral.runtime.simulator import Slowdowns
+from decentral.runtime.stragglers import Straggler
 
 
 def build_straggler(

@@ -8,13 +8,13 @@ import torch
 
 from decentral.algorithms.tokens.token import compute_digest
 from decentral.algorithms.tokens.token_method import TokenMethod
-from decentral.drivers.driver import Driver
 from decentral.errors import LostMeetingError
+from decentral.experiment.results.comparison import TokenLocation
+from decentral.experiment.training.loop import FinalCallback
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Peer
-from decentral.results.comparison import TokenLocation
+from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.token_recovery import restore_lost_tokens
-from decentral.training.loop import FinalCallback
 
 
 def build_token_recovery(algorithm: Algorithm, driver: Driver, peers: Mapping[int, Peer]) -> FinalCallback | None:

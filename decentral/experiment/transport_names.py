@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from math import isfinite
 
-from decentral.drivers.driver import Driver
+from decentral.runtime.drivers.driver import Driver
 
 _WIDTH = 80  # bytes for the names of one rank
 _SEPARATOR = "; "

@@ -11,12 +11,12 @@ from decentral.config.resolved_methods import ResolvedMethod, with_learning_rate
 from decentral.errors import ConfigError, DivergedError
 from decentral.experiment.evaluation import EvaluationCallback
 from decentral.experiment.preparation import PreparedRun, prepare
-from decentral.results.comparison import Evaluation, SeedResult
-from decentral.results.run_folder import MetricsWriter, method_folder_name
-from decentral.results.summary import compute_medians, describe_metric, find_target, summarize_run
-from decentral.results.tuning import Candidate, TuningResult, TuningSetup
-from decentral.training.consensus_step import ConsensusSteps
-from decentral.training.task import Task, build_task
+from decentral.experiment.results.comparison import Evaluation, SeedResult
+from decentral.experiment.results.run_folder import MetricsWriter, method_folder_name
+from decentral.experiment.results.summary import compute_medians, describe_metric, find_target, summarize_run
+from decentral.experiment.results.tuning import Candidate, TuningResult, TuningSetup
+from decentral.experiment.training.task import Task, build_task
+from decentral.runtime.planning.consensus_step import ConsensusSteps
 
 TrialRunner = Callable[[PreparedRun, EvaluationCallback], object]
 """Performs one run, reporting its evaluations."""

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 
 from decentral.config import Experiment, MethodSection
 from decentral.config.document import format_key_path
+from decentral.config.registry import class_of
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import Notice
-from decentral.registry import class_of
 
 _SURVIVAL_KEYS = ("restarts", "patience_s", "late", "partition", "max_refusals", "max_magnitude", "vacant")
 

@@ -14,8 +14,8 @@ except ModuleNotFoundError:
     from pytorch_lightning.strategies import DDPStrategy
 
 from decentral.errors import ConfigError
-from decentral.launch.process_settings import use_environment
-from decentral.wrapping import api
+from decentral.integrations.loop import api
+from decentral.runtime.launch.process_settings import use_environment
 
 
 class GossipStrategy(DDPStrategy):  # type: ignore[misc]

@@ -8,7 +8,7 @@ trainer.train()
 from functools import wraps
 from typing import Any
 
-from decentral.wrapping import api
+from decentral.integrations.loop import api
 
 
 def wrap_trainer(trainer: Any, **arguments: Any) -> None:

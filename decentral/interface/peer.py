@@ -17,7 +17,6 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decentral.fused import is_fusible, sum_into, sum_weights
 from decentral.interface.distance_meter import DistanceMeter
 from decentral.interface.effects import (
     FINAL_PUSH,
@@ -45,6 +44,7 @@ from decentral.interface.effects import (
     Send,
     Ticket,
 )
+from decentral.interface.fused import is_fusible, sum_into, sum_weights
 from decentral.seeding import derive_seed
 from decentral.topology.mixing import Row
 

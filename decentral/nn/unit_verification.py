@@ -8,12 +8,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from decentral.config.user_code import describe_error
 from decentral.errors import ConfigError
 from decentral.nn.axis_rules import find_tensors
 from decentral.nn.permutation_search import Permutation, count_moved, invert, permute_tensors
 from decentral.nn.unit_tracing import Units, trace_units
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
-from decentral.user_code import describe_error
 
 TOLERANCE = 1e-3
 """Relative change of an output that is taken for the rounding of sums in another order."""

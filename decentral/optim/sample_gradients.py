@@ -7,10 +7,10 @@ from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from decentral.config.user_code import describe_error
 from decentral.errors import ConfigError
 from decentral.interface.local_problem import LossFunction, use_evaluation_mode
 from decentral.interface.sample_weights import SampleWeights, scale_samples
-from decentral.user_code import describe_error
 
 _MAX_NUMBERS = 1 << 24  # in all gradients of one pass
 

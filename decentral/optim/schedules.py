@@ -24,8 +24,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
+from decentral.config.text_encoding import decode
 from decentral.errors import ConfigError, Notice
-from decentral.text_encoding import decode
 
 Norm = Literal["l1", "l2"]
 POWERS: dict[Norm, int] = {"l1": 1, "l2": 2}

@@ -16,7 +16,7 @@ from torch import Tensor
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import State
 from decentral.interface.optimizer import FlatOptimizer
-from decentral.training.state_serialization import pack, unpack, unshare_memory
+from decentral.runtime.state_serialization import pack, unpack, unshare_memory
 
 _INITIAL_X = "initial x"
 

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import State
-from decentral.training.state_serialization import move_fields_to_parts, pack, unpack
+from decentral.runtime.state_serialization import move_fields_to_parts, pack, unpack
 
 _ROOT = "state"
 

@@ -15,15 +15,15 @@ from typing import Any
 
 from torch import Tensor
 
-from decentral.drivers.driver import Driver, FinishedStep, GradientFunction, Step, advance_step
-from decentral.drivers.rank import RankDriver
-from decentral.drivers.traced_steps import StepTracer
 from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, Effect, Peer
+from decentral.runtime.drivers.driver import Driver, FinishedStep, GradientFunction, Step, advance_step
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.handover import Handover, Stateful
 from decentral.runtime.method_state import load_fields, save_fields
-from decentral.training.step_checks import check_step
+from decentral.runtime.step_checks import check_step
 
 NO_END = 1 << 62
 """More rounds than any run has."""

@@ -2,7 +2,7 @@
 
 from threading import Event, Thread
 
-from decentral.launch.world import World
+from decentral.runtime.launch.world import World
 
 PAUSE_S = 2e-3
 """Seconds between two updates at least."""

@@ -9,9 +9,9 @@ import torch
 
 from decentral.algorithms.tokens.token_backups import collect_stamps, recover_missing_tokens
 from decentral.algorithms.tokens.token_method import TokenMethod
-from decentral.drivers.driver import Driver
 from decentral.interface.algorithm import State
 from decentral.interface.peer import Peer
+from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.node import Node
 
 

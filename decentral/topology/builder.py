@@ -12,7 +12,7 @@ from decentral.errors import ConfigError, Notice
 from decentral.seeding import build_turn_generator
 from decentral.topology.consensus_check import check_consensus, is_disconnected
 from decentral.topology.edge_coloring import split_into_matchings
-from decentral.topology.file_graph import merge_parallel_edges
+from decentral.topology.files.file_graph import merge_parallel_edges
 from decentral.topology.graph_validation import validate_graph, validate_turn
 from decentral.topology.mixing import MixingMatrix, build_mixing_matrix
 from decentral.topology.scaling import scale_matrix

@@ -27,14 +27,14 @@ import networkx as nx
 
 from decentral import config
 from decentral.config import KeyPath
+from decentral.config.shipped import find_shipped_folder
+from decentral.config.signatures import read_signature
+from decentral.config.user_code import allow_imports, call_user_function, describe_error, get_function, validate_options
 from decentral.errors import ConfigError, suggest_name
-from decentral.shipped import find_shipped_folder
-from decentral.signatures import read_signature
 from decentral.topology.builder import RawTopology, build_topology
-from decentral.topology.file_graph import FileGraph
-from decentral.topology.graph_files import PARSERS, PARSERS_WITH_DIRECTED, find_parser, read_file, read_graph
+from decentral.topology.files.file_graph import FileGraph
+from decentral.topology.files.graph_files import PARSERS, PARSERS_WITH_DIRECTED, find_parser, read_file, read_graph
 from decentral.topology.topology import Topology
-from decentral.user_code import allow_imports, call_user_function, describe_error, get_function, validate_options
 
 SUFFIXES = (".py", *PARSERS)
 LISTED_EDGES = "edges"

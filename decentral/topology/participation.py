@@ -13,10 +13,10 @@ from zlib import crc32
 import numpy as np
 
 from decentral.config.participation import Participation
+from decentral.config.text_encoding import decode
+from decentral.config.text_files import read_rows
 from decentral.errors import ConfigError
 from decentral.seeding import build_turn_generator
-from decentral.text_encoding import decode
-from decentral.text_files import read_rows
 from decentral.topology.mixing import MixingMatrix, Row
 from decentral.topology.schedule import CACHED_MATRICES
 from decentral.topology.stochastic_matrices import Floats

@@ -14,8 +14,8 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from decentral import double_precision
 from decentral.errors import ConfigError
+from decentral.interface import double_precision
 from tests.accelerator import device
 from tests.experiment import test_resume
 from tests.wrapping import test_against_simulator as wrapped

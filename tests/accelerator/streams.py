@@ -22,12 +22,12 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from torch.utils._pytree import tree_leaves
 
 from decentral.compression.compressor import Compressor
-from decentral.drivers.driver import GradientFunction
 from decentral.interface.peer import LossAndGradient
-from decentral.transport.collectives import GlooGroup
-from decentral.transport.gloo import create_gloo_group
-from decentral.transport.process_group_links import Backend
-from decentral.transport.streams import CudaCommStream
+from decentral.runtime.drivers.driver import GradientFunction
+from decentral.runtime.transport.collectives import GlooGroup
+from decentral.runtime.transport.gloo import create_gloo_group
+from decentral.runtime.transport.process_group_links import Backend
+from decentral.runtime.transport.streams import CudaCommStream
 
 Clock = dict[str, int]
 """By stream, the number of its last access that was waited for."""

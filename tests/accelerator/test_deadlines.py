@@ -23,13 +23,13 @@ import torch
 
 import decentral
 from decentral.errors import LostNeighborError
-from decentral.launch import world as world_module
-from decentral.launch.world import World
-from decentral.transport import gather, process_group_links, transfer_watch
-from decentral.transport.frames import RunInfo
-from decentral.transport.process_group_links import Backend
-from decentral.transport.transfer_watch import Transfer, TransferWatch
-from decentral.wrapping.session import Session
+from decentral.integrations.loop.session import Session
+from decentral.runtime.launch import world as world_module
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport import gather, process_group_links, transfer_watch
+from decentral.runtime.transport.frames import RunInfo
+from decentral.runtime.transport.process_group_links import Backend
+from decentral.runtime.transport.transfer_watch import Transfer, TransferWatch
 from tests.contract.ranks import on_ranks
 from tests.transport.blocking_stream import BlockingStream
 

@@ -14,12 +14,12 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
+from decentral.config.registry import class_of
 from decentral.experiment.export import load_run_models, select_model
-from decentral.launch.world import World
+from decentral.experiment.training.objective import flat_parameters
+from decentral.integrations.loop.session import Session
 from decentral.nn import DynamicPruning, SparseTraining
-from decentral.registry import class_of
-from decentral.training.objective import flat_parameters
-from decentral.wrapping.session import Session
+from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.experiment.test_resume import VARIATIONS, Place
 from tests.local_training import cases

@@ -11,14 +11,14 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from decentral.config import Transport
-from decentral.double_precision import find_widest_dtype
 from decentral.experiment.diagnostics import squared_norm
-from decentral.launch.world import World
+from decentral.integrations.loop import step_log
+from decentral.integrations.loop.first_gradient import fingerprint
+from decentral.integrations.loop.step_log import Measurement, StepLog
+from decentral.interface.double_precision import find_widest_dtype
 from decentral.optim.sample_gradients import differentiate_samples
-from decentral.transport.devices import seed_generators
-from decentral.wrapping import step_log
-from decentral.wrapping.first_gradient import fingerprint
-from decentral.wrapping.step_log import Measurement, StepLog
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.devices import seed_generators
 
 
 class WithoutDoubles(TorchDispatchMode):

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from decentral.interface.peer import Gather
-from decentral.launch.world import World
-from decentral.transport.streams import CudaCommStream
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.streams import CudaCommStream
 from tests.accelerator.streams import WatchedGPU, build_backend, on_watched_gpu, pretend_gpu, use_stream, watch_gradient
 from tests.contract.problems import LAYOUTS, Quadratics
 from tests.contract.ranks import on_ranks

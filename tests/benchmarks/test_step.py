@@ -1,7 +1,7 @@
 """The benchmark's ratios, from times made up by hand."""
 
-from decentral.benchmarks.step import compute_timings
-from decentral.benchmarks.step_subjects import BARE
+from decentral.experiment.benchmarks.step import compute_timings
+from decentral.experiment.benchmarks.step_subjects import BARE
 
 
 def test_ratios_are_of_medians() -> None:

@@ -6,9 +6,9 @@ from struct import pack
 
 import pytest
 
-from decentral.chaos import faults
-from decentral.chaos.faults import Fault, FaultPlan, ProcessFaults
-from decentral.chaos.outcome import measure_outcome
+from decentral.experiment.chaos import faults
+from decentral.experiment.chaos.faults import Fault, FaultPlan, ProcessFaults
+from decentral.experiment.chaos.outcome import measure_outcome
 
 PIDS = {node: 100 + node for node in range(4)}
 

@@ -2,9 +2,9 @@
 
 import subprocess
 
-from decentral.chaos.invariants import find_left_processes, find_one_sided_exchanges, find_wrong_results
-from decentral.results.comparison import TokenLocation
-from decentral.transport.edges import LinkRecord
+from decentral.experiment.chaos.invariants import find_left_processes, find_one_sided_exchanges, find_wrong_results
+from decentral.experiment.results.comparison import TokenLocation
+from decentral.runtime.transport.edges import LinkRecord
 from tests.results.test_summary import row
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from decentral.checkpoint.store import CheckpointStore
+from decentral.experiment.checkpoint.store import CheckpointStore
 from tests.experiment.test_asynchronous_resume import STEPS, VARIATIONS
 from tests.experiment.test_resume import Place, models
 

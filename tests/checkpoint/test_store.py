@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from decentral.checkpoint.store import CheckpointStore
 from decentral.errors import ConfigError
+from decentral.experiment.checkpoint.store import CheckpointStore
 from tests.experiment.test_resume import NODES, Place, metrics, models
 
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from decentral.cli.main import run
+from decentral.runtime.planning.method_loading import EQUAL_WEIGHTING_NOTICE
 from decentral.topology import gallery
-from decentral.training.method_loading import EQUAL_WEIGHTING_NOTICE
 from tests.own_modules import forget_modules_of
 
 SMALL = """\

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from decentral.benchmarks.compression import SUBJECTS, PassTiming, list_subjects, square_layout
 from decentral.compression.registry import COMPRESSORS
+from decentral.experiment.benchmarks.compression import SUBJECTS, PassTiming, list_subjects, square_layout
 from tests.cli.conftest import Command
 
 CPU = ("bench", "compress", "--device", "cpu")

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from decentral.shipped import list_shipped_experiments
+from decentral.config.shipped import list_shipped_experiments
 from tests.cli.conftest import SMALL, Command
 from tests.optim.cases import CASES as OPTIMIZERS
 

@@ -6,7 +6,7 @@ import pytest
 
 from decentral.errors import ConfigError
 from decentral.experiment.jobs.resuming import clear_begun_run, find_begun_run
-from decentral.results.run_folder import create_run_folder, lock_run_folder
+from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
 from tests.cli.conftest import Command
 
 TRAIN = ("train", "-s", "nodes=2", "-s", "rounds=6", "--out", "run", "--continue")

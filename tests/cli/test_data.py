@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from decentral.shipped import find_shipped_folder
+from decentral.config.shipped import find_shipped_folder
 from tests.cli.conftest import Command
 
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from decentral.checkpoint.store import CheckpointStore
 from decentral.errors import ConfigError, find_memory_error
+from decentral.experiment.checkpoint.store import CheckpointStore
 from tests.cli.test_processes import alive, children, start, wait_for
 
 LONG = ("-s", "nodes=2", "-s", "rounds=1000000", "-s", "evaluate_every=100", "--out", "run")

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from safetensors.torch import load_file
 
-from decentral.checkpoint.store import CheckpointStore, checkpoint_name
+from decentral.experiment.checkpoint.store import CheckpointStore, checkpoint_name
 from tests.cli.test_processes import ranks, wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]

@@ -8,15 +8,15 @@ import pytest
 
 from decentral.config.loading import load_experiment
 from decentral.experiment.jobs.running_job import JOB_FILE, announce_job
+from decentral.experiment.results.run_folder import create_run_folder
 from decentral.experiment.run import experiment_digest
-from decentral.launch.admission import count_refusals, publish_terms
-from decentral.launch.job_store import JobStore
-from decentral.launch.process_settings import use_environment
-from decentral.launch.roster import Roster
-from decentral.launch.stores import LOOPBACK
-from decentral.results.run_folder import create_run_folder
-from decentral.transport.authentication import SECRET_VARIABLE
-from decentral.transport.liveness import announce_linked
+from decentral.runtime.launch.admission import count_refusals, publish_terms
+from decentral.runtime.launch.job_store import JobStore
+from decentral.runtime.launch.process_settings import use_environment
+from decentral.runtime.launch.roster import Roster
+from decentral.runtime.launch.stores import LOOPBACK
+from decentral.runtime.transport.authentication import SECRET_VARIABLE
+from decentral.runtime.transport.liveness import announce_linked
 from tests.cli.conftest import Command
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from decentral.training import method_trial
+from decentral.runtime.planning import method_trial
 from tests.cli.conftest import Command
 
 OWN = """\

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from decentral.api.results import ComparisonResult, RunResult
+from decentral.experiment.api.results import ComparisonResult, RunResult
 from tests.cli.conftest import Command
 
 METRIC = """\

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from decentral.checkpoint.store import CheckpointStore
+from decentral.experiment.checkpoint.store import CheckpointStore
 from tests.cli.conftest import Command
 from tests.cli.test_processes import alive, children, finished, job, ranks, start, wait_for
 

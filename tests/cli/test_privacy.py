@@ -9,7 +9,7 @@ import torch
 
 from decentral.data.digits import read_digits
 from decentral.data.raw_images import standardize_images
-from decentral.results.run_folder import read_metrics
+from decentral.experiment.results.run_folder import read_metrics
 from tests.cli.conftest import Command, Result
 from tests.combinations import for_each
 

@@ -3,7 +3,7 @@
 import pytest
 
 from decentral.experiment.progress import show_progress
-from decentral.results.comparison import Evaluation
+from decentral.experiment.results.comparison import Evaluation
 from tests.report.test_page import Sketch
 
 

@@ -13,8 +13,8 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import load_file
 
-from decentral.checkpoint.store import MANIFEST_FILE, CheckpointStore
-from decentral.results.run_folder import lock_run_folder
+from decentral.experiment.checkpoint.store import MANIFEST_FILE, CheckpointStore
+from decentral.experiment.results.run_folder import lock_run_folder
 from tests.cli.conftest import Command
 
 SIGNALED = '''

@@ -9,7 +9,7 @@ import pytest
 from rich.text import Text
 
 from decentral.cli import bench, bench_compress, predicted_steps, trace
-from decentral.tracing.summary import RankSummary, TraceSummary
+from decentral.experiment.tracing.summary import RankSummary, TraceSummary
 from tests.cli.conftest import SMALL, Command
 from tests.report.test_page import EVERY, Sketch, Terminal, write_comparison
 

@@ -14,7 +14,7 @@ import pytest
 from decentral.cli.trace import parse_trace_rounds
 from decentral.errors import ConfigError
 from decentral.experiment.jobs.ranks import trace_options
-from decentral.timeline import DEFAULT_ROUNDS
+from decentral.runtime.timeline import DEFAULT_ROUNDS
 from tests.cli.conftest import Command
 from tests.cli.test_processes import finished
 

@@ -9,8 +9,8 @@ import torch
 from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.compression import RandomKey, Space, build_compressor
 from decentral.errors import ConfigError, DivergedError
-from decentral.fused import add_bfloat16
-from decentral.fused_loops import CHUNK
+from decentral.interface.fused import add_bfloat16
+from decentral.interface.fused_loops import CHUNK
 from tests.contract.problems import Quadratics, flat, graph
 from tests.contract.runs import sgd, simulate
 

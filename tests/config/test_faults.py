@@ -3,9 +3,21 @@
 import pytest
 from pydantic import ValidationError
 
-from decentral import registry
 from decentral.algorithms import ALGORITHMS
-from decentral.config import CNN, MLP, MNIST, Digits, Experiment, Linear, Method, Optimizer, OwnCode, Section, Topology
+from decentral.config import (
+    CNN,
+    MLP,
+    MNIST,
+    Digits,
+    Experiment,
+    Linear,
+    Method,
+    Optimizer,
+    OwnCode,
+    Section,
+    Topology,
+    registry,
+)
 from decentral.config.document import Document
 from decentral.config.faults import extract_faults, to_config_error
 from decentral.config.strict_yaml import parse_yaml

@@ -8,9 +8,9 @@ import pytest
 
 from decentral.config import DataFolder, Digits, Experiment, OwnCode, Section, TableFile
 from decentral.config.loading import LoadedExperiment, load_experiment
+from decentral.config.shipped import find_shipped_folder
 from decentral.config.strict_yaml import Unquoted, format_value
 from decentral.errors import ConfigError
-from decentral.shipped import find_shipped_folder
 
 LINES = {
     "nodes": "8",

@@ -9,7 +9,7 @@ from pydantic import ValidationError
 
 from decentral import algorithms, config
 from decentral.config.options import method_section
-from decentral.registry import METHODS, class_of
+from decentral.config.registry import METHODS, class_of
 from tests.combinations import for_each
 from tests.contract.runs import sgd
 

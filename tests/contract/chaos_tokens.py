@@ -25,10 +25,10 @@ from typing import Any, NamedTuple
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, PContext, start_processes
 
 from decentral.cli.main import run
-from decentral.launch.detection import STARTED_BY
-from decentral.launch.independent_ranks import Supervisor
-from decentral.launch.job_store import JobStore
-from decentral.launch.stores import LOOPBACK
+from decentral.runtime.launch.detection import STARTED_BY
+from decentral.runtime.launch.independent_ranks import Supervisor
+from decentral.runtime.launch.job_store import JobStore
+from decentral.runtime.launch.stores import LOOPBACK
 from tests.cli.test_processes import start
 
 NODES, TOKENS, ROUNDS, VISITS = 8, 3, 12, 10
@@ -44,7 +44,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from decentral.algorithms.tokens.random_walk_sgd import RandomWalkSGD
-from decentral.training import method_trial
+from decentral.runtime.planning import method_trial
 
 method_trial.MAX_NUMBERS = 0  # visits of the trial before the run would be counted, and draw the kill
 HERE = Path(__file__).parent

@@ -13,7 +13,7 @@ from torch import Tensor
 from decentral.config.loading import validate_sections
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Payload, Peer
-from decentral.launch.world import World
+from decentral.runtime.launch.world import World
 from decentral.topology.builder import RawTopology, build_topology
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.topology import Topology

@@ -7,9 +7,9 @@ from decentral.algorithms.tracking.d2 import D2
 from decentral.algorithms.tracking.exact_diffusion import ExactDiffusion
 from decentral.algorithms.tracking.gradient_tracking import GradientTracking
 from decentral.algorithms.tracking.momentum_tracking import MomentumTracking
-from decentral.drivers.driver import GradientFunction
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import LossAndGradient
+from decentral.runtime.drivers.driver import GradientFunction
 from decentral.topology.topology import Topology
 from tests.contract.problems import DIMENSION, Quadratics, graph
 from tests.contract.runs import sgd, simulate

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.asynchronous.asynchronous_method import AsynchronousMethod
-from decentral.drivers.driver import AsynchronousRun, GradientFunction, Step
 from decentral.interface.peer import Peer
-from decentral.simulator import AsynchronousSimulator, EventLog, SimulatedLink, VirtualTime
+from decentral.runtime.drivers.driver import AsynchronousRun, GradientFunction, Step
+from decentral.runtime.simulator import AsynchronousSimulator, EventLog, SimulatedLink, VirtualTime
 from decentral.topology.topology import Topology
 from tests.contract.oracle import Matrix
 from tests.contract.problems import LAYOUTS

@@ -8,11 +8,11 @@ from typing import Any, cast
 
 from torch import Tensor
 
-from decentral.drivers.driver import FinishedStep, GradientFunction, Step, advance_step
 from decentral.interface.peer import Effect
-from decentral.simulator import Scenario, SimulatedLink, VirtualTime
-from decentral.simulator.event_queue import Phase
-from decentral.simulator.surviving import PENDING
+from decentral.runtime.drivers.driver import FinishedStep, GradientFunction, Step, advance_step
+from decentral.runtime.simulator import Scenario, SimulatedLink, VirtualTime
+from decentral.runtime.simulator.event_queue import Phase
+from decentral.runtime.simulator.surviving import PENDING
 from decentral.topology.topology import Topology
 from tests.fault_schedules.simulators import SurvivingMessageSimulator
 

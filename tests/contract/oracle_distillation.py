@@ -6,8 +6,8 @@ from typing import Any
 import numpy as np
 from scipy.special import entr, rel_entr, softmax
 
+from decentral.experiment.training.task import Task
 from decentral.seeding import build_turn_generator
-from decentral.training.task import Task
 
 Array = Any
 

@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from decentral.topology.markov_chain import Chain
-from decentral.topology.random_walk import draw_uniform
+from decentral.topology.walks.markov_chain import Chain
+from decentral.topology.walks.random_walk import draw_uniform
 
 Vector = NDArray[np.float64]
 Gradient = Callable[[int, Vector], Vector]

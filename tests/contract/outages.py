@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import Tensor
 
-from decentral.drivers.driver import FinishedStep, Step, advance_step
 from decentral.interface.peer import Collect, Exchange, Mix, Peer
+from decentral.runtime.drivers.driver import FinishedStep, Step, advance_step
 from decentral.topology.topology import Topology
 from tests.contract.mortal_nodes import MortalNodes
 

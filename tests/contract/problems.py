@@ -14,8 +14,8 @@ from scipy.sparse import csr_array
 from torch import Tensor
 
 from decentral.config.loading import validate_sections
-from decentral.drivers.driver import GradientFunction
 from decentral.interface.peer import Block, FullGradient, Layout, LossAndGradient, RepeatedGradient
+from decentral.runtime.drivers.driver import GradientFunction
 from decentral.topology import gallery
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.mixing import MixingMatrix

@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 from torch.distributed import HashStore, Store
 
 from decentral.config import Transport
-from decentral.launch.world import World
-from decentral.transport.gloo import create_gloo_device, create_gloo_group
-from decentral.transport.process_group_links import Backend
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.gloo import create_gloo_device, create_gloo_group
+from decentral.runtime.transport.process_group_links import Backend
 from tests.transport.blocking_stream import BlockingStream
 
 T = TypeVar("T")

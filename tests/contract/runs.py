@@ -10,11 +10,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from decentral.drivers.driver import Driver, GradientFunction, Step
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.optimizer import FlatOptimizer, TorchOptimizerFactory
 from decentral.interface.peer import Effect, Exchange, Gather, Layout, LossAndGradient, Mix, Payload, Peer, Post
+from decentral.runtime.drivers.driver import Driver, GradientFunction, Step
+from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.topology.topology import Topology
 from tests.contract.oracle import Matrix
 from tests.contract.problems import LAYOUTS

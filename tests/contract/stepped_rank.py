@@ -7,12 +7,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.drivers.asynchronous import TimeOverError
-from decentral.drivers.driver import AsynchronousRun, GradientFunction, Step
-from decentral.drivers.rank import RankDriver
-from decentral.drivers.traced_steps import StepTracer
 from decentral.interface.algorithm import State
-from decentral.launch.world import World
+from decentral.runtime.drivers.asynchronous import TimeOverError
+from decentral.runtime.drivers.driver import AsynchronousRun, GradientFunction, Step
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.drivers.traced_steps import StepTracer
+from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
 from decentral.topology.topology import Topology
 

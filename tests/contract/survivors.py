@@ -13,8 +13,8 @@ from decentral.algorithms import TOKEN_METHODS
 from decentral.algorithms.tokens.token import Token
 from decentral.algorithms.tokens.token_backups import collect_stamps, recover_missing_tokens
 from decentral.algorithms.tokens.token_method import TokenMethod
-from decentral.drivers.driver import GradientFunction, Step
 from decentral.interface.peer import Effect, LossAndGradient, Peer
+from decentral.runtime.drivers.driver import GradientFunction, Step
 from decentral.topology.topology import Topology
 from tests.contract.mortal_nodes import MortalNodes
 from tests.contract.problems import DIMENSION, LAYOUTS

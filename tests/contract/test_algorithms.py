@@ -16,12 +16,12 @@ from decentral.algorithms.gossip.quasi_global_adam import Variant
 from decentral.algorithms.gossip.relay_sgd import Form
 from decentral.algorithms.tracking.d2 import D2
 from decentral.compression import Space, build_compressor
-from decentral.drivers.dry_run import DryRun
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Layout, LossAndGradient, Peer
-from decentral.launch.world import World
+from decentral.runtime.drivers.dry_run import DryRun
+from decentral.runtime.drivers.lockstep import LockstepDriver
+from decentral.runtime.launch.world import World
 from decentral.topology.groups import expand_groups
 from decentral.topology.topology import Topology
 from tests.contract import (

@@ -15,10 +15,9 @@ from scipy.sparse import csr_array
 
 from decentral.algorithms import ALGORITHMS, ASYNCHRONOUS_METHODS
 from decentral.algorithms.asynchronous.asynchronous_method import AsynchronousMethod
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.errors import ConfigError
-from decentral.seeding import build_generator
-from decentral.simulator import (
+from decentral.runtime.drivers.lockstep import LockstepDriver
+from decentral.runtime.simulator import (
     AsynchronousSimulator,
     ExchangeSimulator,
     Intervals,
@@ -27,6 +26,7 @@ from decentral.simulator import (
     SimulatedLink,
     VirtualTime,
 )
+from decentral.seeding import build_generator
 from decentral.topology.influence_weights import compute_influence_weights, normalize_influence
 from decentral.topology.mixing import MixingMatrix
 from decentral.topology.schedule import StaticSchedule

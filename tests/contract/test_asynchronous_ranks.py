@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms import ASYNCHRONOUS_METHODS
-from decentral.fused import warm_up
+from decentral.interface.fused import warm_up
 from decentral.interface.peer import LossAndGradient
-from decentral.launch.world import World
+from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
 from tests.contract.free_runs import Steps
 from tests.contract.oracle import Matrix

@@ -20,10 +20,10 @@ from decentral.algorithms.gossip.slowmo import SlowMo
 from decentral.algorithms.gossip.sparta import Sparta
 from decentral.algorithms.tracking.gradient_tracking import GradientTracking
 from decentral.algorithms.tracking.momentum_tracking import MomentumTracking
-from decentral.drivers.dry_run import DryRun
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
-from decentral.launch.world import World
+from decentral.runtime.drivers.dry_run import DryRun
+from decentral.runtime.launch.world import World
 from decentral.topology.extra_gossip import ExtraGossip
 from decentral.topology.topology import Topology
 from tests.contract.oracle import Matrix

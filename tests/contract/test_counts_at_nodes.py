@@ -8,9 +8,9 @@ import torch
 
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.errors import ConfigError
-from decentral.simulator import MessageSimulator, SimulatedLink, VirtualTime
-from decentral.topology.random_walk import draw_uniform
-from decentral.topology.walk_steps import STAY, propose
+from decentral.runtime.simulator import MessageSimulator, SimulatedLink, VirtualTime
+from decentral.topology.walks.random_walk import draw_uniform
+from decentral.topology.walks.walk_steps import STAY, propose
 from tests.contract.problems import Quadratics, graph
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import Run, play, simulate

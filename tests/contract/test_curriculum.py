@@ -9,9 +9,9 @@ from torch import nn
 from torch.nn.functional import mse_loss
 
 from decentral.algorithms.federated.curriculum import Curriculum
-from decentral.algorithms.federated.pacing import AdmittedGradient, Pacing, SampleLosses, count_admitted
 from decentral.data.minibatches import Batches
-from decentral.training.objective import Objective, flat_parameters
+from decentral.data.pacing import AdmittedGradient, Pacing, SampleLosses, count_admitted
+from decentral.experiment.training.objective import Objective, flat_parameters
 from tests.contract.problems import DIMENSION, alone
 from tests.contract.runs import Run, sgd, simulate
 

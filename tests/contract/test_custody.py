@@ -24,15 +24,15 @@ from decentral.algorithms.tokens.fault_tolerant_round import BACKUP, DEATH_REPOR
 from decentral.algorithms.tokens.token import Token
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.algorithms.tokens.token_round import NOTICE, TOKEN
-from decentral.drivers.driver import FinishedStep, Step, advance_step
-from decentral.drivers.rank import RankDriver
 from decentral.errors import LostNeighborError
 from decentral.interface.peer import SENDER_DIED, Effect, Gradient, LossAndGradient, Message, Payload, Receive
-from decentral.launch.world import World
-from decentral.topology.random_walk import KERNELS, Neighborhood
+from decentral.runtime.drivers.driver import FinishedStep, Step, advance_step
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.world import World
+from decentral.runtime.state_serialization import pack, unpack
 from decentral.topology.topology import Topology
-from decentral.topology.walk_steps import NO_NODE
-from decentral.training.state_serialization import pack, unpack
+from decentral.topology.walks.random_walk import KERNELS, Neighborhood
+from decentral.topology.walks.walk_steps import NO_NODE
 from tests.contract.problems import DIMENSION
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import same

@@ -10,8 +10,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from decentral.algorithms.asynchronous.asynchronous_method import AsynchronousMethod
-from decentral.drivers.driver import GradientFunction
-from decentral.simulator import SimulatedLink, VirtualTime
+from decentral.runtime.drivers.driver import GradientFunction
+from decentral.runtime.simulator import SimulatedLink, VirtualTime
 from decentral.topology.topology import Topology
 from tests.contract.free_runs import Steps, even, logged, play_freely
 from tests.contract.oracle import Matrix

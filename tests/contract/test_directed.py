@@ -8,11 +8,11 @@ import torch
 
 from decentral.algorithms.directed.stochastic_gradient_push import StochasticGradientPush
 from decentral.algorithms.gossip.dsgd import DSGD
-from decentral.drivers.dry_run import DryRun
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Peer
-from decentral.training.method_loading import build_node_topology
+from decentral.runtime.drivers.dry_run import DryRun
+from decentral.runtime.planning.method_loading import build_node_topology
 from tests.contract.directed import (
     COLUMN,
     DOUBLY,

@@ -11,9 +11,9 @@ import torch
 
 from decentral.algorithms import SEPARATE_MODELS_METHODS
 from decentral.algorithms.distillation.trust_distillation import TrustState
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.experiment.preparation import PreparedRun
-from decentral.transport.frames import HEADER_BYTES
+from decentral.runtime.drivers.lockstep import LockstepDriver
+from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.contract import oracle_distillation as oracle
 from tests.contract.test_experiment import NODES, on_processes, prepared, simulated
 

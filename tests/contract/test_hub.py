@@ -15,11 +15,11 @@ from torch import Tensor
 
 from decentral.algorithms import ALGORITHMS, HUB_METHODS
 from decentral.algorithms.hub.hub_method import HubMethod
-from decentral.drivers.driver import GradientFunction
 from decentral.errors import ConfigError
 from decentral.interface.peer import LossAndGradient
-from decentral.launch.world import World
-from decentral.simulator import Intervals, Outages, SimulatedLink, VirtualTime
+from decentral.runtime.drivers.driver import GradientFunction
+from decentral.runtime.launch.world import World
+from decentral.runtime.simulator import Intervals, Outages, SimulatedLink, VirtualTime
 from decentral.topology.topology import Topology
 from tests.contract import oracle_hub as oracle
 from tests.contract.free_runs import Steps, even, play_freely

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from decentral.interface.peer import LossAndGradient
-from decentral.launch.world import World
+from decentral.runtime.launch.world import World
 from tests.contract.free_runs import Steps
 from tests.contract.problems import LAYOUTS, Quadratics
 from tests.contract.ranks import on_ranks

@@ -14,9 +14,9 @@ from torch import Tensor
 
 from decentral.algorithms.centralized.allreduce import AllReduceSGD
 from decentral.algorithms.gossip.dsgd import DSGD, Order
-from decentral.drivers.lockstep import LockstepDriver
-from decentral.fused_loops import CHUNK
+from decentral.interface.fused_loops import CHUNK
 from decentral.interface.peer import Peer, weighted_sum
+from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.topology.analysis.summary import spectrum
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.topology import Topology

@@ -17,12 +17,12 @@ from decentral.algorithms.gossip.gasloc import GASLoC
 from decentral.algorithms.gossip.noloco import NoLoCo
 from decentral.algorithms.gossip.sparseloco import SparseLoCo
 from decentral.algorithms.gossip.sparta import Sparta
-from decentral.drivers.driver import GradientFunction
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Block, LossAndGradient, Peer
+from decentral.runtime.drivers.driver import GradientFunction
+from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.topology.topology import Topology
 from tests.contract.oracle import Matrix
 from tests.contract.oracle_compressed import largest

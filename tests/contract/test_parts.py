@@ -14,9 +14,9 @@ from decentral.algorithms.gossip.quasi_global_adam import QuasiGlobalAdam
 from decentral.algorithms.gossip.quasi_global_momentum import QuasiGlobalMomentum
 from decentral.algorithms.mixers.mixer import MessageMixer, Mixer
 from decentral.algorithms.tokens.random_walk_sgd import RandomWalkSGD
+from decentral.config.registry import METHODS, class_of
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import LossAndGradient, Payload, Peer
-from decentral.registry import METHODS, class_of
 from tests.contract.oracle import Matrix
 from tests.contract.problems import DIMENSION, Quadratics, dense, graph, shipped
 from tests.contract.runs import sgd, simulate

@@ -12,12 +12,12 @@ from decentral.algorithms.compressed.power_gossip import PowerGossip
 from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.algorithms.updates.update_rule import GossipState
 from decentral.config.loading import validate_sections
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.errors import ConfigError
 from decentral.interface.peer import Block, Layout, LossAndGradient
+from decentral.runtime.drivers.lockstep import LockstepDriver
+from decentral.runtime.planning.method_loading import build_node_topology
 from decentral.topology import gallery
 from decentral.topology.topology import Topology
-from decentral.training.method_loading import build_node_topology
 from tests.contract.oracle import Matrix
 from tests.contract.problems import LAYOUTS, Quadratics, flat, graph
 from tests.contract.ranks import on_ranks

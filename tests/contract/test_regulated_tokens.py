@@ -9,9 +9,9 @@ import torch
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.algorithms.tokens.token_round import TokenState
 from decentral.errors import ConfigError, DecentralError
-from decentral.simulator import MessageSimulator, SimulatedLink, VirtualTime
-from decentral.topology import token_population
-from decentral.training.state_serialization import pack, unpack
+from decentral.runtime.simulator import MessageSimulator, SimulatedLink, VirtualTime
+from decentral.runtime.state_serialization import pack, unpack
+from decentral.topology.walks import token_population
 from tests.contract.problems import Quadratics, graph
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import Run, play, same, simulate

@@ -16,9 +16,9 @@ from decentral.algorithms.robust.attacks import AttackSection
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
-from decentral.launch.world import World
+from decentral.runtime.launch.world import World
+from decentral.runtime.planning.method_loading import build_algorithm
 from decentral.topology.topology import Topology
-from decentral.training.method_loading import build_algorithm
 from tests.combinations import for_each
 from tests.contract import oracle, oracle_robust
 from tests.contract.problems import Quadratics, dense, flat, graph, shipped

@@ -8,9 +8,9 @@ import torch
 
 from decentral.algorithms.tokens.seeded_route_round import Hop, group_hops
 from decentral.algorithms.tokens.token import Token
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.interface.peer import LossAndGradient
-from decentral.simulator import ExchangeSimulator, SimulatedLink, VirtualTime
+from decentral.runtime.drivers.lockstep import LockstepDriver
+from decentral.runtime.simulator import ExchangeSimulator, SimulatedLink, VirtualTime
 from tests.contract import oracle_tokens as oracle
 from tests.contract.problems import DIMENSION, Quadratics, graph
 from tests.contract.ranks import WIRES, on_ranks

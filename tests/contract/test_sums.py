@@ -14,12 +14,12 @@ from decentral.algorithms.centralized.allreduce import AllReduceSGD
 from decentral.algorithms.directed.stochastic_gradient_push import StochasticGradientPush
 from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.algorithms.gossip.relay_sgd import Form, RelaySGD, sum_but_one
-from decentral.drivers.dry_run import DryRun
 from decentral.errors import ConfigError
 from decentral.interface.peer import Peer
-from decentral.launch.world import World
+from decentral.runtime.drivers.dry_run import DryRun
+from decentral.runtime.launch.world import World
+from decentral.runtime.planning.method_loading import build_node_topology
 from decentral.topology.topology import Topology
-from decentral.training.method_loading import build_node_topology
 from tests.contract.directed import directed
 from tests.contract.oracle import Matrix, Sgd
 from tests.contract.oracle_sums import relay

@@ -11,10 +11,10 @@ import pytest
 import torch
 
 from decentral.algorithms import ALGORITHMS
-from decentral.drivers.driver import GradientFunction
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Peer
+from decentral.runtime.drivers.driver import GradientFunction
+from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.topology import Topology
 from tests.contract.mortal_nodes import MortalNodes

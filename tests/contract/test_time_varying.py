@@ -9,8 +9,8 @@ import pytest
 
 from decentral.algorithms import ALGORITHMS
 from decentral.errors import ConfigError
+from decentral.runtime.planning.method_loading import build_node_topology
 from decentral.topology.topology import Topology
-from decentral.training.method_loading import build_node_topology
 from tests.contract import oracle
 from tests.contract.directed import directed
 from tests.contract.oracle import Equations, Gradients, Matrix, Sgd

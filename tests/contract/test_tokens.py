@@ -15,14 +15,14 @@ from decentral.algorithms.tokens.token import Token
 from decentral.algorithms.tokens.token_exchange import ExchangeState, TokenExchange
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.algorithms.tokens.token_round import TOKEN
-from decentral.drivers.driver import Step
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.errors import ConfigError, DecentralError, MissingEnvironmentError
 from decentral.interface.peer import Effect, Gradient, Message, Peer, Send
-from decentral.launch.world import World
-from decentral.topology.markov_chain import Chain
+from decentral.runtime.drivers.driver import Step
+from decentral.runtime.drivers.lockstep import LockstepDriver
+from decentral.runtime.launch.world import World
+from decentral.runtime.state_serialization import pack, unpack
 from decentral.topology.topology import Topology
-from decentral.training.state_serialization import pack, unpack
+from decentral.topology.walks.markov_chain import Chain
 from tests.contract import oracle_tokens as oracle
 from tests.contract.oracle import Matrix
 from tests.contract.problems import DIMENSION, LAYOUTS, Quadratics, alone, graph

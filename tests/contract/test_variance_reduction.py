@@ -10,9 +10,9 @@ import torch
 
 from decentral.algorithms import GTHSGD, LEAD, LEADLSVRG, GradientTracking
 from decentral.algorithms.tracking.gradient_tracking import TrackingOrder
-from decentral.drivers.driver import GradientFunction
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import FullGradient, LossAndGradient
+from decentral.runtime.drivers.driver import GradientFunction
 from tests.combinations import for_each
 from tests.contract import oracle_variance, test_survival
 from tests.contract.oracle import Matrix, Sgd

@@ -17,9 +17,9 @@ import numpy as np
 import torch
 
 from decentral.algorithms import TOKEN_METHODS
-from decentral.drivers.driver import GradientFunction
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.interface.peer import Block, LossAndGradient, Peer
+from decentral.runtime.drivers.driver import GradientFunction
+from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.topology.analysis.walk_analysis import transition_matrix
 from decentral.topology.topology import Topology
 from tests.contract.runs import sgd

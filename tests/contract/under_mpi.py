@@ -17,10 +17,10 @@ from decentral.algorithms.directed.stochastic_gradient_push import StochasticGra
 from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.algorithms.gossip.relay_sgd import RelaySGD
 from decentral.config import Transport
-from decentral.drivers.rank import RankDriver
 from decentral.interface.algorithm import Algorithm
-from decentral.launch.detection import detect_launcher
-from decentral.launch.world import World
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
 from tests.contract import test_tokens
 from tests.contract.directed import COLUMN, DOUBLY, Addressed, Push, directed, in_lockstep, on_a_rank, plain

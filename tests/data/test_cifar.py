@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from decentral.data.cifar import CIFAR10, CIFAR100, read_cifar
+from decentral.data.readers.cifar import CIFAR10, CIFAR100, read_cifar
 from decentral.errors import Notice
 from tests.data.files import fault, load
 

@@ -7,7 +7,8 @@ import pandas
 import pytest
 import torch
 
-from decentral.data import data_files, text_tables
+from decentral.data import data_files
+from decentral.data.readers import text_tables
 from decentral.errors import MissingEnvironmentError, find_memory_error
 from tests.data.files import fault, load
 

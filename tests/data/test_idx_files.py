@@ -7,7 +7,7 @@ import struct
 import numpy as np
 import pytest
 
-from decentral.data.idx_files import read_idx
+from decentral.data.readers.idx_files import read_idx
 from tests.data.files import fault, idx_bytes, images_of, labels_of
 
 

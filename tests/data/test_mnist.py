@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from decentral.data.mnist import read_mnist
+from decentral.data.readers.mnist import read_mnist
 from decentral.errors import Notice
 from tests.data.files import fault, idx_bytes, images_of, labels_of, load, write_mnist
 

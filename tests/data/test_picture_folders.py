@@ -9,7 +9,7 @@ import pytest
 import torch
 from PIL import Image
 
-from decentral.data.pictures import Picture, load_pictures
+from decentral.data.readers.pictures import Picture, load_pictures
 from decentral.errors import MissingEnvironmentError, Notice
 from tests.data.files import fault, load
 

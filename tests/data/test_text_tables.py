@@ -5,8 +5,8 @@ import gzip
 import numpy as np
 import pytest
 
-from decentral.data import text_cells
-from decentral.data.text_tables import read_text_table
+from decentral.data.readers import text_cells
+from decentral.data.readers.text_tables import read_text_table
 from decentral.errors import Notice
 from tests.data.files import fault
 

@@ -17,7 +17,7 @@ from decentral.data.stored_samples import StoredColumn
 from decentral.data.torch_datasets import are_datasets, find_targets
 from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.experiment.data_distribution import compute_data_distribution
-from decentral.training.task import build_task
+from decentral.experiment.training.task import build_task
 from tests.data import datasets
 
 MODULE = "tests.data.datasets"

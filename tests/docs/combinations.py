@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from decentral.api.settings import load
+from decentral.config.registry import METHODS, MIXERS, class_of
 from decentral.config.resolved_methods import NO_PAPER, resolve_methods
 from decentral.errors import ConfigError
+from decentral.experiment.api.settings import load
 from decentral.experiment.preparation import _plan_method, build_local_optimizer
 from decentral.interface.guarantees import Guarantee
-from decentral.registry import METHODS, MIXERS, class_of
 from tests.laws.methods import build_settings
 
 PAGE = Path(__file__).parents[2] / "docs" / "parts.md"

@@ -12,10 +12,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.drivers.driver import AsynchronousRun, Step
-from decentral.drivers.rank import RankDriver
 from decentral.errors import LostNeighborError
 from decentral.interface.peer import Message, Payload, Poll, Push, Receive, Send
+from decentral.runtime.drivers.driver import AsynchronousRun, Step
+from decentral.runtime.drivers.rank import RankDriver
 from tests.drivers.test_rank import LOSS, PATIENCE_S
 from tests.transport.test_pushes import on_drivers
 

@@ -9,14 +9,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.drivers.driver import Driver
-from decentral.drivers.lockstep import LockstepDriver
-from decentral.drivers.rank import RankDriver
 from decentral.interface.peer import Effect, LossAndGradient, Now, Peer, Poll, Push, Receive
+from decentral.runtime.drivers.driver import Driver
+from decentral.runtime.drivers.lockstep import LockstepDriver
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.transport.collectives import GlooGroup
+from decentral.runtime.transport.connect import Links
+from decentral.runtime.transport.frames import RunInfo
 from decentral.topology.mixing import Row
-from decentral.transport.collectives import GlooGroup
-from decentral.transport.connect import Links
-from decentral.transport.frames import RunInfo
 from tests.contract.stepped_rank import SteppedRank
 
 LOSS = torch.zeros(())

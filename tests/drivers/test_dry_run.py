@@ -9,11 +9,11 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms import ALGORITHMS
-from decentral.drivers.dry_run import AllReduceRecord, DryRun, ExchangeRecord, RoundRecord
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Block, LossAndGradient, Peer, Receive, Ticket
+from decentral.runtime.drivers.dry_run import AllReduceRecord, DryRun, ExchangeRecord, RoundRecord
+from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.topology.mixing import Row
 from decentral.topology.topology import Topology
 

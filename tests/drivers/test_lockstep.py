@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from decentral.drivers.lockstep import DeadlockError, LockstepDriver
 from decentral.interface.peer import (
     AllReduce,
     Collect,
@@ -22,6 +21,7 @@ from decentral.interface.peer import (
     Payload,
     Post,
 )
+from decentral.runtime.drivers.lockstep import DeadlockError, LockstepDriver
 from decentral.topology.mixing import Row
 from tests.transport.messages import both_ways
 

@@ -12,15 +12,15 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.drivers.driver import Driver
-from decentral.drivers.lockstep import LockstepDriver
-from decentral.drivers.rank import RankDriver
 from decentral.errors import LostNeighborError
 from decentral.interface.peer import AllReduce, Collect, Exchange, LossAndGradient, Mix, Payload, Post
-from decentral.launch.world import World
+from decentral.runtime.drivers.driver import Driver
+from decentral.runtime.drivers.lockstep import LockstepDriver
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.frames import RunInfo
+from decentral.runtime.transport.small_vectors import SMALL_BYTES
 from decentral.topology.topology import Topology
-from decentral.transport.frames import RunInfo
-from decentral.transport.small_vectors import SMALL_BYTES
 from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.stepped_rank import SteppedRank, build_rank
 from tests.transport.messages import both_ways

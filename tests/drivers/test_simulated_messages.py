@@ -7,8 +7,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.drivers.driver import Step
-from decentral.drivers.lockstep import DeadlockError, LockstepDriver
 from decentral.interface.peer import (
     Collect,
     Exchange,
@@ -20,7 +18,9 @@ from decentral.interface.peer import (
     Receive,
     Send,
 )
-from decentral.transport.frames import HEADER_BYTES
+from decentral.runtime.drivers.driver import Step
+from decentral.runtime.drivers.lockstep import DeadlockError, LockstepDriver
+from decentral.runtime.transport.frames import HEADER_BYTES
 
 LOSS = torch.zeros(())
 BIG, SMALL = (torch.zeros(3),), (torch.zeros((), dtype=torch.int64),)

@@ -9,7 +9,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.drivers.driver import Driver
 from decentral.errors import LostNeighborError
 from decentral.interface.peer import (
     AllReduce,
@@ -23,8 +22,9 @@ from decentral.interface.peer import (
     Receive,
     Send,
 )
-from decentral.launch.world import World
-from decentral.timeline import Span, Timeline
+from decentral.runtime.drivers.driver import Driver
+from decentral.runtime.launch.world import World
+from decentral.runtime.timeline import Span, Timeline
 from decentral.topology.topology import Topology
 from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.stepped_rank import build_rank, trace_rank

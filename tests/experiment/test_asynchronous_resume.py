@@ -10,8 +10,8 @@ import pytest
 from safetensors.torch import load_file
 
 from decentral.algorithms import ASYNCHRONOUS_METHODS, HUB_METHODS
-from decentral.checkpoint.store import CheckpointStore
 from decentral.errors import ConfigError, PreemptedError
+from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.simulator_setup import EVENT_LOG_FILE
 from tests.experiment.test_resume import NODES, Place, models
 

@@ -11,12 +11,12 @@ from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
 from decentral.experiment.compare import compare_simulated
 from decentral.experiment.gradient_times import build_intervals, build_time_factors
+from decentral.experiment.prediction.plan import bytes_per_round
 from decentral.experiment.preparation import PreparedRun, check_simulatable, prepare_main_method
+from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
 from decentral.experiment.simulator_setup import EVENT_LOG_FILE, build_virtual_time
-from decentral.prediction.plan import bytes_per_round
-from decentral.results.comparison import Evaluation
-from decentral.training.objective import flat_parameters
+from decentral.experiment.training.objective import flat_parameters
 from tests.contract.test_experiment import DIGITS, prepared
 
 CLOCK: dict[str, Any] = {"gradient_s": [0.5, 0.125, 0.125, 0.125], "latency_s": 0.01, "rate_bit_s": 1e6}

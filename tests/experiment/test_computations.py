@@ -9,14 +9,14 @@ import torch
 from torch import Tensor, nn
 
 from decentral.experiment.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import run_rank, simulate
+from decentral.experiment.tracing.recording import TraceSettings
+from decentral.experiment.training.traced_objective import TracedGradient
 from decentral.interface.local_problem import LocalProblem
 from decentral.interface.peer import Computation, LossAndGradient, Peer
-from decentral.results.comparison import Evaluation
-from decentral.timeline import Timeline
-from decentral.tracing.recording import TraceSettings
-from decentral.training import stragglers
-from decentral.training.traced_objective import TracedGradient
+from decentral.runtime import stragglers
+from decentral.runtime.timeline import Timeline
 from tests.contract.ranks import on_ranks
 from tests.experiment.test_resume import NODES, Place
 

@@ -18,8 +18,8 @@ from decentral.experiment.data_distribution import (
     effective_classes,
     label_distance,
 )
-from decentral.report.data_distribution_figure import draw_data_distribution, select_classes
-from decentral.training.task import Task, build_task
+from decentral.experiment.report.data_distribution_figure import draw_data_distribution, select_classes
+from decentral.experiment.training.task import Task, build_task
 
 REST: dict[str, Any] = {"nodes": 4, "rounds": 1, "algorithm": "dsgd", "topology": "ring"}
 DIGITS = REST | {"data": "digits", "model": "linear", "partition": {"name": "dirichlet", "alpha": 0.3}}

@@ -11,7 +11,6 @@ from torch import nn
 
 from decentral.config.loading import load_experiment
 from decentral.config.resolved_methods import resolve_methods
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.experiment import diagnostics
 from decentral.experiment.diagnostics import (
     build_consensus_bound,
@@ -22,9 +21,10 @@ from decentral.experiment.diagnostics import (
 )
 from decentral.experiment.evaluation import Evaluator
 from decentral.experiment.preparation import PreparedRun, prepare
+from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import run_rank, simulate
-from decentral.results.comparison import Evaluation
-from decentral.training.objective import flat_parameters
+from decentral.experiment.training.objective import flat_parameters
+from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.contract.ranks import on_ranks
 
 DIGITS: dict[str, Any] = {

@@ -12,9 +12,9 @@ import decentral
 from decentral.algorithms import SEPARATE_MODELS_METHODS
 from decentral.config import Transport
 from decentral.errors import ConfigError
-from decentral.launch.world import World
-from decentral.training.task import build_task
-from decentral.wrapping.session import Session
+from decentral.experiment.training.task import build_task
+from decentral.integrations.loop.session import Session
+from decentral.runtime.launch.world import World
 from tests.contract.test_distillation import FEDDF, TRUST
 from tests.experiment.test_resume import Place, assert_same, metrics, models
 from tests.own_modules import forget_modules_of

@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from decentral.errors import ConfigError, Notice
+from decentral.experiment.prediction.plan import bytes_per_round, memory_bytes
+from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
-from decentral.prediction.plan import bytes_per_round, memory_bytes
-from decentral.results.comparison import Evaluation
-from decentral.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 from tests.contract.test_experiment import DIGITS, prepared
 
 HUB: dict[str, Any] = {

@@ -14,13 +14,13 @@ from decentral.cli.explain import describe_cost
 from decentral.config import Transport
 from decentral.config.loading import validate_sections
 from decentral.config.resolved_methods import resolve_methods
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.export import build_averaged_model, load_run_models
 from decentral.experiment.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import run_rank, simulate
 from decentral.interface.absence import begin_step
-from decentral.results.comparison import Evaluation
+from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.contract.oracle import Matrix
 from tests.contract.problems import LAYOUTS, Quadratics
 from tests.contract.ranks import WIRES, on_ranks

@@ -12,9 +12,9 @@ from decentral.algorithms.private.accountant import Release, compute_epsilon
 from decentral.errors import DivergedError, Notice
 from decentral.experiment.preparation import prepare_main_method
 from decentral.experiment.privacy_claims import EXACT_GRADIENTS, INCOMPLETE
-from decentral.results.privacy import Privacy
-from decentral.results.reading import read_comparison
-from decentral.results.run_folder import create_run_folder, move_run_aside, read_metrics
+from decentral.experiment.results.privacy import Privacy
+from decentral.experiment.results.reading import read_comparison
+from decentral.experiment.results.run_folder import create_run_folder, move_run_aside, read_metrics
 from tests.experiment.test_resume import Place, models
 
 pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")

@@ -17,9 +17,9 @@ from decentral.errors import ConfigError
 from decentral.experiment.compare import Recording
 from decentral.experiment.main_method import run_main_method, simulate_main_method
 from decentral.experiment.preparation import prepare_main_method
+from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.resume import ResumePoint, build_checkpoint_policy, select_checkpoint, validate_checkpoint
-from decentral.launch.world import World
-from decentral.results.comparison import Evaluation
+from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 
 NODES = 3

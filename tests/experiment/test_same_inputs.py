@@ -12,10 +12,10 @@ from decentral.config.loading import load_experiment
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError
 from decentral.experiment.preparation import PreparedRun, prepare
+from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import run_rank
-from decentral.launch.world import World
-from decentral.results.comparison import Evaluation
-from decentral.training.objective import flat_parameters
+from decentral.experiment.training.objective import flat_parameters
+from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 
 NODES = 3

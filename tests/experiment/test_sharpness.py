@@ -11,10 +11,10 @@ from torch.nn.functional import cross_entropy, mse_loss
 from decentral.errors import ConfigError
 from decentral.experiment import diagnostics, sharpness
 from decentral.experiment.preparation import PreparedRun
+from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import run_rank, simulate
 from decentral.experiment.sharpness import compute_curvatures
-from decentral.results.comparison import Evaluation
-from decentral.training.objective import flat_parameters
+from decentral.experiment.training.objective import flat_parameters
 from tests.contract.ranks import on_ranks
 from tests.experiment.test_diagnostics import QUADRATICS, evaluated, prepared, scattered
 

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 import torch
 
-from decentral.checkpoint.store import CheckpointStore
-from decentral.drivers.driver import GradientFunction
 from decentral.errors import ConfigError, DivergedError, Notice
+from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.preparation import PreparedRun
-from decentral.results.run_folder import read_metrics
+from decentral.experiment.results.run_folder import read_metrics
+from decentral.runtime.drivers.driver import GradientFunction
 from tests.experiment.test_resume import NODES, Place
 
 pytestmark = pytest.mark.timeout(90)

@@ -9,13 +9,13 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.errors import LostMeetingError
 from decentral.experiment.evaluation import Evaluator
 from decentral.experiment.export import find_best_node
+from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.results.run_folder import MetricsWriter
 from decentral.experiment.run import _evaluate_until_store_lost
-from decentral.results.comparison import Evaluation
-from decentral.results.run_folder import MetricsWriter
+from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.experiment.test_diagnostics import evaluated, prepared, scattered
 from tests.results.test_summary import row
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from decentral.experiment.results.tuning import Candidate
 from decentral.experiment.tuning import select_learning_rate
-from decentral.results.tuning import Candidate
 
 
 def tried(lr: float, accuracy: float | None, loss: float | None = 1.0, *, died: bool = False) -> Candidate:

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 import torch
 
-from decentral.simulator.network import Network
-from decentral.simulator.packets import Packet
+from decentral.runtime.simulator.network import Network
+from decentral.runtime.simulator.packets import Packet
 
 
 class Partition(NamedTuple):

@@ -10,8 +10,8 @@ import numpy as np
 
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.interface.peer import Peer
-from decentral.simulator.cluster import Cluster
-from decentral.simulator.packets import Observer, Packet
+from decentral.runtime.simulator.cluster import Cluster
+from decentral.runtime.simulator.packets import Observer, Packet
 from tests.fault_schedules.schedule import CALM_S, Schedule
 
 SETTLING_STEPS, MAX_STEPS = 3, 1500

@@ -8,7 +8,7 @@ from decentral.algorithms import ADPSGD, DSGD, AsyncGradientPush, MomentumTracki
 from decentral.algorithms.mixers.pairwise import REPLY
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.algorithms.tokens.token_round import TOKEN
-from decentral.simulator.packets import Packet
+from decentral.runtime.simulator.packets import Packet
 from tests.contract.problems import DIMENSION
 from tests.fault_schedules.invariants import Invariant, View, require
 from tests.fault_schedules.methods import LR, Method

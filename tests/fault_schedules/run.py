@@ -13,13 +13,13 @@ from torch import Tensor
 
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.data.minibatches import Batches
+from decentral.experiment.training.asynchronous_loop import train_asynchronously
+from decentral.experiment.training.hosted_nodes import HostedNodes
+from decentral.experiment.training.loop import TrainingSchedule, train
+from decentral.experiment.training.objective import Objective
+from decentral.experiment.training.segments import SegmentPolicy
 from decentral.interface.peer import LossAndGradient, Payload, Peer
-from decentral.simulator import Scenario
-from decentral.training.asynchronous_loop import train_asynchronously
-from decentral.training.hosted_nodes import HostedNodes
-from decentral.training.loop import TrainingSchedule, train
-from decentral.training.objective import Objective
-from decentral.training.segments import SegmentPolicy
+from decentral.runtime.simulator import Scenario
 from tests.contract.problems import DIMENSION
 from tests.fault_schedules.faulty_network import FaultyNetwork
 from tests.fault_schedules.invariants import (

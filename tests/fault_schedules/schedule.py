@@ -9,7 +9,7 @@ import networkx as nx
 
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.config.experiment import Transport
-from decentral.simulator import Intervals, Outages, SimulatedLink, VirtualTime
+from decentral.runtime.simulator import Intervals, Outages, SimulatedLink, VirtualTime
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.topology import Topology
 from tests.fault_schedules.faulty_network import Corruption, NetworkFaults, Partition

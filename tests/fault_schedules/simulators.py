@@ -9,12 +9,12 @@ from typing import Any
 
 from torch import Tensor
 
-from decentral.drivers.driver import AsynchronousRun, Step
 from decentral.interface.peer import SENDER_DIED, Arrival, Effect, Message, Now, Poll, Push, Receive, Send
-from decentral.simulator import SurvivingRoundSimulator
-from decentral.simulator.packets import Packet
-from decentral.simulator.surviving import PENDING, SurvivingSimulator
-from decentral.transport.payload_checks import kind_of
+from decentral.runtime.drivers.driver import AsynchronousRun, Step
+from decentral.runtime.simulator import SurvivingRoundSimulator
+from decentral.runtime.simulator.packets import Packet
+from decentral.runtime.simulator.surviving import PENDING, SurvivingSimulator
+from decentral.runtime.transport.payload_checks import kind_of
 
 
 class AnswersMessages(SurvivingSimulator):

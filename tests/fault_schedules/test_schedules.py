@@ -10,11 +10,11 @@ import pytest
 
 from decentral.algorithms import ADPSGD, GradientTracking, MomentumTracking, Swift
 from decentral.algorithms.tokens.fault_tolerant_round import FaultTolerantRound
-from decentral.registry import METHODS, class_of
-from decentral.simulator import cluster
-from decentral.simulator.network import LinkEnd, Network
+from decentral.config.registry import METHODS, class_of
+from decentral.runtime.simulator import cluster
+from decentral.runtime.simulator.network import LinkEnd, Network
+from decentral.runtime.transport.membership import Membership
 from decentral.topology.mixing import Row
-from decentral.transport.membership import Membership
 from tests.fault_schedules.__main__ import COMMAND, check_seed, main, parse_runs
 from tests.fault_schedules.methods import choose_method, list_methods
 from tests.fault_schedules.run import run_schedule

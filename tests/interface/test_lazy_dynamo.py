@@ -49,7 +49,7 @@ USER_PROGRAM = """
 import torch
 import decentral
 from decentral import config
-from decentral.training.optimizer import build_optimizer_factory
+from decentral.experiment.training.optimizer import build_optimizer_factory
 
 decentral.init()
 model = torch.nn.Linear(2, 1)

@@ -3,9 +3,9 @@
 import torch
 from torch import nn
 
+from decentral.experiment.training.objective import build_layout
 from decentral.interface.moved_views import MAX_PLACES, MovedViews
-from decentral.training.objective import build_layout
-from decentral.training.parameter_views import ParameterViews
+from decentral.runtime.parameter_views import ParameterViews
 
 
 def test_views_are_made_once_for_each_of_a_few_places() -> None:

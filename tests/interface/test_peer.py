@@ -10,7 +10,6 @@ import torch
 from mypy import api
 from torch import Tensor
 
-from decentral.drivers.lockstep import LockstepDriver
 from decentral.interface import peer as waist
 from decentral.interface.peer import (
     Block,
@@ -24,6 +23,7 @@ from decentral.interface.peer import (
     Ticket,
     weighted_sum,
 )
+from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.topology.mixing import Row
 
 EXCHANGES = {"Gradient", "Exchange", "Post", "Collect", "Mix", "AllReduce", "Gather"}

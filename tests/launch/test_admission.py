@@ -10,10 +10,10 @@ from torch.distributed import HashStore
 
 from decentral.config import Transport
 from decentral.errors import ConfigError
-from decentral.launch import admission, stores, transport_choice
-from decentral.launch.detection import LaunchedRank
-from decentral.transport import nccl
-from decentral.transport.interfaces import Route
+from decentral.runtime.launch import admission, stores, transport_choice
+from decentral.runtime.launch.detection import LaunchedRank
+from decentral.runtime.transport import nccl
+from decentral.runtime.transport.interfaces import Route
 from tests.cli.test_processes import start
 
 pytestmark = pytest.mark.timeout(90)

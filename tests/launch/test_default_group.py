@@ -7,10 +7,10 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from decentral.api.progress import is_notebook
 from decentral.config import Transport
-from decentral.launch.default_group import DefaultGroup, _choose_backends
-from decentral.launch.world import World
+from decentral.experiment.api.progress import is_notebook
+from decentral.runtime.launch.default_group import DefaultGroup, _choose_backends
+from decentral.runtime.launch.world import World
 
 
 def imitate_accelerator(patch: pytest.MonkeyPatch, kind: str) -> None:

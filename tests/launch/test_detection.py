@@ -10,8 +10,8 @@ from dataclasses import replace
 import pytest
 
 from decentral.errors import MissingEnvironmentError
-from decentral.launch import slurm
-from decentral.launch.detection import (
+from decentral.runtime.launch import slurm
+from decentral.runtime.launch.detection import (
     DECISIVE_VARIABLES,
     LaunchedRank,
     advise_unset,
@@ -19,7 +19,7 @@ from decentral.launch.detection import (
     is_first_rank,
     variables,
 )
-from decentral.launch.own_device import resolve_own_device
+from decentral.runtime.launch.own_device import resolve_own_device
 
 BY_HAND = {"RANK": "1", "WORLD_SIZE": "4", "MASTER_ADDR": "node-a", "MASTER_PORT": "29500"}
 TORCHRUN = BY_HAND | {"TORCHELASTIC_RUN_ID": "x", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"}

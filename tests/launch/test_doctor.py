@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from decentral.launch import doctor
-from decentral.launch.doctor import (
+from decentral.runtime.launch import doctor
+from decentral.runtime.launch.doctor import (
     AS_TWO_RANKS,
     hardware_findings,
     lab_finding,
@@ -21,7 +21,7 @@ from decentral.launch.doctor import (
     shared_memory_finding,
     torch_finding,
 )
-from decentral.launch.subprocess_probe import ProbeResult, run_command, run_probe
+from decentral.runtime.launch.subprocess_probe import ProbeResult, run_command, run_probe
 
 CUDA_AND_ULFM = "options:ft_mpi_support:yes\nmca:mpi:base:param:mpi_built_with_cuda_support:value:true\n"
 NEITHER = "options:ft_mpi_support:no\nmca:mpi:base:param:mpi_built_with_cuda_support:value:false\n"

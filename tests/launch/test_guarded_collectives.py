@@ -12,13 +12,13 @@ import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
 from decentral.config import Transport
-from decentral.launch import guarded_collectives
-from decentral.launch.default_group import DefaultGroup
-from decentral.launch.guarded_collectives import BrokenCollectiveError
-from decentral.launch.stores import LOOPBACK, StoreAddress, host_store
-from decentral.launch.world import World
-from decentral.transport.gloo import create_gloo_group
-from decentral.transport.liveness import Liveness
+from decentral.runtime.launch import guarded_collectives
+from decentral.runtime.launch.default_group import DefaultGroup
+from decentral.runtime.launch.guarded_collectives import BrokenCollectiveError
+from decentral.runtime.launch.stores import LOOPBACK, StoreAddress, host_store
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.gloo import create_gloo_group
+from decentral.runtime.transport.liveness import Liveness
 
 pytestmark = pytest.mark.timeout(60)
 CALLS: dict[str, Callable[[], object]] = {

@@ -11,13 +11,13 @@ from time import sleep
 import pytest
 
 from decentral.errors import LostNeighborError
-from decentral.launch import roster
-from decentral.launch.first_fault import read_first_fault, report_fault
-from decentral.launch.independent_ranks import Supervisor
-from decentral.launch.job_store import JobStore
-from decentral.launch.stores import LOOPBACK
-from decentral.launch.torchrun import JobOutcome
-from decentral.transport.liveness import Liveness, announce_linked
+from decentral.runtime.launch import roster
+from decentral.runtime.launch.first_fault import read_first_fault, report_fault
+from decentral.runtime.launch.independent_ranks import Supervisor
+from decentral.runtime.launch.job_store import JobStore
+from decentral.runtime.launch.stores import LOOPBACK
+from decentral.runtime.launch.torchrun import JobOutcome
+from decentral.runtime.transport.liveness import Liveness, announce_linked
 
 pytestmark = pytest.mark.timeout(60)
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from decentral.launch.job_doctor import ALL_PAIRS, _choose_pairs, _find_clocks, _find_limits, _find_versions
+from decentral.runtime.launch.job_doctor import ALL_PAIRS, _choose_pairs, _find_clocks, _find_limits, _find_versions
 from tests.launch.conftest import netlab
 
 

@@ -12,9 +12,9 @@ import pytest
 import yaml
 from torch.distributed.run import get_args_parser
 
+from decentral.config.shipped import find_shipped_folder
 from decentral.errors import ConfigError
-from decentral.launch.job_script import LAUNCHERS, _environment, count_gpus, resolve_launcher, to_literal_yaml
-from decentral.shipped import find_shipped_folder
+from decentral.runtime.launch.job_script import LAUNCHERS, _environment, count_gpus, resolve_launcher, to_literal_yaml
 from tests.transport.rendering import (
     EXPERIMENT,
     HERE,

@@ -11,7 +11,7 @@ import jsonschema
 import pytest
 
 from decentral.config.loading import load_experiment
-from decentral.launch.own_files import MAX_ARCHIVE_BYTES, collect_own_files
+from decentral.runtime.launch.own_files import MAX_ARCHIVE_BYTES, collect_own_files
 from tests.transport.rendering import manifests, rendered, script_of
 
 

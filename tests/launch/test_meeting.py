@@ -10,10 +10,10 @@ from torch.distributed import HashStore  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import MissingEnvironmentError
-from decentral.launch import meeting
-from decentral.launch.detection import LaunchedRank
-from decentral.launch.meeting import Meeting, choose_interface
-from decentral.transport.interfaces import Route, find_route, list_addresses
+from decentral.runtime.launch import meeting
+from decentral.runtime.launch.detection import LaunchedRank
+from decentral.runtime.launch.meeting import Meeting, choose_interface
+from decentral.runtime.transport.interfaces import Route, find_route, list_addresses
 from tests.launch.conftest import netlab
 
 TORCHRUN = ("run", "--hosts", "3", "--debian", "--", "torchrun", "--nnodes", "3", "--nproc-per-node", "1")

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from decentral.launch.doctor import hidden_mpi_findings
-from decentral.launch.mpi_library import find_mpi_library, select_mpi_library
+from decentral.runtime.launch.doctor import hidden_mpi_findings
+from decentral.runtime.launch.mpi_library import find_mpi_library, select_mpi_library
 from tests import mpirun
 
 HYDRA = {"PMI_RANK": "0", "PMI_SIZE": "2"}

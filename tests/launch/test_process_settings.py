@@ -6,7 +6,7 @@ import warnings
 
 import pytest
 
-from decentral.launch.process_settings import raise_file_limit, use_environment, warn_of_file_limit
+from decentral.runtime.launch.process_settings import raise_file_limit, use_environment, warn_of_file_limit
 
 
 def test_a_rank_may_open_as_many_files_as_the_hard_limit_allows() -> None:

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 
 import pytest
 
-from decentral.launch.detection import detect_launcher
-from decentral.launch.rank_count import describe_idle_hosts, describe_separate_jobs, rank_variables
+from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.rank_count import describe_idle_hosts, describe_separate_jobs, rank_variables
 from tests.launch.test_detection import BATCH, BY_HAND, HYDRA, OPEN_MPI, SRUN, STEP_OF_ONE, TORCHRUN, without
 
 ALONE = TORCHRUN | {"RANK": "0", "WORLD_SIZE": "2", "GROUP_RANK": "0", "GROUP_WORLD_SIZE": "1"}

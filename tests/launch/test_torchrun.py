@@ -7,7 +7,7 @@ import sys
 import pytest
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
-from decentral.launch.torchrun import explain_failures
+from decentral.runtime.launch.torchrun import explain_failures
 
 
 def failure(rank: int, exitcode: int, at: int) -> ProcessFailure:
@@ -64,7 +64,7 @@ def test_the_exit_code_of_real_ranks_comes_back() -> None:
     """Two ranks, each refusing its arguments with exit code 2, through torchrun's own launcher."""
     program = (
         "import sys\n"
-        "from decentral.launch.torchrun import start_ranks\n"
+        "from decentral.runtime.launch.torchrun import start_ranks\n"
         "sys.exit(start_ranks(2, ['train', 'there-is-no-such-file.yaml'], {'OMP_NUM_THREADS': '1'})[0])\n"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=100)

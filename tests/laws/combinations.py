@@ -7,9 +7,9 @@ from typing import Any, get_args
 
 from decentral.algorithms.gossip.gossip import Order
 from decentral.algorithms.mixers.grouped import GroupExchange
+from decentral.config.registry import METHODS, MIXERS, class_of
 from decentral.errors import ConfigError
 from decentral.experiment.preparation import PreparedRun
-from decentral.registry import METHODS, MIXERS, class_of
 from tests.laws.methods import build_settings, prepare_run
 
 Section = dict[str, Any]

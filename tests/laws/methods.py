@@ -5,11 +5,11 @@ from itertools import count
 from typing import Any, TypeVar
 
 from decentral.algorithms import CONTROLLERS, ROBUST_METHODS
-from decentral.api.settings import load
+from decentral.config.registry import METHODS
+from decentral.experiment.api.settings import load
 from decentral.experiment.preparation import PreparedRun, prepare_main_method
-from decentral.launch.world import World
-from decentral.registry import METHODS
-from decentral.wrapping.session import Session
+from decentral.integrations.loop.session import Session
+from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.local_training.methods import choose_settings
 from tests.wrapping.methods import WRAPPABLE

@@ -8,12 +8,12 @@ import pytest
 import torch
 from torch import Tensor
 
+from decentral.config.registry import MIXERS, class_of
 from decentral.experiment.preparation import PreparedRun
+from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
-from decentral.registry import MIXERS, class_of
-from decentral.results.comparison import Evaluation
-from decentral.training.objective import flat_parameters
-from decentral.wrapping.session import Session
+from decentral.experiment.training.objective import flat_parameters
+from decentral.integrations.loop.session import Session
 from tests.experiment.test_asynchronous_resume import stopped
 from tests.experiment.test_resume import Place, metrics
 from tests.laws import test_equal_models as equal_models

@@ -14,7 +14,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from decentral.wrapping.session import Session
+from decentral.integrations.loop.session import Session
 from tests.laws.methods import IN_OWN_LOOPS, NODES, build_wrap_arguments, run_in_sessions
 
 pytestmark = pytest.mark.filterwarnings("ignore")

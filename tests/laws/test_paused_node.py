@@ -15,10 +15,10 @@ import numpy as np
 import pytest
 
 from decentral.algorithms.hub.hub_method import HUB, HubMethod
+from decentral.config.registry import METHODS, class_of
+from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
-from decentral.registry import METHODS, class_of
-from decentral.results.comparison import Evaluation
-from decentral.simulator import Intervals, Outages, SimulatedLink, Slowdowns, VirtualTime
+from decentral.runtime.simulator import Intervals, Outages, SimulatedLink, Slowdowns, VirtualTime
 from decentral.topology.topology import Topology
 from tests.contract.free_runs import play_freely
 from tests.contract.oracle import Matrix

@@ -22,12 +22,12 @@ from torch import nn
 
 from decentral.algorithms import ROBUST_METHODS
 from decentral.algorithms.rising_rate import RescalingMethod
+from decentral.config.registry import METHODS, class_of
 from decentral.errors import DivergedError
+from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
+from decentral.integrations.loop.session import Session
 from decentral.optim.schedules import Schedule
-from decentral.registry import METHODS, class_of
-from decentral.results.comparison import Evaluation
-from decentral.wrapping.session import Session
 from tests.laws.methods import IN_OWN_LOOPS, build_settings, build_wrap_arguments, prepare_run, run_in_sessions
 
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -7,12 +7,12 @@ import pytest
 import torch
 from torch import Tensor
 
+from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
-from decentral.launch.world import World
-from decentral.results.comparison import Evaluation
-from decentral.training.objective import flat_parameters
-from decentral.transport.liveness import Liveness
-from decentral.wrapping.session import Session
+from decentral.experiment.training.objective import flat_parameters
+from decentral.integrations.loop.session import Session
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.liveness import Liveness
 from tests.contract.ranks import on_ranks
 from tests.laws.combinations import CHOICES, Section, build_combination, describe
 from tests.laws.methods import prepare_run

@@ -3,7 +3,7 @@
 from typing import Any
 
 from decentral.algorithms import HUB_METHODS
-from decentral.registry import METHODS, class_of
+from decentral.config.registry import METHODS, class_of
 from tests.experiment.test_resume import VARIATIONS, methods_of
 
 SIMULATED = [name for name in METHODS if name != "ddp"]

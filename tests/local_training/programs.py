@@ -13,9 +13,9 @@ from decentral.config import Transport
 from decentral.experiment.compare import Recording
 from decentral.experiment.main_method import run_main_method
 from decentral.experiment.resume import ResumePoint
-from decentral.launch.detection import detect_launcher
-from decentral.launch.world import World
 from decentral.nn import WeightMatching
+from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.world import World
 from tests.accelerator import device
 from tests.experiment.test_resume import silent
 from tests.local_training.cases import CASES, FOR_DDP, OPTIMIZERS, SECTIONS, build_place

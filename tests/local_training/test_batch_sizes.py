@@ -14,9 +14,9 @@ from torch.nn.functional import cross_entropy
 
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
-from decentral.results.comparison import Evaluation
-from decentral.training.objective import flat_parameters
+from decentral.experiment.training.objective import flat_parameters
 from tests.combinations import for_each
 from tests.data.datasets import Points, Stream
 from tests.experiment.test_resume import Place, assert_same, metrics

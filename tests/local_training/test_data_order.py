@@ -7,12 +7,12 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
+from decentral.config.registry import METHODS
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.preparation import prepare_main_method
+from decentral.experiment.training.task import Task
 from decentral.interface.peer import FullGradient
-from decentral.registry import METHODS
-from decentral.training.task import Task
 from tests.combinations import for_each
 from tests.experiment.test_resume import Place, assert_same, models
 from tests.local_training.methods import PRIVATE, choose_settings

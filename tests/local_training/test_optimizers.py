@@ -7,11 +7,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from decentral.config.registry import class_of
 from decentral.errors import ConfigError
 from decentral.experiment.preparation import prepare_main_method
 from decentral.experiment.run import simulate
-from decentral.registry import class_of
-from decentral.training.objective import flat_parameters
+from decentral.experiment.training.objective import flat_parameters
 from tests.experiment.test_resume import Place, assert_same, metrics
 from tests.local_training.methods import SIMULATED, choose_settings
 from tests.optim.cases import CASES

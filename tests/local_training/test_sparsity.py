@@ -9,15 +9,15 @@ import torch
 from safetensors.torch import load_file
 
 import decentral
-from decentral.checkpoint.store import CheckpointStore
+from decentral.config.registry import class_of
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError
+from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.export import load_run_models, select_model
 from decentral.experiment.preparation import prepare_all, prepare_main_method
-from decentral.registry import class_of
-from decentral.training.averaged_model import StateDict
-from decentral.training.scoring import score
-from decentral.transport.frames import HEADER_BYTES
+from decentral.experiment.training.scoring import score
+from decentral.runtime.averaged_model import StateDict
+from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.combinations import for_each
 from tests.experiment.test_resume import TREE, VARIATIONS, Place, assert_same, metrics, models
 from tests.local_training.methods import SIMULATED, choose_settings

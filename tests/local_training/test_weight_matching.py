@@ -13,20 +13,20 @@ from safetensors import safe_open
 from safetensors.torch import load_file
 from torch import Tensor
 
-from decentral.api.results import RunResult
 from decentral.cli.export import export
-from decentral.drivers.driver import Simulator
-from decentral.drivers.lockstep import LockstepDriver
+from decentral.config.registry import class_of
 from decentral.errors import ConfigError
+from decentral.experiment.api.results import RunResult
 from decentral.experiment.evaluation import Evaluator
 from decentral.experiment.local_training.weight_matching import build_matching
 from decentral.experiment.matched_export import load_model
 from decentral.experiment.preparation import prepare_main_method
+from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.training.scoring import score
 from decentral.interface.peer import LossAndGradient
-from decentral.registry import class_of
-from decentral.results.comparison import Evaluation
-from decentral.training.objective import flat_parameters
-from decentral.training.scoring import score
+from decentral.runtime.drivers.driver import Simulator
+from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.combinations import for_each
 from tests.experiment.test_resume import Place, assert_same, metrics, models
 from tests.local_training.methods import SIMULATED, choose_settings

@@ -11,14 +11,14 @@ from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 from torch.utils.checkpoint import checkpoint
 
+from decentral.experiment.training.language_models import Transformer
+from decentral.experiment.training.objective import flat_parameters
 from decentral.nn.core_subnetwork import CoreSubnetwork
 from decentral.nn.dynamic_pruning import DynamicPruning
 from decentral.nn.rank_pruning import RankPruning
 from decentral.nn.sparse_training import SparseTraining
 from decentral.nn.sparsity import Sparsity
 from decentral.optim.lookahead import Lookahead
-from decentral.training.language_models import Transformer
-from decentral.training.objective import flat_parameters
 from tests.combinations import for_each
 
 INPUTS, TARGETS = np.split(np.random.default_rng(0).standard_normal((20, 9)), [5], axis=1)

@@ -11,11 +11,11 @@ from torch import Tensor, nn
 
 from decentral import config
 from decentral.errors import ConfigError
+from decentral.experiment.training.objective import build_layout
 from decentral.nn import WeightMatching
 from decentral.nn.axis_rules import find_tensors
 from decentral.nn.permutation_search import solve_assignment
 from decentral.nn.unit_tracing import trace_units
-from decentral.training.objective import build_layout
 from tests.combinations import for_each
 from tests.nn.matched_models import IMAGES, MODELS, ROWS, TEXTS, around, built_in, residual
 

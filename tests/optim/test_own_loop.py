@@ -11,8 +11,8 @@ from torch.nn.functional import cross_entropy
 from decentral import optim
 from decentral.config import Transport
 from decentral.experiment.run import simulate
-from decentral.launch.world import World
-from decentral.wrapping.session import Session
+from decentral.integrations.loop.session import Session
+from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.optim.cases import CASES
 from tests.optim.test_torch_behavior import build, differentiate, draw, flat

@@ -12,14 +12,14 @@ from decentral import optim
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.experiment.preparation import prepare_main_method
-from decentral.interface.optimizer import TorchOptimizerFactory
-from decentral.synonyms import SHORT_OPTIMIZERS, simplify_name
-from decentral.training.optimizer import (
+from decentral.experiment.training.optimizer import (
     build_optimizer_factory,
     count_state_vectors,
     find_stepping_class,
     import_optimizer,
 )
+from decentral.interface.optimizer import TorchOptimizerFactory
+from decentral.synonyms import SHORT_OPTIMIZERS, simplify_name
 from tests.experiment.test_resume import Place
 
 

@@ -11,7 +11,7 @@ from torch.optim import LBFGS, SGD, Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
 from decentral import config, optim
-from decentral.training.optimizer import build_optimizer_factory
+from decentral.experiment.training.optimizer import build_optimizer_factory
 from tests.optim.cases import CASES
 
 each_case = pytest.mark.parametrize("case", CASES)

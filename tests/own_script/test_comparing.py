@@ -12,15 +12,15 @@ from typing import Any
 import pytest
 
 from decentral.errors import ConfigError
-from decentral.own_script import running
-from decentral.own_script.comparing import Plan, ScriptComparer
-from decentral.own_script.rank_logs import RunLogs, find_arrival
-from decentral.own_script.running import run_command
-from decentral.own_script.statistics import build_notes
-from decentral.own_script.table import build_headline
-from decentral.own_script.target import Target
-from decentral.own_script.variants import Variant, parse_variant
-from decentral.wrapping.printed_values import watch_stream
+from decentral.experiment.scripts import running
+from decentral.experiment.scripts.comparing import Plan, ScriptComparer
+from decentral.experiment.scripts.rank_logs import RunLogs, find_arrival
+from decentral.experiment.scripts.running import run_command
+from decentral.experiment.scripts.statistics import build_notes
+from decentral.experiment.scripts.table import build_headline
+from decentral.experiment.scripts.target import Target
+from decentral.experiment.scripts.variants import Variant, parse_variant
+from decentral.integrations.loop.printed_values import watch_stream
 from tests.cli.conftest import Command, decentral  # noqa: F401
 
 STAND_IN = [sys.executable, str(Path(__file__).with_name("stand_in.py"))]

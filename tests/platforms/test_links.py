@@ -11,10 +11,10 @@ import pytest
 import torch
 
 from decentral.errors import MissingEnvironmentError
-from decentral.launch.doctor import shared_memory_finding
-from decentral.launch.world import World
+from decentral.runtime.launch.doctor import shared_memory_finding
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport import memory_files
 from decentral.topology.topology import Topology
-from decentral.transport import memory_files
 from tests.cli.test_returning_processes import TRAIN, Jobs
 from tests.cli.test_returning_processes import jobs as jobs
 from tests.contract.problems import LAYOUTS, Quadratics

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from decentral.data import sample_loader
-from decentral.launch import torchrun
-from decentral.launch.process_settings import raise_file_limit
+from decentral.runtime.launch import torchrun
+from decentral.runtime.launch.process_settings import raise_file_limit
 
 
 def test_data_that_cannot_be_pickled_is_loaded_without_workers(monkeypatch: pytest.MonkeyPatch) -> None:

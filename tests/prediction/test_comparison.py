@@ -8,11 +8,11 @@ import pytest
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
 from decentral.experiment.compare import compare_simulated
-from decentral.prediction.comparison import check_predictable, predict_comparison
-from decentral.report.page import write_report
-from decentral.report.prediction_table import PredictedValue, build_prediction_table, compare_predictions
-from decentral.results.comparison import Comparison
-from decentral.results.reading import read_comparison
+from decentral.experiment.prediction.comparison import check_predictable, predict_comparison
+from decentral.experiment.report.page import write_report
+from decentral.experiment.report.prediction_table import PredictedValue, build_prediction_table, compare_predictions
+from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.results.reading import read_comparison
 from tests.contract.test_experiment import DIGITS, prepared
 
 CLOCK: dict[str, Any] = {"gradient_s": [0.5, 0.125, 0.125, 0.125], "latency_s": 0.01}

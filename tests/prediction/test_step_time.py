@@ -6,8 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decentral.drivers.dry_run import AllReduceRecord, ExchangeRecord, GatherRecord, RoundRecord
-from decentral.prediction.step_time import Link, Machine, Setting, ddp_bucket_sizes, predict_ddp, predict_rounds
+from decentral.experiment.prediction.step_time import (
+    Link,
+    Machine,
+    Setting,
+    ddp_bucket_sizes,
+    predict_ddp,
+    predict_rounds,
+)
+from decentral.runtime.drivers.dry_run import AllReduceRecord, ExchangeRecord, GatherRecord, RoundRecord
 
 S = 956_000  # bytes of a frame, and of the model
 MIB = 1 << 20

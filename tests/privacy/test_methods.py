@@ -16,12 +16,12 @@ from decentral.algorithms.private.random_source import RandomSource
 from decentral.data.dataset import half_mean_squared_error
 from decentral.data.minibatches import Batches
 from decentral.data.text import next_character_loss
-from decentral.drivers.lockstep import LockstepDriver
+from decentral.experiment.training.models import build_model
+from decentral.experiment.training.objective import Objective, flat_parameters
 from decentral.interface.local_problem import Batch
 from decentral.interface.peer import Peer
+from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.topology.mixing import Row
-from decentral.training.models import build_model
-from decentral.training.objective import Objective, flat_parameters
 from tests.combinations import for_each
 from tests.contract.runs import sgd
 

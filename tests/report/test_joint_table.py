@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from decentral.errors import ConfigError
-from decentral.report.joint_table import read_joint_comparison, write_joint_report
-from decentral.results.comparison import COMPARISON_FILE, Comparison
-from decentral.results.tuning import Candidate, TuningResult, TuningSetup
+from decentral.experiment.report.joint_table import read_joint_comparison, write_joint_report
+from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
+from decentral.experiment.results.tuning import Candidate, TuningResult, TuningSetup
 from tests.report.test_page import ALLREDUCE, GOSSIP, Checker, Sketch, write_comparison
 
 TUNED = TuningSetup(seed=0, rounds=300, training_samples=1150, validation_samples=288)

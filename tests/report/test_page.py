@@ -19,14 +19,14 @@ import pytest
 from rich.text import Text
 
 from decentral.errors import ConfigError
-from decentral.report.console import print_captioned
-from decentral.report.figures import topology_svg
-from decentral.report.page import build_headline, write_report
-from decentral.report.quantities import format_value, in_bytes, in_seconds
-from decentral.report.series import read_series
-from decentral.report.tables import build_notes, build_plain_rows, build_rows
-from decentral.report.terminal_table import build_comparison_table
-from decentral.results.comparison import (
+from decentral.experiment.report.console import print_captioned
+from decentral.experiment.report.figures import topology_svg
+from decentral.experiment.report.page import build_headline, write_report
+from decentral.experiment.report.quantities import format_value, in_bytes, in_seconds
+from decentral.experiment.report.series import read_series
+from decentral.experiment.report.tables import build_notes, build_plain_rows, build_rows
+from decentral.experiment.report.terminal_table import build_comparison_table
+from decentral.experiment.results.comparison import (
     COMPARISON_FILE,
     AsynchronousProgress,
     Comparison,
@@ -35,9 +35,9 @@ from decentral.results.comparison import (
     SeedResult,
     TopologySummary,
 )
-from decentral.results.reading import read_comparison, read_evaluations
-from decentral.results.speedups import add_speedups, compare_with_best_baseline
-from decentral.results.summary import summarize_method, summarize_run
+from decentral.experiment.results.reading import read_comparison, read_evaluations
+from decentral.experiment.results.speedups import add_speedups, compare_with_best_baseline
+from decentral.experiment.results.summary import summarize_method, summarize_run
 
 HOSTILE = "<script>alert(1)</script> $\\frac \x1b[31m"
 PARAMETERS = 4810

@@ -9,11 +9,11 @@ import pytest
 
 from decentral.algorithms import ASYNCHRONOUS_METHODS, HUB_METHODS
 from decentral.algorithms.asynchronous.asynchronous_method import STALENESS_BINS as PLACES
-from decentral.report import page as report
-from decentral.report.tables import build_plain_rows, build_rows, select_columns
-from decentral.report.throughput_figures import MAX_STALENESS
-from decentral.results.comparison import COMPARISON_FILE, Comparison
-from decentral.results.throughput import summarize_throughput
+from decentral.experiment.report import page as report
+from decentral.experiment.report.tables import build_plain_rows, build_rows, select_columns
+from decentral.experiment.report.throughput_figures import MAX_STALENESS
+from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
+from decentral.experiment.results.throughput import summarize_throughput
 from tests.report.test_page import ALLREDUCE, DDP, HOSTILE, Sketch, checked, printed, write_comparison
 
 SWIFT, PAIRS, HUB = ASYNCHRONOUS_METHODS["swift"], ASYNCHRONOUS_METHODS["ad-psgd"], HUB_METHODS["async-sgd"]

@@ -1,6 +1,6 @@
 """The line that says what carried the messages."""
 
-from decentral.report.transport_note import summarize_transports
+from decentral.experiment.report.transport_note import summarize_transports
 
 
 def test_exceptions_are_named_with_their_methods() -> None:

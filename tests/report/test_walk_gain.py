@@ -6,10 +6,10 @@ from pathlib import Path
 import networkx as nx
 import pytest
 
-from decentral.report.figures import Series
-from decentral.report.page import write_report
-from decentral.report.walk_gain import compute_repulsions
-from decentral.results.comparison import COMPARISON_FILE, Comparison, RepulsionSettings
+from decentral.experiment.report.figures import Series
+from decentral.experiment.report.page import write_report
+from decentral.experiment.report.walk_gain import compute_repulsions
+from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, RepulsionSettings
 from tests.report.test_page import Sketch, of, write_comparison
 
 WALKS = [Sketch("alpha 5", "sa-srrw", "karate", rate=0.03), Sketch("alpha 0", "sa-srrw", "karate")]

@@ -7,7 +7,7 @@ from statistics import NormalDist
 import numpy as np
 import pytest
 
-from decentral.results.paired_ratio import CONFIDENCE, FEWEST_PAIRS, compare_pairs
+from decentral.experiment.results.paired_ratio import CONFIDENCE, FEWEST_PAIRS, compare_pairs
 
 
 @pytest.mark.parametrize("pairs", range(1, 13))

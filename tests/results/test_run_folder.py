@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from decentral.errors import ConfigError
-from decentral.results.run_folder import lock_run_folder, summarize_topology
+from decentral.experiment.results.run_folder import lock_run_folder, summarize_topology
 
 from ..topology.topologies import lopsided, named, one_peer_exponential, random_matchings
 

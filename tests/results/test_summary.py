@@ -3,9 +3,9 @@
 import pytest
 
 from decentral.config import Metric
-from decentral.results.comparison import Evaluation, SeedResult
-from decentral.results.speedups import add_speedups
-from decentral.results.summary import _spread, summarize_run
+from decentral.experiment.results.comparison import Evaluation, SeedResult
+from decentral.experiment.results.speedups import add_speedups
+from decentral.experiment.results.summary import _spread, summarize_run
 
 
 def row(round: int, accuracy: float, nodes: list[float], sent: int = 100) -> Evaluation:

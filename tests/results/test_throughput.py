@@ -8,7 +8,7 @@ import pytest
 
 from decentral.config.loading import load_experiment
 from decentral.experiment.compare import compare_simulated
-from decentral.results.comparison import (
+from decentral.experiment.results.comparison import (
     COMPARISON_FILE,
     AsynchronousProgress,
     Comparison,
@@ -16,9 +16,9 @@ from decentral.results.comparison import (
     SeedResult,
     ThroughputSpread,
 )
-from decentral.results.reading import read_comparison
-from decentral.results.summary import summarize_run
-from decentral.results.throughput import compute_throughputs, has_unequal_speeds, summarize_throughput
+from decentral.experiment.results.reading import read_comparison
+from decentral.experiment.results.summary import summarize_run
+from decentral.experiment.results.throughput import compute_throughputs, has_unequal_speeds, summarize_throughput
 from tests.contract.test_experiment import DIGITS, prepared
 from tests.results.test_summary import row
 

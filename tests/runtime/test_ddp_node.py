@@ -11,8 +11,8 @@ from torch import nn
 from decentral.errors import ConfigError
 from decentral.experiment.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.run import run_rank
-from decentral.tracing.recording import TraceSettings
-from decentral.training.objective import flat_parameters
+from decentral.experiment.tracing.recording import TraceSettings
+from decentral.experiment.training.objective import flat_parameters
 from tests.cli.test_trace import events
 from tests.contract.ranks import on_ranks
 from tests.experiment.test_resume import Place

@@ -10,16 +10,16 @@ import torch
 from torch import nn
 
 from decentral.config.loading import validate_sections
+from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
+from decentral.integrations.loop.flat_model import FlatModel
+from decentral.integrations.loop.plans import Planner
+from decentral.integrations.loop.session import Session
+from decentral.integrations.loop.user_optimizer import UserOptimizer
 from decentral.interface.peer import Exchange, ExchangeMessages
-from decentral.launch.world import World
-from decentral.registry import METHODS, class_of
-from decentral.training.consensus_step import ConsensusSteps
-from decentral.transport.frames import HEADER_BYTES
-from decentral.wrapping.flat_model import FlatModel
-from decentral.wrapping.plans import Planner
-from decentral.wrapping.session import Session
-from decentral.wrapping.user_optimizer import UserOptimizer
+from decentral.runtime.launch.world import World
+from decentral.runtime.planning.consensus_step import ConsensusSteps
+from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.contract.ranks import on_ranks
 from tests.laws.methods import IN_OWN_LOOPS, NODES, build_settings, prepare_run
 

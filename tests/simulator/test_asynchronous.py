@@ -11,8 +11,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.drivers.driver import AsynchronousRun, Step
-from decentral.drivers.lockstep import DeadlockError
 from decentral.errors import ConfigError
 from decentral.interface.peer import (
     FINAL_PUSH,
@@ -26,8 +24,9 @@ from decentral.interface.peer import (
     Receive,
     Send,
 )
-from decentral.seeding import build_generator
-from decentral.simulator import (
+from decentral.runtime.drivers.driver import AsynchronousRun, Step
+from decentral.runtime.drivers.lockstep import DeadlockError
+from decentral.runtime.simulator import (
     AsynchronousSimulator,
     EventLog,
     Intervals,
@@ -37,6 +36,7 @@ from decentral.simulator import (
     Slowdowns,
     VirtualTime,
 )
+from decentral.seeding import build_generator
 
 LOSS = torch.zeros(())
 FRAME = 64 + 16

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.drivers.driver import Step
-from decentral.drivers.lockstep import DeadlockError
 from decentral.interface.peer import SENDER_DIED, LossAndGradient, Message, Payload, Receive, Send
+from decentral.runtime.drivers.driver import Step
+from decentral.runtime.drivers.lockstep import DeadlockError
 from decentral.topology.topology import Topology
 from tests.contract.mortal_nodes import MortalNodes
 

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from decentral.simulator import EventLog
-from decentral.simulator.event_log import Transfer
+from decentral.runtime.simulator import EventLog
+from decentral.runtime.simulator.event_log import Transfer
 
 LINES: dict[str, tuple[Callable[[EventLog, float], None], Callable[[float | None], dict[str, Any]]]] = {
     "gradient": (

@@ -7,8 +7,8 @@ import pytest
 from numpy.random import default_rng
 
 from decentral.errors import ConfigError
-from decentral.simulator import EventLog, Intervals, Outages, SimulatedLink, VirtualTime
-from decentral.simulator.sequence_numbers import SequenceNumbers
+from decentral.runtime.simulator import EventLog, Intervals, Outages, SimulatedLink, VirtualTime
+from decentral.runtime.simulator.sequence_numbers import SequenceNumbers
 from tests.contract.free_runs import logged
 from tests.contract.problems import Quadratics, graph
 from tests.contract.test_asynchronous import common_start, method

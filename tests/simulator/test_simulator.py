@@ -9,13 +9,20 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms import ALGORITHMS, TOKEN_METHODS
-from decentral.drivers.driver import Driver
-from decentral.drivers.lockstep import DeadlockError, LockstepDriver
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Gradient, LossAndGradient, Message, Payload, Peer, Receive, Send
+from decentral.runtime.drivers.driver import Driver
+from decentral.runtime.drivers.lockstep import DeadlockError, LockstepDriver
+from decentral.runtime.simulator import (
+    ExchangeSimulator,
+    Intervals,
+    MessageSimulator,
+    SimulatedLink,
+    Slowdowns,
+    VirtualTime,
+)
+from decentral.runtime.transport.frames import HEADER_BYTES
 from decentral.seeding import build_generator
-from decentral.simulator import ExchangeSimulator, Intervals, MessageSimulator, SimulatedLink, Slowdowns, VirtualTime
-from decentral.transport.frames import HEADER_BYTES
 from tests.contract.problems import DIMENSION, Quadratics, graph
 from tests.contract.runs import Run, play, same, sgd, simulate
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 import decentral
-from decentral.api.experiments import load
 from decentral.errors import LostNeighborError, Notice
+from decentral.experiment.api.experiments import load
 from decentral.experiment.unused_settings import warn_unused_settings
 
 EXPERIMENT = {

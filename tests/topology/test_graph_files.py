@@ -5,10 +5,10 @@ import networkx as nx
 import numpy as np
 import pytest
 
-import decentral.topology.graph_files as graph_files
-import decentral.topology.matrix_graph as matrix_graph
+import decentral.topology.files.graph_files as graph_files
+import decentral.topology.files.matrix_graph as matrix_graph
 from decentral.errors import ConfigError
-from decentral.topology.graph_files import read_graph
+from decentral.topology.files.graph_files import read_graph
 
 RING = nx.cycle_graph(6)
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import networkx as nx
 import pytest
 
-from decentral.api.graph import Graph
 from decentral.errors import ConfigError, Notice
-from decentral.topology.graph_files import read_file
+from decentral.experiment.api.graph import Graph
+from decentral.topology.files.graph_files import read_file
 from tests.cli.conftest import Command
 from tests.cli.conftest import decentral as decentral
 

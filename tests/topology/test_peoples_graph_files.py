@@ -15,7 +15,7 @@ import scipy.sparse
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
 from decentral.topology import gallery
-from decentral.topology.graph_files import read_file
+from decentral.topology.files.graph_files import read_file
 from decentral.topology.topology import Topology
 
 RING = [(0, 1), (0, 4), (1, 2), (2, 3), (3, 4)]
@@ -155,14 +155,14 @@ def test_matlab_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     scipy.io.savemat(tmp_path / "b.mat", {"A": np.eye(3), "B": np.eye(4)})
     with pytest.raises(ConfigError, match=r"it has 2 square matrices of numbers among A \(3, 3\), B \(4, 4\)"):
         read_file(tmp_path / "b.mat")
-    monkeypatch.setattr("decentral.topology.graph_files.MAX_BYTES", 1000)
+    monkeypatch.setattr("decentral.topology.files.graph_files.MAX_BYTES", 1000)
     scipy.io.savemat(tmp_path / "c.mat", {"A": np.zeros((200, 200))}, do_compression=True)
     with pytest.raises(ConfigError, match="it is larger than"):
         read_file(tmp_path / "c.mat")
 
 
 def test_a_compressed_file_is_not_unpacked_beyond_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("decentral.topology.graph_files.MAX_BYTES", 1000)
+    monkeypatch.setattr("decentral.topology.files.graph_files.MAX_BYTES", 1000)
     (tmp_path / "a.txt.gz").write_bytes(gzip.compress(b"0 1\n" * 100_000))
     scipy.sparse.save_npz(tmp_path / "a.npz", scipy.sparse.csr_matrix((200, 200)))
     for name in ("a.txt.gz", "a.npz"):

@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentral.errors import ConfigError
-from decentral.topology import walk_steps
 from decentral.topology.analysis.walk_analysis import transition_matrix
-from decentral.topology.markov_chain import Chain, Target, build_chain
-from decentral.topology.random_walk import KERNELS, Walk, draw_uniform, first_node
+from decentral.topology.walks import walk_steps
+from decentral.topology.walks.markov_chain import Chain, Target, build_chain
+from decentral.topology.walks.random_walk import KERNELS, Walk, draw_uniform, first_node
 from tests.topology.walk_kernels import kernel_matrix
 
 KARATE = nx.karate_club_graph()

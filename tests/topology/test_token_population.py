@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from decentral.errors import ConfigError
-from decentral.topology.markov_chain import Chain, build_chain
-from decentral.topology.random_walk import Walk
-from decentral.topology.token_population import Population, PopulationControl, Sightings, count_recovery_steps
+from decentral.topology.walks.markov_chain import Chain, build_chain
+from decentral.topology.walks.random_walk import Walk
+from decentral.topology.walks.token_population import Population, PopulationControl, Sightings, count_recovery_steps
 
 KILLS = {2000: 5, 3500: 6}
 

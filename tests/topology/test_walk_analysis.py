@@ -15,8 +15,8 @@ from decentral.topology.analysis.walk_analysis import (
     transition_matrix,
     visit_covariance,
 )
-from decentral.topology.markov_chain import build_chain
-from decentral.topology.random_walk import Walk
+from decentral.topology.walks.markov_chain import build_chain
+from decentral.topology.walks.random_walk import Walk
 
 KARATE = nx.karate_club_graph()
 VISITS, TOKENS = 6000, 400

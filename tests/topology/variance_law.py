@@ -10,8 +10,8 @@ import networkx as nx
 import numpy as np
 
 from decentral.topology.analysis.walk_analysis import simulate_walks, visit_covariance
-from decentral.topology.markov_chain import build_chain
-from decentral.topology.random_walk import Walk
+from decentral.topology.walks.markov_chain import build_chain
+from decentral.topology.walks.random_walk import Walk
 
 VISITS, TOKENS = 6000, 4000
 

@@ -4,11 +4,11 @@ from math import inf
 
 import numpy as np
 
-from decentral.topology import walk_steps
 from decentral.topology.analysis.walk_analysis import transition_matrix
-from decentral.topology.markov_chain import Chain
-from decentral.topology.random_walk import KERNELS
-from decentral.topology.walk_steps import Floats
+from decentral.topology.walks import walk_steps
+from decentral.topology.walks.markov_chain import Chain
+from decentral.topology.walks.random_walk import KERNELS
+from decentral.topology.walks.walk_steps import Floats
 
 
 def kernel_matrix(chain: Chain, counts: Floats) -> Floats:

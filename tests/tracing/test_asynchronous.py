@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from decentral.tracing.files import TraceEvent, align_clocks, read_rank_traces
-from decentral.tracing.recording import TraceSettings
-from decentral.tracing.summary import summarize_traces
+from decentral.experiment.tracing.files import TraceEvent, align_clocks, read_rank_traces
+from decentral.experiment.tracing.recording import TraceSettings
+from decentral.experiment.tracing.summary import summarize_traces
 from tests.tracing.test_files import NODES, check_schema, check_shares, complete, end, lies_in, ns, prepared, trained
 
 pytestmark = pytest.mark.timeout(60)

@@ -13,9 +13,7 @@ from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError, DivergedError
 from decentral.experiment.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.run import run_rank
-from decentral.launch.world import World
-from decentral.timeline import Timeline
-from decentral.tracing.files import (
+from decentral.experiment.tracing.files import (
     RankTrace,
     TraceEvent,
     align_clocks,
@@ -24,9 +22,11 @@ from decentral.tracing.files import (
     write_merged_trace,
     write_rank_trace,
 )
-from decentral.tracing.recording import TraceSettings
-from decentral.tracing.summary import SHARES, compute_shares, summarize_traces
-from decentral.training.objective import flat_parameters
+from decentral.experiment.tracing.recording import TraceSettings
+from decentral.experiment.tracing.summary import SHARES, compute_shares, summarize_traces
+from decentral.experiment.training.objective import flat_parameters
+from decentral.runtime.launch.world import World
+from decentral.runtime.timeline import Timeline
 from tests.contract.ranks import on_ranks
 
 pytestmark = pytest.mark.timeout(120)

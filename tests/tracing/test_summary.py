@@ -2,8 +2,8 @@
 
 import pytest
 
-from decentral.tracing.files import TraceEvent
-from decentral.tracing.summary import compute_overlap, compute_shares
+from decentral.experiment.tracing.files import TraceEvent
+from decentral.experiment.tracing.summary import compute_overlap, compute_shares
 
 
 def spans(*given: tuple[str, float, float]) -> list[TraceEvent]:

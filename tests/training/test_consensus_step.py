@@ -12,9 +12,9 @@ from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.compression import Space, to_section
 from decentral.compression.consensus_step import SearchResult, Trial, find_consensus_step
 from decentral.errors import ConfigError
-from decentral.launch.world import World
+from decentral.runtime.launch.world import World
+from decentral.runtime.planning.consensus_step import ConsensusStepResult, ConsensusSteps, compute_search_key
 from decentral.topology.topology import Topology
-from decentral.training.consensus_step import ConsensusStepResult, ConsensusSteps, compute_search_key
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import sgd
 

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from decentral.errors import MissingEnvironmentError
-from decentral.training.cpu_share import create_cgroup, limit_cpu
+from decentral.runtime.cpu_share import create_cgroup, limit_cpu
 
 BURNING = """
 import time
 from pathlib import Path
-from decentral.training.cpu_share import CgroupLocation, limit_cpu
+from decentral.runtime.cpu_share import CgroupLocation, limit_cpu
 home = CgroupLocation.detect()
 with limit_cpu(0.2):
     inside = CgroupLocation.detect().own

@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.drivers.driver import mean_of
-from decentral.launch.world import World
-from decentral.training.ddp_shared_memory import GradientAverager
-from decentral.transport.links import BrokenLinkError
+from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
+from decentral.runtime.drivers.driver import mean_of
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.links import BrokenLinkError
 from tests.contract.ranks import on_ranks
 
 pytestmark = pytest.mark.timeout(60)

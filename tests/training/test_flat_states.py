@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 import torch
 
-from decentral.registry import class_of
+from decentral.config.registry import class_of
 from decentral.runtime.method_state import load_fields, save_fields
-from decentral.training.state_serialization import pack, unpack
+from decentral.runtime.state_serialization import pack, unpack
 from tests.contract.free_runs import even, play_freely
 from tests.contract.problems import DIMENSION, Quadratics, shipped
 from tests.contract.runs import kept, sgd, simulate

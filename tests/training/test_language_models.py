@@ -9,9 +9,9 @@ from torch.nn.functional import softmax
 from decentral import config
 from decentral.data.minibatches import Batches
 from decentral.data.text import next_character_loss
-from decentral.training.language_models import CausalAttention
-from decentral.training.models import build_model
-from decentral.training.objective import Objective, flat_parameters
+from decentral.experiment.training.language_models import CausalAttention
+from decentral.experiment.training.models import build_model
+from decentral.experiment.training.objective import Objective, flat_parameters
 
 SECTIONS = {
     "gru": config.GRU(name="gru", width=8, layers=2),

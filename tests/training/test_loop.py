@@ -6,10 +6,10 @@ import pytest
 import torch
 
 import decentral
-from decentral.drivers.driver import Simulator
 from decentral.errors import DivergedError
-from decentral.training import loop
-from decentral.training.loop import PendingLosses
+from decentral.experiment.training import loop
+from decentral.experiment.training.loop import PendingLosses
+from decentral.runtime.drivers.driver import Simulator
 
 FINE, NAN = {0: torch.tensor(1.0), 1: torch.tensor(2.0)}, {0: torch.tensor(1.0), 1: torch.tensor(torch.nan)}
 

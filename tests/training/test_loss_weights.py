@@ -10,18 +10,18 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from decentral.algorithms.federated.pacing import SampleLosses
 from decentral.algorithms.private.clipped_sum import ClippedSum
 from decentral.algorithms.private.random_source import RandomSource
 from decentral.data.dataset import Data
+from decentral.data.pacing import SampleLosses
 from decentral.experiment.diagnostics import compute_gradient
 from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.run import simulate
+from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.training.scoring import score
+from decentral.experiment.training.task import Task
 from decentral.interface.peer import FullGradient
 from decentral.optim.sample_gradients import sum_sample_gradients
-from decentral.training.objective import flat_parameters
-from decentral.training.scoring import score
-from decentral.training.task import Task
 from tests.combinations import for_each
 from tests.training.test_models_as_meant import prepare
 
@@ -84,7 +84,7 @@ def test_all_parts_add_up_to_the_loss_of_the_batch(tmp_path: Path) -> None:
         torch.testing.assert_close(SampleLosses(x).compute(objective).mean(), expected_loss)
         test_loss = LOSSES[name](module(task.data.test_inputs), task.data.test_targets).item()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("decentral.training.scoring.MAX_JOINED_BYTES", 0)
+            patch.setattr("decentral.experiment.training.scoring.MAX_JOINED_BYTES", 0)
             assert score(module, task.data, None, 2).loss == pytest.approx(test_loss, rel=1e-5)
 
 
@@ -92,7 +92,7 @@ def test_all_parts_add_up_to_the_loss_of_the_batch(tmp_path: Path) -> None:
 def test_without_noise_a_private_method_trains_as_all_reduce(options: dict[str, Any], tmp_path: Path) -> None:
     algorithms = options | {"noise": 0, "clip": None}, "allreduce"
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("decentral.training.task._report_small_nodes", lambda *_: None)
+        patch.setattr("decentral.experiment.training.task._report_small_nodes", lambda *_: None)
         runs = [prepare_loss(tmp_path, "module", algorithm=algorithm, batch_size=24) for algorithm in algorithms]
     torch.testing.assert_close(*(flat_parameters(simulate(run, lambda _: None)[0]) for run in runs))
 

@@ -18,14 +18,14 @@ from decentral.config import Transport
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
 from decentral.experiment.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import run_rank, simulate
-from decentral.launch.world import World
-from decentral.results.comparison import Evaluation
+from decentral.experiment.training.objective import flat_parameters
+from decentral.runtime.launch.world import World
+from decentral.runtime.planning.method_loading import build_node_topology
 from decentral.topology.analysis.compatibility import assess_methods
 from decentral.topology.analysis.summary import analyze_topology, spectrum
 from decentral.topology.topology import Topology
-from decentral.training.method_loading import build_node_topology
-from decentral.training.objective import flat_parameters
 from tests.contract.directed import directed
 from tests.contract.problems import graph, shipped
 from tests.contract.runs import sgd

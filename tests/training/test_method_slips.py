@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 import torch
 
+from decentral.config.user_code import import_function
 from decentral.errors import ConfigError
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Block, Peer
-from decentral.training.method_loading import bind_to_graph, build_user_algorithm
-from decentral.training.method_trial import try_method
-from decentral.user_code import import_function
+from decentral.runtime.planning.method_loading import bind_to_graph, build_user_algorithm
+from decentral.runtime.planning.method_trial import try_method
 from tests.contract.problems import graph
 
 RIGHT = """from dataclasses import dataclass

@@ -13,8 +13,8 @@ from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Block, Peer
-from decentral.training.method_source_checks import check_declarations
-from decentral.training.method_trial import try_method
+from decentral.runtime.planning.method_source_checks import check_declarations
+from decentral.runtime.planning.method_trial import try_method
 from tests.contract.problems import graph
 
 NODES, LAYOUT = 8, (Block("weight", (3, 2), 0),)

@@ -10,7 +10,7 @@ from torch import nn
 
 from decentral import config
 from decentral.errors import ConfigError
-from decentral.training.models import MODELS, build_model
+from decentral.experiment.training.models import MODELS, build_model
 
 SECTIONS = {
     "linear": config.Linear(name="linear"),

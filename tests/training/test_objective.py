@@ -7,8 +7,8 @@ from torch.nn.functional import cross_entropy
 
 from decentral.data.minibatches import Batches
 from decentral.errors import ConfigError
+from decentral.experiment.training.objective import Objective, flat_parameters
 from decentral.interface.peer import FullGradient, RepeatedGradient
-from decentral.training.objective import Objective, flat_parameters
 
 SAMPLES, FEATURES, CLASSES = 40, 6, 3
 

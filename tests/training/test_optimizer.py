@@ -4,7 +4,7 @@ import pytest
 
 from decentral.config.loading import validate_sections
 from decentral.errors import Notice
-from decentral.training.optimizer import report_late_changes, warn_of_default_learning_rate
+from decentral.experiment.training.optimizer import report_late_changes, warn_of_default_learning_rate
 
 
 def test_the_default_rate_for_sgd_is_told_where_adam_gets_it() -> None:

@@ -13,8 +13,8 @@ from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError
 from decentral.experiment.preparation import prepare
 from decentral.experiment.run import simulate
-from decentral.training.objective import flat_parameters
-from decentral.training.precision import Precision
+from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.training.precision import Precision
 
 TREE: dict[str, Any] = {
     "nodes": 2,

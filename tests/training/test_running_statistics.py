@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from decentral.config.registry import METHODS, class_of
 from decentral.experiment.export import load_run_models, select_model
-from decentral.registry import METHODS, class_of
 from tests.experiment.test_resume import Place
 from tests.local_training.methods import choose_settings
 

@@ -9,8 +9,8 @@ import torch
 
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError, Notice
-from decentral.training.scoring import score
-from decentral.training.task import Task, build_task
+from decentral.experiment.training.scoring import score
+from decentral.experiment.training.task import Task, build_task
 from tests.own_modules import forget_modules_of
 
 OWN = """\

@@ -21,8 +21,8 @@ from decentral.errors import ConfigError
 from decentral.interface.algorithm import State
 from decentral.interface.optimizer import FlatOptimizer, TorchOptimizerFactory
 from decentral.interface.peer import Block, Ticket
-from decentral.training.bitwise_equality import is_bitwise_equal
-from decentral.training.state_serialization import HOLD_STATE_CLASSES, pack, unpack
+from decentral.runtime.bitwise_equality import is_bitwise_equal
+from decentral.runtime.state_serialization import HOLD_STATE_CLASSES, pack, unpack
 
 LAYOUT = (Block("weight", (3, 2), 0), Block("bias", (2,), 6))
 SGD = TorchOptimizerFactory(torch.optim.SGD, {"lr": 0.1, "momentum": 0.9})

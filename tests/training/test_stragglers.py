@@ -7,9 +7,9 @@ import torch
 from torch import Tensor
 
 from decentral.interface.peer import LossAndGradient
-from decentral.simulator.outages import Intervals, Slowdowns
-from decentral.training import stragglers
-from decentral.training.stragglers import Straggler
+from decentral.runtime import stragglers
+from decentral.runtime.simulator.outages import Intervals, Slowdowns
+from decentral.runtime.stragglers import Straggler
 
 ALWAYS = Intervals((0.0, inf))
 

@@ -6,7 +6,7 @@ import pytest
 
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError, Notice
-from decentral.training.task import build_task
+from decentral.experiment.training.task import build_task
 
 SPLIT = """\
 import torch

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.transport.streams import StreamEvent
+from decentral.runtime.transport.streams import StreamEvent
 
 
 class _CompletedEvent:

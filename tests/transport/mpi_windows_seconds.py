@@ -22,8 +22,8 @@ from torch import Tensor
 
 from decentral.config import Transport
 from decentral.interface.peer import Poll, Push
-from decentral.launch.detection import detect_launcher
-from decentral.launch.world import World
+from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
 from tests.contract.stepped_rank import build_rank
 from tests.drivers.test_rank import gradient

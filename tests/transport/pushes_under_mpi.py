@@ -15,10 +15,10 @@ import networkx as nx
 import torch
 
 from decentral.config import Transport
-from decentral.drivers.rank import RankDriver
 from decentral.interface.peer import Arrival, Payload, Poll, Push
-from decentral.launch.detection import detect_launcher
-from decentral.launch.world import World
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
 from tests.contract.stepped_rank import build_rank
 from tests.drivers.test_rank import gradient

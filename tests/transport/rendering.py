@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from decentral.launch.job_script import LAUNCHERS, Job, RenderedJob, render
+from decentral.runtime.launch.job_script import LAUNCHERS, Job, RenderedJob, render
 
 HERE = Path(sys.executable).parent
 """Where the installed torchrun and mpirun are, on the PATH or not."""

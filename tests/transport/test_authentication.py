@@ -5,8 +5,8 @@ from threading import local
 import pytest
 
 from decentral.errors import ConfigError, DecentralError
-from decentral.launch.world import World
-from decentral.transport import connect
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport import connect
 from tests.contract.problems import graph
 from tests.contract.ranks import on_ranks
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 import pytest
 from torch.distributed import HashStore, PrefixStore
 
-from decentral.transport import checkpoint_coordinator
-from decentral.transport.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
+from decentral.runtime.transport import checkpoint_coordinator
+from decentral.runtime.transport.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
 
 
 @dataclass

@@ -7,7 +7,7 @@ from time import perf_counter_ns
 import pytest
 from torch.distributed import HashStore
 
-from decentral.transport.clock_offset import ClockOffset, measure_clock_offset, offset_of
+from decentral.runtime.transport.clock_offset import ClockOffset, measure_clock_offset, offset_of
 
 AHEAD_NS = (0, 5_000_000_000, -70_000_000_000)
 

@@ -6,9 +6,9 @@ import networkx as nx
 import pytest
 import torch
 
-from decentral.launch.world import World
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport import shared_memory
 from decentral.topology.topology import Topology
-from decentral.transport import shared_memory
 from tests.contract.problems import LAYOUTS, Quadratics
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import Run, play, same, simulate

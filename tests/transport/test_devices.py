@@ -5,11 +5,11 @@ import torch
 
 from decentral.config import Transport
 from decentral.errors import ConfigError, MissingEnvironmentError
-from decentral.launch.detection import LaunchedRank
-from decentral.launch.own_device import describe_shared_gpu, resolve_own_device
-from decentral.launch.world import World
-from decentral.transport import nccl
-from decentral.transport.devices import CPU, gpu_uuid, resolve_device
+from decentral.runtime.launch.detection import LaunchedRank
+from decentral.runtime.launch.own_device import describe_shared_gpu, resolve_own_device
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport import nccl
+from decentral.runtime.transport.devices import CPU, gpu_uuid, resolve_device
 
 
 @pytest.fixture

@@ -8,12 +8,12 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.drivers.lockstep import LockstepDriver
-from decentral.drivers.rank import RankDriver
 from decentral.interface.peer import Collect, Effect, Exchange, ExchangeMessages, Mix, Payload, Post
-from decentral.launch.world import World
+from decentral.runtime.drivers.lockstep import LockstepDriver
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.small_vectors import SMALL_BYTES
 from decentral.topology.mixing import Row
-from decentral.transport.small_vectors import SMALL_BYTES
 from tests.contract.ranks import WIRES, on_ranks
 from tests.drivers.test_rank import GRAPHS, LOSS, PATIENCE_S, advance, gradient, lost, rank_driver
 from tests.transport.messages import both_ways

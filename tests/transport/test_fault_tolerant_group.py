@@ -11,11 +11,11 @@ import torch
 from torch import Tensor
 from torch.distributed import HashStore, PrefixStore
 
-from decentral.transport import fault_tolerant_group
-from decentral.transport.fault_tolerant_group import ExcludedRankError, FaultTolerantGroup, LostStoreError
-from decentral.transport.gloo import create_gloo_device, create_gloo_group
-from decentral.transport.links import BrokenLinkError
-from decentral.transport.liveness import Incarnation, Liveness
+from decentral.runtime.transport import fault_tolerant_group
+from decentral.runtime.transport.fault_tolerant_group import ExcludedRankError, FaultTolerantGroup, LostStoreError
+from decentral.runtime.transport.gloo import create_gloo_device, create_gloo_group
+from decentral.runtime.transport.links import BrokenLinkError
+from decentral.runtime.transport.liveness import Incarnation, Liveness
 
 pytestmark = pytest.mark.timeout(60)
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from decentral.interface.peer import Payload
-from decentral.transport.frames import (
+from decentral.runtime.transport.frames import (
     HEADER_BYTES,
     MAGIC,
     FrameError,

@@ -8,13 +8,13 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.drivers.driver import Driver
-from decentral.drivers.dry_run import DryRun, GatherRecord
-from decentral.drivers.lockstep import DeadlockError, LockstepDriver
 from decentral.errors import LostNeighborError
 from decentral.interface.peer import AllReduce, Gather, LossAndGradient, Payload
-from decentral.launch.world import World
-from decentral.timeline import Timeline
+from decentral.runtime.drivers.driver import Driver
+from decentral.runtime.drivers.dry_run import DryRun, GatherRecord
+from decentral.runtime.drivers.lockstep import DeadlockError, LockstepDriver
+from decentral.runtime.launch.world import World
+from decentral.runtime.timeline import Timeline
 from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.stepped_rank import build_rank, trace_rank
 

@@ -12,12 +12,12 @@ import torch
 from torch.distributed import HashStore, TCPStore
 
 from decentral.errors import LostNeighborError, MissingEnvironmentError
-from decentral.launch.world import World
-from decentral.transport.connect import Connector, Links
-from decentral.transport.frames import HEADER_BYTES
-from decentral.transport.gloo import create_gloo_device, describe_error, loopback_interface
-from decentral.transport.links import BrokenLinkError, FramePool
-from decentral.transport.shared_memory import SharedFramePool, SharedLink
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.connect import Connector, Links
+from decentral.runtime.transport.frames import HEADER_BYTES
+from decentral.runtime.transport.gloo import create_gloo_device, describe_error, loopback_interface
+from decentral.runtime.transport.links import BrokenLinkError, FramePool
+from decentral.runtime.transport.shared_memory import SharedFramePool, SharedLink
 from tests.contract.ranks import WIRES, on_ranks
 
 pytestmark = pytest.mark.timeout(90)

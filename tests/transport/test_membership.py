@@ -10,13 +10,13 @@ import networkx as nx
 import pytest
 import torch
 
-from decentral.chaos.invariants import find_one_sided_exchanges
-from decentral.drivers.rank import RankDriver
 from decentral.errors import ExcludedNodeError, LostNeighborError
+from decentral.experiment.chaos.invariants import find_one_sided_exchanges
 from decentral.interface.peer import Collect, Exchange, ExchangeMessages, Poll, Post, Push
-from decentral.launch.world import World
-from decentral.transport import activity, failure_detector, membership, readmission
-from decentral.transport.edges import LinkRecord
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport import activity, failure_detector, membership, readmission
+from decentral.runtime.transport.edges import LinkRecord
 from tests.contract.ranks import on_ranks
 from tests.drivers.test_rank import rank_driver
 

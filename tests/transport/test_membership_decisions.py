@@ -8,10 +8,10 @@ import pytest
 
 from decentral.config import Transport
 from decentral.errors import LostNeighborError
-from decentral.transport.edges import Edge, Listener
-from decentral.transport.membership import Membership
-from decentral.transport.notices import Expulsion, Notice
-from decentral.transport.timed_store import StoreCalls
+from decentral.runtime.transport.edges import Edge, Listener
+from decentral.runtime.transport.membership import Membership
+from decentral.runtime.transport.notices import Expulsion, Notice
+from decentral.runtime.transport.timed_store import StoreCalls
 
 
 class Wire(Edge):

@@ -12,10 +12,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.drivers.rank import RankDriver
 from decentral.interface.peer import Exchange, ExchangeMessages, Message, Payload, Receive, Send
-from decentral.launch.world import World
-from decentral.transport.shared_memory import SharedFramePool
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.shared_memory import SharedFramePool
 from tests.contract.ranks import on_ranks
 from tests.drivers.test_rank import GRAPHS, LOSS, PATIENCE_S, advance, lost, rank_driver
 

@@ -16,10 +16,10 @@ from torch import Tensor
 from torch.distributed import HashStore
 
 from decentral.interface.peer import Collect, LossAndGradient, Post
-from decentral.launch.world import World
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport import nccl
+from decentral.runtime.transport.streams import CudaCommStream
 from decentral.topology.topology import Topology
-from decentral.transport import nccl
-from decentral.transport.streams import CudaCommStream
 from tests.contract.ranks import on_ranks
 from tests.contract.stepped_rank import build_rank
 from tests.transport.messages import both_ways

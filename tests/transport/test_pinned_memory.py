@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from decentral.transport.pinned_memory import PinnedMemory
+from decentral.runtime.transport.pinned_memory import PinnedMemory
 
 
 @dataclass
@@ -45,7 +45,7 @@ def test_a_frame_is_locked_once_and_unlocked_at_the_end() -> None:
 def test_what_cannot_be_locked_is_used_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
     """And the runtime's error is taken note of: torch would raise it from its next, unrelated kernel."""
     cleared: list[torch.device] = []
-    monkeypatch.setattr("decentral.transport.pinned_memory.clear_error", cleared.append)
+    monkeypatch.setattr("decentral.runtime.transport.pinned_memory.clear_error", cleared.append)
     runtime = Runtime(refuses=True)
     staging = PinnedMemory(runtime)
     staging.pin(torch.zeros(8, dtype=torch.uint8), on_a_gpu())

@@ -15,17 +15,17 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.drivers.rank import RankDriver
 from decentral.errors import LostNeighborError, MissingEnvironmentError
 from decentral.interface.peer import AllReduce, Collect, Exchange, ExchangeMessages, LossAndGradient, Post
-from decentral.launch.world import World
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport import process_group_links
+from decentral.runtime.transport.connect import Links
+from decentral.runtime.transport.frames import FrameError, Header
+from decentral.runtime.transport.links import BrokenLinkError, Link
+from decentral.runtime.transport.process_group_links import StreamGroup, close_group
+from decentral.runtime.transport.streams import StreamEvent
 from decentral.topology.topology import Topology
-from decentral.transport import process_group_links
-from decentral.transport.connect import Links
-from decentral.transport.frames import FrameError, Header
-from decentral.transport.links import BrokenLinkError, Link
-from decentral.transport.process_group_links import StreamGroup, close_group
-from decentral.transport.streams import StreamEvent
 from tests.contract.ranks import on_ranks
 from tests.contract.stepped_rank import build_rank
 from tests.transport.blocking_stream import BlockingStream

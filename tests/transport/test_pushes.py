@@ -12,10 +12,10 @@ import networkx as nx
 import pytest
 import torch
 
-from decentral.drivers.rank import RankDriver
 from decentral.interface.peer import Arrival, Exchange, ExchangeMessages, Now, Payload, Poll, Push, Send
-from decentral.launch.world import World
-from decentral.transport.shared_memory import SharedFramePool
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.shared_memory import SharedFramePool
 from tests.contract.ranks import on_ranks
 from tests.drivers.test_rank import PATIENCE_S, lost, rank_driver
 

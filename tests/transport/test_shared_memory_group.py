@@ -8,12 +8,12 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.drivers.driver import mean_of, total_of
 from decentral.errors import MissingEnvironmentError
-from decentral.launch.world import World
-from decentral.transport import shared_memory_group
-from decentral.transport.collectives import WorldGroup
-from decentral.transport.links import BrokenLinkError
+from decentral.runtime.drivers.driver import mean_of, total_of
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport import shared_memory_group
+from decentral.runtime.transport.collectives import WorldGroup
+from decentral.runtime.transport.links import BrokenLinkError
 from tests.contract.ranks import on_ranks
 
 pytestmark = pytest.mark.timeout(90)

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from decentral.interface.peer import Mix, Peer
-from decentral.launch.world import World
+from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
 from tests.contract.ranks import on_ranks
 from tests.drivers.test_rank import LOSS, PATIENCE_S, advance, lost, rank_driver

@@ -10,10 +10,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from decentral.drivers.rank import RankDriver
 from decentral.interface.peer import SENDER_DIED, Message, Payload, Receive, Send
-from decentral.launch.world import World
-from decentral.transport.liveness import Liveness
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.liveness import Liveness
 from tests.contract.ranks import on_ranks
 from tests.drivers.test_rank import LOSS, PATIENCE_S, advance, lost, rank_driver, surviving
 

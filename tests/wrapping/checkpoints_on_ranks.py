@@ -17,8 +17,8 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 
 import decentral
+from decentral.config.registry import class_of
 from decentral.errors import ConfigError
-from decentral.registry import class_of
 from tests.wrapping.every_method import CASES
 
 FOLDER = Path(sys.argv[1])

@@ -7,9 +7,9 @@ import torch
 
 import decentral
 from decentral.config import Transport
-from decentral.launch.world import World
-from decentral.transport import small_vectors
-from decentral.wrapping.session import Session
+from decentral.integrations.loop.session import Session
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport import small_vectors
 
 
 @pytest.fixture(autouse=True)

@@ -11,10 +11,10 @@ from torch.optim import Optimizer
 
 from decentral.algorithms.federated.server_method import ServerMethod
 from decentral.algorithms.tokens.token_method import TokenMethod
-from decentral.launch.world import World
-from decentral.registry import METHODS, class_of
-from decentral.wrapping.session import Session
-from decentral.wrapping.wrapped_model import WrappedModel
+from decentral.config.registry import METHODS, class_of
+from decentral.integrations.loop.session import Session
+from decentral.integrations.loop.wrapped_model import WrappedModel
+from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 
 NODES = 3
@@ -109,5 +109,5 @@ def in_sessions(work: Callable[[Session], Any], nodes: int = NODES, **transport:
         finally:
             session.close()
 
-    with patch("decentral.wrapping.session.gc"):  # its collections would take most of the time
+    with patch("decentral.integrations.loop.session.gc"):  # its collections would take most of the time
         return on_ranks(nodes, run, **transport)

@@ -16,10 +16,10 @@ from decentral.config.loading import load_experiment
 from decentral.config.resolved_methods import resolve_methods
 from decentral.experiment.preparation import PreparedRun, prepare
 from decentral.experiment.run import simulate
-from decentral.launch.world import World
-from decentral.training.method_loading import build_user_algorithm
-from decentral.training.objective import flat_parameters
-from decentral.wrapping.session import Session
+from decentral.experiment.training.objective import flat_parameters
+from decentral.integrations.loop.session import Session
+from decentral.runtime.launch.world import World
+from decentral.runtime.planning.method_loading import build_user_algorithm
 from tests.contract.ranks import WIRES, on_ranks
 from tests.wrapping.methods import (
     CENTRAL,

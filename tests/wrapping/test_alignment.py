@@ -11,11 +11,11 @@ from torch import Tensor, nn
 
 from decentral.algorithms.gossip.dsgd import Order
 from decentral.experiment.run import simulate
-from decentral.launch.world import World
-from decentral.training import parameter_views
-from decentral.training.objective import flat_parameters
-from decentral.training.parameter_views import ALIGNMENT
-from decentral.wrapping.session import Session
+from decentral.experiment.training.objective import flat_parameters
+from decentral.integrations.loop.session import Session
+from decentral.runtime import parameter_views
+from decentral.runtime.launch.world import World
+from decentral.runtime.parameter_views import ALIGNMENT
 from tests.contract.ranks import on_ranks
 from tests.wrapping.methods import COMPRESSED, CORRECTED, OWNING, TwoGradients
 from tests.wrapping.test_against_simulator import NODES, prepared

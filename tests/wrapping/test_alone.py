@@ -14,7 +14,7 @@ from torch.nn.functional import mse_loss
 from torch.optim.swa_utils import AveragedModel
 
 from decentral.errors import ConfigError
-from decentral.wrapping.session import Session
+from decentral.integrations.loop.session import Session
 from tests.wrapping.features import FEATURES, Branches, Embedded, Feature, batches, lbfgs, ordinary
 from tests.wrapping.methods import CORRECTED, METHODS, REDUCING, SUMMED
 

@@ -18,7 +18,7 @@ from torch.nn.functional import mse_loss
 
 import decentral
 from decentral.errors import ConfigError, MissingEnvironmentError
-from decentral.wrapping import api
+from decentral.integrations.loop import api
 from tests.own_modules import forget_modules_of
 from tests.test_layers import loaded_by
 from tests.wrapping.features import FEATURES, batches, mlp, ordinary, sgd
@@ -53,7 +53,7 @@ def test_a_report_takes_numbers_by_name_also_beside_the_package_of_its_name() ->
             decentral.report(accuracy="high")
         with pytest.raises(ConfigError, match="without numbers"):
             decentral.report()
-        import_module("decentral.report.page")
+        import_module("decentral.experiment.report.page")
 
 
 def test_a_process_without_a_launcher_is_the_only_node() -> None:

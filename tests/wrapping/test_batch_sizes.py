@@ -7,13 +7,13 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from decentral.launch.world import World
+from decentral.experiment.training.objective import flat_parameters
+from decentral.integrations.loop.batch_agreement import agree_between_steps
+from decentral.integrations.loop.session import Session
 from decentral.optim.batch_scaling import compute_lr_factor
 from decentral.optim.batch_sizes import NormTest
+from decentral.runtime.launch.world import World
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
-from decentral.training.objective import flat_parameters
-from decentral.wrapping.batch_agreement import agree_between_steps
-from decentral.wrapping.session import Session
 from tests.contract.ranks import on_ranks
 from tests.experiment.test_resume import Place
 from tests.local_training.test_batch_sizes import AGREED, BASE, FOLLOWS, prepare, run

@@ -14,7 +14,7 @@ from torch.optim import SGD, Adam, Optimizer
 from torch.optim.optimizer import _global_optimizer_pre_hooks
 
 from decentral.errors import ConfigError
-from decentral.wrapping.session import Session
+from decentral.integrations.loop.session import Session
 from tests.wrapping.features import FEATURES, batches, closure, mlp, ordinary, scaler, sgd
 
 

@@ -11,9 +11,9 @@ from torch.optim import SGD, Optimizer
 from torch.utils.checkpoint import checkpoint, checkpoint_sequential
 
 from decentral.errors import ConfigError
-from decentral.launch.world import World
-from decentral.training.objective import flat_parameters
-from decentral.wrapping.session import Session
+from decentral.experiment.training.objective import flat_parameters
+from decentral.integrations.loop.session import Session
+from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.wrapping.features import batches, mlp
 from tests.wrapping.methods import Drifting

@@ -5,8 +5,8 @@ import torch
 from torch import nn
 
 from decentral.algorithms.compressed.choco import Choco
-from decentral.launch.world import World
-from decentral.wrapping.session import Session
+from decentral.integrations.loop.session import Session
+from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 
 CHOCO = {"name": "choco", "compression": {"name": "top-k", "fraction": 0.5}}

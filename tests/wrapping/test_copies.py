@@ -8,8 +8,8 @@ import torch
 from torch import nn
 from torch.nn.utils.parametrizations import weight_norm
 
-from decentral.training.bitwise_equality import is_bitwise_equal
-from decentral.wrapping.session import Session
+from decentral.integrations.loop.session import Session
+from decentral.runtime.bitwise_equality import is_bitwise_equal
 from tests.wrapping.every_method import in_sessions
 
 

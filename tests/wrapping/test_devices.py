@@ -4,9 +4,9 @@ import pytest
 import torch
 
 from decentral.errors import ConfigError
-from decentral.launch.world import World
-from decentral.wrapping import rank_agreement
-from decentral.wrapping.rank_agreement import check_own_device
+from decentral.integrations.loop import rank_agreement
+from decentral.integrations.loop.rank_agreement import check_own_device
+from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.wrapping.features import FEATURES, ordinary
 
@@ -58,7 +58,7 @@ def test_a_step_within_the_capture_of_a_graph_is_refused(monkeypatch: pytest.Mon
     decentral.init()
     try:
         model, optimizer = decentral.wrap(*FEATURES["ordinary"].start())
-        monkeypatch.setattr("decentral.wrapping.optimizer.is_capturing_graph", lambda: True)
+        monkeypatch.setattr("decentral.integrations.loop.optimizer.is_capturing_graph", lambda: True)
         with pytest.raises(ConfigError, match=r"found optimizer.step\(\) in the capture of a CUDA graph"):
             ordinary(model, optimizer)
     finally:

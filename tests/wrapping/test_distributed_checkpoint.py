@@ -11,7 +11,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict
 
-from decentral.wrapping.session import Session
+from decentral.integrations.loop.session import Session
 from tests.wrapping.every_method import CASES, Loop
 
 

@@ -9,11 +9,11 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import LostNeighborError
-from decentral.launch import step_counts
-from decentral.launch.world import World
-from decentral.wrapping import wrapped_model
-from decentral.wrapping.optimizer import GossipOptimizer
-from decentral.wrapping.session import Session
+from decentral.integrations.loop import wrapped_model
+from decentral.integrations.loop.optimizer import GossipOptimizer
+from decentral.integrations.loop.session import Session
+from decentral.runtime.launch import step_counts
+from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 
 STEPS = (5, 7, 4, 6)

@@ -8,10 +8,10 @@ from torch import Tensor
 from torch.optim import SGD
 
 from decentral.errors import ConfigError
+from decentral.integrations.loop import trials
+from decentral.integrations.loop.session import Session
 from decentral.interface import Algorithm, Peer, State
-from decentral.training import method_trial
-from decentral.wrapping import trials
-from decentral.wrapping.session import Session
+from decentral.runtime.planning import method_trial
 from tests.wrapping.features import mlp, ordinary
 
 

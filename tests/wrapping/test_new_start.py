@@ -14,9 +14,9 @@ from safetensors.torch import load_model, save_file
 from torch import Tensor, nn
 
 from decentral.errors import ConfigError, LostNeighborError
-from decentral.launch import step_counts
-from decentral.wrapping import start_agreement
-from decentral.wrapping.session import Session
+from decentral.integrations.loop import start_agreement
+from decentral.integrations.loop.session import Session
+from decentral.runtime.launch import step_counts
 from tests.wrapping.every_method import CASES, EVERY, Loop, in_sessions
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(exchanged nothing|needs one start)")

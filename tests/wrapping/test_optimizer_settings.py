@@ -9,8 +9,8 @@ from torch import Tensor, nn
 
 from decentral.errors import ConfigError
 from decentral.experiment.run import simulate
-from decentral.training.objective import flat_parameters
-from decentral.wrapping.session import Session
+from decentral.experiment.training.objective import flat_parameters
+from decentral.integrations.loop.session import Session
 from tests.laws.methods import NODES, build_settings, prepare_run
 from tests.wrapping.every_method import Loop, in_sessions
 

@@ -11,8 +11,8 @@ from torch.optim import SGD
 
 import decentral
 from decentral.errors import ConfigError
-from decentral.wrapping.overrides import Overrides
-from decentral.wrapping.step_log import STOP_FILE, Measurement
+from decentral.integrations.loop.overrides import Overrides
+from decentral.integrations.loop.step_log import STOP_FILE, Measurement
 from tests.wrapping.features import batches, mlp
 
 WRONG = {

@@ -11,10 +11,10 @@ from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
 
 from decentral.errors import ConfigError, LostNeighborError
+from decentral.integrations.loop.session import Session
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Peer
-from decentral.launch.world import World
-from decentral.wrapping.session import Session
+from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.wrapping.features import batches, mlp, sgd
 from tests.wrapping.test_ranks import drawn, trained

@@ -15,7 +15,7 @@ from torch import nn
 from torch.optim import SGD
 
 from decentral.errors import ConfigError
-from decentral.wrapping.session import Session
+from decentral.integrations.loop.session import Session
 from tests.wrapping.features import FEATURES, Embedded, Feature, batches, mlp
 from tests.wrapping.test_alone import compared, same
 

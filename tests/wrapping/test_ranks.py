@@ -14,9 +14,9 @@ from torch.nn.functional import mse_loss
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError, LostNeighborError
-from decentral.launch.world import World
-from decentral.training.objective import flat_parameters
-from decentral.wrapping.session import Session
+from decentral.experiment.training.objective import flat_parameters
+from decentral.integrations.loop.session import Session
+from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.wrapping.features import FEATURES, bare_sgd, batches, sgd
 from tests.wrapping.methods import CENTRAL, COMPRESSED, CORRECTED, METHODS, OWNING, SLOW, SUMMED, Drifting, TwoGradients

@@ -15,10 +15,10 @@ from torch.nn.functional import mse_loss
 from torch.optim import SGD, Optimizer
 
 from decentral.errors import ConfigError
+from decentral.integrations.loop.session import Session
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Peer
-from decentral.launch.world import World
-from decentral.wrapping.session import Session
+from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.wrapping.features import FEATURES, batches, lbfgs, mlp, ordinary, sgd
 from tests.wrapping.methods import Drifting

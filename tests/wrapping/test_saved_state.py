@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from decentral.errors import ConfigError
+from decentral.integrations.loop.session import Session
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Peer
-from decentral.training.state_serialization import pack, unpack
-from decentral.wrapping.session import Session
+from decentral.runtime.state_serialization import pack, unpack
 from tests.wrapping.every_method import CASES, SPARSE, Loop, in_sessions
 
 ORDERS = list(permutations(range(3)))

@@ -10,9 +10,9 @@ from safetensors.torch import load_file, save_model
 from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 
-from decentral.drivers.rank import RankDriver
 from decentral.errors import ConfigError
-from decentral.wrapping.session import Session
+from decentral.integrations.loop.session import Session
+from decentral.runtime.drivers.rank import RankDriver
 from tests.wrapping.features import FEATURES, batches
 from tests.wrapping.methods import CORRECTED, METHODS
 

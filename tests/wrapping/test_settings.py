@@ -9,7 +9,7 @@ from torch.distributed.constants import default_pg_timeout
 
 from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.errors import Notice
-from decentral.wrapping.settings import resolve_topology, resolve_transport
+from decentral.integrations.loop.settings import resolve_topology, resolve_transport
 from tests.contract.runs import sgd
 
 

@@ -16,9 +16,9 @@ from torch.nn.functional import mse_loss
 
 import decentral
 from decentral.errors import ConfigError
-from decentral.launch.node_group import build_sum_over_ranks
-from decentral.wrapping.flat_model import FlatModel
-from decentral.wrapping.sharded_model import NormOverParts, check_shards
+from decentral.integrations.loop.flat_model import FlatModel
+from decentral.integrations.loop.sharded_model import NormOverParts, check_shards
+from decentral.runtime.launch.node_group import build_sum_over_ranks
 
 NODES = PARTS = 2
 STEPS = 5

@@ -10,12 +10,12 @@ from torch.nn.functional import cross_entropy
 
 from decentral.algorithms.gossip.masked_dsgd import MaskedDSGD
 from decentral.experiment.run import simulate
-from decentral.launch.world import World
+from decentral.experiment.training.objective import flat_parameters
+from decentral.integrations.loop.session import Session
 from decentral.nn.dynamic_pruning import DynamicPruning
 from decentral.nn.rank_pruning import RankPruning
 from decentral.nn.sparse_training import SparseTraining
-from decentral.training.objective import flat_parameters
-from decentral.wrapping.session import Session
+from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.local_training.test_sparsity import SECTIONS
 from tests.wrapping.test_against_simulator import NODES, prepared

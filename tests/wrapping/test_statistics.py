@@ -16,14 +16,14 @@ from torch.nn.utils import parameters_to_vector
 
 import decentral
 from decentral.algorithms import HUB_METHODS, TOKEN_METHODS
+from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
+from decentral.integrations.loop.round_progress import RoundObserver
+from decentral.integrations.loop.session import Session
 from decentral.interface import distance_meter
 from decentral.interface.distance_meter import UNKNOWN, DistanceMeter
-from decentral.launch.world import World
-from decentral.registry import METHODS, class_of
+from decentral.runtime.launch.world import World
 from decentral.runtime.statistics import build_statistics
-from decentral.wrapping.round_progress import RoundObserver
-from decentral.wrapping.session import Session
 from tests.contract.ranks import on_ranks
 from tests.local_training.methods import choose_settings
 

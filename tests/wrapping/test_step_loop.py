@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch.optim import lr_scheduler
 
+from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError, Notice
-from decentral.registry import METHODS, class_of
-from decentral.wrapping.joining import join
-from decentral.wrapping.session import Session
+from decentral.integrations.loop.joining import join
+from decentral.integrations.loop.session import Session
 from tests.wrapping.every_method import NODES, Loop, in_sessions
 
 ASYNCHRONOUS = [name for name in METHODS if name != "ddp" and class_of(name).is_asynchronous]

@@ -10,11 +10,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import ExponentialLR, MultiStepLR
 
+from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
-from decentral.launch.world import World
-from decentral.registry import METHODS, class_of
-from decentral.transport.liveness import Liveness
-from decentral.wrapping.session import Session
+from decentral.integrations.loop.session import Session
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.liveness import Liveness
 from tests.contract.ranks import on_ranks
 from tests.laws.methods import build_wrap_arguments
 from tests.wrapping.test_whole_registry import REFUSALS

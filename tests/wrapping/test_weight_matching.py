@@ -9,9 +9,9 @@ from torch import Tensor, nn
 
 import decentral
 from decentral.errors import ConfigError
-from decentral.launch.world import World
+from decentral.integrations.loop.session import Session
 from decentral.nn import WeightMatching
-from decentral.wrapping.session import Session
+from decentral.runtime.launch.world import World
 from tests.combinations import for_each
 from tests.contract.ranks import on_ranks
 from tests.nn.matched_models import ROWS, around

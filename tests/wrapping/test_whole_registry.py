@@ -11,13 +11,13 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR
 
+from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
 from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.run import simulate
-from decentral.registry import METHODS, class_of
-from decentral.training.objective import flat_parameters
-from decentral.transport import small_vectors
-from decentral.wrapping.session import Session
+from decentral.experiment.training.objective import flat_parameters
+from decentral.integrations.loop.session import Session
+from decentral.runtime.transport import small_vectors
 from tests.laws.methods import NODES, build_settings, prepare_run
 from tests.wrapping.every_method import in_sessions
 from tests.wrapping.test_saved_state import write_and_read

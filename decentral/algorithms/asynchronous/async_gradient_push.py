@@ -43,7 +43,7 @@ from torch import Tensor
 
 from decentral.algorithms.asynchronous.asynchronous_method import AsynchronousMethod, AsynchronousState
 from decentral.algorithms.directed.push_sum import divide_sums_, record_distance, weigh_step_
-from decentral.double_precision import find_widest_dtype
+from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.peer import FINAL_PUSH, Arrival, Payload, Peer
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.stochastic_matrices import MatrixKind

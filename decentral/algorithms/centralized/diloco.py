@@ -21,8 +21,8 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.centralized.averaging_method import AveragingMethod
-from decentral.fused import discard_rounding
 from decentral.interface.algorithm import State, buffer
+from decentral.interface.fused import discard_rounding
 from decentral.interface.peer import Peer
 
 

@@ -21,8 +21,8 @@ from torch import Tensor
 
 from decentral.algorithms.centralized.averaging_method import AveragingMethod
 from decentral.algorithms.federated.served_fedavg import ServedFedAvg
-from decentral.fused import discard_rounding
 from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.interface.fused import discard_rounding
 from decentral.interface.peer import Peer
 
 

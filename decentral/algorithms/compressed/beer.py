@@ -38,8 +38,8 @@ from decentral.algorithms.compressed.public_copy import (
 from decentral.algorithms.compressed.public_laplacian import EdgeLaplacian, PublicLaplacian
 from decentral.algorithms.tracking.laplacian_update import correction_buffer
 from decentral.compression import Compressor, CompressorSpec, Space, build_compressor
-from decentral.double_precision import find_widest_dtype
 from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.guarantees import Limits
 from decentral.interface.peer import Payload, Peer, Ticket
 from decentral.topology.lazy_mixing import check_static_mixing

@@ -40,9 +40,9 @@ from decentral.algorithms.rising_rate import RescalingMethod
 from decentral.algorithms.tracking.laplacian_update import correction_buffer
 from decentral.compression import CompressorSpec, Space, build_compressor
 from decentral.config.compression import QSGD
-from decentral.double_precision import find_widest_dtype
 from decentral.interface.algorithm import State, buffer
 from decentral.interface.distance_meter import sum_neighbor_weights
+from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import LossAndGradient, Payload, Peer
 from decentral.topology.lazy_mixing import check_static_mixing

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from decentral.fused import discard_rounding
+from decentral.interface.fused import discard_rounding
 from decentral.interface.peer import Payload, Peer, weighted_sum
 
 

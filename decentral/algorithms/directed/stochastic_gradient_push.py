@@ -44,9 +44,9 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.directed.push_sum import divide_sums_, record_distance, weigh_step_
-from decentral.double_precision import find_widest_dtype
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer
 from decentral.topology.stochastic_matrices import MatrixKind

@@ -31,7 +31,7 @@ from decentral.algorithms.distillation.distillation_method import (
     Predict,
     compute_divergence,
 )
-from decentral.fused import discard_rounding
+from decentral.interface.fused import discard_rounding
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Peer
 

@@ -21,8 +21,8 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.federated.cohort import Cohort
-from decentral.algorithms.federated.pacing import AdmittedGradient, Order, Pacing, SampleLosses, count_admitted, rank
 from decentral.algorithms.federated.server_method import ClientState, ServerMethod
+from decentral.data.pacing import AdmittedGradient, Order, Pacing, SampleLosses, count_admitted, rank
 from decentral.errors import ConfigError
 from decentral.interface.absence import NO_LOSS
 from decentral.interface.guarantees import Guarantee, Limits

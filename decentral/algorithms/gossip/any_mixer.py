@@ -12,9 +12,9 @@ from decentral.algorithms.mixers.mixer import Mixer
 from decentral.compression import CompressorSpec, to_section
 from decentral.config import algorithms as config
 from decentral.config.options import InFile
+from decentral.config.registry import class_of
 from decentral.config.section import Section
 from decentral.errors import ConfigError
-from decentral.registry import class_of
 
 _SECTIONS: TypeAdapter[Any] = TypeAdapter(config.Mixer)
 

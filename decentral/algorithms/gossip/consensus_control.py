@@ -47,9 +47,9 @@ from decentral.config.algorithms import Controllable
 from decentral.config.options import InFile, Internal
 from decentral.config.resolved_methods import label_words
 from decentral.config.section import Section
-from decentral.double_precision import find_widest_dtype
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.guarantees import Guarantee, Part
 from decentral.interface.optimizer import NodeOptimizer
 from decentral.interface.peer import LossAndGradient, Payload, Peer

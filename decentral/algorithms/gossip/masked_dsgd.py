@@ -18,9 +18,9 @@ from torch import Tensor
 
 from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.algorithms.mixers.mixer import Mixer
+from decentral.algorithms.mixers.pruning_mask import PruningMask
 from decentral.algorithms.mixers.rounded import Rounded, RoundedState
 from decentral.compression import Compressor, Space, build_compressor, to_section, warm_up
-from decentral.compression.pruning_mask import PruningMask
 from decentral.compression.sparse import Sparsifier
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm

@@ -25,8 +25,8 @@ from decentral.algorithms.mixers.exact import Exact, ExactState
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.compression import to_section
 from decentral.errors import ConfigError
-from decentral.fused import discard_rounding
 from decentral.interface.algorithm import Algorithm
+from decentral.interface.fused import discard_rounding
 from decentral.interface.peer import Payload, Peer, Ticket
 from decentral.nn.permutation_search import invert
 from decentral.nn.weight_matching import WeightMatching

@@ -39,8 +39,8 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.errors import ConfigError
-from decentral.fused import discard_rounding
 from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.interface.fused import discard_rounding
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer, Ticket, first_tensors, weighted_sum
 from decentral.topology.stochastic_matrices import MatrixKind

@@ -26,8 +26,8 @@ from decentral.algorithms.gossip.any_mixer import GossipWithAnyMixer
 from decentral.algorithms.rising_rate import Rescaling
 from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
 from decentral.errors import ConfigError
-from decentral.fused import discard_rounding
 from decentral.interface.algorithm import buffer
+from decentral.interface.fused import discard_rounding
 from decentral.interface.guarantees import EVERYTHING, Guarantee, Limits, Part, check_parts
 from decentral.interface.peer import Peer
 

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from decentral.algorithms.mixers.exact import Exact
 from decentral.algorithms.mixers.mixer import Mixer
-from decentral.fused import discard_rounding
+from decentral.interface.fused import discard_rounding
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Block, Layout, Payload, Peer
 from decentral.topology.mixing import Row

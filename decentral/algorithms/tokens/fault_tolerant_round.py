@@ -34,8 +34,8 @@ from decentral.algorithms.tokens.token_backups import BackupRecords, TokenBackup
 from decentral.algorithms.tokens.token_round import NOTICE, TOKEN, TokenRound, TokenState, WalkingMethod
 from decentral.errors import LostNeighborError
 from decentral.interface.peer import SENDER_DIED, Message, Payload, Peer
-from decentral.topology.markov_chain import Chain
-from decentral.topology.walk_steps import NO_NODE
+from decentral.topology.walks.markov_chain import Chain
+from decentral.topology.walks.walk_steps import NO_NODE
 
 BACKUP, DEATH_REPORT = range(2, 4)
 """Kinds of messages besides tokens and notices."""

@@ -25,8 +25,8 @@ from decentral.algorithms.tokens.token import Token
 from decentral.algorithms.tokens.token_round import TokenRound, TokenState, WalkingMethod
 from decentral.errors import DecentralError
 from decentral.interface.peer import Payload, Peer
-from decentral.topology.token_population import PopulationControl, derive_decision_key
-from decentral.topology.walk_steps import Floats, draw_uniform
+from decentral.topology.walks.token_population import PopulationControl, derive_decision_key
+from decentral.topology.walks.walk_steps import Floats, draw_uniform
 
 RESTS, FORK, DROPS, LOST = range(4)
 """Event that a notice reports: a token rests, has a fork, drops out, or is lost."""

@@ -27,9 +27,9 @@ from decentral.algorithms.tokens.token_optimizer import BUFFER_COUNTS, TokenOpti
 from decentral.algorithms.tokens.token_round import TokenPopulation, TokenRound, TokenState, build_message_kinds
 from decentral.errors import ConfigError
 from decentral.interface.peer import Payload, Peer
-from decentral.topology.token_population import PopulationControl, Sightings
 from decentral.topology.topology import Topology
-from decentral.topology.walk_steps import Floats
+from decentral.topology.walks.token_population import PopulationControl, Sightings
+from decentral.topology.walks.walk_steps import Floats
 
 
 @dataclass(frozen=True, kw_only=True)

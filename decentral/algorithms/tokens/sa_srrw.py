@@ -29,7 +29,7 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.tokens.random_walk_sgd import RandomWalkSGD
-from decentral.topology.walk_steps import Floats
+from decentral.topology.walks.walk_steps import Floats
 
 BLOCK = 2**14
 """Number of visits whose products are computed at once."""

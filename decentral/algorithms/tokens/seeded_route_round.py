@@ -27,8 +27,8 @@ from torch import Tensor
 from decentral.algorithms.tokens.token import Route, Token
 from decentral.algorithms.tokens.token_round import TOKEN, TokenRound, WalkingMethod, choose_next_node
 from decentral.interface.peer import Exchange, ExchangeMessages, Message
-from decentral.topology.random_walk import first_node
-from decentral.topology.walk_steps import NO_NODE
+from decentral.topology.walks.random_walk import first_node
+from decentral.topology.walks.walk_steps import NO_NODE
 
 
 class Hop(NamedTuple):

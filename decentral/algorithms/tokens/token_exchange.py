@@ -40,7 +40,7 @@ from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 from decentral.seeding import derive_seed
 from decentral.topology.topology import Topology
-from decentral.topology.walk_steps import draw_uniform
+from decentral.topology.walks.walk_steps import draw_uniform
 
 
 @dataclass(slots=True)

@@ -42,17 +42,17 @@ from decentral.algorithms.tokens.token_backups import BackupRecords, TokenBackup
 from decentral.algorithms.tokens.token_round import TokenRound, TokenState, build_message_kinds
 from decentral.algorithms.tokens.token_rounding import TokenRounding
 from decentral.config.options import Internal
-from decentral.double_precision import find_widest_dtype
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
+from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer, weighted_sum
 from decentral.topology.lazy_mixing import check_static_mixing
-from decentral.topology.markov_chain import TOLERANCE, Chain, build_chain, build_walk_graph
-from decentral.topology.random_walk import KERNELS, Neighborhood, Walk, first_node
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.topology import Topology
-from decentral.topology.walk_steps import NO_NODE
+from decentral.topology.walks.markov_chain import TOLERANCE, Chain, build_chain, build_walk_graph
+from decentral.topology.walks.random_walk import KERNELS, Neighborhood, Walk, first_node
+from decentral.topology.walks.walk_steps import NO_NODE
 
 
 @dataclass(frozen=True, kw_only=True)

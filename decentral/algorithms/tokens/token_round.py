@@ -18,9 +18,9 @@ from decentral.algorithms.tokens.token_rounding import TokenRounding
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import State
 from decentral.interface.peer import Message, Payload, Peer
-from decentral.topology.random_walk import Neighborhood, derive_path_key
-from decentral.topology.token_population import Sightings
-from decentral.topology.walk_steps import draw_uniform
+from decentral.topology.walks.random_walk import Neighborhood, derive_path_key
+from decentral.topology.walks.token_population import Sightings
+from decentral.topology.walks.walk_steps import draw_uniform
 
 TOKEN, NOTICE = range(2)
 """Kinds of messages."""

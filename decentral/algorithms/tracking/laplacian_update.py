@@ -16,8 +16,8 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from decentral.double_precision import find_widest_dtype
-from decentral.fused import add_weighted_differences, is_fusible
+from decentral.interface.double_precision import find_widest_dtype
+from decentral.interface.fused import add_weighted_differences, is_fusible
 from decentral.interface.peer import Payload, Peer
 
 

@@ -15,13 +15,13 @@ from time import sleep
 from types import FrameType
 from typing import TYPE_CHECKING
 
+from decentral.config.shipped import find_shipped_folder
 from decentral.errors import INTERRUPTED, ConfigError, DecentralError, MissingEnvironmentError
-from decentral.launch.process_settings import end_with_parent
-from decentral.shipped import find_shipped_folder
+from decentral.runtime.launch.process_settings import end_with_parent
 
 if TYPE_CHECKING:
-    from decentral.launch.torchrun import JobOutcome
-    from decentral.results.comparison import Network
+    from decentral.experiment.results.comparison import Network
+    from decentral.runtime.launch.torchrun import JobOutcome
 
 _FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _POLL_INTERVAL_S = 0.1  # as often as torchrun's launcher does
@@ -62,7 +62,7 @@ class NetworkLab:
 
     def start(self, arguments: Sequence[str], environment: Mapping[str, str]) -> "JobOutcome":
         """Run `python -m decentral ARGUMENTS` as one rank per host and wait for their end."""
-        from decentral.launch.torchrun import JobOutcome, RankOutcome, combine_outcomes
+        from decentral.runtime.launch.torchrun import JobOutcome, RankOutcome, combine_outcomes
 
         with TemporaryDirectory(prefix="decentral-") as folder:
             report, error_file = Path(folder) / "report.json", f"TORCHELASTIC_ERROR_FILE={folder}/{{host}}.json"
@@ -100,7 +100,7 @@ def build_lab(
     Raises:
         ConfigError: links are described without `--netlab`, or this process is already a rank.
     """
-    from decentral.launch.detection import detect_launcher
+    from decentral.runtime.launch.detection import detect_launcher
 
     link_options = {"--rate": rate, "--latency": latency, "--jitter": jitter, "--loss": loss}
     given = {option: value for option, value in link_options.items() if value is not None}
@@ -128,7 +128,7 @@ def lab_options(network: "Network") -> list[str]:
 
 def current_lab_options() -> str:
     """Return the options of the lab that this rank runs in, with a leading space; empty outside a lab."""
-    from decentral.results.run_folder import read_network
+    from decentral.experiment.results.run_folder import read_network
 
     return "" if (found := read_network()) is None else f" {shlex.join(lab_options(found))}"
 

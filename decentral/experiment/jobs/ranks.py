@@ -13,6 +13,7 @@ from secrets import token_hex
 from typing import TYPE_CHECKING
 
 from decentral.config import Experiment
+from decentral.config.notices import print_stderr
 from decentral.errors import (
     ConfigError,
     JobFailedError,
@@ -22,25 +23,24 @@ from decentral.errors import (
     PreemptedError,
     build_error,
 )
-from decentral.events import log_consensus_step, log_links
 from decentral.experiment.jobs.netlab import NetworkLab, current_lab_options
-from decentral.launch.admission import publish_terms
-from decentral.launch.detection import STARTED_BY, SUPERVISED_ALONE, LaunchedRank, advise_unset, detect_launcher
-from decentral.launch.meeting import choose_store_host
-from decentral.launch.own_device import describe_shared_gpu, resolve_own_device
-from decentral.launch.process_settings import end_with_parent, use_environment
-from decentral.launch.rank_count import REMEDY, describe_idle_hosts, describe_separate_jobs
-from decentral.launch.tls import check_tls
-from decentral.launch.transport_choice import check_transport_device
-from decentral.launch.world import World
-from decentral.notices import print_stderr
-from decentral.transport.authentication import SECRET_VARIABLE
-from decentral.transport.devices import describe_unused_accelerator, resolve_device, select_device
+from decentral.runtime.events import log_consensus_step, log_links
+from decentral.runtime.launch.admission import publish_terms
+from decentral.runtime.launch.detection import STARTED_BY, SUPERVISED_ALONE, LaunchedRank, advise_unset, detect_launcher
+from decentral.runtime.launch.meeting import choose_store_host
+from decentral.runtime.launch.own_device import describe_shared_gpu, resolve_own_device
+from decentral.runtime.launch.process_settings import end_with_parent, use_environment
+from decentral.runtime.launch.rank_count import REMEDY, describe_idle_hosts, describe_separate_jobs
+from decentral.runtime.launch.tls import check_tls
+from decentral.runtime.launch.transport_choice import check_transport_device
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.authentication import SECRET_VARIABLE
+from decentral.runtime.transport.devices import describe_unused_accelerator, resolve_device, select_device
 
 if TYPE_CHECKING:
     from decentral.config.loading import LoadedExperiment
-    from decentral.launch.independent_ranks import Disturb
-    from decentral.launch.torchrun import JobOutcome
+    from decentral.runtime.launch.independent_ranks import Disturb
+    from decentral.runtime.launch.torchrun import JobOutcome
 
 ONE_SIMULATOR_REMEDY = "all simulated nodes run in one process, so start one, or use `decentral train` for ranks"
 
@@ -155,8 +155,8 @@ def run_on_ranks(
     from decentral.config.resolved_methods import resolve_methods
     from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
     from decentral.experiment.preparation import check_cpu_limits, check_transport_support, prepare_all
+    from decentral.experiment.results.run_folder import create_run_folder
     from decentral.experiment.run import experiment_digest
-    from decentral.results.run_folder import create_run_folder
 
     experiment, this = loaded.experiment, detect_launcher()
     with loaded.document.locate_errors():
@@ -198,7 +198,7 @@ def launch_job(
     Raises:
         JobFailedError: a rank failed.
     """
-    from decentral.launch.torchrun import start_ranks
+    from decentral.runtime.launch.torchrun import start_ranks
 
     made_secret = None if os.environ.get(SECRET_VARIABLE) else token_hex(32)
     variables = {**build_rank_variables(experiment), **(environment or {})}
@@ -222,8 +222,8 @@ def _supervise_all(
     """Run the ranks of a job that survives failures, and keep its store until those that join it have ended, too."""
     from decentral.experiment.jobs.running_job import advise_join, announce_job
     from decentral.experiment.run import experiment_digest
-    from decentral.launch.independent_ranks import Supervisor
-    from decentral.launch.job_store import JobStore
+    from decentral.runtime.launch.independent_ranks import Supervisor
+    from decentral.runtime.launch.job_store import JobStore
 
     transport = experiment.transport
     job = JobStore.keep(choose_store_host(transport, one_machine=True), transport.connect_timeout_s)
@@ -253,7 +253,7 @@ def raise_on_failure(outcome: "JobOutcome", invocation: Invocation, folder: Path
 
 def _describe_preemption(folder: Path, command: str) -> str:
     """Describe how to resume a job that SIGTERM ended; the launcher prints this once for all ranks."""
-    from decentral.checkpoint.store import CheckpointStore
+    from decentral.experiment.checkpoint.store import CheckpointStore
 
     if not (rounds := CheckpointStore(folder).list_rounds()):
         return "ended by SIGTERM; there is no checkpoint to resume from"
@@ -280,7 +280,7 @@ def join_world(this: LaunchedRank, experiment: Experiment, digest: int) -> World
     """Join the job as one of its ranks."""
     import torch
 
-    from decentral.training.precision import Precision
+    from decentral.experiment.training.precision import Precision
 
     if is_launched_by_decentral():
         end_with_parent(signal.SIGKILL if SUPERVISED_ALONE in os.environ else signal.SIGTERM)
@@ -313,7 +313,7 @@ def advise_if_left_over() -> Iterator[None]:
 
 def agree_on_run_folder(world: World, out: Path | None, name: str) -> Path:
     """Return the job's run folder, which rank 0 creates and broadcasts."""
-    from decentral.results.run_folder import create_run_folder
+    from decentral.experiment.results.run_folder import create_run_folder
 
     if is_launched_by_decentral():
         assert out is not None

@@ -2,15 +2,15 @@
 
 from pathlib import Path
 
-from decentral.checkpoint.store import CheckpointStore
+from decentral.config.notices import print_stderr
 from decentral.errors import ConfigError
+from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.jobs.ranks import is_launched_by_decentral
+from decentral.experiment.results.comparison import COMPARISON_FILE
+from decentral.experiment.results.run_folder import lock_run_folder, move_run_aside
 from decentral.experiment.resume import ResumePoint, select_checkpoint
-from decentral.launch.detection import count_restarts
-from decentral.launch.world import World
-from decentral.notices import print_stderr
-from decentral.results.comparison import COMPARISON_FILE
-from decentral.results.run_folder import lock_run_folder, move_run_aside
+from decentral.runtime.launch.detection import count_restarts
+from decentral.runtime.launch.world import World
 
 
 def parse_resume_point(resume: Path | None, checkpoint: str | None, out: Path | None) -> ResumePoint | None:

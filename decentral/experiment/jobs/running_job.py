@@ -11,10 +11,10 @@ from pydantic import BaseModel, Field, ValidationError
 
 from decentral.config import Experiment
 from decentral.errors import ConfigError
-from decentral.launch.job_secret import keep_secret
-from decentral.launch.job_store import JobStore
-from decentral.results.run_folder import write_json
-from decentral.training.method_loading import can_return
+from decentral.experiment.results.run_folder import write_json
+from decentral.runtime.launch.job_secret import keep_secret
+from decentral.runtime.launch.job_store import JobStore
+from decentral.runtime.planning.method_loading import can_return
 
 JOB_FILE = "job.json"
 JOB_KEY = "running job"

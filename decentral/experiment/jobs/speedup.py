@@ -10,8 +10,8 @@ from decentral.experiment.jobs.netlab import NetworkLab
 from decentral.experiment.progress import show_progress
 from decentral.experiment.tuning import build_trial_task
 from decentral.experiment.unused_settings import warn_unused_grid, warn_unused_settings
-from decentral.launch.detection import detect_launcher
-from decentral.launch.world import World
+from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.world import World
 
 
 def measure_speedup(

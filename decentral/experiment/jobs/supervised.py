@@ -10,6 +10,7 @@ from time import monotonic, sleep
 
 from decentral.config import Experiment
 from decentral.config.loading import load_experiment
+from decentral.config.notices import print_stderr
 from decentral.errors import ConfigError, LostNeighborError
 from decentral.experiment.consensus_steps import load_consensus_steps
 from decentral.experiment.jobs import ranks, resuming
@@ -25,24 +26,23 @@ from decentral.experiment.jobs.running_job import (
 from decentral.experiment.main_method import write_missing_comparison
 from decentral.experiment.preparation import prepare_main_method
 from decentral.experiment.recorded_experiment import keep_table_rules
+from decentral.experiment.results.comparison import COMPARISON_FILE
+from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
 from decentral.experiment.resume import ResumePoint, select_checkpoint
 from decentral.experiment.run import experiment_digest
-from decentral.launch.admission import admit, check_experiment, check_secret
-from decentral.launch.detection import BY_HAND, SUPERVISED_ALONE, TORCHRUN, LaunchedRank, count_restarts
-from decentral.launch.independent_ranks import Supervisor
-from decentral.launch.job_secret import MADE_VARIABLE, read_kept_secret
-from decentral.launch.job_store import JobStore, meet_supervisors
-from decentral.launch.process_settings import end_with_parent, raise_file_limit, use_environment
-from decentral.launch.roster import RENEW_EVERY_S, Roster
-from decentral.launch.stores import ANSWER_S, LOOPBACK
-from decentral.launch.tls import check_tls
-from decentral.launch.transport_choice import check_surviving_transport
-from decentral.notices import print_stderr
-from decentral.results.comparison import COMPARISON_FILE
-from decentral.results.run_folder import create_run_folder, lock_run_folder
-from decentral.training.method_loading import can_return
-from decentral.transport.authentication import SECRET_VARIABLE
-from decentral.transport.liveness import Liveness, are_all_linked, was_linked
+from decentral.runtime.launch.admission import admit, check_experiment, check_secret
+from decentral.runtime.launch.detection import BY_HAND, SUPERVISED_ALONE, TORCHRUN, LaunchedRank, count_restarts
+from decentral.runtime.launch.independent_ranks import Supervisor
+from decentral.runtime.launch.job_secret import MADE_VARIABLE, read_kept_secret
+from decentral.runtime.launch.job_store import JobStore, meet_supervisors
+from decentral.runtime.launch.process_settings import end_with_parent, raise_file_limit, use_environment
+from decentral.runtime.launch.roster import RENEW_EVERY_S, Roster
+from decentral.runtime.launch.stores import ANSWER_S, LOOPBACK
+from decentral.runtime.launch.tls import check_tls
+from decentral.runtime.launch.transport_choice import check_surviving_transport
+from decentral.runtime.planning.method_loading import can_return
+from decentral.runtime.transport.authentication import SECRET_VARIABLE
+from decentral.runtime.transport.liveness import Liveness, are_all_linked, was_linked
 
 
 def supervise_launched_rank(

@@ -10,7 +10,6 @@ from pathlib import Path
 from decentral.config import Experiment
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
-from decentral.events import log_consensus_step, log_event
 from decentral.experiment.compare import Recording
 from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
 from decentral.experiment.jobs import ranks, resuming
@@ -20,12 +19,13 @@ from decentral.experiment.main_method import run_main_method, write_missing_comp
 from decentral.experiment.preparation import check_cpu_limits, check_transport_support, prepare_main_method
 from decentral.experiment.progress import show_progress
 from decentral.experiment.recorded_experiment import keep_table_rules
+from decentral.experiment.results.comparison import COMPARISON_FILE
+from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
 from decentral.experiment.resume import ResumePoint, build_checkpoint_policy, select_checkpoint, validate_checkpoint
 from decentral.experiment.run import experiment_digest
 from decentral.experiment.unused_settings import warn_unused_settings
-from decentral.launch.detection import LaunchedRank, detect_launcher
-from decentral.results.comparison import COMPARISON_FILE
-from decentral.results.run_folder import create_run_folder, lock_run_folder
+from decentral.runtime.events import log_consensus_step, log_event
+from decentral.runtime.launch.detection import LaunchedRank, detect_launcher
 
 
 def train_experiment(

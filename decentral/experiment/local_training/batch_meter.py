@@ -4,11 +4,11 @@ from collections.abc import Mapping
 from math import isnan
 from typing import Any
 
-from decentral.drivers.driver import Driver
 from decentral.experiment.evaluation import EvaluationCallback
-from decentral.results.comparison import Evaluation
-from decentral.training.adaptive_batches import AdaptiveBatches
-from decentral.training.loop import EvaluateFunction
+from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.training.adaptive_batches import AdaptiveBatches
+from decentral.experiment.training.loop import EvaluateFunction
+from decentral.runtime.drivers.driver import Driver
 
 
 class BatchMeter:

@@ -8,15 +8,15 @@ from decentral.config import Experiment
 from decentral.config.batch_sizes import BatchScaling, DiveBatch, GrowingBatch
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError, Notice
+from decentral.experiment.training.adaptive_batches import BatchPolicy
+from decentral.experiment.training.optimizer import find_stepping_class
+from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.guarantees import Guarantee, Part, check_parts
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.optim.batch_scaling import compute_lr_factor, find_scaling_rule
 from decentral.optim.sample_gradients import sum_sample_gradients
-from decentral.training.adaptive_batches import BatchPolicy
-from decentral.training.method_loading import describe_part
-from decentral.training.optimizer import find_stepping_class
-from decentral.training.task import Task
+from decentral.runtime.planning.method_loading import describe_part
 
 
 def scale_learning_rate(

@@ -3,10 +3,10 @@
 import warnings
 
 from decentral.config import Optimizer
+from decentral.experiment.training.optimizer import count_state_vectors, find_stepping_class
+from decentral.experiment.training.task import Task
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.optim.mfac import MFAC
-from decentral.training.optimizer import count_state_vectors, find_stepping_class
-from decentral.training.task import Task
 
 LARGE_BYTES = 4e9
 

@@ -6,10 +6,10 @@ from decentral.config import Experiment
 from decentral.config.order import PacedOrder
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError, Notice
+from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.guarantees import Guarantee, Part, check_parts
-from decentral.training.method_loading import describe_part
-from decentral.training.task import Task
+from decentral.runtime.planning.method_loading import describe_part
 
 
 def check_order(task: Task, algorithm: Algorithm | None, method: ResolvedMethod, experiment: Experiment) -> None:

@@ -8,16 +8,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from decentral.config.signatures import read_signature
 from decentral.errors import ConfigError
 from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.run import simulate
+from decentral.experiment.training.objective import Objective
+from decentral.experiment.training.optimizer import find_stepping_class
+from decentral.experiment.training.task import Task
 from decentral.experiment.tuning import Progress
 from decentral.optim.batch_scaling import find_scaling_rule
 from decentral.optim.schedules import POWERS, Norm
-from decentral.signatures import read_signature
-from decentral.training.objective import Objective
-from decentral.training.optimizer import find_stepping_class
-from decentral.training.task import Task
 
 
 @dataclass(frozen=True, eq=False)

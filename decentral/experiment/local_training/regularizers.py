@@ -3,9 +3,9 @@
 from copy import deepcopy
 
 from decentral.errors import ConfigError
+from decentral.experiment.training.regularizers import regularize
+from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
-from decentral.training.regularizers import regularize
-from decentral.training.task import Task
 
 
 def check_regularizers(task: Task, algorithm: Algorithm | None, name: str) -> None:

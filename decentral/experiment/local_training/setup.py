@@ -11,10 +11,14 @@ from decentral.experiment.local_training.regularizers import check_regularizers
 from decentral.experiment.local_training.sparsity import add_sparse_steps, set_up_sparsity
 from decentral.experiment.local_training.unused_parameters import skip_unused_parameters
 from decentral.experiment.local_training.weight_matching import set_up_matching
+from decentral.experiment.training.optimizer import (
+    build_optimizer_factory,
+    report_late_changes,
+    warn_of_default_learning_rate,
+)
+from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import TorchOptimizerFactory
-from decentral.training.optimizer import build_optimizer_factory, report_late_changes, warn_of_default_learning_rate
-from decentral.training.task import Task
 
 
 def build_local_optimizer(method: ResolvedMethod, experiment: Experiment) -> TorchOptimizerFactory:

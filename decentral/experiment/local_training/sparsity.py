@@ -10,13 +10,13 @@ from decentral.compression import Space, build_compressor
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.config.sparsity import DPF, SparsitySection
 from decentral.errors import ConfigError
+from decentral.experiment.training.sparsity import SparseOptimizerFactory, build_rule
+from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Layout
 from decentral.nn.dynamic_pruning import DynamicPruning
-from decentral.training.averaged_model import StateDict
-from decentral.training.sparsity import SparseOptimizerFactory, build_rule
-from decentral.training.task import Task
+from decentral.runtime.averaged_model import StateDict
 
 
 def add_sparse_steps(local: TorchOptimizerFactory, method: ResolvedMethod) -> TorchOptimizerFactory:

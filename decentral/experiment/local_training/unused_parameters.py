@@ -7,10 +7,10 @@ import torch
 from torch import nn
 
 from decentral.data.loading import Data
+from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
-from decentral.training.task import Task
 
 
 def skip_unused_parameters(algorithm: Algorithm | None, task: Task) -> Algorithm | None:

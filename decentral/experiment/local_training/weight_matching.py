@@ -3,9 +3,9 @@
 from decentral.algorithms.gossip.matched_averaging import add_matching
 from decentral.errors import ConfigError
 from decentral.experiment.separate_models import has_averaged_model
+from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 from decentral.nn.weight_matching import WeightMatching
-from decentral.training.task import Task
 
 EXAMPLES = 8
 """Test samples on which a model is traced, and its permutations are checked."""

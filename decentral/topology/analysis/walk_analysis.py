@@ -19,10 +19,10 @@ from scipy.linalg import eigh
 from scipy.sparse import coo_array, csr_array, diags_array
 from scipy.sparse.linalg import eigsh
 
-from decentral.topology import walk_steps
-from decentral.topology.markov_chain import Chain
-from decentral.topology.random_walk import KERNELS
-from decentral.topology.walk_steps import Floats, Integers
+from decentral.topology.walks import walk_steps
+from decentral.topology.walks.markov_chain import Chain
+from decentral.topology.walks.random_walk import KERNELS
+from decentral.topology.walks.walk_steps import Floats, Integers
 
 EXACT_NODES = 2000
 """Largest number of nodes for which the eigenvectors, hence V, are computed."""

@@ -16,11 +16,11 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from decentral.topology import walk_steps
 from decentral.topology.analysis.walk_analysis import MemorylessChain
-from decentral.topology.markov_chain import Chain
-from decentral.topology.random_walk import derive_path_key
-from decentral.topology.walk_steps import Floats, Integers
+from decentral.topology.walks import walk_steps
+from decentral.topology.walks.markov_chain import Chain
+from decentral.topology.walks.random_walk import derive_path_key
+from decentral.topology.walks.walk_steps import Floats, Integers
 
 
 @dataclass(frozen=True, eq=False)

@@ -1,0 +1,151 @@
+"""Run experiments from Python: simulated in this process, or on real processes by the jobs that the commands run."""
+
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from os import PathLike
+from pathlib import Path
+from typing import Any, Literal
+
+from decentral.config.loading import LoadedExperiment
+from decentral.config.notices import print_stderr, print_warnings
+from decentral.errors import ConfigError
+from decentral.experiment.api.processes import JobRequest, run_in_child
+from decentral.experiment.api.progress import show_progress
+from decentral.experiment.api.results import ComparisonResult, RunResult
+from decentral.experiment.api.settings import ExperimentSource, load, write_experiment
+from decentral.experiment.checkpoint.store import METRICS_FILE
+from decentral.experiment.jobs.ranks import format_command
+from decentral.experiment.results.run_folder import name_run_folder
+from decentral.experiment.resume import ResumePoint
+from decentral.experiment.simulation import Output, compare_experiment, simulate_experiment
+from decentral.runtime.events import log_consensus_step
+
+
+def simulate(
+    experiment: ExperimentSource,
+    /,
+    *,
+    out: str | PathLike[str] | None = None,
+    resume: str | PathLike[str] | None = None,
+    **settings: Any,
+) -> RunResult:
+    """Simulate all nodes of an experiment in this process, as `decentral simulate` does.
+
+    Args:
+        experiment: an experiment file, or a mapping with its keys.
+        out: run folder; by default a new one in `runs/`.
+        resume: run folder whose newest checkpoint the run continues.
+        settings: keys that replace those of the experiment, such as `rounds=100`; see `load`.
+
+    Raises:
+        ConfigError: bad input.
+        DivergedError: a loss is not finite; the evaluations until then are kept.
+    """
+    loaded = load(experiment, **settings)
+    folder = _choose_folder(loaded.experiment.name, out, resume)
+    with (
+        _report(folder),
+        write_experiment(loaded, folder) as (file, overrides),
+        show_progress(loaded.experiment.rounds) as progress,
+    ):
+        output = Output(folder, format_command("simulate", file, overrides), progress, log_consensus_step)
+        simulate_experiment(loaded, output, None if resume is None else ResumePoint(folder))
+    return RunResult(folder)
+
+
+def train(
+    experiment: ExperimentSource,
+    /,
+    *,
+    out: str | PathLike[str] | None = None,
+    resume: str | PathLike[str] | None = None,
+    **settings: Any,
+) -> RunResult:
+    """Train on real processes of this machine, one per node, as `decentral train` does.
+
+    Args:
+        experiment, out, resume, settings: see `simulate`. Own functions and classes must be in a file, since the other
+            processes cannot see those of a notebook.
+
+    Raises:
+        DecentralError: bad input, or the run failed; the class is that of `simulate`.
+    """
+    loaded = load(experiment, **settings)
+    folder = _choose_folder(loaded.experiment.name, out, resume)
+    _run_on_processes("train", loaded, folder, resumes=resume is not None)
+    return RunResult(folder)
+
+
+def speedup(
+    experiment: ExperimentSource,
+    /,
+    *,
+    simulated: bool = False,
+    tune: bool = False,
+    out: str | PathLike[str] | None = None,
+    **settings: Any,
+) -> ComparisonResult:
+    """Compare an experiment's method, its `compare` and its baselines at every seed, as `decentral speedup` does.
+
+    Args:
+        experiment, out, settings: see `simulate`.
+        simulated: whether to simulate the nodes in this process: no DDP, and no wall-clock times.
+        tune: whether to choose each method's learning rate first, from the experiment's `tune` grid.
+
+    Raises:
+        DecentralError: bad input, or a process failed.
+    """
+    loaded = load(experiment, **settings)
+    folder = _choose_folder(loaded.experiment.name, out, None)
+    if not simulated:
+        _run_on_processes("speedup", loaded, folder, tune=tune)
+        compared = ComparisonResult(folder)
+        compared.write_report()
+        return compared
+    with (
+        _report(folder),
+        write_experiment(loaded, folder) as (file, overrides),
+        show_progress(loaded.experiment.rounds) as progress,
+    ):
+        command = format_command("speedup", file, overrides, ["--simulated", *(["--tune"] if tune else [])])
+        compare_experiment(loaded, Output(folder, command, progress, log_consensus_step), tune)
+    return ComparisonResult(folder)
+
+
+def _choose_folder(name: str, out: str | PathLike[str] | None, resume: str | PathLike[str] | None) -> Path:
+    if out is not None and resume is not None:
+        raise ConfigError(f"found out={str(out)!r} with resume; a run resumes in its own folder, so leave out away")
+    chosen = resume if out is None else out
+    return name_run_folder(name) if chosen is None else Path(chosen)
+
+
+def _run_on_processes(
+    verb: Literal["train", "speedup"],
+    loaded: LoadedExperiment,
+    folder: Path,
+    *,
+    resumes: bool = False,
+    tune: bool = False,
+) -> None:
+    """Run a job that starts processes of its own; refuse code that they cannot import."""
+    if '"__main__:' in repr(loaded):
+        raise ConfigError(
+            "found a function or class of this notebook or script, which other processes cannot import; put it into a "
+            "file of its own and import it, or simulate the experiment"
+        )
+    with write_experiment(loaded, folder) as (file, overrides):
+        run_in_child(JobRequest(verb=verb, file=file, overrides=overrides, folder=folder, resumes=resumes, tune=tune))
+
+
+@contextmanager
+def _report(folder: Path) -> Iterator[None]:
+    """Print warnings on one line each, and say what is left of an interrupted run."""
+    with warnings.catch_warnings():
+        print_warnings()
+        try:
+            yield
+        except KeyboardInterrupt:
+            if (folder / METRICS_FILE).exists():
+                print_stderr(f"interrupted; decentral.RunResult({str(folder)!r}) has the evaluations recorded so far")
+            raise

@@ -1,0 +1,94 @@
+"""A graph with its mixing matrix, spectrum, effective neighbors and picture."""
+
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import networkx as nx
+import numpy as np
+
+from decentral.config.loading import validate_sections
+from decentral.errors import ConfigError
+from decentral.integrations.loop.settings import prefix_errors_with_key
+from decentral.topology import gallery
+from decentral.topology.analysis.effective_neighbors import compute_effective_neighbors
+from decentral.topology.analysis.summary import TopologyAnalysis, analyze_topology
+from decentral.topology.builder import build_from_graph
+from decentral.topology.drawing.figures import draw_topology
+from decentral.topology.drawing.picture import Picture
+from decentral.topology.stochastic_matrices import Floats
+from decentral.topology.topology import Topology
+
+
+class Graph:
+    """A graph of nodes with its mixing weights and schedule.
+
+    Args:
+        topology: a name of `decentral topology list`, the path of a graph file, or a networkx graph on 0..n-1.
+        nodes: number of nodes; by default those of a graph that has one size, else 8.
+        options: keys of the `topology` section: `weights`, `scaling`, `schedule`, and the graph's own options.
+
+    Raises:
+        ConfigError: the graph does not exist in this size, or an option is invalid.
+    """
+
+    def __init__(self, topology: str | nx.Graph | Topology, nodes: int | None = None, **options: Any) -> None:
+        self.topology: Topology
+        """Links and schedule, as training uses them."""
+        if isinstance(topology, Topology):
+            self.topology = topology
+            return
+        given = isinstance(topology, nx.Graph)
+        if nodes is None:
+            nodes = len(topology) if given else 8
+            with suppress(ConfigError):  # which `load` raises again, with the key
+                nodes = nodes if given else gallery.count_nodes(str(topology), Path()) or nodes
+        with prefix_errors_with_key():
+            checked = validate_sections(nodes=nodes, topology={**options, "name": "graph" if given else topology})
+            self.topology = (
+                build_from_graph(topology, checked.topology, checked.nodes)
+                if given
+                else gallery.load(checked.topology, checked.nodes, Path())
+            )
+
+    @property
+    def networkx(self) -> nx.Graph:
+        """All links, as an undirected networkx graph."""
+        return self.topology.graph
+
+    def matrix(self, turn: int = 0) -> Floats:
+        """Return the mixing matrix `(n, n)` of a turn: row i has the weights that node i gives to its neighbors."""
+        return self.topology.schedule.matrix(turn).to_dense()
+
+    @cached_property
+    def eigenvalues(self) -> Floats:
+        """Eigenvalues of the first turn's mixing matrix, the largest modulus first."""
+        W = self.matrix()
+        values = np.linalg.eigvalsh(W) if np.array_equal(W, W.T) else np.linalg.eigvals(W)
+        return np.asarray(values[np.argsort(-np.abs(values), kind="stable")])
+
+    @cached_property
+    def analysis(self) -> TopologyAnalysis:
+        """Degrees, diameter, spectral gap and the speed of gossip, over all turns."""
+        return analyze_topology(self.topology)
+
+    def effective_neighbors(self, gamma: float = 0.9) -> float | None:
+        """Return n_W(gamma), the effective number of neighbors of Vogels et al. 2022; None if gamma is too large.
+
+        Raises:
+            ConfigError: the mixing matrix is not doubly stochastic.
+        """
+        found = compute_effective_neighbors(self.topology).at(gamma)
+        return None if found is None else found.mean
+
+    def plot(self, matrix: bool = False) -> Picture:
+        """Draw the graph, or its mixing matrix."""
+        return draw_topology(self.topology, matrix)
+
+    def __repr__(self) -> str:
+        found = self.analysis
+        return f"Graph {self.topology.name}: {found.nodes} nodes, {found.edges} edges, spectral gap {found.gap:.3g}"
+
+    def _repr_png_(self) -> Any:
+        return self.plot()._repr_png_()

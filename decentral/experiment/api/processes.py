@@ -1,0 +1,116 @@
+"""Call a job's function in a child process, from a script or notebook.
+
+torch's launcher needs the main thread, and changes signal handlers, logging and environment; the caller's stay as they
+are. `python -m decentral.experiment.api.processes REQUEST` is that child.
+"""
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Literal
+
+from pydantic import BaseModel
+
+from decentral.config.notices import print_warnings
+from decentral.errors import INTERRUPTED, ConfigError, build_error, explain_error
+from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.process_settings import end_with_parent
+
+STOP_S = 15.0
+"""Seconds that a job has to end after an interrupt, before it is killed."""
+
+
+class JobRequest(BaseModel):
+    """The arguments of `train_experiment` or `measure_speedup`."""
+
+    verb: Literal["train", "speedup"]
+    file: Path
+    overrides: list[str]
+    folder: Path
+    resumes: bool = False
+    tune: bool = False
+
+
+def run_in_child(request: JobRequest) -> None:
+    """Run a job to its end, and print its progress on this process's stderr.
+
+    Raises:
+        DecentralError: the job failed; the class belongs to its exit code.
+    """
+    if detect_launcher() is not None:
+        raise ConfigError(f"a launcher started this process; run `decentral {request.verb}` under it, not from Python")
+    with TemporaryDirectory(prefix="decentral-") as folder:
+        request_file = Path(folder) / "request.json"
+        request_file.write_text(request.model_dump_json(), encoding="utf-8")
+        with subprocess.Popen(
+            [sys.executable, "-m", "decentral.experiment.api.processes", str(request_file)],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            env={"TORCH_CPP_LOG_LEVEL": "ERROR", **os.environ},
+            start_new_session=True,
+        ) as process:
+            try:
+                assert process.stdout is not None
+                for line in process.stdout:
+                    sys.stderr.write(line)
+                code = process.wait()
+            except BaseException:
+                _stop(process)
+                raise
+        if (error_file := _locate_error(request_file)).exists():
+            raise build_error(error_file.read_text(encoding="utf-8"), code)
+        if code:
+            raise build_error(f"the job ended with exit code {code}; its messages are above", code)
+
+
+def _stop(process: "subprocess.Popen[str]") -> None:
+    """Interrupt a command as Ctrl-C does, and kill it if it does not end."""
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGINT)
+    try:
+        process.wait(STOP_S)
+    except subprocess.TimeoutExpired:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+def _locate_error(request_file: Path) -> Path:
+    return request_file.with_name("error.txt")
+
+
+def _run_job(request: JobRequest) -> None:
+    from decentral.experiment.jobs.speedup import measure_speedup
+    from decentral.experiment.jobs.train import train_experiment
+
+    if request.verb == "speedup":
+        measure_speedup(request.file, request.overrides, out=request.folder, tune=request.tune)
+    elif request.resumes:
+        train_experiment(request.file, request.overrides, resume=request.folder)
+    else:
+        train_experiment(request.file, request.overrides, out=request.folder)
+
+
+def _serve(request_file: Path) -> int:
+    """Run the requested job in this process, leave its error for the caller, and return the exit code."""
+    end_with_parent()
+    print_warnings()
+    try:
+        _run_job(JobRequest.model_validate_json(request_file.read_bytes()))
+    except KeyboardInterrupt:
+        return INTERRUPTED
+    except Exception as error:
+        if (explained := explain_error(error)) is None:
+            raise
+        _locate_error(request_file).write_text(str(explained), encoding="utf-8")
+        return explained.exit_code
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(_serve(Path(sys.argv[1])))

@@ -1,0 +1,285 @@
+"""Results of runs for scripts and notebooks, read from run folders: curves, tables, graphs and trained models."""
+
+import json
+import warnings
+from base64 import b64encode
+from contextlib import redirect_stdout
+from functools import cached_property
+from html import escape
+from io import StringIO
+from os import PathLike
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import nn
+
+from decentral.config import Experiment, Metric
+from decentral.errors import ConfigError
+from decentral.experiment.api.graph import Graph
+from decentral.experiment.checkpoint.store import METRICS_FILE
+from decentral.experiment.consensus_steps import load_consensus_steps
+from decentral.experiment.matched_export import load_model
+from decentral.experiment.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.progress import format_evaluation
+from decentral.experiment.recorded_encoding import ENCODING_FILE, RecordedEncoding, load_encoding
+from decentral.experiment.recorded_experiment import restore_experiment
+from decentral.experiment.report import tables
+from decentral.experiment.report.console import print_captioned
+from decentral.experiment.report.figures import TITLES, Floats, Series, draw_curves
+from decentral.experiment.report.page import write_report
+from decentral.experiment.report.series import COLORS, align_runs, read_series
+from decentral.experiment.report.terminal_table import build_comparison_table
+from decentral.experiment.report.transport_note import describe_transports
+from decentral.experiment.results.comparison import COMPARISON_FILE
+from decentral.experiment.results.reading import read_comparison, read_evaluations
+from decentral.experiment.results.summary import describe_metric
+from decentral.experiment.training.model_groups import deal_models
+from decentral.experiment.training.models import build_model
+from decentral.experiment.training.scoring import EVALUATION_BATCH
+from decentral.topology.drawing.picture import Picture
+
+NODE_CURVES = ("node_accuracy", "node_test_loss", "node_metric", "bytes_sent", "batch_sizes", "samples")
+"""Curves with one number for each node."""
+
+
+class RunResult:
+    """The curves, graph and models of one run.
+
+    `decentral.simulate` and `decentral.train` return it. `decentral.RunResult(folder)` opens an earlier or interrupted
+    run.
+
+    Attributes:
+        folder: the run folder.
+        name: the method.
+        seed: the seed.
+        settings: all settings of the run.
+        evaluations: all that was measured, one entry per evaluation.
+
+    Raises:
+        ConfigError: the folder is not that of one run.
+    """
+
+    def __init__(self, folder: str | PathLike[str]) -> None:
+        self.folder = Path(folder)
+        try:
+            self.settings: dict[str, Any] = json.loads((self.folder / "config.json").read_bytes())
+            self.name, self.seed = str(self.settings["label"]), int(self.settings["seed"])
+        except (OSError, ValueError, KeyError) as error:
+            raise ConfigError(
+                f"{self.folder}: not the folder of one run; open that of a comparison with decentral.ComparisonResult"
+            ) from error
+        self.evaluations = read_evaluations(self.folder / METRICS_FILE)
+
+    @cached_property
+    def curves(self) -> dict[str, Floats]:
+        """Arrays by name, such as `curves["accuracy"]`: `(evaluations,)`, or `(evaluations, nodes)` for `node_...`.
+
+        What was not measured is NaN, or missing if it was never measured.
+        """
+        found = {key: values[0] for key, values in align_runs([self.evaluations]).items()}
+        found["loss"] = np.array([one.loss for one in self.evaluations], dtype=float)
+        found["moved_units"] = np.array([one.moved_units for one in self.evaluations], dtype=float)
+        for key in NODE_CURVES:
+            if any(getattr(one, key) is not None for one in self.evaluations):
+                # A run may have been resumed with a metric that it did not have before.
+                rows = [getattr(one, key) or [None] * len(one.bytes_sent) for one in self.evaluations]
+                found[key] = np.array(rows, dtype=float)
+        return {key: values for key, values in found.items() if not np.isnan(values).all()}
+
+    def to_pandas(self) -> Any:
+        """Return the curves as a pandas DataFrame by round; those of nodes have columns such as `node_accuracy 0`.
+
+        Raises:
+            ModuleNotFoundError: pandas is not installed.
+        """
+        import pandas
+
+        columns = {key: values for key, values in self.curves.items() if values.ndim == 1}
+        for key, values in self.curves.items():
+            columns |= {f"{key} {node}": column for node, column in enumerate(values.T)} if values.ndim == 2 else {}
+        return pandas.DataFrame(columns).astype({"round": int}).set_index("round")
+
+    def plot(self, y: str | None = None, x: str = "round") -> Picture:
+        """Draw one curve against another; by default the accuracy, or the test loss if there are no classes.
+
+        Raises:
+            ConfigError: there is no such curve.
+        """
+        y = y or ("accuracy" if "accuracy" in self.curves else "test_loss")
+        given = self.settings.get("metric")
+        section = None if given is None else Metric.model_validate(given)
+        target = section.target if section and y == "metric" else None
+        if y in ("accuracy", "test_loss"):
+            target = self.settings.get("target")
+        curves = align_runs([self.evaluations])
+        series = Series(self.name, COLORS[0], "o", False, curves, (False,), describe_metric(section))
+        return _draw([series], x, y, target)
+
+    @cached_property
+    def graph(self) -> Graph | None:
+        """The graph of the nodes; None for a centralized method."""
+        topology = self._prepared.experiment_topology
+        return None if topology is None else Graph(topology)
+
+    def model(self, which: int | str = "average", *, weight_matching: bool = False) -> nn.Module:
+        """Return a trained model, in evaluation mode on the CPU; that of a table takes `encoding.encode(rows)`.
+
+        Args:
+            which: "average" for the mean of all nodes' models, "best" for the best node's, or a node's number.
+            weight_matching: put hidden units into one order before the average, even if the run did not.
+
+        Raises:
+            ConfigError: there is no such model.
+        """
+        chosen = which if isinstance(which, str) else f"node={which}"
+        tensors, metadata = load_model(self.folder, None, chosen, weight_matching=weight_matching)
+        module = self._build_module(int(metadata.get("node", 0)))
+        module.load_state_dict(tensors)
+        module.eval()
+        return module
+
+    @cached_property
+    def encoding(self) -> RecordedEncoding:
+        """How the rows of the run's table become the model's inputs, and its outputs classes or numbers.
+
+        Raises:
+            ConfigError: the run was not trained on a table.
+        """
+        return load_encoding(self.folder)
+
+    def predict(self, rows: Any, which: int | str = "average") -> NDArray[Any]:
+        """Return a model's classes for raw rows of a table, or its numbers in the units of the targets.
+
+        Args:
+            rows: the path of a table, a DataFrame, or dicts; see `RecordedEncoding.encode`.
+            which: as in `model`.
+
+        Raises:
+            ConfigError: the run was not trained on a table, or the rows lack one of its inputs.
+
+        Example:
+            >>> run.predict([{"age": 61, "town": "north"}])
+            array(['ill'], dtype=object)
+        """
+        inputs, module = self.encoding.encode(rows), self.model(which)
+        with torch.no_grad():
+            return np.concatenate(
+                [self.encoding.decode(module(part)) for part in torch.split(inputs, EVALUATION_BATCH)]
+            )
+
+    def _build_module(self, node: int) -> nn.Module:
+        """Build a node's module; a recorded encoding gives its sizes, so that the table may be gone or changed."""
+        if not (self.folder / ENCODING_FILE).exists():
+            return self._prepared.task.for_node(node).build_module().cpu()
+        experiment, encoding = self._experiment, self.encoding
+        section = next(section for section, nodes in deal_models(experiment) if node in nodes)
+        dtype = getattr(torch, experiment.dtype)
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # the run gave the same warnings
+            return build_model(section, encoding.sample_shape, encoding.outputs, self.seed, dtype, experiment.folder)
+
+    @cached_property
+    def _experiment(self) -> Experiment:
+        optimizer = self.settings["optimizer"] | {"schedule": "constant"}  # a schedule's file may have moved
+        return restore_experiment(self.settings | {"optimizer": optimizer})
+
+    @cached_property
+    def _prepared(self) -> PreparedRun:
+        """The run as it was prepared: its data, initial model and graph."""
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # the run gave the same warnings
+            return prepare_main_method(self._experiment, load_consensus_steps(self.folder))
+
+    def __repr__(self) -> str:
+        last = format_evaluation(self.evaluations[-1]) if self.evaluations else "not evaluated yet"
+        return f"{self.name}, seed {self.seed}: {last}\n{self.folder}"
+
+    def _repr_html_(self) -> str:
+        image = b64encode(self.plot()._repr_png_()[0]).decode()
+        text = "<br>".join(map(escape, repr(self).splitlines()))
+        return f'{text}<br><img width="470" src="data:image/png;base64,{image}" alt="{escape(self.name)}">'
+
+
+class ComparisonResult:
+    """The table, curves and runs of a comparison.
+
+    `decentral.speedup` returns it; `decentral.ComparisonResult(folder)` opens the folder of an earlier comparison.
+
+    Attributes:
+        folder: the run folder.
+        document: all results, as in `comparison.json`.
+
+    Raises:
+        ConfigError: the folder is not that of a finished comparison.
+    """
+
+    def __init__(self, folder: str | PathLike[str]) -> None:
+        self.folder = Path(folder)
+        self.document = read_comparison(self.folder / COMPARISON_FILE)
+
+    @cached_property
+    def runs(self) -> dict[str, list[RunResult]]:
+        """The runs of each method, one per seed; without those that failed before their first evaluation."""
+        return {
+            method.name: [
+                RunResult(self.folder / run.folder)
+                for run in method.per_seed
+                if (self.folder / run.folder / "config.json").exists()
+            ]
+            for method in self.document.methods
+        }
+
+    def to_pandas(self) -> Any:
+        """Return the table as a pandas DataFrame: a row per method, with medians over the seeds in base units.
+
+        Raises:
+            ModuleNotFoundError: pandas is not installed.
+        """
+        import pandas
+
+        return pandas.DataFrame(tables.build_plain_rows(self.document)).set_index("method")
+
+    def plot(self, y: str | None = None, x: str = "round") -> Picture:
+        """Draw one curve against another for all methods; by default the accuracy, or the test loss.
+
+        Raises:
+            ConfigError: there is no such curve.
+        """
+        y = y or self.document.score
+        target = self.document.target if y == self.document.score else None
+        return _draw(read_series(self.folder, self.document), x, y, target)
+
+    def write_report(self) -> Path:
+        """Write the comparison's page `report.html` with all tables, curves and graphs, and return its path."""
+        return write_report(self.folder)
+
+    def __repr__(self) -> str:
+        with redirect_stdout(StringIO()) as text:
+            print_captioned(build_comparison_table(self.document))
+        return text.getvalue()
+
+    def _repr_html_(self) -> str:
+        titles = ["Method", *(column.title for column in tables.select_columns(self.document))]
+        rows = [
+            [row.name, *(f"{cell.text}\n{cell.spread}".strip() for cell in row.cells)]
+            for row in tables.build_rows(self.document)
+        ]
+        head = "".join(f"<th>{escape(title)}</th>" for title in titles)
+        body = "".join(
+            "<tr>" + "".join(f"<td>{escape(cell).replace(chr(10), '<br>')}</td>" for cell in row) + "</tr>"
+            for row in rows
+        )
+        notes = [*tables.build_notes(self.document), *describe_transports(self.document)]
+        caption = escape(" ".join([tables.build_caption(self.document), *notes]))
+        return f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table><p>{caption}</p>"
+
+
+def _draw(series: list[Series], x: str, y: str, target: float | None) -> Picture:
+    for name in (x, y):
+        known = [key for key in TITLES if any(np.isfinite(one.values[key]).any() for one in series)]
+        if name not in known:
+            raise ConfigError(f"found no curve {name!r}; there are {', '.join(known)}")
+    return draw_curves(series, x, y, target=target)

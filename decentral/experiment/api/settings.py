@@ -1,0 +1,112 @@
+"""Experiments from a file or from Python's own values, and the commands that run them again."""
+
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import reduce
+from operator import getitem
+from os import PathLike
+from pathlib import Path
+from typing import Any
+
+import networkx as nx
+import numpy as np
+from torch.optim import Optimizer
+
+from decentral.config.document import Document
+from decentral.config.loading import LoadedExperiment, find_experiment, validate_document
+from decentral.errors import ConfigError
+from decentral.experiment.results.run_folder import EXPERIMENT_FILE, write_json
+from decentral.topology.graph_validation import validate_graph
+
+ExperimentSource = str | PathLike[str] | Mapping[str, Any] | LoadedExperiment
+"""An experiment file, a mapping with its keys, or what `load` returned."""
+
+
+def load(experiment: ExperimentSource, /, **settings: Any) -> LoadedExperiment:
+    """Load and check an experiment.
+
+    Args:
+        experiment: an experiment file or the name of a shipped one, a mapping with the same keys, or the result of an
+            earlier `load`. In a mapping, relative paths start in the current folder.
+        settings: keys that replace those of the experiment, such as `rounds=100`; `**{"optimizer.lr": 0.05}` replaces
+            one key of a section. Functions, classes and networkx graphs may stand for their names.
+
+    Raises:
+        ConfigError: the file cannot be read, or a key or value is invalid.
+    """
+    if isinstance(experiment, LoadedExperiment):
+        document = experiment.document
+    elif isinstance(experiment, Mapping):
+        document = Document("", to_plain(experiment), {(): (1, 1)})
+    else:
+        document = Document.read(find_experiment(Path(experiment)))
+    document = replace(document, flag="")
+    for key, value in settings.items():
+        document = document.override(f"{key}={json.dumps(to_plain(value))}")
+    return validate_document(document, Path(document.source) if document.source else None)
+
+
+def to_plain(value: Any) -> Any:
+    """Convert a value to dicts, lists and scalars, as an experiment file has them.
+
+    Raises:
+        ConfigError: a value of another type, or a function without a name that can be imported.
+    """
+    if value is None or isinstance(value, str | bool | int | float):
+        return value
+    if isinstance(value, Mapping):
+        section = {str(key): to_plain(item) for key, item in value.items()}
+        return {**section, **section["name"]} if isinstance(section.get("name"), dict) else section
+    if isinstance(value, list | tuple):
+        return [to_plain(item) for item in value]
+    if isinstance(value, np.ndarray | np.generic):
+        return value.tolist()
+    if isinstance(value, PathLike):
+        return str(value)
+    if isinstance(value, nx.Graph):
+        return _list_edges(value)
+    if callable(value):
+        return _name_code(value)
+    raise ConfigError(f"found a {type(value).__name__}; required: text, a number, a list, a mapping, code or a graph")
+
+
+def _list_edges(graph: nx.Graph) -> dict[str, Any]:
+    """Return the topology section of a networkx graph."""
+    valid = validate_graph(graph, len(graph), "the given graph")
+    edges = [[i, j, *([data["weight"]] if "weight" in data else [])] for i, j, data in valid.edges(data=True)]
+    return {"name": "edges", "edges": edges} | ({"directed": True} if valid.is_directed() else {})
+
+
+def _name_code(code: Any) -> str:
+    """Return the name by which a function or class can be imported."""
+    module, name = getattr(code, "__module__", None), getattr(code, "__qualname__", "")
+    if module is None or not name.isidentifier():
+        raise ConfigError(f"found {code!r}; required: a function or class at the top level of a module or notebook")
+    return f"{module}.{name}" if isinstance(code, type) and issubclass(code, Optimizer) else f"{module}:{name}"
+
+
+@contextmanager
+def write_experiment(loaded: LoadedExperiment, folder: Path) -> Iterator[tuple[Path, list[str]]]:
+    """Return the file from which another process loads the experiment, and its overrides, each as `key=value`.
+
+    Settings that come from Python are written to the run folder, which is removed again if nothing else is in it.
+    """
+    document = loaded.document
+    if document.source:
+        tree: Any = document.tree
+        settings = {path: reduce(getitem, path, tree) for path in document.overrides}
+        options = [f"{'.'.join(map(str, path))}={json.dumps(value)}" for path, value in settings.items()]
+        yield Path(document.source), options
+        return
+    file, is_new = folder / EXPERIMENT_FILE, not folder.exists()
+    folder.mkdir(parents=True, exist_ok=True)
+    write_json(file, document.tree | {"name": loaded.experiment.name, "root": str(loaded.experiment.folder)})
+    try:
+        yield file, []
+    finally:
+        if is_new and [*folder.iterdir()] == [file]:
+            file.unlink()
+            with suppress(OSError):
+                folder.rmdir()

@@ -1,0 +1,99 @@
+"""Baselines for the timing of gossip: torch's DDP in several settings, and decent-dp.
+
+DDP's PowerSGD hook is left out: over gloo it issues collectives from the callbacks of others, whose order differs
+between ranks, and hangs or aborts (tried with torch 2.13).
+"""
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.nn.parallel import DistributedDataParallel
+
+from decentral.experiment.preparation import PreparedRun
+from decentral.experiment.training.ddp import HostedDDP, ModulePasses
+from decentral.experiment.training.objective import Objective
+from decentral.runtime.ddp.ddp_node import PlainStep
+from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
+from decentral.runtime.drivers.driver import Driver
+
+Step = Callable[[int], object]
+"""Runs one step; the argument is its round."""
+
+StepAndFinish = tuple[Step, Callable[[], None]]
+"""The step function of a baseline, and a function that waits for communication that its steps have begun."""
+
+
+def build_ddp(prepared: PreparedRun, node: int, hook: Any = None, **settings: Any) -> StepAndFinish:
+    """Build an ordinary training loop with DistributedDataParallel, which receives the hook and the settings."""
+    objective, local = _build_objective(prepared, node), prepared.optimizer_factory
+    model = DistributedDataParallel(objective.module, **settings)
+    if hook is not None:
+        model.register_comm_hook(None, hook)
+    passes = ModulePasses(objective, local.constructor(model.parameters(), **local.options))
+    return lambda _round: passes.run(model).step_optimizer(), do_nothing
+
+
+def build_ddp_method(
+    prepared: PreparedRun, driver: Driver, averager: GradientAverager | None
+) -> tuple[StepAndFinish, str | None]:
+    """Build the node of an experiment's `ddp`, with its options; return also what carries its gradients."""
+    (node,), communication = driver.hosted_nodes, prepared.build_ddp_communication()
+    communication.averager = averager
+    peers, objectives = {node: prepared.build_peer(node)}, {node: _build_objective(prepared, node)}
+    hosted = HostedDDP(
+        PlainStep(local=prepared.optimizer_factory), driver, peers, objectives, communication=communication
+    )
+    timed = hosted.build({node: prepared.task.initial_vector()})[node]
+    return (lambda _round: hosted.run_step(timed), do_nothing), communication.transport
+
+
+def build_decent_dp(prepared: PreparedRun, node: int, topology: str) -> StepAndFinish:
+    """Build a loop with decent-dp, whose hooks step and communicate by bucket, overlapped with the next step."""
+    from decent_dp.ddp import DecentralizedDataParallel
+    from loguru import logger
+
+    logger.disable("decent_dp")
+    model = DecentralizedDataParallel(
+        prepared.task.build_module(), partial(_bucket_optimizer, prepared), topology=topology, _local_world_size=1
+    )
+    batches, loss_of = prepared.task.build_batches(node), prepared.task.data.loss
+
+    def step(_round: int) -> None:
+        inputs, targets = batches.next()
+        loss_of(model(inputs), targets).backward()  # type: ignore[no-untyped-call]
+
+    def finish() -> None:
+        for pending in model._comm_ops:
+            if pending is not None:
+                with suppress(RuntimeError):  # already waited for
+                    pending.wait()
+
+    return step, finish
+
+
+def _bucket_optimizer(prepared: PreparedRun, named: Iterable[tuple[str, Tensor]]) -> Any:
+    return prepared.optimizer_factory.constructor([tensor for _, tensor in named], **prepared.optimizer_factory.options)
+
+
+def _build_objective(prepared: PreparedRun, node: int) -> Objective:
+    return replace(prepared.task, batch_policy=None).build_objective(node)
+
+
+def do_nothing() -> None:
+    """Do nothing: no communication outlasts its step."""
+
+
+PLAIN_DDP = "ddp as torch has it"
+BASELINES: dict[str, Callable[[PreparedRun, int], StepAndFinish]] = {
+    PLAIN_DDP: build_ddp,
+    "ddp bucket view": partial(build_ddp, gradient_as_bucket_view=True),
+    "ddp static graph": partial(build_ddp, gradient_as_bucket_view=True, static_graph=True),
+    "ddp fp16": partial(build_ddp, hook=fp16_compress_hook),
+    "decent-dp ring": partial(build_decent_dp, topology="ring"),
+    "decent-dp one-peer exponential": partial(build_decent_dp, topology="one-peer-exp"),
+}

@@ -1,0 +1,53 @@
+"""An ordinary PyTorch loop for the timing of steps: as it is, and after `decentral.wrap`."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from decentral.config.section import Section
+from decentral.experiment.benchmarks.baselines import Step
+from decentral.experiment.preparation import PreparedRun
+from decentral.integrations.loop.session import Session
+
+UNWRAPPED = "own loop, not wrapped"
+
+
+def select_wrapped(prepared: Sequence[PreparedRun]) -> dict[str, PreparedRun]:
+    """Return the methods to time in a wrapped loop, by row: the first of each algorithm that gossips in rounds."""
+    first: dict[str, PreparedRun] = {}
+    for run in prepared:
+        is_gossip = run.experiment_topology is not None and not run.is_asynchronous
+        if is_gossip and run.steps_per_round == run.nodes:
+            first.setdefault(run.method.algorithm.name, run)
+    return {f"own loop, {run.label}": run for run in first.values()}
+
+
+def build_own_loop(prepared: PreparedRun, node: int, session: Session | None = None) -> Step:
+    """Build the step of an ordinary loop; with a session, model and optimizer are wrapped with the run's method.
+
+    Raises:
+        ConfigError: `wrap` refuses the method.
+    """
+    task, factory = prepared.task, prepared.optimizer_factory
+    model: nn.Module = task.build_module()
+    optimizer: Optimizer = factory.constructor(model.parameters(), **factory.options)
+    if session is not None:
+        algorithm, topology = _to_arguments(prepared.method.algorithm), _to_arguments(prepared.method.topology)
+        model, optimizer = session.wrap(model, optimizer, algorithm=algorithm, topology=topology, seed=task.seed)
+    batches = task.build_batches(node)
+
+    def step(_round: int) -> None:
+        inputs, targets = batches.next()
+        optimizer.zero_grad()
+        with task.precision.autocast(inputs.device):
+            loss = task.data.loss(model(inputs), targets)
+        loss.backward()  # type: ignore[no-untyped-call]
+        optimizer.step()
+
+    return step
+
+
+def _to_arguments(section: Section) -> dict[str, Any]:
+    return section.model_dump(include={"name"}) | section.model_dump(exclude_unset=True)

@@ -1,0 +1,116 @@
+"""The subjects of `bench step`: step functions of bare computation, gossip, DDP, decent-dp and wrapped loops."""
+
+import warnings
+from collections.abc import Callable, Collection, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
+from importlib.util import find_spec
+from itertools import count
+from typing import cast
+
+from decentral.algorithms.gossip.dsgd import DSGD
+from decentral.errors import ConfigError, Notice
+from decentral.experiment.benchmarks.baselines import BASELINES, PLAIN_DDP, Step, build_ddp_method, do_nothing
+from decentral.experiment.benchmarks.own_loop import UNWRAPPED, build_own_loop, select_wrapped
+from decentral.experiment.local_training.batch_sizes import report_first_size
+from decentral.experiment.prediction.plan import bytes_per_round
+from decentral.experiment.preparation import PreparedRun
+from decentral.experiment.run import build_driver
+from decentral.experiment.training.ddp import ddp_group
+from decentral.experiment.training.hosted_nodes import HostedNodes
+from decentral.integrations.loop.session import Session
+from decentral.runtime.ddp.ddp_communication import describe_torch_backend
+from decentral.runtime.drivers.driver import Driver, all_reduce_bytes
+from decentral.runtime.launch.world import World
+
+BARE = "bare computation"
+BARE_STEPS = BARE, UNWRAPPED
+NEVER = 2**31
+
+
+@dataclass(frozen=True)
+class Subject:
+    """A step function to time, and a function that waits for its last communication."""
+
+    step: Step
+    finish: Callable[[], None] = do_nothing
+    bytes_per_step: float | None = None
+    transport: str | None = None  # what carries its messages, if the driver does not know it
+    driver: Driver | None = None
+
+
+def select_subjects(prepared: Sequence[PreparedRun], with_baselines: bool, only: Collection[str]) -> list[str]:
+    """Return the names of the subjects to time."""
+    # The own loop and that of decent-dp have neither sparsity nor regularizers, and would win by doing less.
+    is_plain = prepared[0].task.sparsity is None and not prepared[0].task.local_training.regularizers
+    has_decent_dp = is_plain and find_spec("decent_dp") is not None
+    baselines = [name for name in BASELINES if with_baselines and (has_decent_dp or not name.startswith("decent-dp"))]
+    wrapped = select_wrapped(prepared) if is_plain else {}
+    names = [BARE, *(method.label for method in prepared), *baselines, *([UNWRAPPED] if wrapped else []), *wrapped]
+    if unknown := [name for name in only if name not in names]:
+        raise ConfigError(f"found no row {unknown[0]!r} to time; give `--only` one of {', '.join(map(repr, names))}")
+    bare_steps = BARE_STEPS if wrapped.keys() & {*only} else (BARE,)
+    return [name for name in names if not only or name in only or name in bare_steps]
+
+
+def build_subjects(
+    stack: ExitStack, world: World, prepared: Sequence[PreparedRun], run: int, names: Collection[str]
+) -> dict[str, Subject]:
+    """Build the named subjects of the run with this digest; `stack` closes their links."""
+    subjects = {BARE: _gossip(stack, world, _remove_communication(prepared[0]), 1, run)}
+    for epoch, method in enumerate(prepared, start=2):
+        if not method.is_ddp and method.label in names:
+            subjects[method.label] = _gossip(stack, world, method, epoch, run)
+    own = [method for method in prepared if method.is_ddp and method.label in names]
+    baselines = [name for name in BASELINES if name in names]
+    averager = stack.enter_context(ddp_group(world, 1)) if own or baselines else None
+    if own and averager is None and PLAIN_DDP in baselines:
+        baselines.remove(PLAIN_DDP)  # the experiment's own is the same
+    for method in own:
+        step_and_finish, transport = build_ddp_method(method, cast(Driver, subjects[BARE].driver), averager)
+        subjects[method.label] = Subject(*step_and_finish, bytes_per_round(method, world.rank), transport)
+    torch_backend = describe_torch_backend() if baselines else None
+    for name in baselines:
+        step, finish = BASELINES[name](prepared[0], world.rank)
+        nbytes = all_reduce_bytes(prepared[0].meta_vector(), world.size)
+        known = nbytes if name.startswith("ddp") and "fp16" not in name else None
+        subjects[name] = Subject(step, finish, known, torch_backend)
+    return subjects | (_own_loops(stack, world, prepared, names) if UNWRAPPED in names else {})
+
+
+def _own_loops(
+    stack: ExitStack, world: World, prepared: Sequence[PreparedRun], names: Collection[str]
+) -> dict[str, Subject]:
+    subjects = {UNWRAPPED: Subject(build_own_loop(prepared[0], world.rank), bytes_per_step=0)}
+    session = stack.enter_context(closing(Session(world, count(2 + len(prepared)))))
+    for name, method in select_wrapped(prepared).items():
+        if name not in names:
+            continue
+        try:
+            step = build_own_loop(method, world.rank, session)
+        except ConfigError as error:
+            if world.rank == 0:
+                warnings.warn(f"{method.label} is not timed in a wrapped loop: {error}", Notice, stacklevel=1)
+            continue
+        subjects[name] = Subject(step, bytes_per_step=bytes_per_round(method, method.busiest_node))
+    return subjects
+
+
+def _remove_communication(prepared: PreparedRun) -> PreparedRun:
+    """Replace the method by local steps without communication."""
+    return replace(prepared, algorithm=DSGD(local=prepared.optimizer_factory, every=NEVER), topology=None)
+
+
+def _gossip(stack: ExitStack, world: World, prepared: PreparedRun, epoch: int, run: int) -> Subject:
+    report_first_size(prepared.task)
+    node, objective = world.rank, replace(prepared.task, batch_policy=None).build_objective(world.rank)
+    driver = stack.enter_context(closing(build_driver(world, prepared, run, epoch)))
+    assert prepared.algorithm is not None
+    hosted = HostedNodes(prepared.algorithm, driver, {node: prepared.build_peer(node)}, {node: objective})
+    (timed,) = hosted.build({node: prepared.task.initial_vector()}).values()
+
+    def step(round: int) -> None:
+        timed.round = round
+        hosted.run_step(timed)
+
+    return Subject(step, driver.synchronize, bytes_per_round(prepared, prepared.busiest_node), driver=driver)

@@ -1,0 +1,266 @@
+"""Checkpointers, which write between two rounds what a policy asks for: in one process, on ranks, or on survivors."""
+
+import json
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from decentral.errors import ConfigError, LostNeighborError, MissingEnvironmentError, PreemptedError
+from decentral.experiment.checkpoint.policy import CheckpointPolicy, Signals
+from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore, Manifest, ManifestEntry
+from decentral.experiment.training.loop import RoundCallback
+from decentral.experiment.training.snapshot import Snapshot
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
+from decentral.runtime.transport.fault_tolerant_group import ExcludedRankError
+from decentral.runtime.transport.links import BrokenLinkError
+
+_ATTEMPTS = 3
+
+
+@contextmanager
+def open_checkpointer(
+    policy: CheckpointPolicy | None,
+    hosted: Sequence[int],
+    world: World | None,
+    epoch: int,
+    signals: Signals | None = None,
+) -> Iterator[RoundCallback]:
+    """Open the callback that the training loop calls between rounds.
+
+    Args:
+        policy: checkpoint policy; None for a run that is not checkpointed.
+        hosted: nodes of this process.
+        world: all ranks; None in a simulator.
+        epoch: number of the run in this job.
+        signals: source of checkpoint requests; this process's signals by default.
+    """
+    if policy is None:
+        yield lambda round, snapshots: None  # noqa: ARG005
+        return
+    if world is not None and world.transport.survive:
+        survivor = SurvivorCheckpointer(policy, hosted, world, epoch)
+        try:
+            yield survivor
+        finally:
+            survivor.close(succeeded=True)
+        return
+    signals = signals or Signals(policy.interval_s if 0 in hosted else None)  # one rank's clock is enough
+    checkpointer = (
+        Checkpointer(policy, signals, hosted)
+        if world is None
+        else RankCheckpointer(policy, signals, hosted, world, world.checkpoint_store(epoch))
+    )
+    with signals.catch():
+        succeeded = False
+        try:
+            yield checkpointer
+            checkpointer.wait_until_complete()
+            succeeded = True
+        finally:
+            checkpointer.close(succeeded)
+
+
+class Checkpointer:
+    """Checkpointer of a run whose nodes are all in this process."""
+
+    def __init__(self, policy: CheckpointPolicy, signals: Signals, hosted: Sequence[int]) -> None:
+        self._policy, self._signals, self._hosted = policy, signals, hosted
+        self._checkpoints = CheckpointStore(policy.run_folder)
+        self._latest = policy.restored.manifest.round if policy.restored else -1  # saved, or being saved
+        self._began = False
+
+    def __call__(self, round: int, snapshots: Callable[[], Mapping[int, Snapshot]]) -> None:
+        if not self._began:
+            self.begin(round, snapshots)
+        self.reach_boundary(round, round, self._is_due(round), round >= self._policy.rounds, snapshots)
+
+    def begin(self, number: int, snapshots: Callable[[], Mapping[int, Snapshot]]) -> None:
+        """Start the run, whose first boundary has this number."""
+        self._began = True
+        self._begin(number)
+        if self.is_periodic:
+            snapshots()  # fail now, and not at the first checkpoint, if the state cannot be saved
+        elif self._signals.interval_s is not None:
+            try:
+                snapshots()
+            except ConfigError as error:  # nobody has asked for checkpoints
+                self._signals.interval_s = None
+                warnings.warn(f"the run writes no checkpoints: {error}", stacklevel=3)
+
+    @property
+    def is_periodic(self) -> bool:
+        """Whether checkpoints are due without a signal."""
+        return self._policy.section.every is not None or self._policy.section.every_s is not None
+
+    def reach_boundary(
+        self, number: int, round: int, is_due: bool, is_last: bool, snapshots: Callable[[], Mapping[int, Snapshot]]
+    ) -> None:
+        """Write a checkpoint if one is due or requested; after SIGTERM, raise PreemptedError.
+
+        Args:
+            number: number of the boundary, by which nodes agree on a checkpoint.
+            round: completed rounds, by which the checkpoint is named.
+        """
+        request = self._take_request(number, is_last)
+        if round != self._latest and (request or is_due):
+            self._latest = round
+            self._save(number, round, snapshots())
+        if request is CheckpointRequest.STOP and not is_last:
+            self.wait_until_complete()
+            raise self._preemption_error(f"round {round} is checkpointed: go on with `{self._policy.command}`")
+
+    def is_requested(self, number: int) -> bool:  # noqa: ARG002  here all nodes reach the next boundary together
+        """Whether a checkpoint is requested for the next boundary, which has this number."""
+        return self._signals.request is not CheckpointRequest.NOTHING
+
+    def _is_due(self, round: int) -> bool:
+        every = self._policy.section.every
+        return every is not None and round > 0 and (round % every == 0 or round == self._policy.rounds)
+
+    def _preemption_error(self, what: str) -> PreemptedError:
+        return PreemptedError(f"SIGTERM ended the run; {what}")
+
+    def _begin(self, round: int) -> None:
+        """Prepare for the first round."""
+
+    def _take_request(self, number: int, is_last: bool) -> CheckpointRequest:  # noqa: ARG002
+        request, self._signals.request = self._signals.request, CheckpointRequest.NOTHING
+        return request
+
+    def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:  # noqa: ARG002
+        entries = self._write(round, snapshots)
+        self._checkpoints.commit(round, self._manifest(round, entries).to_bytes(), self._policy.section.keep)
+
+    def _write(self, round: int, snapshots: Mapping[int, Snapshot]) -> dict[str, ManifestEntry]:
+        folder = self._policy.run_folder
+        if not (folder / METRICS_FILE if 0 in self._hosted else folder).exists():
+            raise MissingEnvironmentError(f"{folder} is gone: it was deleted or moved during the run")
+        metrics = (folder / METRICS_FILE).read_bytes() if 0 in self._hosted else None
+        return self._checkpoints.write(round, snapshots, metrics)
+
+    def _manifest(self, round: int, entries: Mapping[str, ManifestEntry]) -> Manifest:
+        return self._policy.manifest.model_copy(update={"round": round, "files": dict(entries)})
+
+    def wait_until_complete(self) -> None:
+        """Wait until the latest checkpoint is complete."""
+
+    def close(self, succeeded: bool) -> None:
+        """Release what saving needs; `succeeded` is False after an error."""
+
+
+class RankCheckpointer(Checkpointer):
+    """Checkpointer of a run whose nodes are ranks: each writes its own files, and node 0 completes the checkpoint."""
+
+    def __init__(
+        self, policy: CheckpointPolicy, signals: Signals, hosted: Sequence[int], world: World, store: Any
+    ) -> None:
+        super().__init__(policy, signals, hosted)
+        self._rank = world.rank
+        self._refused = 0
+        patience_s = max(world.transport.timeout_s, world.transport.connect_timeout_s)
+        self._coordinator = CheckpointCoordinator(
+            store, world.rank, world.size, patience_s, self._complete_checkpoint, self._store_manifest
+        )
+
+    def _begin(self, round: int) -> None:
+        self._coordinator.start(round)
+
+    def is_requested(self, number: int) -> bool:
+        if request := self._signals.request:
+            self._request_checkpoint(request, number)
+        return self._coordinator.get_request(number) is not CheckpointRequest.NOTHING
+
+    def _take_request(self, number: int, is_last: bool) -> CheckpointRequest:
+        # After the last round there is nothing to stop, and node 0 may have exited.
+        if (request := self._signals.request) and not is_last:
+            self._request_checkpoint(request, number)
+        return self._coordinator.begin_round(number)
+
+    def _request_checkpoint(self, request: CheckpointRequest, round: int) -> None:
+        try:
+            if self._coordinator.request_checkpoint(request, round):
+                self._signals.request = CheckpointRequest.NOTHING
+                return
+        except LostNeighborError as error:
+            raise self._preemption_error(f"no checkpoint was written: {error}") from error
+        self._refused += 1
+        if self._refused < _ATTEMPTS:
+            return
+        if request is CheckpointRequest.STOP:
+            raise self._preemption_error("no checkpoint was written: not all nodes answered")
+        self._refused, self._signals.request = 0, CheckpointRequest.NOTHING
+        warnings.warn("no checkpoint was written: not all nodes answered", stacklevel=2)
+
+    def _preemption_error(self, what: str) -> PreemptedError:
+        error = super()._preemption_error(what)
+        error.echo = self._rank > 0
+        return error
+
+    def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:  # noqa: ARG002
+        entries = self._write(round, snapshots)
+        report = {name: entry.model_dump() for name, entry in entries.items()}
+        self._coordinator.report_written(round, json.dumps(report))
+
+    def _complete_checkpoint(self, round: int, reports: Mapping[int, str]) -> str:
+        entries = {
+            name: ManifestEntry.model_validate(entry)
+            for text in reports.values()
+            for name, entry in json.loads(text).items()
+        }
+        manifest = self._manifest(round, entries).to_bytes()
+        self._checkpoints.commit(round, manifest, self._policy.section.keep)
+        return manifest.decode()
+
+    def _store_manifest(self, round: int, manifest: str) -> None:
+        # No effect if the ranks share a disk: node 0 has written the same file.
+        self._checkpoints.commit(round, manifest.encode(), self._policy.section.keep)
+
+    def wait_until_complete(self) -> None:
+        resumed = self._policy.restored
+        if self._latest > (resumed.manifest.round if resumed else -1):
+            self._coordinator.wait_until_complete(self._latest)
+
+    def close(self, succeeded: bool) -> None:
+        self._coordinator.close(succeeded)
+
+
+class SurvivorCheckpointer(Checkpointer):
+    """Checkpointer of a run that survives failures: those nodes that live write their files, and the first completes.
+
+    They meet after the rounds in which a checkpoint is due, which all know beforehand.
+    """
+
+    def __init__(self, policy: CheckpointPolicy, hosted: Sequence[int], world: World, epoch: int) -> None:
+        super().__init__(policy, Signals(), hosted)
+        self._rank, self._patience_s = world.rank, world.transport.connect_timeout_s
+        survival, store = world.build_survival(epoch), world.run_store(epoch, "checkpoint")
+        self._store, self._group = survival.guard(store), survival.build_group(store)
+
+    def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:
+        entries = self._checkpoints.write(round, snapshots, None)
+        report = json.dumps({name: entry.model_dump() for name, entry in entries.items()})
+        try:
+            self._store.set(f"written/{round}/{self._rank}", report)
+            self._group.begin_round(number)
+            self._group.all_gather(torch.zeros(1), self._patience_s)
+            if self._rank == self._group.members[0]:
+                self._complete(round, self._group.members)
+        except ExcludedRankError:
+            return  # the others complete it
+        except (BrokenLinkError, RuntimeError) as error:
+            warnings.warn(f"no checkpoint of round {round}: {error}", stacklevel=2)
+
+    def _complete(self, round: int, living: Sequence[int]) -> None:
+        metrics = (self._policy.run_folder / METRICS_FILE).read_bytes()
+        entries = self._checkpoints.write(round, {}, metrics)
+        for rank in living:
+            report = json.loads(self._store.get(f"written/{round}/{rank}"))
+            entries |= {name: ManifestEntry.model_validate(entry) for name, entry in report.items()}
+        self._checkpoints.commit(round, self._manifest(round, entries).to_bytes(), self._policy.section.keep)
+
+    def close(self, succeeded: bool) -> None:  # noqa: ARG002
+        self._group.close()

@@ -1,0 +1,92 @@
+"""Checkpoint policy of a run: every so many rounds or seconds, on SIGUSR1, and on SIGTERM before the run ends."""
+
+import signal
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from threading import current_thread, main_thread
+from time import monotonic
+from types import FrameType
+
+from decentral import config
+from decentral.experiment.checkpoint.store import Manifest
+from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.training.snapshot import Snapshot
+from decentral.runtime.transport.checkpoint_coordinator import CheckpointRequest
+
+_SIGNALS = {signal.SIGUSR1: CheckpointRequest.SAVE, signal.SIGTERM: CheckpointRequest.STOP}
+
+
+@dataclass(frozen=True)
+class RestoredCheckpoint:
+    """Checkpoint that a run resumes from."""
+
+    manifest: Manifest
+    snapshots: Mapping[int, Snapshot]  # of the hosted nodes
+    evaluations: Sequence[Evaluation]  # up to the checkpoint
+
+
+@dataclass(frozen=True)
+class CheckpointPolicy:
+    """When a run is checkpointed, and where it resumes.
+
+    Attributes:
+        manifest: manifest of every checkpoint, without its round and files.
+        rounds: total rounds of the run.
+        command: command that resumes the run.
+        interval_s: seconds of real time between checkpoints; None if rounds or only signals cause them.
+        restored: checkpoint to resume from; None starts from the beginning.
+    """
+
+    run_folder: Path
+    section: config.Checkpoint
+    manifest: Manifest
+    rounds: int
+    command: str
+    interval_s: float | None = None
+    restored: RestoredCheckpoint | None = None
+
+    @property
+    def snapshots(self) -> Mapping[int, Snapshot] | None:
+        return self.restored.snapshots if self.restored else None
+
+
+class Signals:
+    """Latest request made by SIGTERM, SIGUSR1 or the clock, kept until the next boundary between rounds.
+
+    Args:
+        interval_s: seconds between requests by the clock; None for none.
+    """
+
+    def __init__(self, interval_s: float | None = None) -> None:
+        self.interval_s = interval_s
+        self._request, self._since_s = CheckpointRequest.NOTHING, monotonic()
+
+    @property
+    def request(self) -> CheckpointRequest:
+        if self._request or self.interval_s is None or monotonic() - self._since_s < self.interval_s:
+            return self._request
+        return CheckpointRequest.SAVE
+
+    @request.setter
+    def request(self, request: CheckpointRequest) -> None:
+        self._request = request
+        if not request:  # it was met, or given up
+            self._since_s = monotonic()
+
+    @contextmanager
+    def catch(self) -> Iterator[None]:
+        """Record the signals instead of ending the process. Python allows this in the main thread only."""
+        if current_thread() is not main_thread():
+            yield
+            return
+        before = {number: signal.signal(number, self._remember) for number in _SIGNALS}
+        try:
+            yield
+        finally:
+            for number, handler in before.items():
+                signal.signal(number, handler)
+
+    def _remember(self, number: int, frame: FrameType | None) -> None:  # noqa: ARG002
+        self._request = max(self._request, _SIGNALS[signal.Signals(number)])

@@ -1,0 +1,275 @@
+"""Checkpoints of a run: one folder for each round, complete once its manifest exists.
+
+    RUN/checkpoints/round-00000120/node-I.safetensors   tensors of node I
+                                   node-I.json          its other state
+                                   metrics.jsonl        evaluations so far, written with node 0's files
+                                   manifest.json        SHA-256 of each of these files, written last
+
+Files are written under a temporary name, flushed and renamed; then the folder is flushed. Machines without a shared
+disk each have the files of their own nodes and the whole manifest.
+"""
+
+import json
+import re
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import Any, Literal
+
+from pydantic import Field, ValidationError
+from safetensors import SafetensorError
+from safetensors.torch import load, save
+
+from decentral.errors import ConfigError
+from decentral.experiment.results.atomic_write import flush_folder, write_durably
+from decentral.experiment.results.comparison import ClockKind, Document
+from decentral.experiment.training.snapshot import Snapshot
+from decentral.runtime.state_serialization import unshare_memory
+
+MANIFEST_FILE = "manifest.json"
+METRICS_FILE = "metrics.jsonl"
+_FOLDER_PATTERN = re.compile(r"round-(\d{8,})")
+_NODE_PATTERN = re.compile(r"node-(\d+)\.json")
+
+
+class ManifestEntry(Document):
+    """Expected digest and size of a file of a checkpoint."""
+
+    sha256: str
+    bytes: int
+
+
+class Manifest(Document):
+    """Description of a checkpoint: its run, its round and its files."""
+
+    format: Literal[1] = 1
+    round: int
+    """Rounds completed."""
+    nodes: int
+    seed: int
+    clock: ClockKind
+    """none if the run was simulated without a clock, or resumed with another one: its seconds have no meaning."""
+    data: int
+    """CRC of all samples."""
+    graph: int | None = None
+    """`Topology.fingerprint`; None without a graph, and in checkpoints of earlier versions."""
+    schedule: int = 0
+    """CRC of the learning rate's factors if they come from a file, else 0."""
+    versions: dict[str, str]
+    device: str | None = None
+    """Type of the device of node 0, such as cuda; None in checkpoints of earlier versions."""
+    code: dict[str, str] = Field(default_factory=dict)
+    """SHA-256 of the user's own source files; empty in checkpoints of earlier versions."""
+    experiment: dict[str, Any]
+    """Resolved, as in config.json."""
+    files: dict[str, ManifestEntry] = Field(default_factory=dict)
+
+    def find_source(self, node: int) -> int:
+        """Return the node whose snapshot one resumes from: itself, unless it had failed or is new."""
+        saved = sorted(int(match[1]) for name in self.files if (match := _NODE_PATTERN.fullmatch(name)))
+        return node if node in saved or not saved else saved[node % len(saved)]
+
+    @property
+    def has_all_nodes(self) -> bool:
+        """Whether no node had failed."""
+        return len({match[1] for name in self.files if (match := _NODE_PATTERN.fullmatch(name))}) == self.nodes
+
+    def to_bytes(self) -> bytes:
+        """Serialize the manifest, with a digest of its own."""
+        body = self.model_dump(mode="json")
+        return (json.dumps({"sha256": _digest(_canonical(body)), "manifest": body}, indent=1) + "\n").encode()
+
+
+class CheckpointStore:
+    """Checkpoints in a run folder."""
+
+    def __init__(self, run: Path) -> None:
+        self.folder = run / "checkpoints"
+
+    def round_folder(self, round: int) -> Path:
+        """Return the folder of a round."""
+        return self.folder / checkpoint_name(round)
+
+    def list_rounds(self) -> list[int]:
+        """Return the rounds that have a manifest, in ascending order."""
+        return sorted(round for round, folder in self._list_folders() if (folder / MANIFEST_FILE).exists())
+
+    def _list_folders(self) -> list[tuple[int, Path]]:
+        if not self.folder.is_dir():
+            return []
+        matches = [(_FOLDER_PATTERN.fullmatch(path.name), path) for path in self.folder.iterdir()]
+        return [(int(match[1]), path) for match, path in matches if match]
+
+    def create_folder(self, round: int) -> Path:
+        """Return the folder of a round; create it durably if it is missing."""
+        folder = self.round_folder(round)
+        if not folder.is_dir():
+            folder.mkdir(parents=True, exist_ok=True)
+            flush_folder(self.folder)
+            flush_folder(self.folder.parent)
+        return folder
+
+    def write(self, round: int, snapshots: Mapping[int, Snapshot], metrics: bytes | None) -> dict[str, ManifestEntry]:
+        """Write some nodes' files durably, and the run's `metrics` with node 0's; return the manifest's entries."""
+        folder = self.create_folder(round)
+        entries = {} if metrics is None else {METRICS_FILE: _write_file(folder / METRICS_FILE, metrics)}
+        for node, snapshot in snapshots.items():
+            tensors = {name: tensor.cpu() for name, tensor in snapshot.tensors.items()}
+            numbers = json.dumps(snapshot.to_document(), indent=1, allow_nan=False).encode()
+            for name, content in zip(_names(node), (save(unshare_memory(tensors)), numbers), strict=True):
+                entries[name] = _write_file(folder / name, content)
+        return entries
+
+    def commit(self, round: int, manifest: bytes, keep: int) -> None:
+        """Complete the checkpoint of a round, then remove all but the newest `keep`. A second call has no effect."""
+        path = self.round_folder(round) / MANIFEST_FILE
+        if path.exists() and path.read_bytes() == manifest:
+            return
+        write_durably(path, manifest)
+        complete = [other for other in self.list_rounds() if other <= round]
+        for other, folder in self._list_folders():
+            if other < round and other not in complete[-keep:]:
+                _remove(folder)
+
+    def discard_after(self, round: int) -> None:
+        """Remove the checkpoints of later rounds, because the run resumes from this one."""
+        for other, folder in self._list_folders():
+            if other > round:
+                _remove(folder)
+
+    def select_round(self, wanted: str | None) -> int:
+        """Return the round to resume from: the one named `wanted`, or the newest.
+
+        Raises:
+            ConfigError: there is no such checkpoint.
+        """
+        rounds = self.list_rounds()
+        if wanted is None:
+            if not rounds:
+                raise ConfigError(f"{self.folder} has no complete checkpoint; nothing can be resumed from it")
+            return rounds[-1]
+        for round in rounds:
+            if wanted in (f"round-{round}", checkpoint_name(round), str(round)):
+                return round
+        known = ", ".join(f"round-{round}" for round in rounds) or "none"
+        raise ConfigError(f"{self.folder} has no checkpoint {wanted!r}; complete ones: {known}")
+
+    def read_manifest(self, round: int) -> Manifest:
+        """Read and verify the manifest of a round.
+
+        Raises:
+            ConfigError: the manifest is missing, torn, changed, or not a manifest.
+        """
+        path = self.round_folder(round) / MANIFEST_FILE
+        try:
+            document = json.loads(path.read_bytes())
+            expected, found = document["sha256"], _digest(_canonical(document["manifest"]))
+            manifest = Manifest.model_validate(document["manifest"])
+        except OSError as error:
+            raise ConfigError(f"{path}: cannot be read ({error.strerror}){self._suggest_other_round(round)}") from error
+        except (ValueError, TypeError, KeyError) as error:
+            kind = "not a manifest" if isinstance(error, ValidationError) else "torn, or not a manifest"
+            raise ConfigError(f"{path}: {kind}{self._suggest_other_round(round)}") from error
+        if expected != found or manifest.round != round:
+            raise ConfigError(f"{path}: changed (sha256 {found}, not {expected}){self._suggest_other_round(round)}")
+        return manifest
+
+    def verify(self, manifest: Manifest, nodes: Iterable[int]) -> None:
+        """Compare the files of some nodes with the manifest.
+
+        Raises:
+            ConfigError: a file is missing or has other content; the message has both digests.
+        """
+        for node in nodes:
+            for name in (*_names(node), *([METRICS_FILE] if node == 0 else [])):
+                self._read_verified(manifest, name)
+
+    def read_snapshot(self, manifest: Manifest, node: int) -> Snapshot:
+        """Read the snapshot of a node.
+
+        Raises:
+            ConfigError: a file of the node is missing, changed, or not part of a checkpoint.
+        """
+        stored, numbers = (self._read_verified(manifest, name) for name in _names(node))
+        path = self.round_folder(manifest.round) / _names(node)[0]
+        try:
+            return Snapshot.from_document(json.loads(numbers), load(stored))
+        except (ValueError, TypeError, KeyError, SafetensorError) as error:
+            raise ConfigError(f"{path}: not a snapshot ({error}){self._suggest_other_round(manifest.round)}") from error
+
+    def read_metrics(self, manifest: Manifest) -> bytes:
+        """Read the run's metrics up to the checkpoint.
+
+        Raises:
+            ConfigError: the file is missing or changed.
+        """
+        return self._read_verified(manifest, METRICS_FILE)
+
+    def _read_verified(self, manifest: Manifest, name: str) -> bytes:
+        path = self.round_folder(manifest.round) / name
+        try:
+            expected = manifest.files[name]
+            content = path.read_bytes()
+        except KeyError as error:
+            raise ConfigError(f"{path.with_name(MANIFEST_FILE)}: does not list {name}") from error
+        except OSError as error:
+            problem = f"cannot be read ({error.strerror}); sha256 {expected.sha256} is required"
+            raise ConfigError(f"{path}: {problem}{self._suggest_other_round(manifest.round)}") from error
+        if (found := _digest(content)) != expected.sha256:
+            raise ConfigError(
+                f"{path}: torn or changed: sha256 {found} of {len(content)} bytes, required {expected.sha256} of "
+                f"{expected.bytes}{self._suggest_other_round(manifest.round)}"
+            )
+        return content
+
+    def _suggest_other_round(self, bad: int) -> str:
+        """Suggest the newest other checkpoint that is complete."""
+        for round in reversed([round for round in self.list_rounds() if round != bad]):
+            if self._is_complete(round):
+                return f"; round-{round} is complete: --from round-{round} goes on from there"
+        return "; there is no other complete checkpoint"
+
+    def _is_complete(self, round: int) -> bool:
+        """Whether all files in the manifest of a round exist on this machine and are unchanged."""
+        try:
+            document = json.loads((self.round_folder(round) / MANIFEST_FILE).read_bytes())
+            manifest = Manifest.model_validate(document["manifest"])
+            if document["sha256"] != _digest(_canonical(document["manifest"])):
+                return False
+            return all(
+                _digest((self.round_folder(round) / n).read_bytes()) == e.sha256 for n, e in manifest.files.items()
+            )
+        except (OSError, ValueError, TypeError, KeyError):
+            return False
+
+
+def checkpoint_name(round: int) -> str:
+    """Return the folder name of a checkpoint, such as `round-00000120`."""
+    return f"round-{round:08d}"
+
+
+def _names(node: int) -> tuple[str, str]:
+    return f"node-{node}.safetensors", f"node-{node}.json"
+
+
+def _write_file(path: Path, content: bytes) -> ManifestEntry:
+    write_durably(path, content)
+    return ManifestEntry(sha256=_digest(content), bytes=len(content))
+
+
+def _remove(folder: Path) -> None:
+    """Remove a checkpoint, its manifest first, so that it is never half complete. Another rank may do the same."""
+    with suppress(FileNotFoundError):
+        for path in sorted(folder.iterdir(), key=lambda path: path.name != MANIFEST_FILE):
+            path.unlink(missing_ok=True)
+        folder.rmdir()
+    flush_folder(folder.parent)
+
+
+def _digest(content: bytes) -> str:
+    return sha256(content).hexdigest()
+
+
+def _canonical(body: Any) -> bytes:
+    return json.dumps(body, sort_keys=True).encode()

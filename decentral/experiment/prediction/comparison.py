@@ -1,0 +1,65 @@
+"""Predict a comparison of real processes in virtual time, and add the results to the measured ones."""
+
+from dataclasses import replace
+from pathlib import Path
+
+from decentral.config import Experiment
+from decentral.config.options import method_section
+from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
+from decentral.errors import ConfigError
+from decentral.experiment.compare import compare_simulated
+from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
+from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, Network
+from decentral.experiment.results.reading import read_comparison
+from decentral.experiment.results.run_folder import write_json
+from decentral.experiment.tuning import Progress
+
+PREDICTION_FOLDER = "predicted"  # folder of the simulated comparison in that of the measured one
+
+
+def check_predictable(experiment: Experiment) -> None:
+    """Raise ConfigError if the experiment has no `clock:` section."""
+    if experiment.clock is None:
+        raise ConfigError(
+            "found no clock: section, from which times are predicted; give clock.gradient_s, and latency_s and "
+            "rate_bit_s of the links",
+            ("clock",),
+        )
+
+
+def predict_comparison(experiment: Experiment, folder: Path, command: str, progress: Progress) -> Comparison:
+    """Simulate every method at every seed in virtual time, and add the results to the comparison in the folder.
+
+    DDP is simulated as all-reduce, which sends as much, in the same order. After a run in a network lab, its links are
+    used unless the clock sets others.
+
+    Raises:
+        ConfigError: there is no clock, or no finished comparison in the folder.
+    """
+    check_predictable(experiment)
+    measured = read_comparison(folder / COMPARISON_FILE)
+    experiment = _apply_network(experiment, measured.network)
+    prediction_folder = folder / PREDICTION_FOLDER
+    prediction_folder.mkdir(exist_ok=True)
+    write_consensus_steps(load_consensus_steps(folder), prediction_folder)
+    candidates = [_replace_ddp(method) for method in resolve_methods(experiment)]
+    simulated = compare_simulated(experiment, prediction_folder, command, progress, candidates=candidates)
+    document = measured.model_copy(update={"predicted": simulated.methods})
+    write_json(folder / COMPARISON_FILE, document.model_dump(mode="json"))
+    return document
+
+
+def _apply_network(experiment: Experiment, network: Network | None) -> Experiment:
+    """Set the clock's links to those of the network lab, except for values that the experiment gives."""
+    if network is None or experiment.clock is None:
+        return experiment
+    links = {"latency_s": network.latency_s or 0.0, "node_rate_bit_s": network.rate_bit_s}
+    given = experiment.clock.model_fields_set
+    clock = experiment.clock.model_copy(update={key: link for key, link in links.items() if key not in given})
+    return experiment.model_copy(update={"clock": clock})
+
+
+def _replace_ddp(method: ResolvedMethod) -> ResolvedMethod:
+    if method.algorithm.name != "ddp":
+        return method
+    return replace(method, algorithm=method_section("allreduce")(name="allreduce"))

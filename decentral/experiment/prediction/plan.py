@@ -1,0 +1,113 @@
+"""Predict the costs of a method: bytes and seconds per round, memory per node; and list commands to launch it."""
+
+from dataclasses import astuple, fields, is_dataclass
+
+import torch
+
+from decentral.data.stored_samples import StoredColumn
+from decentral.experiment.local_training.batch_sizes import report_first_size
+from decentral.experiment.prediction import token_traffic
+from decentral.experiment.prediction.step_time import Prediction, Setting, predict_ddp, predict_rounds
+from decentral.experiment.preparation import DRY_ROUNDS, PreparedRun
+from decentral.experiment.training.optimizer import count_state_vectors
+from decentral.runtime.drivers.driver import all_reduce_bytes
+from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+
+MAX_DRY_RUNS = 16  # largest number of nodes for which a prediction makes a dry run of each
+
+
+def bytes_per_round(prepared: PreparedRun, node: int) -> float:
+    """Return the bytes that a node sends in a round, headers included: the mean over a dry run of up to 2000 rounds.
+
+    For an asynchronous method, return those of one step of the node if all nodes are equally fast.
+    """
+    if prepared.is_ddp:
+        communication = prepared.build_ddp_communication()
+        every = prepared.task.batch_policy and prepared.task.batch_policy.agree_every
+        sizes = all_reduce_bytes(torch.empty(prepared.nodes), prepared.nodes) / every if every else 0
+        return communication.count_bytes(DRY_ROUNDS * communication.every) / (DRY_ROUNDS * communication.every) + sizes
+    if token_traffic.is_token_method(prepared):
+        return token_traffic.bytes_per_round(prepared)[node]
+    algorithm, graph = prepared.algorithm, prepared.topology
+    if algorithm and graph and (messages := algorithm.list_messages(prepared.meta_vector(), graph, node)):
+        return sum(count * (HEADER_BYTES + payload_bytes(payload)) for count, payload in messages)
+    return prepared.dry_run(node).bytes_sent / min(prepared.training_schedule.rounds, DRY_ROUNDS)
+
+
+def predict_step(prepared: PreparedRun, setting: Setting) -> Prediction:
+    """Predict the time of a step: of the slowest node in each round, beyond `MAX_DRY_RUNS` nodes of the busiest one."""
+    report_first_size(prepared.task)
+    if prepared.is_ddp:
+        return _predict_ddp(prepared, setting)
+    if token_traffic.is_token_method(prepared):
+        return predict_rounds([token_traffic.build_token_round(prepared)], setting)
+    is_drawn = prepared.method.participation is not None  # then no one node is busy in every round
+    watched = range(prepared.nodes) if prepared.nodes <= MAX_DRY_RUNS or is_drawn else prepared.busiest_nodes
+    return predict_rounds((prepared.dry_run(node).rounds for node in watched), setting)
+
+
+def _predict_ddp(prepared: PreparedRun, setting: Setting) -> Prediction:
+    """Predict the mean step of DDP, whose compressed buckets are taken to shrink alike."""
+    every, size = prepared.method.algorithm.every, prepared.task.dtype.itemsize
+    whole = all_reduce_bytes(prepared.meta_vector(), prepared.nodes)
+    share = bytes_per_round(prepared, 0) * every / whole if whole else 1.0
+    tensors = [round(torch.Size(block.shape).numel() * size * share) for block in prepared.task.layout]
+    parts = [predict_ddp(tensors, setting), *[Prediction(setting.compute_s)] * (every - 1)]
+    return Prediction(*(sum(part) / every for part in zip(*map(astuple, parts), strict=True)))
+
+
+def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
+    """Return the memory of a node by purpose, in bytes, without activations, which are not known before the run."""
+    vector = prepared.meta_vector(node).nbytes
+    shard = prepared.task.shards[node]
+    data = prepared.task.data
+    samples = sum(column[:1].nbytes for column in (data.train_inputs, data.train_targets))
+    held, policy = len(shard), prepared.task.batch_policy
+    if isinstance(data.train_inputs, StoredColumn) or data.stream is not None:
+        held = prepared.task.batch_sizes[node]  # the others are loaded when they are needed
+        held = policy.find_max_size(held, prepared.task.count_samples(node)) if policy else held
+    degree = len(prepared.topology.neighbors(node)) if prepared.topology else 0
+    algorithm, frame = _state_and_frame_bytes(prepared, node)
+    return {
+        "model": vector,
+        "gradient": vector,
+        "optimizer": round(count_state_vectors(prepared.optimizer_factory) * vector),
+        "algorithm": algorithm,
+        "messages": (degree + 1) * frame if degree else vector,
+        "samples": samples * held + (0 if prepared.task.unlabeled is None else prepared.task.unlabeled.nbytes),
+    }
+
+
+def _state_and_frame_bytes(prepared: PreparedRun, node: int) -> tuple[int, int]:
+    """Return the bytes of the State without model and optimizer, after every edge's use, and of the largest message."""
+    if prepared.is_ddp:
+        return 0, 0
+    if token_traffic.is_token_method(prepared):
+        parts, largest = token_traffic.state_and_largest_frame(prepared, node)
+        return sum(map(_count_tensor_bytes, parts)), largest
+    dry_run, state = prepared.dry_run_with_state(node)
+    parts = [getattr(state, field.name) for field in fields(state) if field.name not in ("x", "local")]
+    return sum(map(_count_tensor_bytes, parts)), dry_run.max_frame_bytes
+
+
+def _count_tensor_bytes(value: object) -> int:
+    if isinstance(value, torch.Tensor):
+        return value.nbytes
+    if isinstance(value, dict):
+        return sum(map(_count_tensor_bytes, value.values()))
+    if isinstance(value, list | tuple):
+        return sum(map(_count_tensor_bytes, value))
+    if is_dataclass(value):
+        return sum(_count_tensor_bytes(getattr(value, field.name)) for field in fields(value))
+    return 0
+
+
+def launch_commands(file: str, nodes: int) -> list[str]:
+    """Return commands that start the experiment: on one machine, on several, under MPI, and by a cluster's script."""
+    return [
+        f"decentral train {file} --nproc {nodes}",
+        f"torchrun --nnodes {nodes} --nproc-per-node 1 --rdzv-backend c10d --rdzv-endpoint FIRST_HOST:29400 "
+        f"-m decentral train {file}",
+        f"mpirun -n {nodes} --hostfile HOSTS --bind-to none decentral train {file}",
+        f"decentral launch {file} --with slurm  # or mpirun, kubernetes, ...: see --help",
+    ]

@@ -1,0 +1,241 @@
+"""Predict the time of a step from the bytes of a dry run and the known rates of a link and a machine.
+
+With S the bytes of a frame, r the receivers and s the sources of an exchange, d the larger of the two, f its distinct
+messages, B the link's rate in each direction, a its one-way latency, n the nodes, M the bytes of the model, m the
+machine's memory rate and l its rate of copying through a socket:
+
+    exchange       wire max(d S / B, d S / l), latency a, mixing ((2 f + s) S + 2 M) / m
+    all-reduce     2 (n-1) hops, wire c = max(M / (n B), M / (n l)) and latency max(h a - c / 2, 0) each,
+                   mixing (4 + 3 (n-1)/n) M / m
+    DDP            the same, bucket by bucket behind the backward pass
+    gather         n-1 hops, wire c = max(S / B, S / l) and latency max(h a - c / 2, 0) each,
+                   mixing ((2 + 4 n) S + 2 M) / m
+
+A hop of gloo's all-reduce or gather takes h one-way latencies, for its rendezvous, while half of the next piece is
+sent. An exchange is hidden as far as it overlaps with gradients computed between its beginning and its end; if all
+cores are busy, copying takes time from the computation and hides nothing.
+
+Ranks that share memory need no wire. Their all-reduce takes (5 + 1/n) M / m, and their gather ((4 + 3 n) S + 2 M) / m.
+
+Not included: lost packets, jitter, waits of ranks for each other, encoding and decoding of compressed messages, and the
+slow start of a TCP connection that was idle for longer than its timeout, at least 0.2 s.
+"""
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import astuple, dataclass
+
+from decentral.runtime.drivers.dry_run import AllReduceRecord, ExchangeRecord, RoundRecord
+
+TCP_GOODPUT = 0.956  # share of a link's rate that is left for data in TCP segments of 1500-byte packets
+CORE_BOUND_SHARE = 0.9  # share of a link's rate for data; a lower measured throughput was limited by something else
+# One-way latencies per hop of gloo's all-reduce, two of them for its rendezvous; measured with 4 kB at 10 ms. In whole
+# steps of four hosts at 10 ms, hops took 2.2 in an all-reduce of 19 kB, and 2.4 in a gather of 0.3 kB.
+ALL_REDUCE_LATENCIES = 2.9
+BUCKETS_AT_ONCE = 2  # number of all-reduces that torch's gloo groups perform at a time, each in a thread
+BACKWARD_SHARE = 2 / 3  # share of a step's computation: a backward pass does twice the arithmetic of a forward pass
+FIRST_BUCKET_BYTES, BUCKET_BYTES = 1 << 20, 25 << 20  # from which on DDP closes its first bucket, and each further one
+
+
+@dataclass(frozen=True)
+class Link:
+    """Each host's link, the same in both directions."""
+
+    rate_bit_s: float | None  # None: no limit
+    latency_s: float = 0.0  # one way, from host to host
+    carried_bytes_s: float | None = None  # measured with all hosts sending at once; None: not measured
+
+    @property
+    def goodput_bytes_s(self) -> float:
+        """Rate at which the link carries data."""
+        carried = math.inf if self.carried_bytes_s is None else self.carried_bytes_s
+        return min(carried, self._nominal_goodput_bytes_s)
+
+    @property
+    def is_core_bound(self) -> bool:
+        """Whether the measured throughput was limited by the hosts' cores, not by the link's rate."""
+        return self.goodput_bytes_s < CORE_BOUND_SHARE * self._nominal_goodput_bytes_s
+
+    @property
+    def _nominal_goodput_bytes_s(self) -> float:
+        return math.inf if self.rate_bit_s is None else TCP_GOODPUT * self.rate_bit_s / 8
+
+
+@dataclass(frozen=True)
+class Machine:
+    """The share of its host that one rank has while all ranks on the host are at work."""
+
+    memory_bytes_s: float  # read and written, together
+    loopback_bytes_s: float  # sent through a TCP socket, while as much is received
+    spare_core: bool = True  # whether a core is free to copy during the computation
+
+
+@dataclass(frozen=True)
+class Setting:
+    """Conditions under which a method runs.
+
+    Args:
+        nodes: number of nodes.
+        model_bytes: size of the flat parameter vector.
+        compute_s: time of one step without communication, with all ranks at work.
+        link: link of each host; None if all nodes are on one host.
+        shares_memory: whether ranks on one host read each other's messages in place.
+    """
+
+    nodes: int
+    model_bytes: int
+    compute_s: float
+    machine: Machine
+    link: Link | None = None
+    shares_memory: bool = True
+
+    @property
+    def needs_no_wire(self) -> bool:
+        """Whether all ranks read each other's messages in place."""
+        return self.link is None and self.shares_memory
+
+
+@dataclass(frozen=True)
+class Prediction:
+    """Predicted seconds of one step, by part."""
+
+    compute_s: float = 0.0
+    wire_s: float = 0.0
+    latency_s: float = 0.0
+    mixing_s: float = 0.0  # passes over memory that communication needs
+    hidden_s: float = 0.0  # part of wire_s and latency_s that overlaps with the computation
+
+    @property
+    def communication_s(self) -> float:
+        """Seconds of communication, hidden or not."""
+        return self.wire_s + self.latency_s + self.mixing_s
+
+    @property
+    def step_s(self) -> float:
+        return self.compute_s + self.communication_s - self.hidden_s
+
+    @property
+    def efficiency(self) -> float:
+        """Share of the step that is spent on computation; 1 for an empty step."""
+        return self.compute_s / self.step_s if self.step_s else 1.0
+
+
+def predict_rounds(nodes: Iterable[Sequence[RoundRecord]], setting: Setting) -> Prediction:
+    """Predict the mean step of a method.
+
+    Args:
+        nodes: the same rounds of one or several nodes, from their dry runs; in each round the slowest node counts.
+    """
+    rounds = [[_round(one, setting) for one in same] for same in zip(*nodes, strict=True)]
+    slowest = [max(same, key=lambda cost: cost.step_s) for same in rounds]
+    return Prediction(*(sum(part) / len(slowest) for part in zip(*map(astuple, slowest), strict=True)))
+
+
+def predict_ddp(tensors: Sequence[int], setting: Setting) -> Prediction:
+    """Predict the step of DDP.
+
+    Args:
+        tensors: bytes of each parameter, in the model's order.
+    """
+    if setting.nodes == 1:
+        return Prediction(setting.compute_s)
+    backward_s = BACKWARD_SHARE * setting.compute_s
+    reductions = [AllReduceRecord(size, setting.nodes) for size in ddp_bucket_sizes(tensors)]
+    wire_s = sum(_all_reduce(reduced, setting)[0] for reduced in reductions)
+    mixing_s = sum(_summing(reduced, setting) for reduced in reductions)
+    alone_s = _predict_reduction_end(reductions, 0.0, setting)
+    exposed_s = max(
+        _predict_reduction_end(reductions, backward_s, setting) - backward_s, _copying_share(setting) * wire_s
+    )
+    return Prediction(setting.compute_s, wire_s, alone_s - wire_s, mixing_s, max(alone_s - exposed_s, 0.0))
+
+
+def _predict_reduction_end(buckets: Sequence[AllReduceRecord], backward_s: float, setting: Setting) -> float:
+    """Return the seconds from the beginning of a backward pass until the last of its buckets is reduced."""
+    total = sum(bucket.vector_bytes for bucket in buckets)
+    ready_s = wire_free_s = 0.0
+    ends = [0.0] * BUCKETS_AT_ONCE
+    for bucket in buckets:
+        wire_s, latency_s = _all_reduce(bucket, setting)
+        ready_s += backward_s * bucket.vector_bytes / total
+        wire_free_s = max(ready_s, wire_free_s) + wire_s
+        ends.append(max(wire_free_s, max(ready_s, ends[-BUCKETS_AT_ONCE]) + wire_s + latency_s))
+    return max(ends)
+
+
+def ddp_bucket_sizes(tensors: Sequence[int]) -> list[int]:
+    """Return the bytes of DDP's buckets, first to last: whole gradients in the order of the backward pass."""
+    closed, filling, limit = [], 0, FIRST_BUCKET_BYTES
+    for size in reversed(tensors):
+        filling += size
+        if filling >= limit:
+            closed.append(filling)
+            filling, limit = 0, BUCKET_BYTES
+    return [*closed, filling] if filling else closed
+
+
+def _round(record: RoundRecord, setting: Setting) -> Prediction:
+    memory_s = 1 / setting.machine.memory_bytes_s
+    compute_s = record.gradients * setting.compute_s
+    wire_s = latency_s = mixing_s = hidden_s = 0.0
+    for exchange in record.exchanges:
+        if not (exchange.receivers or exchange.sources):
+            continue
+        wire, latency = _exchange(exchange, setting)
+        touched = (2 * exchange.distinct_messages + exchange.sources) * exchange.frame_bytes + 2 * setting.model_bytes
+        overlapped = record.gradients if exchange.overlapped_gradients is None else exchange.overlapped_gradients
+        hidden_s += min(wire * (1 - _copying_share(setting)) + latency, overlapped * setting.compute_s)
+        wire_s, latency_s, mixing_s = wire_s + wire, latency_s + latency, mixing_s + touched * memory_s
+    for reduced in record.all_reduces:
+        wire, latency = _all_reduce(reduced, setting)
+        mixing_s += _summing(reduced, setting)
+        wire_s, latency_s = wire_s + wire, latency_s + latency
+    for gathered in record.gathers:
+        wire, latency = _hops(gathered.nodes - 1, gathered.frame_bytes, setting)
+        frames = 4 + 3 * gathered.nodes if setting.needs_no_wire else 2 + 4 * gathered.nodes
+        touched = frames * gathered.frame_bytes + 2 * setting.model_bytes
+        wire_s, latency_s, mixing_s = wire_s + wire, latency_s + latency, mixing_s + touched * memory_s
+    return Prediction(compute_s, wire_s, latency_s, mixing_s, min(hidden_s, compute_s))
+
+
+def _exchange(exchange: ExchangeRecord, setting: Setting) -> tuple[float, float]:
+    """Return the seconds on the wire, and of latency."""
+    if setting.needs_no_wire:
+        return 0.0, 0.0
+    busier = max(exchange.receivers, exchange.sources)
+    return _predict_transfer(busier * exchange.frame_bytes, setting), setting.link.latency_s if setting.link else 0.0
+
+
+def _all_reduce(reduced: AllReduceRecord, setting: Setting) -> tuple[float, float]:
+    return _hops(2 * (reduced.nodes - 1), reduced.vector_bytes / reduced.nodes, setting)
+
+
+def _hops(hops: int, size: float, setting: Setting) -> tuple[float, float]:
+    """Return the seconds on the wire, and of latency, of `hops` hops on gloo's ring with `size` bytes each."""
+    if setting.needs_no_wire:
+        return 0.0, 0.0
+    wire_s = _predict_transfer(size, setting)
+    waited_s = ALL_REDUCE_LATENCIES * setting.link.latency_s if setting.link else 0.0
+    return hops * wire_s, hops * max(waited_s - wire_s / 2, 0.0)
+
+
+def _predict_transfer(size: float, setting: Setting) -> float:
+    """Return the seconds in which a node sends `size` bytes and receives as many."""
+    return max(size / setting.machine.loopback_bytes_s, size / setting.link.goodput_bytes_s if setting.link else 0.0)
+
+
+def _summing(reduced: AllReduceRecord, setting: Setting) -> float:
+    """Return the seconds of an all-reduce's passes over memory: into its buffer, out of it, and for its sums."""
+    passes = 5 + 1 / reduced.nodes if setting.needs_no_wire else 4 + 3 * (reduced.nodes - 1) / reduced.nodes
+    if reduced.nodes == 1:
+        return 0.0
+    return passes * reduced.vector_bytes / setting.machine.memory_bytes_s
+
+
+def _copying_share(setting: Setting) -> float:
+    """Return the share of the time on the wire in which this rank's core copies instead of computing."""
+    if setting.machine.spare_core:
+        return 0.0
+    if setting.link is None or setting.link.is_core_bound:
+        return 1.0
+    return min(setting.link.goodput_bytes_s / setting.machine.loopback_bytes_s, 1.0)

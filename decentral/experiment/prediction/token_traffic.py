@@ -1,0 +1,82 @@
+"""Predict the traffic of a token method: its tokens' paths are known, so all nodes are simulated without data."""
+
+from dataclasses import fields, replace
+from math import ceil
+from typing import cast
+
+import torch
+from torch import Tensor
+
+from decentral.algorithms.tokens.counting_round import COUNT_MESSAGE_KINDS
+from decentral.algorithms.tokens.token_method import TokenMethod
+from decentral.algorithms.tokens.token_round import TOKEN
+from decentral.experiment.preparation import PreparedRun
+from decentral.interface.peer import LossAndGradient
+from decentral.runtime.drivers.dry_run import ExchangeRecord, RoundRecord
+from decentral.runtime.drivers.lockstep import LockstepDriver
+from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+
+TRIAL_MESSAGES = 20_000  # approximate limit on the messages of a simulation, all nodes together
+
+
+def is_token_method(prepared: PreparedRun) -> bool:
+    """Whether the method's models are tokens that walk over the graph."""
+    return prepared.algorithm is not None and prepared.algorithm.passes_tokens
+
+
+def bytes_per_round(prepared: PreparedRun) -> list[float]:
+    """Return the bytes that each node sends in a round, headers included: the mean over the first rounds."""
+    algorithm = _method(prepared)
+    assert prepared.topology is not None
+    edges, queries = len(prepared.topology.edges), _queries_per_visit(algorithm)
+    messages = algorithm.tokens * (algorithm.visits * (1 + 2 * ceil(queries)) + 2 * edges)
+    rounds = min(prepared.training_schedule.rounds, max(1, TRIAL_MESSAGES // messages) * getattr(algorithm, "every", 1))
+    driver = LockstepDriver([_empty_gradient] * prepared.nodes)
+    peers = {node: prepared.build_peer(node) for node in range(prepared.nodes)}
+    states = {node: algorithm.init(prepared.meta_vector(), peer) for node, peer in peers.items()}
+    for round in range(rounds):
+        for peer in peers.values():
+            peer.round = round
+        driver.advance({node: algorithm.step(states[node], peers[node]) for node in peers}, round)
+    return [driver.bytes_sent[node] / rounds for node in peers]
+
+
+def state_and_largest_frame(prepared: PreparedRun, node: int) -> tuple[list[object], int]:
+    """Return a node's State without model and optimizer but with its mean tokens, and the largest message's bytes."""
+    algorithm, x = _method(prepared), prepared.meta_vector()
+    state, kinds = algorithm.init(x, prepared.build_peer(node)), algorithm.kinds(x)
+    parts = [getattr(state, field.name) for field in fields(state) if field.name not in ("x", "local", "held")]
+    tokens = [kinds[TOKEN]] * ceil(algorithm.tokens / prepared.nodes)
+    return [*parts, tokens], HEADER_BYTES + max(map(payload_bytes, kinds))
+
+
+def _method(prepared: PreparedRun) -> TokenMethod:
+    return cast(TokenMethod, prepared.algorithm)
+
+
+def build_token_round(prepared: PreparedRun) -> list[RoundRecord]:
+    """Return a round of one token: per visit a gradient, a message and any requests for counts; waits cost no time."""
+    algorithm = _method(prepared)
+    hop = [ExchangeRecord(1, 1, HEADER_BYTES + payload_bytes(algorithm.kinds(prepared.meta_vector())[TOKEN]), 1, 0)]
+    if queries := ceil(_queries_per_visit(algorithm)):
+        hop += [
+            ExchangeRecord(queries, queries, HEADER_BYTES + payload_bytes(kind), 1, 0) for kind in COUNT_MESSAGE_KINDS
+        ]
+    gradients = algorithm.steps_per_round(1) // algorithm.tokens if algorithm.model_walks else algorithm.visits
+    return [RoundRecord(gradients, [replace(sent) for _ in range(algorithm.visits) for sent in hop])]
+
+
+def _queries_per_visit(algorithm: TokenMethod) -> float:
+    """Return how many neighbors are asked for their counts before a hop, in the mean over the nodes."""
+    if algorithm.counts_at == "token":
+        return 0.0
+    assert algorithm.chain is not None
+    return (
+        1.0
+        if algorithm.walk.requires == "proposed node's count"
+        else len(algorithm.chain.neighbors) / algorithm.chain.n
+    )
+
+
+def _empty_gradient(at: Tensor) -> LossAndGradient:
+    return LossAndGradient(torch.empty((), device="meta"), torch.empty_like(at))

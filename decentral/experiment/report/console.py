@@ -1,0 +1,115 @@
+"""Results and tables on stdout: complete in a file or a pipe, and never wider than a terminal."""
+
+import re
+import sys
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+if TYPE_CHECKING:
+    from decentral.experiment.report.terminal_table import TerminalTable
+
+UNLIMITED = 10**6  # width in characters of a file or a pipe
+GAP = 2  # spaces between two columns
+_WORD = re.compile(r"\S*\d [^\W\d]+|\S+")  # a number and its unit are one word
+
+
+@dataclass(frozen=True)
+class _Column:
+    title: str
+    cells: list[Text]
+    is_text: bool
+
+    @property
+    def word_width(self) -> int:
+        texts = (self.title, *(cell.plain for cell in self.cells))
+        return max((len(word) for text in texts for word in _WORD.findall(text)), default=0)
+
+    @property
+    def cell_width(self) -> int:
+        return max((len(line) for cell in self.cells for line in cell.plain.split("\n")), default=0)
+
+
+def stdout() -> Console:
+    """Return the console for results, which prints names as they are, and wraps lines only on a terminal."""
+    plain: Any = {"highlight": False, "markup": False, "emoji": False, "force_jupyter": False}
+    return Console(**plain) if sys.stdout.isatty() else Console(**plain, soft_wrap=True, width=UNLIMITED)
+
+
+def print_captioned(table: "TerminalTable") -> None:
+    """Print a table between its heading and its caption."""
+    out = stdout()
+    if table.heading:
+        out.print(table.heading)
+    print_table(table.titles, table.rows)
+    out.print()
+    out.print(table.caption)
+
+
+def print_table(
+    titles: Sequence[str], rows: Iterable[Sequence[str | Text]], text_titles: Collection[str] | None = None
+) -> None:
+    """Print a table on stdout.
+
+    On a terminal that is too narrow, titles and cells are wrapped between words. If that is not enough, the last
+    columns follow in another table, with the first column repeated.
+
+    Args:
+        titles: titles of the columns; empty for a table of text without titles.
+        text_titles: titles of the columns that are aligned to the left; by default the first.
+    """
+    out = stdout()
+    left = titles[:1] if text_titles is None else text_titles
+    columns = []
+    for index, cells in enumerate(zip(*rows, strict=True)):
+        title = titles[index] if titles else ""
+        texts = [cell if isinstance(cell, Text) else Text(cell) for cell in cells]
+        columns.append(_Column(title, texts, not titles or title in left))
+    for number, group in enumerate(_split(columns, out.width)):
+        if number:
+            out.print()
+        out.print(_build(group, out.width))
+
+
+def _split(columns: Sequence[_Column], width: int) -> list[list[_Column]]:
+    """Distribute the columns over as few tables as possible, each of which begins with the first column."""
+    groups = [[columns[0]]]
+    for column in columns[1:]:
+        if _room([*groups[-1], column], width) < 0:
+            groups.append([columns[0]])
+        groups[-1].append(column)
+    return groups
+
+
+def _least_widths(columns: Sequence[_Column], width: int) -> list[int]:
+    """Return the widths at which no word is broken, unless it is longer than half the terminal."""
+    return [min(column.word_width, (width - GAP) // 2) for column in columns]
+
+
+def _room(columns: Sequence[_Column], width: int) -> int:
+    """Return how much of the width is left beside columns of the least widths."""
+    return width - sum(_least_widths(columns, width)) - GAP * (len(columns) - 1)
+
+
+def _build(columns: Sequence[_Column], width: int) -> Table:
+    widths, room = _least_widths(columns, width), _room(columns, width)
+    # What is left goes to the cells of numbers, then to those of text, then to titles.
+    order = sorted(range(len(columns)), key=lambda index: columns[index].is_text)
+    wanted = [(index, columns[index].cell_width) for index in order]
+    wanted += [(index, len(columns[index].title)) for index in order]
+    for index, full in wanted:
+        more = max(0, min(room, full - widths[index]))
+        widths[index] += more
+        room -= more
+    has_titles = any(column.title for column in columns)
+    table = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False, header_style="bold", show_header=has_titles)
+    for column, column_width in zip(columns, widths, strict=True):
+        side: Any = "left" if column.is_text else "right"
+        table.add_column(Text(column.title), justify=side, width=column_width, overflow="fold")
+    for row in zip(*(column.cells for column in columns), strict=True):
+        table.add_row(*row)
+    return table

@@ -1,0 +1,267 @@
+"""SVG figures of a comparison: curves, and drawings of its graphs.
+
+Every function is pure and its output deterministic. Axes and texts are drawn in `currentColor` and series in medium
+tones, so that figures suit light and dark pages.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import matplotlib
+import networkx as nx
+import numpy as np
+import numpy.typing as npt
+from matplotlib.axes import Axes
+from matplotlib.axis import Axis
+from matplotlib.collections import LineCollection
+from matplotlib.lines import Line2D
+from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter
+
+from decentral.experiment.report.quantities import (
+    byte_unit,
+    format_tick,
+    format_value,
+    in_loss,
+    in_percent,
+    to_printable,
+)
+from decentral.experiment.results.comparison import MetricDescription, TopologySummary
+from decentral.topology.drawing.picture import ACCENT, INK, RC_PARAMS, Picture, render_svg
+
+Floats = npt.NDArray[np.float64]
+
+DRAWN_EDGES = 3000
+DRAWN_NODES = 2000
+
+
+@dataclass(frozen=True)
+class Series:
+    """Evaluations of one method over its seeds, and its style in every figure and in the table."""
+
+    name: str
+    color: str
+    marker: str
+    dashed: bool
+    values: Mapping[str, Floats]
+    """For each quantity of `TITLES` (seeds, evaluations), aligned by round or index; NaN after the end of a run."""
+    failed: tuple[bool, ...]  # for each seed, whether the run ended early
+    metric: MetricDescription | None = None  # the user's own score, if there is one
+
+
+TITLES = {
+    "round": "rounds",
+    "steps": "steps of all nodes (visits)",
+    "bytes_per_node": "{unit} sent per node",
+    "seconds": "training time (seconds)",
+    "accuracy": "test accuracy",
+    "metric": "{metric}",
+    "error": "test error",
+    "test_loss": "test loss",
+    "consensus_distance": "consensus distance",
+    "heterogeneity": "heterogeneity ζ²",
+    "gradient_diversity": "gradient diversity",
+    "hessian_trace": "sharpness",
+    "consensus_sharpness": "consensus sharpness",
+    "disagreement": "disagreement",
+    "accuracy_range": "accuracy range over nodes",
+}
+LOG_HEIGHT = {"error", "test_loss", "consensus_distance", "heterogeneity", "gradient_diversity"}
+PERCENT = {"accuracy", "error", "disagreement", "accuracy_range"}
+
+
+def format_title(quantity: str, metric: MetricDescription | None = None, unit: str = "bytes") -> str:
+    """Return the title of a quantity, such as `test accuracy`, or the name of the user's own score."""
+    return TITLES[quantity].format(unit=unit, metric=to_printable(metric.name) if metric else "metric")
+
+
+def _is_higher_better(series: Series, y: str) -> bool:
+    return y == "accuracy" or (y == "metric" and series.metric is not None and series.metric.better == "higher")
+
+
+@matplotlib.rc_context(RC_PARAMS)
+def curves_svg(
+    series: Sequence[Series],
+    x: str,
+    y: str,
+    *,
+    prefix: str,
+    label: str,
+    target: float | None = None,
+    small: bool = False,
+) -> str:
+    """Draw curves as `draw_curves` does, and return them as an SVG element.
+
+    Args:
+        prefix: starts every id in the figure; unique in the page.
+        label: text for screen readers.
+    """
+    return render_svg(draw_curves(series, x, y, target=target, small=small), prefix, label)
+
+
+@matplotlib.rc_context(RC_PARAMS)
+def draw_curves(
+    series: Sequence[Series], x: str, y: str, *, target: float | None = None, small: bool = False
+) -> Picture:
+    """Draw one quantity against another: for each method the median over its seeds, in a band from lowest to highest.
+
+    Both quantities are taken at equal rounds, as long as more than half of the seeds still run; x is their median. A
+    cross marks a failed run, which counts as the worst from there on. The y axis fits the runs that finished.
+
+    Args:
+        series: the methods.
+        x: key of `TITLES`.
+        y: key of `TITLES`; losses and distances get a log axis, which cannot show zero.
+        target: height of a horizontal line.
+        small: True for one of several small figures, which have a title each and share another figure's legend.
+    """
+    columns = 2 if all(len(one.name) <= 26 for one in series) else 1
+    size = (2.9, 2.0) if small else (4.7, 2.8 - 0.165 * (-len(series) // columns))
+    figure = Picture(figsize=size, layout="constrained")
+    axes = figure.add_subplot(
+        xscale="log" if _needs_log_scale(series, x) else "linear", yscale="log" if y in LOG_HEIGHT else "linear"
+    )
+    drawn = [_draw(axes, one, x, y) for one in series]
+    _limit(axes, series, x, y, target)
+    for one in series:
+        _cross_failures(axes, one, x, y)
+    _style_axes(axes, y, target)
+    metric = next((one.metric for one in series), None)
+    _name_axis(axes.xaxis, x, metric)
+    _name_axis(axes.yaxis, y, metric)
+    names = [one.name if len(one.name) < 46 else f"{one.name[:44]}…" for one in series]
+    if small:
+        axes.set_ylabel("log scale" if y in LOG_HEIGHT else "")
+    else:
+        figure.legend(drawn, names, loc="outside lower left", ncols=columns, frameon=False, labelcolor=INK)
+    return figure
+
+
+@matplotlib.rc_context(RC_PARAMS)
+def topology_svg(topology: TopologySummary, *, prefix: str, label: str) -> str:
+    """Draw a graph of at most `DRAWN_NODES`, and at most `DRAWN_EDGES` evenly chosen edges, as wide as their weights.
+
+    `prefix` and `label` are those of `curves_svg`.
+    """
+    figure = Picture(figsize=(2.7, 2.7))
+    axes = figure.add_axes((0, 0, 1, 1), frameon=False, xticks=(), yticks=(), xlim=(-1.13, 1.13), ylim=(-1.13, 1.13))
+    positions = _compute_positions(topology)
+    edges = topology.edges[:: -(-len(topology.edges) // DRAWN_EDGES) or 1]
+    weights = np.array([abs(weight) for _, _, weight in edges])
+    thin = float(np.clip((60 / max(len(edges), 1)) ** 0.5, 0.2, 1))
+    widths = thin * (0.4 + 1.8 * weights / weights.max(initial=1e-12))
+    axes.add_collection(
+        LineCollection([positions[[i, j]] for i, j, _ in edges], linewidths=widths, colors=INK, alpha=0.6 * thin**0.5)
+    )
+    numbered = topology.nodes <= 20
+    size = 150 if numbered else max(6.0, 2600 / topology.nodes)
+    axes.scatter(positions[:, 0], positions[:, 1], s=size, c=ACCENT, zorder=2, linewidths=0)
+    for node, (x, y) in enumerate(positions if numbered else []):
+        axes.text(x, y, str(node), ha="center", va="center_baseline", size=8, color="white", weight="bold")
+    return render_svg(figure, prefix, label)
+
+
+def _draw(axes: Axes, series: Series, x: str, y: str) -> Line2D:
+    at, low, middle, high = _band(series, x, y, least=0 if axes.get_xscale() == "log" else -1)
+    axes.fill_between(at, low, high, color=series.color, alpha=0.16, linewidth=0)
+    dashes = (0, (4, 1.6)) if series.dashed else "-"
+    style: Any = {"color": series.color, "marker": series.marker, "markersize": 4, "markevery": max(1, len(at) // 8)}
+    return axes.plot(at, middle, linewidth=1.6, linestyle=dashes, **style)[0]
+
+
+def _visible(values: Floats, y: str) -> npt.NDArray[np.bool_]:
+    shown: npt.NDArray[np.bool_] = np.isfinite(values) & ((values > 0) | (y not in LOG_HEIGHT))
+    return shown
+
+
+def _band(series: Series, x: str, y: str, least: float) -> tuple[Floats, Floats, Floats, Floats]:
+    """Return x above `least`, and the lowest, median and highest y, at rounds that over half of the seeds reached."""
+    shown = _visible(series.values[y], y) & (series.values[x] > least)
+    reached = 2 * shown.sum(axis=0) > len(shown)
+    x_values, y_values = (np.where(shown, series.values[key], np.nan)[:, reached] for key in (x, y))
+    # In the median a failed run counts as the worst; otherwise the curve would continue with the other runs alone.
+    ended = np.isnan(series.values["round"][:, reached]) & np.array(series.failed, dtype=bool)[:, None]
+    middle = np.nanmedian(np.where(ended, -np.inf if _is_higher_better(series, y) else np.inf, y_values), axis=0)
+    return np.nanmedian(x_values, axis=0), np.nanmin(y_values, axis=0), middle, np.nanmax(y_values, axis=0)
+
+
+def _cross_failures(axes: Axes, series: Series, x: str, y: str) -> None:
+    shown = _visible(series.values[y], y)
+    for seed, failed in enumerate(series.failed):
+        if failed and shown[seed].any():
+            last = np.flatnonzero(shown[seed])[-1]
+            height = np.clip(series.values[y][seed, last], *axes.get_ylim())
+            axes.plot(series.values[x][seed, last], height, "x", color=series.color, ms=7, mew=2, clip_on=False)
+
+
+def _needs_log_scale(series: Sequence[Series], x: str) -> bool:
+    costs = [cost for one in series if (cost := np.nan_to_num(one.values[x]).max(initial=0)) > 0]
+    return x != "round" and bool(costs) and max(costs) > 5 * min(costs)
+
+
+def _limit(axes: Axes, series: Sequence[Series], x: str, y: str, target: float | None) -> None:
+    pairs = [(run, failed) for one in series for run, failed in zip(one.values[y], one.failed, strict=True)]
+    shown = [(run[_visible(run, y)], failed) for run, failed in pairs if _visible(run, y).any()]
+    fitted = [run for run, failed in shown if not failed] or [run for run, _ in shown]
+    if not fitted:
+        return
+    heights = np.concatenate([*fitted, [] if target is None else [target]])
+    # Accuracies of the first rounds are of little interest: the axis starts a little below the final ones.
+    floor = min([run[-1] for run in fitted] + [target or 1.0]) - 0.2 if y == "accuracy" else -np.inf
+    scale = axes.yaxis.get_transform()
+    low, high = scale.transform(np.array([max(heights.min(), floor), heights.max()]))
+    margin = 0.05 * (high - low) or 0.05 * abs(high) or 0.1
+    bottom, top = scale.inverted().transform(np.array([low - margin, high + margin]))
+    axes.set_ylim(bottom, top)
+    if axes.get_xscale() == "log":
+        within = [one.values[x][(one.values[y] >= bottom) & (one.values[x] > 0)] for one in series]
+        axes.set_xlim(left=0.8 * min(values.min() for values in within if values.size))
+
+
+def _style_axes(axes: Axes, y: str, target: float | None) -> None:
+    for side, spine in axes.spines.items():
+        spine.set(visible=side in ("left", "bottom"), color=INK, alpha=0.5)
+    axes.tick_params(which="both", color=INK, labelcolor=INK, width=0.6)
+    axes.grid(color=INK, alpha=0.12, linewidth=0.6)
+    if target is not None:
+        text = f"target\n{format_value(in_percent if y == 'accuracy' else in_loss, target)}"
+        coordinates: Any = {"xycoords": ("axes fraction", "data"), "textcoords": "offset points"}
+        axes.axhline(target, color=INK, linewidth=1, linestyle=":", alpha=0.8)
+        axes.annotate(text, (1, target), (4, 0), color=INK, va="center", **coordinates)
+
+
+def _name_axis(axis: Axis, quantity: str, metric: MetricDescription | None) -> None:
+    low, high = sorted(axis.get_view_interval())
+    scale, unit = byte_unit(high) if quantity == "bytes_per_node" else (1.0, "")
+    title = format_title(quantity, metric, unit)
+    if axis.get_scale() == "log":
+        title += ", log scale"
+        # A short range of a log axis may contain only one of its usual ticks.
+        few_ticks = MaxNLocator(4, steps=[1, 2, 2.5, 5, 10])
+        axis.set_major_locator(
+            few_ticks if high < 4 * low else LogLocator(subs=(1, 2, 5) if high < 500 * low else (1,))
+        )
+    else:
+        axis.set_major_locator(MaxNLocator(6, steps=[1, 2, 2.5, 5, 10], integer=quantity == "round"))
+    axis.set_label_text(title, color=INK)
+    axis.set_minor_formatter(NullFormatter())
+    axis.set_major_formatter(FuncFormatter(lambda value, _: format_tick(value / scale, percent=quantity in PERCENT)))
+
+
+def _compute_positions(topology: TopologySummary) -> Floats:
+    """Compute node positions (nodes, 2) in [-1, 1]^2; a circle if the graph has that symmetry."""
+    graph = nx.Graph()
+    graph.add_nodes_from(range(topology.nodes))
+    graph.add_edges_from((i, j) for i, j, _ in topology.edges)
+    hubs = [node for node, degree in graph.degree if degree == topology.nodes - 1 > 2]
+    if all(graph.has_edge((i + 1) % topology.nodes, (j + 1) % topology.nodes) for i, j in graph.edges):
+        layout = nx.circular_layout(graph)
+    elif len(hubs) == 1:
+        layout = {**nx.circular_layout([node for node in graph if node not in hubs]), hubs[0]: np.zeros(2)}
+    elif topology.nodes <= 64 and nx.is_connected(graph):
+        layout = nx.kamada_kawai_layout(graph)
+    else:
+        layout = nx.spring_layout(graph, seed=0, iterations=max(20, 30_000 // topology.nodes))
+    found = np.array([layout[node][::-1] for node in range(topology.nodes)], dtype=np.float64)
+    found -= (found.max(axis=0) + found.min(axis=0)) / 2
+    return np.divide(found, max(float(np.abs(found).max()), 1e-9))

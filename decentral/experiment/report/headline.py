@@ -1,0 +1,117 @@
+"""The first sentence of a report: the first method at the target, and its speed-up over centralized training."""
+
+import math
+
+from decentral.experiment.report import tables
+from decentral.experiment.report.missing_values import NOT_REACHED, TARGET_FIELDS, count_missing, describe_failures
+from decentral.experiment.report.quantities import (
+    format_value,
+    in_loss,
+    in_percent,
+    in_rounds,
+    in_seconds,
+    to_printable,
+)
+from decentral.experiment.report.speedup_texts import describe_speedup
+from decentral.experiment.results.comparison import Comparison, MethodResult
+from decentral.experiment.results.speedups import find_best_baseline
+
+
+def build_headline(comparison: Comparison) -> str:
+    """Name the method that reached the target first, and compare it with the best baseline."""
+    first = _leaders(comparison, comparison.methods)
+    gossip = _leaders(comparison, [method for method in comparison.methods if not method.baseline])
+    if not first:
+        return _describe_final_scores(comparison)
+    if first[0].rounds_to_target == 0:
+        return f"The model meets {describe_target(comparison)} before any training; compare methods by a harder one."
+    opening = f"reached {describe_target(comparison)} first, in {_cost(first[0], comparison)}"
+    if first[0] in gossip:
+        return f"{_names(first)} {opening}: {_compare_with_best_baseline(first[0], comparison)}."
+    opening = f"The {_centralized(first)} {opening}"
+    if not gossip:
+        return f"{opening}; no decentralized method reached it{_describe_partial_success(comparison, baseline=False)}."
+    behind = f"the fastest decentralized method, {_names(gossip)}, took {_cost(gossip[0], comparison)}"
+    return f"{opening}; {behind}: {_compare_with_best_baseline(gossip[0], comparison)}."
+
+
+def describe_target(comparison: Comparison) -> str:
+    """Describe the target, such as `the target of 95.0% test accuracy`."""
+    return "no target" if comparison.target is None else f"the target of {_score(comparison, comparison.target)}"
+
+
+def _leaders(comparison: Comparison, methods: list[MethodResult]) -> list[MethodResult]:
+    """Return the methods with the lowest cost of reaching the target, decentralized ones first."""
+    least = min((tables.cost_to_target(method, comparison) for method in methods), default=math.inf)
+    found = [method for method in methods if tables.cost_to_target(method, comparison) == least < math.inf]
+    return sorted(found, key=lambda method: method.baseline)
+
+
+def _names(methods: list[MethodResult]) -> str:
+    *others, last = (to_printable(method.name) for method in methods)
+    return f"{', '.join(others)} and {last}" if others else last
+
+
+def _centralized(methods: list[MethodResult]) -> str:
+    return f"centralized baseline{'s' if len(methods) > 1 else ''} {_names(methods)}"
+
+
+def _describe_partial_success(comparison: Comparison, *, baseline: bool | None = None) -> str:
+    """Return ` in more than half of its seeds` if a selected method reached the target at some seed; else empty."""
+    selected = [method for method in comparison.methods if baseline in (None, method.baseline)]
+    some = any(run.rounds_to_target is not None for method in selected for run in method.per_seed)
+    return " in more than half of its seeds" if some else ""
+
+
+def _score(comparison: Comparison, value: float) -> str:
+    if comparison.score == "metric" and comparison.metric is not None:
+        return f"{to_printable(comparison.metric.name)} {format_value(in_loss, value)}"
+    text = f"{format_value(in_percent, value)} test accuracy"
+    return text if comparison.score == "accuracy" else f"test loss {format_value(in_loss, value)}"
+
+
+def _cost(method: MethodResult, comparison: Comparison) -> str:
+    timed = comparison.clock != "none"
+    seconds, rounds = method.seconds_to_target, method.rounds_to_target
+    text = format_value(in_seconds, seconds) if timed else f"{format_value(in_rounds, rounds)} rounds"
+    missing, seeds = count_missing(method, TARGET_FIELDS[0]).total(), len(method.per_seed)
+    slow = missing - sum(run.failure is not None for run in method.per_seed)
+    notes = [
+        note
+        for note in (describe_failures(method), f"{NOT_REACHED} by {slow} of {seeds} seeds" if slow else "")
+        if note
+    ]
+    return text + (f" ({', '.join(notes)})" if notes else "")
+
+
+def _compare_with_best_baseline(method: MethodResult, comparison: Comparison) -> str:
+    timed = comparison.clock != "none"
+    best = find_best_baseline(comparison.methods, "seconds_to_target" if timed else "rounds_to_target")
+    if best is None:
+        return "no centralized method was run"
+    name = f"the best centralized method, {to_printable(best.name)},"
+    if best.rounds_to_target is None:
+        return f"{name} did not reach it{_share_of_seeds(best)}"
+    return describe_speedup(method) if timed else f"{name} took {_cost(best, comparison)}"
+
+
+def _share_of_seeds(method: MethodResult) -> str:
+    """Count the seeds that missed the target, such as ` in 2 of 3 seeds`; empty if all did."""
+    missing, seeds = count_missing(method, TARGET_FIELDS[0]).total(), len(method.per_seed)
+    return f" in {missing} of {seeds} seeds" if missing < seeds else ""
+
+
+def _describe_final_scores(comparison: Comparison) -> str:
+    column = tables.select_columns(comparison)[0]
+    known = [(found, m) for m in comparison.methods if (found := tables.read_value(m, column)) is not None]
+    opening = "No target was set"
+    if comparison.target is not None:
+        opening = f"No method reached {describe_target(comparison)}{_describe_partial_success(comparison)}"
+    if not known:
+        return f"{opening}, and no run finished."
+    best = (max if column.better == "higher" else min)(found for found, _ in known)
+    winners = sorted((method for found, method in known if found == best), key=lambda method: method.baseline)
+    name = f"the {_centralized(winners)}" if winners[0].baseline else _names(winners)
+    is_asynchronous = any(method.staleness_counts for method in comparison.methods)
+    when = "at the end of all runs" if is_asynchronous else f"after {comparison.rounds:,} rounds"
+    return f"{opening}; {when} {name} {'was' if len(winners) == 1 else 'were'} best, with {_score(comparison, best)}."

@@ -1,0 +1,42 @@
+"""Texts for missing values: a target that was not reached, a run that failed."""
+
+from collections import Counter
+
+from decentral.experiment.report.quantities import NONE
+from decentral.experiment.results.comparison import MethodResult
+
+NOT_REACHED = "not reached"
+TARGET_FIELDS = ("rounds_to_target", "bytes_to_target", "seconds_to_target", "samples_to_target")
+
+
+def count_missing(method: MethodResult, key: str) -> Counter[str]:
+    """Count the seeds without a number by reason: `not reached`, `diverged` or `none`.
+
+    Args:
+        key: the number's field in `SeedResult`.
+    """
+    if key == "samples_to_target" and key not in method.spread:  # they were not counted
+        return Counter()
+    reason = NOT_REACHED if key in TARGET_FIELDS else classify_failure(method)
+    return Counter(reason for run in method.per_seed if getattr(run, key) is None)
+
+
+def describe_missing(method: MethodResult, key: str) -> str:
+    """Describe a missing median, such as `not reached by 2 of 3 seeds`; `key` is that of `count_missing`."""
+    ((reason, count),) = count_missing(method, key).most_common(1) or [(NONE, 0)]
+    seeds = len(method.per_seed)
+    return f"{reason} by {count} of {seeds} seeds" if reason == NOT_REACHED and seeds > 1 else reason
+
+
+def describe_failures(method: MethodResult) -> str:
+    """Count the failed seeds, such as `1 of 3 seeds diverged`; empty if all runs finished."""
+    count = sum(run.failure is not None for run in method.per_seed)
+    return f"{count} of {len(method.per_seed)} seeds {classify_failure(method)}" if count else ""
+
+
+def classify_failure(method: MethodResult) -> str:
+    """Return `diverged` or `failed` if a run ended early, else `none`."""
+    failures = [run.failure for run in method.per_seed if run.failure is not None]
+    if not failures:
+        return NONE
+    return "diverged" if all("diverged" in failure for failure in failures) else "failed"

@@ -1,0 +1,153 @@
+"""The report of a comparison: one self-contained HTML file, built from a run folder of `decentral speedup`."""
+
+from importlib import resources
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from jinja2 import Environment, StrictUndefined
+from markupsafe import Markup
+
+from decentral.errors import ConfigError
+from decentral.experiment.report import tables
+from decentral.experiment.report.figures import (
+    DRAWN_EDGES,
+    DRAWN_NODES,
+    TITLES,
+    Series,
+    curves_svg,
+    format_title,
+    topology_svg,
+)
+from decentral.experiment.report.headline import build_headline, describe_target
+from decentral.experiment.report.prediction_table import build_prediction_table
+from decentral.experiment.report.quantities import to_printable
+from decentral.experiment.report.series import read_series
+from decentral.experiment.report.throughput_section import build_throughput_section
+from decentral.experiment.report.transport_note import describe_transports
+from decentral.experiment.report.tuning_table import build_tuning_table, describe_tuning
+from decentral.experiment.report.walk_gain import compute_repulsions
+from decentral.experiment.results.atomic_write import write_atomically
+from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
+from decentral.experiment.results.reading import read_comparison
+
+BETWEEN = (
+    "heterogeneity",
+    "gradient_diversity",
+    "disagreement",
+    "accuracy_range",
+    "hessian_trace",
+    "consensus_sharpness",
+)
+
+
+def write_report(folder: Path) -> Path:
+    """Write `report.html` atomically into a comparison's folder, and return its path.
+
+    Args:
+        folder: contains the `Comparison`, and for each run a folder with `metrics.jsonl`.
+
+    Raises:
+        ConfigError: a file is missing, cut short or of another kind, or the page cannot be written.
+    """
+    comparison = read_comparison(folder / COMPARISON_FILE)
+    return write_page(folder / "report.html", _page(comparison, read_series(folder, comparison)))
+
+
+def write_page(path: Path, page: str) -> Path:
+    """Write a page atomically, and return its path.
+
+    Raises:
+        ConfigError: the page cannot be written.
+    """
+    try:
+        write_atomically(path, page.encode())
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot be written ({error.strerror}); make room or give it permission") from error
+    return path
+
+
+def _page(comparison: Comparison, series: list[Series]) -> str:
+    return render_template(
+        "report.html.j2",
+        comparison=comparison,
+        summary=build_headline(comparison),
+        failed=[failed for one in series for failed in one.failed],
+        columns=tables.select_columns(comparison),
+        rows=list(zip(tables.build_rows(comparison), series, strict=True)),
+        caption=" ".join(
+            [tables.build_caption(comparison), *tables.build_notes(comparison), *describe_transports(comparison)]
+        ),
+        prediction=build_prediction_table(comparison),
+        tuning=build_tuning_table(comparison),
+        tuning_lines=describe_tuning(comparison),
+        curves=_curves(comparison, series),
+        between=_between(series),
+        pace=build_throughput_section(comparison, series),
+        repulsions=compute_repulsions(comparison, series),
+        graphs=_graphs(comparison),
+        target=describe_target(comparison),
+        link=None if comparison.network is None else tables.describe_network(comparison.network),
+    )
+
+
+def render_template(template: str, **values: Any) -> str:
+    """Render a template of this package with the style sheet of its reports."""
+    environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)
+    environment.filters["printable"] = to_printable
+    page, style = (
+        resources.files("decentral.experiment.report").joinpath(name).read_text(encoding="utf-8")
+        for name in (template, "report.css")
+    )
+    return environment.from_string(page).render(style=Markup(style), **values)
+
+
+def _curves(comparison: Comparison, series: list[Series]) -> list[dict[str, str]]:
+    score, metric = comparison.score, comparison.metric
+    pairs = [("round", score), ("bytes_per_node", score), ("seconds", score), ("round", "consensus_distance")]
+    if len({method.steps_per_round for method in comparison.methods if method.steps_per_round}) > 1:
+        # Rounds of different methods have different numbers of steps: compare by steps, and by errors on a log axis.
+        pairs += [("steps", "error"), ("bytes_per_node", "error")] if score == "accuracy" else [("steps", score)]
+    if metric is not None:
+        pairs.append(
+            ("round", ("accuracy" if comparison.has_accuracy else "test_loss") if score == "metric" else "metric")
+        )
+    found = []
+    for x, y in pairs:
+        if x == "seconds" and comparison.clock == "none":
+            continue
+        if y == "consensus_distance" and not any(method.has_averaged_model for method in comparison.methods):
+            continue
+        name = format_title(y, metric)
+        title = f"{name if y == 'metric' else name.capitalize()} against {format_title(x)}"
+        label = f"{title}; one line per method: {', '.join(one.name for one in series)}"
+        target = comparison.target if y == score else None
+        drawing = curves_svg(series, x, y, prefix=f"{y}-{x}", label=label, target=target)
+        found.append({"title": title, "svg": Markup(drawing)})
+    return found
+
+
+def _between(series: list[Series]) -> list[dict[str, str]]:
+    """Draw the recorded differences between nodes as small figures, which share the curves' legend."""
+    found = []
+    for key in BETWEEN:
+        # Omit a quantity that is zero in every run, as with all-reduce alone.
+        if any((np.nan_to_num(one.values[key]) > 0).any() for one in series):
+            label = f"{TITLES[key].capitalize()} against rounds; one line per method, with the colors of the table"
+            drawing = curves_svg(series, "round", key, prefix=f"{key}-rounds", label=label, small=True)
+            found.append({"title": TITLES[key].capitalize(), "svg": Markup(drawing)})
+    return found
+
+
+def _graphs(comparison: Comparison) -> list[dict[str, Any]]:
+    found = []
+    for position, (name, graph) in enumerate(comparison.topologies.items()):
+        label = f"Graph {to_printable(name)}: {graph.nodes} nodes, {len(graph.edges)} edges"
+        drawable = graph.nodes <= DRAWN_NODES
+        drawing = topology_svg(graph, prefix=f"graph-{position}", label=label) if drawable else ""
+        users = [to_printable(m.name) for m in comparison.methods if m.topology == name]
+        thinned = drawable and len(graph.edges) > DRAWN_EDGES
+        found.append(
+            {"name": to_printable(name), "of": graph, "svg": Markup(drawing), "users": users, "thinned": thinned}
+        )
+    return found

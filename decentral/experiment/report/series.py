@@ -1,0 +1,89 @@
+"""The curves of methods, read from the run folders of a comparison."""
+
+import math
+from collections.abc import Sequence
+from itertools import cycle
+from pathlib import Path
+
+import numpy as np
+
+from decentral.errors import ConfigError
+from decentral.experiment.report import tables
+from decentral.experiment.report.figures import TITLES, Floats, Series
+from decentral.experiment.report.quantities import to_printable
+from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, Evaluation, SeedResult
+from decentral.experiment.results.reading import EXPECTED_CONTENT, read_evaluations
+
+COLORS = ("#3b82d6", "#d9730d", "#2e9e5b", "#9b5de5", "#d6456b", "#1a9ba8", "#a67c00", "#c04fc0")
+BASELINE_COLORS = ("#7c8694", "#a87a58", "#5f8f8a")
+
+
+def read_series(folder: Path, comparison: Comparison) -> list[Series]:
+    """Read one series per method in the table's order: baselines in neutral tones, others in colors.
+
+    Args:
+        folder: contains for each run a folder with `metrics.jsonl`.
+
+    Raises:
+        ConfigError: a file is missing, or is not of this program.
+    """
+    found, palettes = [], {False: cycle(COLORS), True: cycle(BASELINE_COLORS)}
+    # In the order of the experiment, so that a method has the same color in each of its reports.
+    styles = {
+        method.name: (next(palettes[method.baseline]), marker)
+        for method, marker in zip(comparison.methods, cycle("osD^vPpXhd"), strict=False)
+    }
+    for method in tables.sort_methods(comparison):
+        runs = [_evaluations_of(folder, run) for run in method.per_seed]
+        failed = tuple(run.failure is not None for run in method.per_seed)
+        values = align_runs(runs, method.steps_per_round)
+        name, metric = to_printable(method.name), comparison.metric
+        found.append(Series(name, *styles[method.name], method.baseline, values, failed, metric))
+    return found
+
+
+def align_runs(runs: Sequence[Sequence[Evaluation]], steps_per_round: int | None = None) -> dict[str, Floats]:
+    """Return for each quantity of `TITLES` an array (runs, evaluations), aligned by round, with NaN for no value."""
+    # In asynchronous runs `round` is a mean over nodes that differs between seeds: align evaluations by their index.
+    is_asynchronous = any(one.free_run for run in runs for one in run)
+    indices = [[k if is_asynchronous else one.round for k, one in enumerate(run)] for run in runs]
+    column = {index: k for k, index in enumerate(sorted({index for each in indices for index in each}))}
+    values = {key: np.full((len(runs), len(column)), np.nan) for key in TITLES}
+    for seed, run in enumerate(runs):
+        for index, evaluation in zip(indices[seed], run, strict=True):
+            for key, number in _collect_quantities(evaluation, steps_per_round).items():
+                values[key][seed, column[index]] = math.nan if number is None else number
+    return values
+
+
+def _evaluations_of(folder: Path, run: SeedResult) -> list[Evaluation]:
+    path = folder / run.folder / "metrics.jsonl"
+    if Path(run.folder).is_absolute() or ".." in Path(run.folder).parts:
+        raise ConfigError(
+            f"{folder / COMPARISON_FILE}: run folder {run.folder!r} lies outside; expected {EXPECTED_CONTENT}"
+        )
+    found = [] if run.failure is not None and not path.exists() else read_evaluations(path)
+    if not found and run.failure is None:
+        raise ConfigError(f"{path}: contains no evaluation, although the run finished; expected {EXPECTED_CONTENT}")
+    return found
+
+
+def _collect_quantities(evaluation: Evaluation, steps_per_round: int | None) -> dict[str, float | None]:
+    spread, accuracy = evaluation.accuracy_spread, evaluation.accuracy
+    return {
+        "round": evaluation.round,
+        "steps": None if steps_per_round is None else evaluation.round * steps_per_round,
+        "bytes_per_node": evaluation.bytes_per_node if evaluation.living_nodes else None,
+        "seconds": evaluation.seconds,
+        "accuracy": accuracy,
+        "metric": evaluation.metric,
+        "error": None if accuracy is None else 1 - accuracy,
+        "test_loss": evaluation.test_loss,
+        "consensus_distance": evaluation.consensus_distance,
+        "heterogeneity": evaluation.heterogeneity,
+        "gradient_diversity": evaluation.gradient_diversity,
+        "hessian_trace": evaluation.hessian_trace,
+        "consensus_sharpness": evaluation.consensus_sharpness,
+        "disagreement": evaluation.disagreement,
+        "accuracy_range": None if spread is None else spread.max - spread.min,
+    }

@@ -1,0 +1,32 @@
+"""The note below a table that says what carried the methods' messages."""
+
+from collections.abc import Mapping
+
+from decentral.experiment.report.quantities import to_printable
+from decentral.experiment.results.comparison import Comparison
+
+
+def describe_transports(comparison: Comparison) -> list[str]:
+    """Return the note of a comparison, as a list of one line; an empty one for simulated and older runs."""
+    transports = {
+        to_printable(method.name): " or ".join(sorted({run.transport for run in method.per_seed if run.transport}))
+        for method in comparison.methods
+    }
+    return [summary] if (summary := summarize_transports(transports)) else []
+
+
+def summarize_transports(transports: Mapping[str, str | None]) -> str:
+    """Return a line such as `Messages: shared memory; ddp low-rank: gloo.`, or an empty one if nothing is known.
+
+    Args:
+        transports: by method, what carried its messages. The most frequent comes first, without its methods.
+    """
+    methods: dict[str, list[str]] = {}
+    for name, transport in transports.items():
+        if transport:
+            methods.setdefault(transport, []).append(name)
+    if not methods:
+        return ""
+    common = max(methods, key=lambda transport: len(methods[transport]))
+    others = [f"{', '.join(names)}: {transport}" for transport, names in methods.items() if transport != common]
+    return f"Messages: {'; '.join([common, *others])}."

@@ -1,0 +1,159 @@
+"""The effect of alpha on SA-SRRW for a report's graph and visits: simulated scalar tokens, compared with theory."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import matplotlib
+import networkx as nx
+from markupsafe import Markup
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+from matplotlib.ticker import LogLocator, NullFormatter
+
+from decentral.experiment.report.figures import Series
+from decentral.experiment.report.quantities import format_tick, to_printable
+from decentral.experiment.results.comparison import Comparison, MethodResult, TopologySummary
+from decentral.topology.analysis.walk_analysis import logarithmic_marks
+from decentral.topology.analysis.walk_convergence import Convergence, simulate_convergence
+from decentral.topology.drawing.picture import INK, RC_PARAMS, render_svg
+from decentral.topology.walks.markov_chain import Chain, build_chain
+from decentral.topology.walks.random_walk import Walk
+
+TOKENS = 400  # number of simulated tokens, with which the mean error is accurate to about a seventh
+MAX_VISITS, MAX_NODES = 20_000, 500  # limits beyond which a page would take long to write
+
+
+@dataclass(frozen=True)
+class Gain:
+    """One alpha as texts: the mean squared error after the last visit, and its ratio to that of the lowest alpha."""
+
+    name: str
+    color: str
+    error: str
+    ratio: str  # as measured
+    limit: str  # the ratio by theory; empty if there is none
+
+
+@dataclass(frozen=True)
+class Repulsion:
+    """Simulated convergence on one graph, for the alphas of the methods that use it."""
+
+    graph: str
+    visits: int
+    tokens: int
+    a: float
+    b: float
+    gains: list[Gain]
+    svg: Markup
+
+    @property
+    def of_formula(self) -> bool:
+        """Whether the formula of theory applies: a < b."""
+        return self.a < self.b
+
+    @property
+    def far(self) -> float:
+        """Ratio gamma / beta at the last visit; the formula holds once this is large."""
+        return float((self.visits + 1.0) ** (self.b - self.a))
+
+
+def compute_repulsions(comparison: Comparison, series: Sequence[Series]) -> list[Repulsion]:
+    """Simulate the convergence for each graph, a and b for which the comparison has several alphas.
+
+    Args:
+        series: the comparison's series, for their colors.
+    """
+    colors = {one.name: one.color for one in series}
+    groups: dict[tuple[str, float, float], dict[float, MethodResult]] = {}
+    for method in comparison.methods:
+        if (walk := method.repelled) is not None and method.topology is not None and walk.gamma_decay < 1:
+            groups.setdefault((method.topology, walk.gamma_decay, walk.decay), {}).setdefault(walk.alpha, method)
+    return [
+        _repulsion(comparison, graph, a, b, dict(sorted(group.items())), colors, f"repulsion-{position}")
+        for position, ((graph, a, b), group) in enumerate(groups.items())
+        if len(group) > 1 and comparison.topologies[graph].nodes <= MAX_NODES
+    ]
+
+
+def _repulsion(
+    comparison: Comparison,
+    graph: str,
+    a: float,
+    b: float,
+    methods: dict[float, MethodResult],
+    colors: dict[str, str],
+    prefix: str,
+) -> Repulsion:
+    visits = min(MAX_VISITS, comparison.rounds * max(m.steps_per_round or 1 for m in methods.values()))
+    marks = logarithmic_marks(visits)
+    found = [
+        simulate_convergence(
+            _build_chain(comparison.topologies[graph], alpha), a, b, marks, TOKENS, comparison.seeds[0]
+        )
+        for alpha in methods
+    ]
+    color_by_alpha = {one.alpha: colors[to_printable(methods[one.alpha].name)] for one in found}
+    label = (
+        f"Mean squared error of scalar tokens against visits, with the formula, for alpha {', '.join(_alphas(found))}"
+    )
+    figure = convergence_svg(found, list(color_by_alpha.values()), prefix=prefix, label=label)
+    gains = [_gain(one, found[0], color_by_alpha[one.alpha]) for one in found]
+    return Repulsion(to_printable(graph), visits, TOKENS, a, b, gains, Markup(figure))
+
+
+def _build_chain(topology: TopologySummary, alpha: float) -> Chain:
+    graph = nx.Graph([(i, j) for i, j, _ in topology.edges])
+    graph.add_nodes_from(range(topology.nodes))
+    return build_chain(graph, Walk("srrw", alpha))
+
+
+def _alphas(found: Sequence[Convergence]) -> list[str]:
+    return [f"{one.alpha:g}" for one in found]
+
+
+def _gain(convergence: Convergence, base: Convergence, color: str) -> Gain:
+    error, margin = float(convergence.mean_error[-1]), float(convergence.error_margin[-1])
+    limit = ""
+    if convergence.limit is not None and base.limit is not None:
+        limit = f"{convergence.limit[-1] / base.limit[-1]:.2g}"
+    measured = f"{error:.1e} ± {100 * margin / error:.0f}%" if error else "0"
+    return Gain(f"{convergence.alpha:g}", color, measured, f"{error / base.mean_error[-1]:.2g}", limit)
+
+
+@matplotlib.rc_context(RC_PARAMS)
+def convergence_svg(found: Sequence[Convergence], colors: Sequence[str], *, prefix: str, label: str) -> str:
+    """Draw the mean squared errors in bands of twice their standard errors, and the formula as dashed lines.
+
+    Args:
+        found: results, one for each alpha.
+        colors: one for each alpha.
+        prefix: starts every id in the figure; unique in the page.
+        label: text for screen readers.
+    """
+    figure = Figure(figsize=(4.7, 2.9), layout="constrained")
+    axes = figure.add_subplot(xscale="log", yscale="log")
+    lines = []
+    for one, color in zip(found, colors, strict=True):
+        lines += axes.plot(one.visits, one.mean_error, color=color, linewidth=1.6)
+        low = (one.mean_error - one.error_margin).clip(min=one.mean_error / 10)
+        axes.fill_between(one.visits, low, one.mean_error + one.error_margin, color=color, alpha=0.16, linewidth=0)
+        if one.limit is not None:
+            axes.plot(one.visits, one.limit, color=color, linewidth=1, linestyle=(0, (3, 2)))
+    names = [f"alpha {alpha}" for alpha in _alphas(found)]
+    if found[0].limit is not None:
+        lines.append(Line2D([], [], color=INK, linewidth=1, linestyle=(0, (3, 2))))
+        names.append("formula")
+    figure.legend(lines, names, loc="outside lower left", ncols=3, frameon=False, labelcolor=INK)
+    style: Any = {"color": INK}
+    axes.set_xlabel("visits, log scale", **style)
+    axes.set_ylabel("mean squared error, log scale", **style)
+    for side, spine in axes.spines.items():
+        spine.set(visible=side in ("left", "bottom"), color=INK, alpha=0.5)
+    axes.tick_params(which="both", color=INK, labelcolor=INK, width=0.6)
+    axes.grid(color=INK, alpha=0.12, linewidth=0.6)
+    for axis in (axes.xaxis, axes.yaxis):
+        axis.set_major_locator(LogLocator(numticks=8))
+        axis.set_minor_formatter(NullFormatter())
+        axis.set_major_formatter(lambda value, _: format_tick(value, percent=False))
+    return render_svg(figure, prefix, label)

@@ -1,0 +1,38 @@
+"""The ledger of a private run: a line for each round that it ever began.
+
+Unlike the metrics, it is not cut back when the run resumes: a round that is repeated with new noise is charged twice.
+"""
+
+from pathlib import Path
+
+from pydantic import Field, ValidationError
+
+from decentral.experiment.results.document import Document
+
+LEDGER_FILE = "privacy.jsonl"
+
+
+class LedgerEntry(Document):
+    """What one round released."""
+
+    round: int
+    rate: float = Field(gt=0, le=1)
+    """Probability with which a sample took part."""
+    noise: float = Field(ge=0, allow_inf_nan=False)
+    """Standard deviation of the noise over the clipping norm."""
+    voided_by: list[str]
+    """Settings that void the guarantee, in the first round after each start; a resumed run may have others."""
+
+
+def append_entry(folder: Path, entry: LedgerEntry) -> None:
+    """Add a round to the ledger of a run folder."""
+    with (folder / LEDGER_FILE).open("a", encoding="utf-8") as file:
+        file.write(entry.model_dump_json() + "\n")
+
+
+def read_ledger(folder: Path) -> list[LedgerEntry]:
+    """Read the ledger of a run folder; empty if it is missing or damaged."""
+    try:
+        return [LedgerEntry.model_validate_json(line) for line in (folder / LEDGER_FILE).read_bytes().splitlines()]
+    except (FileNotFoundError, ValidationError):
+        return []

@@ -1,0 +1,66 @@
+"""Read the results in a run folder: the comparison, and the evaluations of each run."""
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from pydantic import ValidationError
+
+from decentral.errors import ConfigError
+from decentral.experiment.results.comparison import Comparison, Evaluation, MethodResult
+from decentral.experiment.results.speedups import compare_with_best_baseline
+from decentral.experiment.results.summary import compute_medians
+
+EXPECTED_CONTENT = "what a finished `speedup`, `train` or `simulate` writes; give the whole folder of one that finished"
+
+
+def read_comparison(path: Path) -> Comparison:
+    """Read a comparison, and compute its medians and speed-ups anew, because older releases lack some.
+
+    Raises:
+        ConfigError: the file is missing, or is not a comparison.
+    """
+    try:
+        found = Comparison.model_validate_json(path.read_bytes())
+    except (OSError, ValidationError) as error:
+        raise _to_config_error(str(path), error) from error
+
+    def summarize(methods: Sequence[MethodResult]) -> list[MethodResult]:
+        summarized = [method.model_copy(update=compute_medians(method.per_seed, found.metric)) for method in methods]
+        return summarized if found.clock == "none" else compare_with_best_baseline(summarized)
+
+    predicted = found.predicted and summarize(found.predicted)
+    return found.model_copy(update={"methods": summarize(found.methods), "predicted": predicted})
+
+
+def read_evaluations(path: Path) -> list[Evaluation]:
+    """Read the evaluations of one run, without a last line that a crash has cut short.
+
+    Raises:
+        ConfigError: the file is missing, or a line is not an `Evaluation`.
+    """
+    try:
+        *lines, rest = path.read_bytes().split(b"\n")
+    except OSError as error:
+        raise _to_config_error(str(path), error) from error
+    with suppress(ValueError):
+        json.loads(rest)
+        lines.append(rest)
+    return [_evaluation(f"{path}:{number}", line) for number, line in enumerate(lines, start=1)]
+
+
+def _to_config_error(where: str, error: OSError | ValidationError) -> ConfigError:
+    if isinstance(error, OSError):
+        found = f"cannot be read ({error.strerror})"
+    else:
+        first = error.errors()[0]
+        found = f"{'.'.join(map(str, first['loc']))}: {first['msg']}".removeprefix(": ")
+    return ConfigError(f"{where}: {found}; expected {EXPECTED_CONTENT}")
+
+
+def _evaluation(where: str, line: bytes) -> Evaluation:
+    try:
+        return Evaluation.model_validate_json(line)
+    except ValidationError as error:
+        raise _to_config_error(where, error) from error

@@ -1,0 +1,233 @@
+"""Record of one run in its folder: its description, its evaluations and its final models."""
+
+import errno
+import fcntl
+import json
+import os
+import platform
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from functools import cache
+from importlib.metadata import PackageNotFoundError, version
+from itertools import count
+from pathlib import Path
+from re import sub
+from typing import Any
+
+import networkx as nx
+from safetensors.torch import save
+from torch import nn
+
+from decentral import __version__
+from decentral.config import Experiment
+from decentral.config.resolved_methods import ResolvedMethod
+from decentral.errors import ConfigError
+from decentral.experiment.results.atomic_write import write_atomically
+from decentral.experiment.results.comparison import Evaluation, Network, TopologySummary
+from decentral.experiment.results.privacy_ledger import LEDGER_FILE
+from decentral.runtime.averaged_model import StateDict, copy_state_dict
+from decentral.topology.analysis.effective_neighbors import compute_effective_neighbors
+from decentral.topology.analysis.spectrum import EXACT_NODES
+from decentral.topology.analysis.summary import mean_matrix_and_gap
+from decentral.topology.topology import Topology
+
+PACKAGES = ("torch", "numpy", "networkx", "scipy", "pydantic", "safetensors", "scikit-learn", "pyarrow", "pillow")
+GAMMA = 0.9
+"""gamma of the effective number of neighbors: what a node receives then counts for about ten rounds."""
+NETWORK_VARIABLE = "NETLAB_LINK"
+AVERAGED_MODEL_FILE = "average.safetensors"
+"""File of the run's last averaged model; if it is missing, the mean of the nodes' models is the same."""
+EXPERIMENT_FILE = "experiment.json"
+"""Experiment file of a run whose settings come from Python; it may exist before the run."""
+
+
+def name_run_folder(name: str) -> Path:
+    """Return the path of a new run folder, `runs/<name>-<time>`."""
+    return Path("runs") / f"{name}-{datetime.now(UTC):%Y%m%d-%H%M%S-%f}"[:-3]
+
+
+def create_run_folder(out: Path | None, name: str) -> Path:
+    """Create the folder of a new run: `out`, or `runs/<name>-<time>`.
+
+    Raises:
+        ConfigError: the folder exists and is not empty, or cannot be created.
+    """
+    folder = out or name_run_folder(name)
+    try:
+        if folder.exists() and not folder.is_dir():
+            raise ConfigError(f"{folder} is a file; give a folder with --out")
+        if folder.exists() and any(path.name not in (EXPERIMENT_FILE, LEDGER_FILE) for path in folder.iterdir()):
+            raise ConfigError(f"{folder} exists and is not empty; give another folder with --out, or move it away")
+        folder.mkdir(parents=True, exist_ok=True)
+        with (folder / "started.json").open("x") as claim:  # fails for the second of two commands at the same moment
+            claim.write(json.dumps({"started": datetime.now(UTC).isoformat()}) + "\n")
+    except FileExistsError as error:
+        raise ConfigError(f"another command has just begun in {folder}; give another folder with --out") from error
+    except OSError as error:
+        raise ConfigError(f"{folder}: cannot be created ({error.strerror}); give another with --out") from error
+    return folder
+
+
+def move_run_aside(folder: Path) -> Path:
+    """Move all that a run has written to a new folder beside its own, RUN.attempt-N, and return that."""
+    names = (folder.with_name(f"{folder.name}.attempt-{number}") for number in count(1))
+    kept = next(name for name in names if not name.exists())
+    kept.mkdir()
+    for path in list(folder.iterdir()):
+        if path.name not in (EXPERIMENT_FILE, LEDGER_FILE):  # what an attempt has spent of privacy stays spent
+            path.rename(kept / path.name)
+    return kept
+
+
+def method_folder_name(index: int, label: str) -> str:
+    """Return the name of a method's folder in a comparison, such as `00-dsgd-ring` for the first, dsgd ring."""
+    return f"{index:02d}-{sub('[^A-Za-z0-9=.]+', '-', label).strip('.-')}"[:255]  # the limit of file systems
+
+
+_NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP)
+
+
+@contextmanager
+def lock_run_folder(folder: Path) -> Iterator[None]:
+    """Lock a run folder against other commands; the lock ends with the process, even if it is killed.
+
+    Raises:
+        ConfigError: another command runs in the folder, or it is not a run folder.
+    """
+    try:
+        with (folder / "started.json").open("r+") as claim:
+            _lock(claim.fileno())
+            yield
+    except FileNotFoundError as error:
+        if error.filename != str(folder / "started.json"):
+            raise
+        raise ConfigError(f"{folder} is not a run folder: it has no started.json") from error
+    except BlockingIOError as error:
+        raise ConfigError(f"another command runs in {folder}; wait for its end, or stop it") from error
+
+
+def _lock(descriptor: int) -> None:
+    """Lock an open file for this process, if its file system has locks: Lustre and some NFS mounts have none."""
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        if error.errno not in _NO_LOCKS:
+            raise
+
+
+def write_json(path: Path, document: Any) -> None:
+    """Write a JSON document atomically."""
+    write_atomically(path, (json.dumps(document, indent=2, allow_nan=False) + "\n").encode())
+
+
+@cache
+def collect_versions() -> dict[str, str]:
+    """Return the versions of packages and Python, the platform and the number of cores."""
+    found = {"decentral": __version__, "python": platform.python_version()}
+    for package in PACKAGES:
+        try:
+            found[package] = version(package)
+        except PackageNotFoundError:
+            continue
+    return found | {"platform": platform.platform(), "cores": str(os.cpu_count())}
+
+
+def read_network() -> Network | None:
+    """Read the network lab of this process from the environment; None outside a lab."""
+    text = os.environ.get(NETWORK_VARIABLE)
+    return None if text is None else Network.model_validate_json(text)
+
+
+def summarize_topology(topology: Topology) -> TopologySummary:
+    """Summarize a graph and its weights, averaged over the turns of its schedule."""
+    mean, gap = mean_matrix_and_gap(topology)
+    rows = [mean.row(node).weights for node in range(topology.nodes)]
+    known = topology.schedule.kind != "column-stochastic" and topology.nodes <= EXACT_NODES
+    neighbors = compute_effective_neighbors(topology).at(GAMMA) if known else None
+    return TopologySummary(
+        nodes=topology.nodes,
+        edges=[(i, j, (rows[i].get(j, 0.0) + rows[j].get(i, 0.0)) / 2) for i, j in topology.edges],
+        self_weights=[row[node] for node, row in enumerate(rows)],
+        spectral_gap=gap,
+        max_degree=max((len(topology.neighbors(node)) for node in range(topology.nodes)), default=0),
+        effective_neighbors=neighbors and neighbors.mean,
+        names=nx.get_node_attributes(topology.graph, "name") or None,
+    )
+
+
+def write_run_description(
+    folder: Path, experiment: Experiment, method: ResolvedMethod, seed: int, topology: Topology | None
+) -> None:
+    """Write `config.json`, `versions.json` and `topology.json`: all that the run depends on."""
+    shared = experiment.model_dump(mode="json", exclude={"compare", "baselines", "tune"})
+    own = {
+        "label": method.label,
+        "algorithm": method.algorithm.model_dump(mode="json"),
+        "topology": method.topology.model_dump(mode="json"),
+        "optimizer": method.optimizer.model_dump(mode="json"),
+        "participation": method.participation.model_dump(mode="json") if method.participation else None,
+        **method.local_training.to_document(),
+        "seed": seed,
+        "root": str(experiment.folder.resolve()),
+    }
+    write_json(folder / "config.json", shared | own)
+    write_json(folder / "versions.json", collect_versions())
+    if topology is not None:
+        write_json(
+            folder / "topology.json", {"name": topology.name} | summarize_topology(topology).model_dump(mode="json")
+        )
+
+
+class MetricsWriter:
+    """Writer of a run's `metrics.jsonl`, which appends each evaluation as soon as it is known."""
+
+    def __init__(self, folder: Path, earlier: Sequence[Evaluation] = ()) -> None:
+        self._path = folder / "metrics.jsonl"
+        self._rows = list(earlier)  # already in the file of a resumed run
+        self._size = self._measure_file() if earlier else 0  # of the file, if it has just these rows
+        self.has_recorded = False
+        """True if this process has recorded an evaluation, and therefore has all of them."""
+
+    @property
+    def evaluations(self) -> list[Evaluation]:
+        """All evaluations so far, also those that another node has recorded after this one."""
+        return read_metrics(self._path) if self.has_recorded and self._is_outdated() else self._rows
+
+    def __call__(self, row: Evaluation) -> None:
+        self.has_recorded = True
+        if self._is_outdated():  # continue the file of a node that failed, perhaps while it wrote a line
+            self._rows = read_metrics(self._path)
+            write_atomically(self._path, "".join(each.model_dump_json() + "\n" for each in self._rows).encode())
+            if self._rows and self._rows[-1].round == row.round:  # recorded just before the failure
+                return
+        with self._path.open("a", encoding="utf-8") as file:
+            file.write(row.model_dump_json() + "\n")
+        self._size = self._measure_file()
+        self._rows.append(row)
+
+    def _is_outdated(self) -> bool:
+        return self._measure_file() not in (0, self._size)
+
+    def _measure_file(self) -> int:
+        return self._path.stat().st_size if self._path.exists() else 0
+
+
+def read_metrics(path: Path) -> list[Evaluation]:
+    """Read the evaluations in a `metrics.jsonl`, without a last line that a crash has cut short."""
+    lines = path.read_text(encoding="utf-8").splitlines(keepends=True)
+    return [Evaluation.model_validate_json(line) for line in lines if line.endswith("\n")]
+
+
+def save_model(folder: Path, node: int, module: nn.Module) -> Path:
+    """Write a node's final model as safetensors, with every parameter and buffer under its own name."""
+    models = folder / "models"
+    models.mkdir(parents=True, exist_ok=True)
+    path = models / f"node-{node}.safetensors"
+    write_atomically(path, save(copy_state_dict(module), metadata={"format": "pt"}))
+    return path
+
+
+def save_averaged_model(folder: Path, model: StateDict) -> None:
+    """Write the averaged model that was evaluated last."""
+    write_atomically(folder / AVERAGED_MODEL_FILE, save(model, metadata={"format": "pt"}))

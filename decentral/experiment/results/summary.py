@@ -1,0 +1,200 @@
+"""Summaries of runs, computed from their evaluations: accuracy, time and bytes to the target, and speed-ups."""
+
+from collections.abc import Sequence
+from math import inf, isfinite
+from statistics import median
+from typing import Any
+
+from decentral.config import Algorithm, Experiment, MethodSection, Metric
+from decentral.config.resolved_methods import ResolvedMethod, describe_schedule
+from decentral.experiment.results.comparison import (
+    Evaluation,
+    MethodResult,
+    MetricDescription,
+    RepulsionSettings,
+    SeedResult,
+    Spread,
+)
+from decentral.experiment.results.throughput import compute_throughputs, summarize_throughput
+from decentral.experiment.results.tuning import TuningResult
+
+MEASURES = (
+    "final_accuracy",
+    "worst_node_accuracy",
+    "final_test_loss",
+    "rounds_to_target",
+    "seconds_to_target",
+    "bytes_to_target",
+    "seconds",
+    "bytes_per_node",
+    "speedup_vs_allreduce",
+    "speedup_vs_ddp",
+)
+METRIC_MEASURES = ("final_metric", "worst_node_metric")
+"""Further ones of runs with a score of the user's own."""
+BATCH_MEASURES = ("final_batch_size", "samples_per_node", "samples_to_target", "samples_per_second")
+"""Further ones of runs with `adaptive_batch`."""
+
+
+def describe_metric(section: Metric | None) -> MetricDescription | None:
+    """Describe the score of the user's own, if the experiment has one."""
+    return None if section is None else MetricDescription(name=section.name.partition(":")[2], better=section.better)
+
+
+def find_target(experiment: Experiment) -> float | None:
+    """Return the target of the user's own score, or else that of accuracy or test loss; None if there is neither."""
+    if experiment.metric is not None and experiment.metric.target is not None:
+        return experiment.metric.target
+    return experiment.target
+
+
+def summarize_run(
+    seed: int,
+    folder: str,
+    rows: Sequence[Evaluation],
+    target: float | None,
+    failure: str | None,
+    steps_per_round: int | None = None,
+    metric: Metric | None = None,
+) -> SeedResult:
+    """Summarize one run; a failed run has no numbers.
+
+    Args:
+        target: accuracy or test loss to reach.
+        steps_per_round: steps of all nodes in a round; None: one each.
+        metric: the experiment's own score, which may have a target in place of the other.
+    """
+    last = rows[-1] if rows and failure is None else None
+    reached = next((row for row in rows if _reaches(row, target, metric)), None) if last else None
+    samples = _average_known(last.samples) if last else None
+    return SeedResult(
+        seed=seed,
+        folder=folder,
+        final_accuracy=last.accuracy if last else None,
+        worst_node_accuracy=min(last.accuracies) if last and last.accuracies else None,
+        final_test_loss=last.test_loss if last else None,
+        final_metric=last.metric if last else None,
+        worst_node_metric=_find_worst(last.node_metrics, metric) if last and metric else None,
+        has_averaged_model=all(row.has_averaged_model for row in rows),
+        consensus_distance=last.consensus_distance if last else None,
+        rounds_to_target=reached.round if reached else None,
+        seconds_to_target=reached.seconds if reached else None,
+        bytes_to_target=reached.bytes_per_node if reached else None,
+        seconds=last.seconds if last else None,
+        bytes_per_node=last.bytes_per_node if last else None,
+        speedup_vs_allreduce=None,
+        speedup_vs_ddp=None,
+        failure=failure,
+        steps_per_second=compute_throughputs(last, steps_per_round) if last else None,
+        staleness=last.free_run.staleness if last and last.free_run else None,
+        final_batch_size=_average_batch_size(last) if last else None,
+        samples_per_node=samples,
+        samples_to_target=_average_known(reached.samples) if reached else None,
+        samples_per_second=samples / last.seconds if samples and last and last.seconds else None,
+    )
+
+
+def _average_known(counts: Sequence[int | None] | None) -> float | None:
+    known = [count for count in counts or () if count is not None]
+    return sum(known) / len(known) if known else None
+
+
+def _average_batch_size(row: Evaluation) -> float | None:
+    """Return the mean over the nodes that have drawn samples, which a hub has not."""
+    return _average_known([size for size, drawn in zip(row.batch_sizes or (), row.samples or (), strict=True) if drawn])
+
+
+def _find_worst(values: Sequence[float | None], metric: Metric) -> float | None:
+    """Return the worst score of a node; None if a node has none."""
+    known = [value for value in values if value is not None]
+    if not known or len(known) < len(values):
+        return None
+    return min(known) if metric.better == "higher" else max(known)
+
+
+def _reaches(row: Evaluation, target: float | None, metric: Metric | None = None) -> bool:
+    """Whether every living node's own model meets the target: accuracy from below, test loss from above."""
+    if metric is not None and metric.target is not None:
+        worst = _find_worst(row.node_metrics, metric)
+        is_higher = metric.better == "higher"
+        return worst is not None and (worst >= metric.target if is_higher else worst <= metric.target)
+    if target is None:
+        return False
+    if row.node_accuracy is not None:
+        return min(row.accuracies) >= target
+    losses = [row.node_test_loss[node] for node in row.living_nodes]
+    return all(loss is not None and loss <= target for loss in losses)
+
+
+def summarize_method(
+    method: ResolvedMethod,
+    runs: Sequence[SeedResult],
+    consensus_step: float | None = None,
+    tuning: TuningResult | None = None,
+    steps_per_round: int | None = None,
+    staleness_counts: str | None = None,
+    metric: MetricDescription | None = None,
+) -> MethodResult:
+    """Summarize a method over all its seeds by medians and their spread."""
+    return MethodResult(
+        name=method.label,
+        algorithm=method.algorithm.name,
+        topology=None if method.algorithm.centralized else topology_key(method),
+        baseline=method.baseline,
+        consensus_step=consensus_step,
+        tuning=tuning,
+        steps_per_round=steps_per_round,
+        repelled=_read_repulsion(method.algorithm),
+        per_seed=list(runs),
+        staleness_counts=staleness_counts,
+        **compute_medians(runs, metric),
+    )
+
+
+def compute_medians(runs: Sequence[SeedResult], metric: MetricDescription | None = None) -> dict[str, Any]:
+    """Compute the fields of a `MethodResult` that summarize its seeds."""
+    spread = {name: _spread(_read_values(runs, name), name) for name in MEASURES}
+    if any(run.samples_per_node is not None for run in runs):
+        spread |= {name: _spread(_read_values(runs, name), name, name.endswith("second")) for name in BATCH_MEASURES}
+    if metric is not None:
+        is_higher = metric.better == "higher"
+        spread |= {name: _spread(_read_values(runs, name), name, is_higher) for name in METRIC_MEASURES}
+    return {name: each.median for name, each in spread.items()} | {"spread": spread, "pace": summarize_throughput(runs)}
+
+
+def _read_values(runs: Sequence[SeedResult], name: str) -> list[float | None]:
+    """Return each seed's number; a speed-up is infinite if only the baseline missed the target."""
+    values = [(run, getattr(run, name)) for run in runs]
+    if not name.startswith("speedup"):
+        return [value for _, value in values]
+    return [inf if value is None and run.seconds_to_target is not None else value for run, value in values]
+
+
+def _read_repulsion(section: Algorithm) -> RepulsionSettings | None:
+    """Return the parameters of SA-SRRW if its theory applies: kernel srrw, and all nodes visited alike."""
+    if section.name != "sa-srrw" or section.kernel != "srrw" or section.target == "degree":
+        return None
+    return RepulsionSettings(alpha=section.alpha, gamma_decay=section.gamma_decay, decay=section.decay)
+
+
+def topology_key(method: ResolvedMethod) -> str:
+    """Return a key for a method's graph: its name, options, weights and schedule, and the size of its groups."""
+    section = method.topology
+    words = [section.name, *(f"{key}={value}" for key, value in sorted(section.options.items()))]
+    words += [section.weights] if section.weights not in (None, "metropolis") else []
+    words += [f"scaling={section.scaling}"] if section.scaling != "none" else []
+    words += describe_schedule(section)
+    if isinstance(method.algorithm, MethodSection) and hasattr(method.algorithm, "group"):
+        words.append(f"of groups of {method.algorithm.group}")
+    return " ".join(words)
+
+
+def _spread(values: Sequence[float | None], name: str, is_higher_better: bool = False) -> Spread:
+    """Return the minimum, median and maximum; a seed without a number counts as the worst."""
+    worst = -inf if is_higher_better or name.endswith("accuracy") or name.startswith("speedup") else inf
+    ordered = sorted(worst if value is None else value for value in values)
+
+    def number(value: float) -> float | None:
+        return value if isfinite(value) else None
+
+    return Spread(min=number(ordered[0]), median=number(median(ordered)), max=number(ordered[-1]))

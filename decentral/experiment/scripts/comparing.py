@@ -1,0 +1,238 @@
+"""Runs a command in all variants, in turns, and keeps what each run has measured."""
+
+import shutil
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from math import inf
+from pathlib import Path
+
+from decentral.errors import ConfigError
+from decentral.experiment.results.run_folder import collect_versions, method_folder_name, write_json
+from decentral.experiment.scripts.document import DOCUMENT_FILE, RateTrial, ScriptComparison, ScriptRun, ScriptVariant
+from decentral.experiment.scripts.rank_logs import RunLogs, find_arrival, summarize_steps
+from decentral.experiment.scripts.running import LOG_FILE, run_command
+from decentral.experiment.scripts.statistics import build_notes, choose_baseline, compute_ratio
+from decentral.experiment.scripts.target import Target
+from decentral.experiment.scripts.variants import SCRIPT, Variant, choose_variants
+from decentral.integrations.loop.overrides import MEASUREMENT
+from decentral.integrations.loop.step_log import Measurement
+
+UNKNOWN_RANKS = "the pattern matches no line that a rank has printed from Python, so the first rank to arrive counts"
+
+
+@dataclass(frozen=True)
+class Plan:
+    """What to compare, and how long.
+
+    Args:
+        command: that starts the script, with its launcher.
+        variants: empty to choose them by what the script does.
+        rates: learning rates of which each variant uses the best; empty to leave them.
+        steps: after which a run ends.
+        seconds: of training after which a run ends.
+    """
+
+    command: Sequence[str]
+    variants: Sequence[Variant] = ()
+    repetitions: int = 6
+    target: Target | None = None
+    rates: Sequence[str] = ()
+    steps: int | None = None
+    seconds: float | None = None
+
+
+@dataclass
+class _Entry:
+    """A variant in a comparison, with its results so far."""
+
+    variant: Variant
+    result: ScriptVariant = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.result = ScriptVariant(name=self.variant.name, variables=dict(self.variant.variables))
+
+
+class ScriptComparer:
+    """Compares variants of a script.
+
+    Args:
+        folder: of the comparison, with a folder for each run.
+        log: called with a line about each run.
+    """
+
+    def __init__(self, plan: Plan, folder: Path, log: Callable[[str], None]) -> None:
+        self._plan, self._folder, self._log = plan, folder.resolve(), log
+        self._entries = [_Entry(variant) for variant in plan.variants or [Variant(SCRIPT, {})]]
+        self._shape = 1, 1, 1  # ranks, hosts, and cores of a host
+
+    def run(self) -> None:
+        """Run all variants in turns, in an order that is turned at each repetition.
+
+        Raises:
+            ConfigError: the command cannot be started, or no variant has finished a run.
+            KeyboardInterrupt: the user has interrupted it; what was measured is kept.
+        """
+        has_begun = False
+        if not self._plan.variants:  # the script's own method decides what to compare it with
+            if not self._plan.rates:
+                self._repeat(self._entries[0], 0)
+                has_begun = True
+            else:
+                self._tune(self._entries[0])
+            self._entries += [_Entry(variant) for variant in choose_variants(self._entries[0].result.method)]
+        for entry in self._entries:
+            if self._plan.rates and not entry.result.trials:
+                self._tune(entry)
+        for repetition in range(self._plan.repetitions):
+            turn = repetition % len(self._entries)
+            for entry in [*self._entries[turn:], *self._entries[:turn]]:
+                is_done = has_begun and repetition == 0 and entry is self._entries[0]
+                if entry.result.error is None and not is_done:
+                    self._repeat(entry, repetition)
+        if not self.has_runs:
+            first = self._entries[0].result
+            raise ConfigError(f"no variant has finished a run; {first.name}: {first.error}")
+
+    def _tune(self, entry: _Entry) -> None:
+        """Run a variant once with each learning rate, and choose the best for its repetitions."""
+        target = self._plan.target
+        assert target is not None
+        for rate in self._plan.rates:
+            run = self._run(entry, entry.variant.with_rate(rate), f"lr={rate}", 0)
+            trial = RateTrial(lr=rate, arrived_s=None, last_value=None, error=run if isinstance(run, str) else None)
+            if isinstance(run, ScriptRun):
+                trial = RateTrial(lr=rate, arrived_s=run.arrived_s, last_value=run.last_value)
+            entry.result.trials.append(trial)
+        usable = [trial for trial in entry.result.trials if trial.error is None]
+        if not usable:
+            entry.result.error = entry.result.trials[0].error
+            return
+        sign = -1 if target.is_least else 1
+
+        def rank(trial: RateTrial) -> tuple[float, float]:
+            value = inf if trial.last_value is None else sign * trial.last_value
+            return inf if trial.arrived_s is None else trial.arrived_s, value
+
+        best = min(usable, key=rank)
+        self._log(f"{entry.variant.name}: learning rate {best.lr}")
+        entry.variant = entry.variant.with_rate(best.lr)
+        entry.result.variables = dict(entry.variant.variables)
+
+    def _repeat(self, entry: _Entry, repetition: int) -> None:
+        """Run a variant once, and keep its measurement or its error."""
+        found = self._run(entry, entry.variant, str(repetition), repetition)
+        if isinstance(found, str):
+            entry.result.error = found
+        else:
+            entry.result.runs.append(found)
+            self.write()  # now, since the comparison may be killed
+
+    def _run(self, entry: _Entry, variant: Variant, label: str, repetition: int) -> ScriptRun | str:
+        """Run the command once; return what was measured, or what went wrong."""
+        plan, target = self._plan, self._plan.target
+        folder = self._folder / method_folder_name(self._entries.index(entry), variant.name) / label
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(parents=True)
+        pattern = target.pattern.pattern if target and target.pattern else None
+        measurement = Measurement(str(folder), plan.steps, plan.seconds, target is not None, pattern)
+        variables = {**variant.variables, MEASUREMENT: measurement.to_json()}
+        outcome = run_command(plan.command, variables, folder, target, self._log)
+        logs = RunLogs.read(folder)
+        entry.result.method = logs.method or entry.result.method
+        entry.result.transport = logs.transport or entry.result.transport
+        values = [] if target is None else logs.list_values(target, outcome.printed)
+        error = outcome.error or _find_gap(logs)
+        if error is None and target is not None and not values:
+            error = _explain_missing(logs, target)
+        if error is not None:
+            self._log(f"{variant.name} {label} failed: {error}; its output is in {folder / LOG_FILE}")
+            return error
+        if pattern is not None and len(logs.events) > 1 and not logs.find("print"):
+            self._log(f"{variant.name} {label}: {UNKNOWN_RANKS}")
+        self._observe_ranks(logs)
+        run = ScriptRun(
+            repetition=repetition,
+            **summarize_steps([*logs.find("end").values()]),
+            arrived_s=None if target is None else find_arrival(values, target),
+            last_value=None if target is None else target.choose_worst(own[-1][1] for own in values),
+            other_cores=outcome.other_cores,
+        )
+        self._log(f"{variant.name} {label}: {_describe_run(run, target)}")
+        return run
+
+    def _observe_ranks(self, logs: RunLogs) -> None:
+        methods = logs.find("method").values()
+        hosts = {event["host"] for event in methods}
+        self._shape = len(methods), len(hosts), min(event["cores"] for event in methods)
+
+    @property
+    def has_runs(self) -> bool:
+        """Whether a run has ended well."""
+        return any(entry.result.runs for entry in self._entries)
+
+    def build_document(self) -> ScriptComparison:
+        """Return the results so far."""
+        has_target = self._plan.target is not None
+        variants = [entry.result for entry in self._entries]
+        baseline = choose_baseline(variants)
+        ranks, hosts, cores = self._shape
+        ratios = {
+            variant.name: ratio
+            for variant in variants
+            if baseline is not None
+            and variant is not baseline
+            and (ratio := compute_ratio(variant, baseline, has_target)) is not None
+        }
+        return ScriptComparison(
+            command=list(self._plan.command),
+            target=None if self._plan.target is None else str(self._plan.target),
+            repetitions=self._plan.repetitions,
+            ranks=ranks,
+            hosts=hosts,
+            cores=cores,
+            variants=variants,
+            baseline=None if baseline is None else baseline.name,
+            ratios=ratios,
+            notes=build_notes(variants, baseline, has_target, -(-ranks // hosts), cores),
+            versions=collect_versions(),
+        )
+
+    def write(self) -> ScriptComparison:
+        """Write the results so far into the folder, and return them."""
+        document = self.build_document()
+        write_json(self._folder / DOCUMENT_FILE, document.model_dump(mode="json"))
+        return document
+
+
+def _find_gap(logs: RunLogs) -> str | None:
+    """Return why a run that ended well has measured nothing; None if it has."""
+    if not logs.find("method"):
+        return "it ended without a call of decentral.wrap, which makes a loop train by each method"
+    if missing := sorted(logs.events.keys() - logs.find("end").keys()):
+        return f"rank {missing[0]} took no step of the first model that decentral.wrap returned"
+    if any("step_s" not in end for end in logs.find("end").values()):
+        return "it ended after one step; a comparison needs two or more"
+    size = next(iter(logs.find("method").values()))["size"]
+    if len(logs.events) < size:
+        return f"found measurements of {len(logs.events)} ranks of {size}; give an --out folder that all hosts share"
+    return None
+
+
+def _explain_missing(logs: RunLogs, target: Target) -> str:
+    """Return why a run has no value to compare with the target."""
+    steps = next(iter(logs.find("end").values()))["steps"]
+    if target.pattern is not None:
+        return f"no line of its output matches {target.pattern.pattern!r} in {steps} steps"
+    names = ", ".join(logs.list_names()) or "nothing"
+    return (
+        f"it reported {names} in {steps} steps, not {target.name}; call decentral.log_metrics({target.name}=...), give "
+        "--pattern, or let it run longer"
+    )
+
+
+def _describe_run(run: ScriptRun, target: Target | None) -> str:
+    text = f"{run.steps} steps, {1 / run.step_s:.3g} a second" if run.step_s else f"{run.steps} steps"
+    if target is None:
+        return text
+    reached = "not reached" if run.arrived_s is None else f"after {run.arrived_s:.3g} s"
+    return f"{text}; {target} {reached}"

@@ -1,0 +1,76 @@
+"""The value that a run is to reach: a number that the script reports, or one in its output."""
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from math import isnan
+
+from decentral.config.strict_yaml import one_line
+from decentral.errors import ConfigError
+from decentral.integrations.loop.printed_values import find_value
+
+_FORM = re.compile(r"\s*([\w./ -]+?)\s*(<=|>=|=|<|>)\s*(\S+)\s*")
+_LOWER_IS_BETTER = re.compile(r"loss|err|perplexity|ppl|nll|mse|mae|rmse|fid|wer|cer|bpb|bpc", re.IGNORECASE)
+
+
+@dataclass(frozen=True)
+class Target:
+    """The value that every rank which reports one has to reach.
+
+    Args:
+        name: of the number, as in `decentral.log_metrics(accuracy=...)`.
+        is_least: True if higher is better.
+        pattern: finds the number in the script's output, if the script does not report it.
+    """
+
+    name: str
+    value: float
+    is_least: bool
+    pattern: re.Pattern[str] | None = None
+
+    @classmethod
+    def parse(cls, text: str, pattern: str | None = None) -> "Target":
+        """Parse `accuracy=0.9`, `accuracy>=0.9` or `loss<=0.3`; with `=`, losses and errors are to fall.
+
+        Raises:
+            ConfigError: the text has another form, or the pattern is not a regular expression with one group.
+        """
+        found = _FORM.fullmatch(text)
+        try:
+            value = float(found[3]) if found else None
+        except ValueError:
+            value = None
+        if found is None or value is None:
+            raise ConfigError(
+                f"--until {one_line(text)}: required: a name and a number, as accuracy=0.9 or 'loss<=0.3'"
+            )
+        is_least = found[2][0] == ">" or (found[2] == "=" and not _LOWER_IS_BETTER.search(found[1]))
+        return cls(found[1], value, is_least, None if pattern is None else _compile(pattern))
+
+    def is_met(self, value: float) -> bool:
+        """Return whether a value reaches the target; NaN does not."""
+        return value >= self.value if self.is_least else value <= self.value
+
+    def choose_worst(self, values: Iterable[float]) -> float:
+        """Return the worst of some values; NaN is worse than any number."""
+        return max(values, key=lambda value: (isnan(value), -value if self.is_least else value))
+
+    def search(self, line: str) -> float | None:
+        """Return the number in a line of the script's output, if there is one."""
+        return None if self.pattern is None else find_value(self.pattern, line)
+
+    def __str__(self) -> str:
+        return f"{self.name} {'≥' if self.is_least else '≤'} {self.value:g}"
+
+
+def _compile(pattern: str) -> re.Pattern[str]:
+    try:
+        compiled = re.compile(pattern)
+    except re.error as error:
+        raise ConfigError(f"--pattern {one_line(pattern)}: no regular expression: {error}") from error
+    if compiled.groups != 1:
+        raise ConfigError(
+            f"--pattern {one_line(pattern)}: found {compiled.groups} groups; required: one, around the number, as in "
+            "'acc: ([0-9.]+)'"
+        )
+    return compiled

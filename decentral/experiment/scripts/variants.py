@@ -1,0 +1,125 @@
+"""The ways in which a script is run: as it is, or with another algorithm, topology or learning rate."""
+
+import json
+import os
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from decentral.config.strict_yaml import RefusedError, one_line, parse_yaml
+from decentral.errors import ConfigError, suggest_name
+from decentral.integrations.loop.overrides import ALGORITHM, RATE, TOPOLOGY, check_algorithm, check_topology, parse_rate
+
+SCRIPT = "script"
+"""Name of the variant that changes nothing."""
+KEYS = {"algorithm": ALGORITHM, "topology": TOPOLOGY, "lr": RATE}
+_CHECKS: dict[str, Callable[[Any], object]] = {
+    "algorithm": check_algorithm,
+    "topology": check_topology,
+    "lr": lambda value: parse_rate(str(value)),
+}
+_LABEL = re.compile(r"\s*([^={}\[\]:]+?)\s*=(.*)", re.DOTALL)
+
+
+@dataclass(frozen=True)
+class Variant:
+    """One way to run the script.
+
+    Args:
+        name: in tables.
+        variables: environment variables that `decentral.wrap` reads.
+    """
+
+    name: str
+    variables: Mapping[str, str]
+
+    def with_rate(self, rate: str) -> "Variant":
+        """Return this variant with another learning rate, as `DECENTRAL_LR` takes it."""
+        return Variant(self.name, {**self.variables, RATE: rate})
+
+
+def parse_variant(text: str) -> Variant:
+    """Parse `script`, an algorithm, or `NAME=VALUE`.
+
+    VALUE is an algorithm, as a name or a mapping, or a mapping with `algorithm`, `topology` and `lr`.
+
+    Raises:
+        ConfigError: the value is not YAML, or has an unknown name or option.
+    """
+    labeled = _LABEL.fullmatch(text)
+    name, value_text = (labeled[1], labeled[2]) if labeled else (text.strip(), text)
+    if value_text.strip() == SCRIPT:
+        return Variant(name, {})
+    try:
+        value, _ = parse_yaml(value_text)
+        variables = _to_variables(value)
+    except (RefusedError, ConfigError) as error:
+        raise ConfigError(f"--variant {one_line(text)}: {error}") from error
+    return Variant(name, variables)
+
+
+def _to_variables(value: Any) -> dict[str, str]:
+    if not isinstance(value, dict) or "name" in value:
+        value = {"algorithm": value}
+    if not value:
+        raise ConfigError("found nothing; required: an algorithm, or a mapping with algorithm, topology or lr")
+    for key, each in value.items():
+        if key not in KEYS:
+            raise ConfigError(f"{key}: unknown key{suggest_name(key, KEYS, loosely=True)}")
+        _CHECKS[key](each)
+    return {KEYS[key]: _format(each) for key, each in value.items()}
+
+
+def _format(value: Any) -> str:
+    """Format a value as YAML on one line."""
+    return value if isinstance(value, str) else json.dumps(value)
+
+
+def parse_variants(texts: Sequence[str]) -> list[Variant]:
+    """Parse the variants of a comparison.
+
+    Raises:
+        ConfigError: one is invalid, or two have one name.
+    """
+    variants = [parse_variant(text) for text in texts]
+    names = [variant.name for variant in variants]
+    if repeated := next((name for name in names if names.count(name) > 1), None):
+        raise ConfigError(
+            f"--variant: found {repeated!r} twice; name them, as --variant 'short={{name: dsgd, every: 4}}'"
+        )
+    return variants
+
+
+def choose_variants(method: str) -> list[Variant]:
+    """Return what to compare a script with whose own method is described so; empty if it is not known.
+
+    A script that trains by gossip is compared with DDP, and one that trains by DDP with gossip.
+    """
+    others = [("ddp", "DDP("), ("dsgd", "DSGD(")]
+    return [Variant(name, {ALGORITHM: name}) for name, sign in others if not method.startswith(sign)]
+
+
+def parse_rates(text: str | None) -> list[str]:
+    """Parse learning rates such as `0.03,0.1,0.3` or `x0.3,x1,x3`; None for none.
+
+    Raises:
+        ConfigError: one is no learning rate.
+    """
+    rates = [] if text is None else [part.strip() for part in text.split(",") if part.strip()]
+    if text is not None and not rates:
+        raise ConfigError("--lr without a rate; give some, as 0.03,0.1,0.3")
+    for rate in rates:
+        try:
+            parse_rate(rate)
+        except ConfigError as error:
+            raise ConfigError(f"--lr: {error}") from error
+    return rates
+
+
+def check_environment() -> None:
+    """Raise ConfigError if a variable is set that would change all variants."""
+    if found := next((name for name in KEYS.values() if os.environ.get(name)), None):
+        raise ConfigError(
+            f"found {found}={os.environ[found]}, which would change every variant; unset it, and use --variant"
+        )

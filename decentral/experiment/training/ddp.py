@@ -1,0 +1,145 @@
+"""The DDP baseline in experiments: torch's process group, and the passes that answer the requests of a `DDPNode`."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from typing import ClassVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from decentral.errors import ConfigError, LostNeighborError
+from decentral.experiment.training.hosted_nodes import HostedNodes
+from decentral.experiment.training.objective import Objective, flat_parameters
+from decentral.experiment.training.traced_objective import TracedGradient
+from decentral.interface.optimizer import TorchOptimizerFactory
+from decentral.nn.sparse_training import SparseTraining
+from decentral.runtime.ddp.ddp_communication import DDPCommunication
+from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
+from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
+from decentral.runtime.launch.world import World
+from decentral.runtime.node import Node
+from decentral.runtime.timeline import Timeline
+from decentral.runtime.transport.gloo import describe_connection_error
+from decentral.runtime.transport.links import BrokenLinkError
+
+_UNUSED_PARAMETERS = "Expected to have finished reduction"
+
+
+class ModulePasses:
+    """The passes of an ordinary PyTorch loop, with the loss, precision, regularizers and sparsity of an objective.
+
+    Args:
+        optimizer: of the parameters of the objective's module.
+    """
+
+    def __init__(self, objective: Objective, optimizer: Optimizer) -> None:
+        self._objective, self._optimizer, sparsity = objective, optimizer, objective.sparsity
+        self._sparse = None if sparsity is None else SparseTraining(objective.module, optimizer, sparsity.rule)
+
+    def run(self, model: nn.Module) -> BackwardPass:
+        """Add the gradients of the next minibatch to the parameters' `grad`; `model` is a DDP around the module."""
+        objective, precision = self._objective, self._objective.precision
+        penalty = objective.penalty() if objective.penalty else None  # of the dense weights
+        with nullcontext() if self._sparse is None else self._sparse.training():
+            inputs, targets = objective.batches.next()
+            if objective.adaptive_batches is not None:
+                objective.adaptive_batches.observe(objective.module)
+            with precision.autocast(inputs.device):
+                loss = objective.loss(model(inputs), targets)
+            precision.run_backward(loss if penalty is None else loss + penalty)
+        return BackwardPass(loss.detach(), self._step_optimizer)
+
+    def _step_optimizer(self) -> None:
+        module, precision = self._objective.module, self._objective.precision
+        if precision.loss_scale != 1:
+            precision.unscale_([parameter.grad for parameter in module.parameters() if parameter.grad is not None])
+        self._optimizer.step()
+        self._optimizer.zero_grad()
+
+
+@dataclass(kw_only=True)
+class HostedDDP(HostedNodes):
+    """The one `DDPNode` of this process. It trains the objective's module, and its `x` follows when it is read."""
+
+    communication: DDPCommunication
+    timeline: Timeline | None = None
+    mixes: ClassVar[bool] = False
+
+    @property
+    def transports(self) -> frozenset[str]:
+        return frozenset({str(self.communication.transport)})
+
+    def _build_node(self, number: int, start: Tensor) -> Node:
+        objective, local = self.objectives[number], self.algorithm.local
+        assert isinstance(local, TorchOptimizerFactory)
+        module = objective.module
+        optimizer = local.constructor(module.parameters(), **local.options)
+        # The node sets the learning rates of this optimizer, and gets none for `x`.
+        algorithm = replace(self.algorithm, local=replace(local, constructor=lambda *_, **__: optimizer))
+        trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
+        node = DDPNode(algorithm, start.clone(), self.peers[number], self.driver, trained)
+        torch.manual_seed(objective.batches.integer_seed("forward"))  # dropout draws from torch's global generator
+        node.connect(self.communication, module)
+        passes, node.tracer = ModulePasses(objective, optimizer), self.tracer
+        if objective.adaptive_batches is not None:
+            node.open_step = objective.adaptive_batches.step
+
+        def run_passes(*_: object) -> BackwardPass:
+            with node.accumulate():
+                return passes.run(node.model)
+
+        self.gradient = run_passes if self.timeline is None else TracedGradient(objective, self.timeline, run_passes)
+        return node
+
+    def run_step(self, node: Node) -> Tensor:
+        straggler = self.communication.straggler
+        with nullcontext() if straggler is None else straggler.slow_step():
+            return super().run_step(node)
+
+    def read_models(self, nodes: Mapping[int, Node]) -> dict[int, Tensor]:
+        return {n: node.x.copy_(flat_parameters(self.objectives[n].module)) for n, node in nodes.items()}
+
+
+@contextmanager
+def ddp_group(world: World, epoch: int) -> Iterator[GradientAverager | None]:
+    """Use torch's default process group, over gloo or NCCL, within the context.
+
+    Returns:
+        What averages gradients over shared memory; None if the process group does so itself.
+
+    Raises:
+        ConfigError: DDP cannot train the model.
+        LostNeighborError: another rank failed or timed out.
+    """
+    timeout_s = max(world.transport.timeout_s, world.transport.connect_timeout_s)
+    store, backend = world.run_store(epoch, "ddp"), world.ddp_backend(epoch)
+    averager = None
+    try:
+        with world.gloo_interface():
+            dist.init_process_group(
+                backend, store=store, rank=world.rank, world_size=world.size, timeout=timedelta(seconds=timeout_s)
+            )
+        if (group := world.build_gradient_group(epoch)) is not None:
+            averager = GradientAverager(group, world.size, timeout_s)
+        yield averager
+    except (RuntimeError, BrokenLinkError) as error:
+        if _UNUSED_PARAMETERS in str(error):
+            raise ConfigError(
+                "DDP cannot train this model: some of its parameters take no part in the loss; freeze them "
+                "(requires_grad=False) or leave the ddp baseline out"
+            ) from error
+        if averager is not None and averager.failure is not None:
+            error, backend = averager.failure, averager.name
+        how = str(error) if isinstance(error, BrokenLinkError) else describe_connection_error(error)
+        if how is None:
+            raise
+        raise LostNeighborError(f"node {world.rank} lost another node: {how} (DDP, {backend})") from error
+    finally:
+        if averager is not None:
+            averager.close()
+        if dist.is_initialized():
+            dist.destroy_process_group()

@@ -1,0 +1,76 @@
+"""The nodes of an experiment that one process trains, each with the objective that answers its requests."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import ClassVar
+
+from torch import Tensor
+
+from decentral.experiment.training.objective import Objective
+from decentral.experiment.training.snapshot import SharedObjective, Snapshot, restore
+from decentral.interface.absence import NO_LOSS, begin_step
+from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.peer import Peer
+from decentral.runtime.drivers.driver import Driver, GradientFunction, Simulator, Step
+from decentral.runtime.drivers.traced_steps import StepTracer
+from decentral.runtime.node import Node
+
+
+@dataclass
+class HostedNodes:
+    """The nodes that this process trains; peers and objectives are by node.
+
+    Args:
+        gradient: answers the requests of a real process's node; a simulator has such functions itself.
+    """
+
+    algorithm: Algorithm
+    driver: Driver
+    peers: Mapping[int, Peer]
+    objectives: Mapping[int, Objective]
+    gradient: GradientFunction | None = None
+    tracer: StepTracer | None = None
+    mixes: ClassVar[bool] = True  # by the compiled sums of `fused`
+
+    @property
+    def transports(self) -> frozenset[str]:
+        """Names of what has carried the nodes' messages."""
+        return self.driver.transports
+
+    def build(self, starts: Mapping[int, Tensor]) -> dict[int, Node]:
+        """Return the nodes before their first step, given the initial model `(d,)` of each."""
+        return {number: self._build_node(number, starts[number]) for number in self.driver.hosted_nodes}
+
+    def _build_node(self, number: int, start: Tensor) -> Node:
+        node, objective = Node(self.algorithm, start.clone(), self.peers[number], self.driver), self.objectives[number]
+        begin = begin_step if objective.adaptive_batches is None else objective.adaptive_batches.step
+
+        def open_step(algorithm: Algorithm, state: State, peer: Peer) -> Step:
+            objective.begin_step(peer.round)
+            return begin(algorithm, state, peer)
+
+        node.open_step, node.tracer, node.shared["objective"] = open_step, self.tracer, SharedObjective(objective)
+        return node
+
+    def run_step(self, node: Node) -> Tensor:
+        """Take a step of a real process's node; return its loss `()`."""
+        return node.run_step(self.gradient or self.objectives[node.peer.node].gradient)
+
+    def run_round(self, nodes: Mapping[int, Node], round: int) -> dict[int, Tensor]:
+        """Take a step of each node; return the losses `()` of those that live to its end."""
+        if not isinstance(self.driver, Simulator):
+            return {number: self.run_step(node) for number, node in nodes.items()}
+        losses = self.driver.advance({number: node.next_step() for number, node in nodes.items()}, round)
+        for number, node in nodes.items():
+            node.end_step(losses.get(number, NO_LOSS))
+        return losses
+
+    def read_models(self, nodes: Mapping[int, Node]) -> dict[int, Tensor]:
+        """Return the model `(d,)` of each node."""
+        return {number: node.x for number, node in nodes.items()}
+
+    def restore(self, nodes: Mapping[int, Node], saved: Mapping[int, Snapshot]) -> None:
+        """Restore the nodes from their snapshots."""
+        for number, node in nodes.items():
+            restore(saved[number], node.state, self.objectives[number])
+            node.round, self.driver.bytes_sent[number] = saved[number].round, saved[number].bytes_sent

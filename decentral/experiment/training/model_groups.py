@@ -1,0 +1,69 @@
+"""The models of an experiment, each with the nodes that have it."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import nn
+
+from decentral.config import Experiment, Model
+from decentral.data.dataset import Data
+from decentral.errors import ConfigError
+from decentral.experiment.training import models
+from decentral.experiment.training.metric import Metric
+from decentral.experiment.training.model_check import check_model
+from decentral.experiment.training.pass_size import choose_pass_size
+from decentral.experiment.training.scoring import check_metric
+from decentral.interface.local_problem import copy_for_evaluation
+
+
+@dataclass(frozen=True, eq=False)
+class ModelGroup:
+    """The nodes that have the same model."""
+
+    nodes: tuple[int, ...]  # ascending
+    initial_model: nn.Module
+    data: Data  # with the loss that takes this model's outputs
+    pass_size: int  # samples in a forward pass outside training
+
+
+def build_model_groups(
+    experiment: Experiment, data: Data, seed: int, metric: Metric | None, batch_sizes: Sequence[int]
+) -> tuple[ModelGroup, ...]:
+    """Build each distinct model of an experiment, and test it on a few samples; the largest comes first.
+
+    Raises:
+        ConfigError: the models cannot be dealt to the nodes, or one does not fit the data or the metric.
+    """
+    groups, dtype = [], getattr(torch, experiment.dtype)
+    for section, nodes in deal_models(experiment):
+        module = models.build_model(section, data.sample_shape, data.outputs, seed, dtype, experiment.folder)
+        adapted = check_model(module, section, data, experiment)
+        pass_size = choose_pass_size(module, data.test_inputs[:1], min(batch_sizes[node] for node in nodes))
+        if metric is not None:
+            check_metric(metric, copy_for_evaluation(module), adapted, pass_size)
+        groups.append(ModelGroup(tuple(nodes), module, adapted, pass_size))
+    return tuple(sorted(groups, key=lambda group: -count_parameters(group.initial_model)))
+
+
+def count_parameters(module: nn.Module) -> int:
+    """Count the trainable parameters."""
+    return sum(parameter.numel() for parameter in module.parameters() if parameter.requires_grad)
+
+
+def deal_models(experiment: Experiment) -> list[tuple[Model, list[int]]]:
+    """Return each distinct model with its nodes; each entry of a list is for equally many consecutive nodes."""
+    sections = experiment.model if isinstance(experiment.model, list) else [experiment.model]
+    size, rest = divmod(experiment.nodes, len(sections))
+    if rest:
+        raise ConfigError(
+            f"found {len(sections)} models for {experiment.nodes} nodes; required: one for each node, or for each of "
+            "some groups of equal size; repeat a model to give it more nodes",
+            ("model",),
+        )
+    dealt: dict[str, tuple[Model, list[int]]] = {}
+    for index, section in enumerate(sections):
+        _, nodes = dealt.setdefault(json.dumps(section.model_dump(mode="json"), sort_keys=True), (section, []))
+        nodes.extend(range(index * size, (index + 1) * size))
+    return [*dealt.values()]

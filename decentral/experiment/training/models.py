@@ -1,0 +1,180 @@
+"""Builds the built-in models and the user's own, with the same initial weights on every node."""
+
+import warnings
+from collections.abc import Callable, Iterator
+from itertools import pairwise
+from math import prod
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.nn.parameter import is_lazy
+
+from decentral import config
+from decentral.config.user_code import call_user_function, describe_error, import_function, validate_options
+from decentral.errors import ConfigError, Notice
+from decentral.experiment.training.language_models import RecurrentModel, Transformer
+from decentral.seeding import GLOBAL_GENERATOR_LOCK, derive_seed
+
+Shape = tuple[int, ...]
+
+
+def build_model(
+    section: config.Model, sample_shape: Shape, outputs: int, seed: int, dtype: torch.dtype, folder: Path
+) -> nn.Module:
+    """Build the initial model, which depends on the seed but not on the node.
+
+    Built-in models draw their weights in float32 and are then cast, so that runs in float64 start from the same point.
+
+    Args:
+        sample_shape: shape of one input.
+        outputs: number of outputs: of classes, or of values to predict.
+        folder: where the user's own module is searched for.
+
+    Raises:
+        ConfigError: the model does not accept such samples, or the user's function fails.
+    """
+    make = MODELS[config.OWN_CODE if isinstance(section, config.OwnCode) else section.name]
+    with GLOBAL_GENERATOR_LOCK, torch.random.fork_rng(devices=[]):
+        torch.manual_seed(derive_seed(seed, -1, "model"))
+        try:
+            model = make(section, sample_shape=sample_shape, outputs=outputs, folder=folder)
+        except RuntimeError as error:
+            raise ConfigError(f"cannot build model {section.name}: {describe_error(error)}", section.path) from error
+    if any(isinstance(module, _BatchNorm) and module.training for module in model.modules()):
+        warnings.warn(
+            f"model {section.name} has BatchNorm: its running statistics are not averaged in training, and each node "
+            "normalizes by its own samples, which harms if the nodes' data differ; prefer GroupNorm",
+            stacklevel=2,
+        )
+    return model.to(dtype)
+
+
+def _linear(section: config.Linear, *, sample_shape: Shape, outputs: int, **_: Any) -> nn.Module:
+    return nn.Sequential(nn.Flatten(), nn.Linear(_features(section, sample_shape), outputs, bias=section.bias))
+
+
+def _mlp(section: config.MLP, *, sample_shape: Shape, outputs: int, **_: Any) -> nn.Module:
+    widths = [_features(section, sample_shape), *section.hidden]
+    layers: list[nn.Module] = [nn.Flatten()]
+    for width, following in pairwise(widths):
+        layers += [nn.Linear(width, following), nn.ReLU()]
+    return nn.Sequential(*layers, nn.Linear(widths[-1], outputs))
+
+
+def _features(section: config.Linear | config.MLP, sample_shape: Shape) -> int:
+    if not sample_shape:
+        raise ConfigError(
+            f"model {section.name!r} found inputs of shape (samples,); it needs (samples, features): add a dimension",
+            section.path,
+        )
+    return prod(sample_shape)
+
+
+def _cnn(section: config.CNN, *, sample_shape: Shape, outputs: int, **_: Any) -> nn.Module:
+    if len(sample_shape) != 3 or min(sample_shape[1:]) < 4:
+        raise ConfigError(
+            f"model 'cnn' found samples of shape {sample_shape}; it needs (channels, height, width) of at least 4 x 4: "
+            "use model mlp or linear",
+            section.path,
+        )
+    planes, height, width = sample_shape
+    first, second = section.channels, 2 * section.channels
+    last = nn.Linear(second * (height // 4) * (width // 4), outputs)
+    return nn.Sequential(*_stage(planes, first), *_stage(first, second), nn.Flatten(), last)
+
+
+def _stage(planes: int, channels: int) -> list[nn.Module]:
+    """Return a 3x3 convolution that keeps the image size, followed by pooling that halves it."""
+    return [nn.Conv2d(planes, channels, 3, padding=1), nn.GroupNorm(2, channels), nn.ReLU(), nn.MaxPool2d(2)]
+
+
+def _gru(section: config.GRU, *, sample_shape: Shape, outputs: int, **_: Any) -> nn.Module:
+    _context(section, sample_shape)
+    return RecurrentModel(outputs, section.width, section.layers)
+
+
+def _gpt(section: config.GPT, *, sample_shape: Shape, outputs: int, **_: Any) -> nn.Module:
+    if section.width % section.heads:
+        raise ConfigError(
+            f"{section.heads} heads cannot share a width of {section.width}; width must be a multiple of heads",
+            (*section.path, "heads"),
+        )
+    context = _context(section, sample_shape)
+    return Transformer(outputs, context, section.width, section.heads, section.layers, section.dropout)
+
+
+def _context(section: config.GRU | config.GPT, sample_shape: Shape) -> int:
+    if len(sample_shape) != 1:
+        raise ConfigError(
+            f"model {section.name!r} found samples of shape {sample_shape}; it needs (context,), the numbers of "
+            "characters: use data pydoc-topics, or model mlp or cnn",
+            section.path,
+        )
+    return sample_shape[0]
+
+
+def _build_user_model(section: config.OwnCode, *, folder: Path, **_: Any) -> nn.Module:
+    function = import_function(section.name, folder, section.path)
+    model = call_user_function(
+        function, options=validate_options(function, section.options, section.path), at=section.path
+    )
+    if not isinstance(model, nn.Module):
+        raise ConfigError(
+            f"{section.name} returned {type(model).__name__}; it must return a torch.nn.Module", section.path
+        )
+    _set_training_mode(model, section.name)
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    if not trained or any(is_lazy(parameter) for parameter in trained):
+        found = "lazy parameters, of no size yet" if trained else "no trainable parameter"
+        raise ConfigError(
+            f"{section.name} returned a {type(model).__name__} with {found}; "
+            "it must have at least one parameter with requires_grad, and the shape of each must be set",
+            section.path,
+        )
+    return model
+
+
+def _set_training_mode(model: nn.Module, name: str) -> None:
+    """Call `model.train()`, as a training loop does, but leave parts in evaluation mode that were put there to stay."""
+    frozen = dict(_find_frozen_parts(model))
+    modes = [(layer, layer.training) for part in frozen.values() for layer in part.modules()]
+    model.train()
+    for layer, was_training in modes:
+        layer.training = layer.training and was_training
+    for path, part in frozen.items():
+        if next(part.children(), None) is not None and _is_trained(part):
+            warnings.warn(
+                f"{name} returned a model whose part `{path}` is in evaluation mode, and it is trained so, without "
+                "dropout or new running statistics; if that is not meant, call `train()` on it",
+                Notice,
+                stacklevel=2,
+            )
+
+
+def _find_frozen_parts(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
+    """Yield names and parts that are in evaluation mode within a module in training mode."""
+    if not module.training:
+        return
+    for name, part in module.named_children():
+        if part.training:
+            yield from _find_frozen_parts(part, f"{prefix}{name}.")
+        elif not (hasattr(part, "from_pretrained") and _is_trained(part) and next(part.children(), None) is not None):
+            # `from_pretrained` returns evaluation mode unasked, also for the backbone of a model of one's own.
+            yield f"{prefix}{name}", part
+
+
+def _is_trained(module: nn.Module) -> bool:
+    return any(parameter.requires_grad for parameter in module.parameters())
+
+
+MODELS: dict[str, Callable[..., nn.Module]] = {
+    "linear": _linear,
+    "mlp": _mlp,
+    "cnn": _cnn,
+    "gru": _gru,
+    "gpt": _gpt,
+    config.OWN_CODE: _build_user_model,
+}

@@ -1,0 +1,177 @@
+"""A node's module and minibatches as a function of one flat vector; algorithms never see the module."""
+
+from collections.abc import Callable
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from decentral.config.user_code import describe_error
+from decentral.data.minibatches import Minibatches
+from decentral.errors import ConfigError
+from decentral.experiment.training.adaptive_batches import AdaptiveBatches
+from decentral.experiment.training.precision import FULL_PRECISION, Precision
+from decentral.experiment.training.sparsity import NodeSparsity, deploy_vector
+from decentral.interface.local_problem import Batch, LossFunction, UnlabeledSamples, use_evaluation_mode
+from decentral.interface.peer import Block, Computation, Layout, LossAndGradient
+from decentral.interface.sample_weights import MAX_PASS_SIZE
+from decentral.runtime.kept_buffers import copy_buffers, restore_buffers
+from decentral.runtime.parameter_views import ParameterViews
+from decentral.runtime.transport.devices import seed_generators
+from decentral.seeding import GLOBAL_GENERATOR_LOCK
+
+
+def build_layout(module: nn.Module) -> Layout:
+    """Return the positions of the trainable parameters in the flat vector, in the module's order."""
+    blocks, start = [], 0
+    for name, parameter in module.named_parameters():
+        if parameter.requires_grad:
+            blocks.append(Block(name, tuple(parameter.shape), start))
+            start += parameter.numel()
+    return tuple(blocks)
+
+
+def flat_parameters(module: nn.Module) -> Tensor:
+    """Copy the trainable parameters to a vector `(d,)`, in the layout's order."""
+    return torch.cat([parameter.detach().reshape(-1) for parameter in module.parameters() if parameter.requires_grad])
+
+
+class Objective:
+    """One node's objective, and the `LocalProblem` of its computations.
+
+    Args:
+        module: the node's own; its trainable parameters hold the values of the latest vector.
+        loss: computes the mean loss of a minibatch from outputs and targets.
+        samples: loads all inputs and targets of the node, if that is possible.
+        unlabeled: loads the samples that all nodes share, if there are any.
+
+    Attributes:
+        penalty: its gradient is added to that of `loss`; its value is not part of the reported loss.
+        sparsity: the rule and masks with which the module computes.
+        on_gradient: called with each gradient that the method gets.
+        estimate_statistics: returns, for a vector and a round, the running statistics to save in place of the module's.
+        step: the round, or in an asynchronous run the node's own step.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        loss: LossFunction,
+        batches: Minibatches,
+        precision: Precision = FULL_PRECISION,
+        samples: Callable[[], tuple[Tensor, Tensor]] | None = None,
+        unlabeled: Callable[[], UnlabeledSamples] | None = None,
+    ) -> None:
+        self.layout = build_layout(module)
+        self.module, self.loss, self.batches, self.precision = module, loss, batches, precision
+        self.penalty: Callable[[], Tensor] | None = None
+        self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
+        self._forward_seed = batches.integer_seed("forward") >> 1
+        self._views = ParameterViews(self._parameters, self.layout)
+        self._gradients: list[tuple[Tensor, list[Tensor]]] = []  # by Gradient effect of a step: a vector and its blocks
+        self._gradients_taken = 0
+        self._samples = None if samples is None else cache(samples)
+        self._unlabeled = None if unlabeled is None else cache(unlabeled)
+        self._last_batch: Batch | None = None
+        self.adaptive_batches = batches if isinstance(batches, AdaptiveBatches) else None
+        self.sparsity: NodeSparsity | None = None
+        self.on_gradient: Callable[[Tensor], None] | None = None
+        self.estimate_statistics: Callable[[Tensor, int], dict[str, Tensor]] = lambda _x, _round: {}
+        self.step = 0
+        self.pass_size = MAX_PASS_SIZE
+
+    def begin_step(self, step: int = 0) -> None:
+        """Begin the node's step of this number, and reuse the memory of the last step's gradients."""
+        self.step, self._gradients_taken, self._last_batch = step, 0, None
+
+    def gradient(self, at: Tensor, computation: Computation[Any] | None = None) -> Any:
+        """Return the loss `()` and gradient `(d,)` of the next minibatch, or the answer to another computation."""
+        answer = self.differentiate(at, self.next_batch()) if computation is None else computation.compute(self)
+        if self.adaptive_batches is not None:
+            self.adaptive_batches.observe(self.module)
+        if self.on_gradient is not None and isinstance(answer, LossAndGradient):
+            self.on_gradient(answer.gradient)
+        return answer
+
+    def next_batch(self) -> Batch:
+        seed = self._forward_seed + self.batches.taken
+        self._last_batch = Batch(*self.batches.next(), seed)
+        return self._last_batch
+
+    def get_last_batch(self) -> Batch:
+        if self._last_batch is None:  # a checkpoint would not have that of an earlier step
+            raise ConfigError("found again=True in the first gradient of a step; await peer.gradient(x) before it")
+        return self._last_batch
+
+    def load_samples(self) -> Batch:
+        if self._samples is None:
+            raise ConfigError("the method needs all samples of a node, and the data is a stream; use one with a length")
+        return Batch(*self._samples(), self._forward_seed + self.batches.taken)
+
+    def load_unlabeled(self) -> UnlabeledSamples:
+        if self._unlabeled is None:
+            raise ConfigError("the method needs samples that all nodes share; set some aside, such as unlabeled: 500")
+        return self._unlabeled()
+
+    def predict(self, at: Tensor, inputs: Tensor) -> Any:
+        module = self.module_at(at)
+        try:
+            with use_evaluation_mode(module), torch.no_grad(), self.precision.autocast(at.device):
+                return module(inputs)
+        except Exception as error:
+            raise ConfigError(f"the model failed in a prediction: {describe_error(error)}") from error
+
+    def differentiate(
+        self, at: Tensor, batch: Batch, loss: LossFunction | None = None, *, is_extra: bool = False
+    ) -> LossAndGradient:
+        penalty = None
+        if self.penalty and loss is None:
+            self._views.point_at(at)  # the dense weights: a pruned one stays 0, however far a penalty pushes it
+            penalty = self.penalty()
+        module = self.module_at(at)
+        is_kept = is_extra or (self.sparsity and not self.sparsity.rule.updates_statistics(self.step))
+        statistics = copy_buffers(module) if is_kept else {}
+        gradient, blocks = self._allocate_gradient(at) if is_extra else self._next_gradient(at)
+        gradient.zero_()
+        for parameter, block in zip(self._parameters, blocks, strict=True):
+            parameter.grad = block if parameter.is_contiguous() else None  # autograd makes one with the same strides
+        # Dropout draws from torch's global generator, which other nodes use too: seed it by this node and batch.
+        with GLOBAL_GENERATOR_LOCK:  # another node may initialize its model
+            seed_generators(at.device, batch.seed)
+        try:
+            with self.precision.autocast(at.device):
+                value = (loss or self.loss)(module(batch.inputs), batch.targets)
+            self.precision.run_backward(value if penalty is None else value + penalty)
+        except Exception as error:
+            raise ConfigError(f"the model failed in training: {describe_error(error)}") from error
+        for parameter, block in zip(self._parameters, blocks, strict=True):
+            if parameter.grad is not None and not parameter.is_contiguous():
+                block.add_(parameter.grad)
+        self.precision.unscale_([gradient])
+        if statistics:
+            restore_buffers(module, statistics)
+        return LossAndGradient(value.detach(), gradient)
+
+    def _allocate_gradient(self, at: Tensor) -> tuple[Tensor, list[Tensor]]:
+        gradient = torch.empty_like(at)
+        return gradient, [block.of(gradient) for block in self.layout]
+
+    def module_at(self, at: Tensor) -> nn.Module:
+        """Return the module with the parameters `at: (d,)`, as sparse as this step trains it."""
+        self._views.point_at(at if self.sparsity is None else self.sparsity.substitute(at, self.step))
+        return self.module
+
+    def deploy(self, x: Tensor) -> nn.Module:
+        """Return the module with the deployed model of `x: (d,)`; without sparsity that is x."""
+        self._views.point_at(x if self.sparsity is None else deploy_vector(self.sparsity.rule, x, self.layout))
+        return self.module
+
+    def _next_gradient(self, at: Tensor) -> tuple[Tensor, list[Tensor]]:
+        if self._gradients_taken == len(self._gradients):
+            self._gradients.append((torch.empty_like(at), []))
+        gradient, blocks = self._gradients[self._gradients_taken]
+        if not blocks or blocks[0].data_ptr() != gradient.data_ptr():  # mixing may have moved the gradient
+            blocks[:] = [block.of(gradient) for block in self.layout]
+        self._gradients_taken += 1
+        return gradient, blocks

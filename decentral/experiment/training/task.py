@@ -1,0 +1,332 @@
+"""The learning task of one seed: the data, the samples of each node, and the initial model."""
+
+import warnings
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from zlib import crc32
+
+import torch
+from torch import Tensor, nn
+
+from decentral.config import Experiment, OwnCode
+from decentral.config.local_training import LocalTraining
+from decentral.config.order import PacedOrder
+from decentral.data import loading, partition
+from decentral.data.feature_shift import FeatureShift, build_shift
+from decentral.data.minibatches import Batches, Minibatches, StoredBatches
+from decentral.data.orders import NamedOrder
+from decentral.data.stored_samples import CPU, StoredColumn
+from decentral.data.streams import StreamBatches
+from decentral.data.unlabeled_split import hold_out_unlabeled
+from decentral.data.validation_split import hold_out_validation
+from decentral.errors import ConfigError, Notice
+from decentral.experiment.training.adaptive_batches import AdaptiveBatches, BatchPolicy
+from decentral.experiment.training.difficulty import score_difficulty
+from decentral.experiment.training.metric import Metric, load_metric
+from decentral.experiment.training.model_groups import ModelGroup, build_model_groups, count_parameters
+from decentral.experiment.training.objective import Objective, build_layout, flat_parameters
+from decentral.experiment.training.precision import FULL_PRECISION, Precision
+from decentral.experiment.training.regularizers import PenaltyFunction, regularize
+from decentral.experiment.training.sparsity import NodeSparsity, build_rule, deploy_vector
+from decentral.interface.double_precision import find_widest_dtype
+from decentral.interface.local_problem import UnlabeledSamples
+from decentral.interface.peer import Layout
+from decentral.interface.sample_weights import MAX_PASS_SIZE
+from decentral.nn.sparsity import Sparsity
+from decentral.runtime.launch.own_device import resolve_own_device
+from decentral.seeding import derive_seed
+
+
+@dataclass(frozen=True, eq=False)
+class Task:
+    """What all methods of an experiment have in common for one seed, and the local training of one of them."""
+
+    data: loading.Data
+    shards: tuple[Tensor, ...]  # by node, indices of its training samples
+    initial_model: nn.Module  # never trained; nodes get copies. Of different models the largest: see `for_node`
+    batch_sizes: tuple[int, ...]  # by node
+    seed: int
+    device_name: str = "cpu"  # the experiment's `device`
+    shift: FeatureShift | None = None  # how the features of nodes differ; None for no difference
+    precision: Precision = FULL_PRECISION
+    stream_nodes: tuple[int, ...] = ()  # the nodes that share the samples of a stream
+    metric: Metric | None = None  # a score of the user's own
+    groups: tuple[ModelGroup, ...] = ()  # the largest model first; empty if all nodes have the same
+    unlabeled: Tensor | None = None  # (M, ...) inputs that all nodes share
+    local_training: LocalTraining = field(default_factory=LocalTraining)  # of one method
+    batch_policy: BatchPolicy | None = None  # of the same method, if it has `adaptive_batch`
+    pass_size: int = MAX_PASS_SIZE  # samples in a forward pass outside training
+
+    @cached_property
+    def device(self) -> torch.device:
+        """The device of this process's nodes.
+
+        Raises:
+            MissingEnvironmentError: the device does not exist.
+            ConfigError: it does not have the model's dtype.
+        """
+        device = resolve_own_device(self.device_name)
+        if self.dtype == torch.float64 != find_widest_dtype(device):
+            raise ConfigError(f"found `dtype: float64`, but {device} has no float64; use `dtype: float32`", ("dtype",))
+        return device
+
+    @cached_property
+    def fingerprint(self) -> int:
+        """CRC-32 of the samples, or of some if they are not in memory, to check that all processes have the same."""
+        data, checksum = self.data, 0
+        for column in (data.train_inputs, data.train_targets, data.test_inputs, data.test_targets):
+            if isinstance(column, StoredColumn):
+                checksum = crc32(repr(column.shape).encode(), checksum)
+            tensor = column if isinstance(column, Tensor) else column.load_some()
+            checksum = crc32(tensor.contiguous().numpy().tobytes(), checksum)
+        return checksum if self.unlabeled is None else crc32(self.unlabeled.contiguous().numpy().tobytes(), checksum)
+
+    def for_node(self, node: int) -> "Task":
+        """Return the task with a node's own initial model and loss."""
+        for group in self.groups:
+            if node in group.nodes:
+                return replace(
+                    self, initial_model=group.initial_model, data=group.data, groups=(), pass_size=group.pass_size
+                )
+        return self
+
+    @property
+    def initial_models(self) -> list[nn.Module]:
+        """Each distinct initial model."""
+        return [group.initial_model for group in self.groups] or [self.initial_model]
+
+    @cached_property
+    def _unlabeled_on_device(self) -> Tensor:
+        """One copy for all nodes of this process."""
+        assert self.unlabeled is not None
+        return self.unlabeled.to(self.device)
+
+    def build_module(self) -> nn.Module:
+        """Copy the initial model for a node."""
+        return deepcopy(self.initial_model).to(self.device)
+
+    def initial_vector(self) -> Tensor:
+        """Copy the initial model's parameters to a flat vector `(d,)`."""
+        return flat_parameters(self.initial_model).to(self.device)
+
+    @cached_property
+    def sparsity(self) -> Sparsity | None:
+        """The rule of `sparsity:`; None for dense models."""
+        return build_rule(self.local_training.sparsity)
+
+    def deploy(self, x: Tensor) -> Tensor:
+        """Return the deployed model `(d,)` of `x: (d,)`; without sparsity that is x."""
+        return x if self.sparsity is None else deploy_vector(self.sparsity, x, self.layout)
+
+    def build_batches(self, node: int) -> Minibatches:
+        """Create a node's minibatches, beginning with the first."""
+        if (stream := self.data.stream) is not None:
+            share = self.stream_nodes.index(node) if node in self.stream_nodes else 0, len(self.stream_nodes)
+            return StreamBatches(stream, share, self.batch_sizes[node], self.seed, node, self.device)
+        if (order := self.local_training.order) is None or order.name == "default":
+            return self._build_indexed_batches(node)
+        if isinstance(order, PacedOrder) and node not in self._difficulties:
+            own, batches = self.for_node(node), self._build_indexed_batches(node)
+            self._difficulties[node] = score_difficulty(
+                order, own.initial_model, own.data.loss, batches, self.device, own.pass_size
+            )
+        samples, size = len(self.shards[node]), self.batch_sizes[node]
+        device = CPU if isinstance(self.data.train_inputs, StoredColumn) else self.device
+        named = NamedOrder(order, samples, size, self.seed, node, self._difficulties.get(node), device)
+        return self._build_indexed_batches(node, named)
+
+    @cached_property
+    def _difficulties(self) -> dict[int, Tensor]:
+        """By node; kept, since evaluations and DDP build a node's minibatches again."""
+        return {}
+
+    def _build_indexed_batches(self, node: int, order: NamedOrder | None = None) -> Batches | StoredBatches:
+        if isinstance(column := self.data.train_inputs, StoredColumn):
+            samples = column.select(self.shards[node]).to(self.device).samples
+            return StoredBatches(samples, self.batch_sizes[node], self.seed, node, order)
+        inputs, targets = self.samples(node)
+        return Batches(inputs.to(self.device), targets.to(self.device), self.batch_sizes[node], self.seed, node, order)
+
+    def samples(self, node: int, chosen: Tensor | None = None) -> tuple[Tensor, Tensor]:
+        """Return a node's training inputs, with its feature shift, and targets, both `(N_i, ...)` and on the CPU.
+
+        `chosen` are indices among the node's samples; all by default.
+        """
+        shard = self.shards[node]
+        indices = shard if chosen is None else shard[chosen]
+        inputs = self.data.train_inputs
+        if isinstance(inputs, StoredColumn):
+            return inputs.samples.request(indices, derive_seed(self.seed, node, "fixed samples"))()
+        targets = self.data.train_targets[indices]
+        if self.shift is None:
+            return inputs[indices], targets
+        # Transform all of the node's samples, since noise is drawn in their order.
+        inputs = self.shift.transform_training(inputs[shard], node)
+        return (inputs if chosen is None else inputs[chosen]), targets
+
+    def count_samples(self, node: int) -> int | None:
+        """Return a node's number of training samples; None for a stream."""
+        return len(self.shards[node]) if self.data.stream is None else None
+
+    def relative_samples(self, node: int) -> float:
+        """Return a node's number of training samples, divided by the mean over all nodes."""
+        return len(self.shards[node]) * len(self.shards) / sum(map(len, self.shards))
+
+    def without_node(self, node: int) -> "Task":
+        """Return a task in which the other nodes share a node's samples; the node keeps them for evaluation only."""
+        others = [other for other in range(len(self.shards)) if other != node]
+        shards = list(self.shards)
+        for position, other in enumerate(others):
+            shards[other] = torch.cat([shards[other], self.shards[node][position :: len(others)]]).sort().values
+        return replace(self, shards=tuple(shards), stream_nodes=tuple(others))
+
+    def test_inputs(self, node: int) -> Tensor | None:
+        """Return the test inputs with a node's feature shift, on the CPU; None if it has none."""
+        if self.shift is None or not self.shift.section.test:
+            return None
+        return self.shift.transform_test(self.data.tensors[2], node)
+
+    def build_objective(self, node: int) -> Objective:
+        """Create a node's objective."""
+
+        def load_samples() -> tuple[Tensor, Tensor]:
+            inputs, targets = self.samples(node)
+            return inputs.to(self.device), targets.to(self.device)
+
+        def load_unlabeled() -> UnlabeledSamples:
+            return UnlabeledSamples(self._unlabeled_on_device, own.data.read_logits)
+
+        own = self.for_node(node)
+        samples = load_samples if self.data.stream is None else None
+        unlabeled = None if self.unlabeled is None else load_unlabeled
+        batches = self.build_batches(node)
+        if (policy := self.batch_policy) is not None:
+            batches = AdaptiveBatches(batches, policy, self.batch_sizes[node], self.count_samples(node), own.data.loss)
+        objective = Objective(own.build_module(), own.data.loss, batches, self.precision, samples, unlabeled)
+        objective.penalty, objective.pass_size = own.regularize(objective.module), own.pass_size
+        if self.sparsity is not None:
+            objective.sparsity = NodeSparsity(self.sparsity, own.initial_vector(), objective.layout)
+        return objective
+
+    def regularize(self, module: nn.Module) -> PenaltyFunction | None:
+        """Add the regularizers' noise to a copy of the initial model in place, and return their penalty, if any."""
+        return regularize(module, self.initial_model, self.local_training.regularizers)
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """Dtype of the flat vector."""
+        return next(p.dtype for p in self.initial_model.parameters() if p.requires_grad)
+
+    @property
+    def layout(self) -> Layout:
+        """Position of each parameter tensor in the flat vector."""
+        return build_layout(self.initial_model)
+
+    @property
+    def parameter_count(self) -> int:
+        """Number d of trainable parameters."""
+        return count_parameters(self.initial_model)
+
+    def describe_parameters(self) -> str:
+        """Describe the size of the models, such as `650 parameters` or `2 models of 650 to 4810 parameters`."""
+        if not self.groups:
+            return f"{self.parameter_count} parameters"
+        fewest = count_parameters(self.groups[-1].initial_model)
+        return f"{len(self.groups)} models of {fewest} to {self.parameter_count} parameters"
+
+
+def build_task(experiment: Experiment, seed: int, validation: float | None = None) -> Task:
+    """Load and split the data of an experiment, build its model, and test the model on two samples.
+
+    Args:
+        validation: share of the training samples to use as test samples; None for the original test samples.
+
+    Raises:
+        ConfigError: the experiment or the user's code is at fault.
+        MissingEnvironmentError: a package for the data is missing.
+    """
+    dtype = getattr(torch, experiment.dtype)
+    loaded = loading.load_data(
+        experiment.data, experiment.nodes, seed, experiment.folder, dtype, experiment.targets, experiment.workers
+    )
+    _report_targets(loaded, experiment)
+    if validation is not None:
+        loaded = hold_out_validation(loaded, validation, seed, experiment.data.path)
+    unlabeled = None
+    if experiment.unlabeled is not None:
+        loaded, unlabeled = hold_out_unlabeled(loaded, experiment.unlabeled, experiment.nodes, seed)
+    shards = loaded.shards
+    if loaded.stream is not None:
+        _check_stream(experiment)
+    elif shards is not None and experiment.partition is not None:
+        raise ConfigError(
+            f"data {experiment.data.name} comes with its own split, one part for each node; remove partition",
+            experiment.partition.path,
+        )
+    if shards is None:
+        shards = partition.split_samples(
+            experiment.partition, loaded.train_targets, experiment.nodes, seed, loaded.origins
+        )
+    if experiment.shift is not None and (loaded.stream or isinstance(loaded.train_inputs, StoredColumn)):
+        raise ConfigError(
+            f"the samples of {experiment.data.name} are loaded one minibatch at a time, and shift needs all of them; "
+            "remove shift, or transform them in the data set",
+            experiment.shift.path,
+        )
+    shift = build_shift(experiment.shift, loaded.sample_shape, loaded.train_inputs.dtype, seed)
+    metric = load_metric(experiment.metric, experiment.folder)
+    sizes = _batch_sizes(experiment)
+    groups = build_model_groups(experiment, loaded, seed, metric, sizes)
+    module, loaded = groups[0].initial_model, groups[0].data
+    if loaded.classes is not None and experiment.target is not None and not 0 <= experiment.target <= 1:
+        raise ConfigError(f"found {experiment.target:g}; required: an accuracy from 0 to 1, such as 0.95", ("target",))
+    if loaded.optimum is None and loaded.stream is None:
+        _report_small_nodes(shards, sizes, len(loaded.train_inputs))
+    precision = _choose_precision(experiment)
+    nodes = tuple(range(experiment.nodes))
+    task = Task(loaded, shards, module, sizes, seed, experiment.device, shift, precision, nodes, metric)
+    return replace(task, groups=groups if len(groups) > 1 else (), unlabeled=unlabeled, pass_size=groups[0].pass_size)
+
+
+def _check_stream(experiment: Experiment) -> None:
+    """Check that a data set which can only be read in order is not to be split by its targets."""
+    if experiment.partition is not None and experiment.partition.name != "iid":
+        raise ConfigError(
+            f"{experiment.data.name} returned an iterable data set, whose samples go to the {experiment.nodes} nodes "
+            "in turn; remove partition, or return a map-style data set",
+            experiment.partition.path,
+        )
+
+
+def _choose_precision(experiment: Experiment) -> Precision:
+    if experiment.precision != "fp32" and experiment.dtype != "float32":
+        raise ConfigError(
+            f"found {experiment.precision} with dtype: {experiment.dtype}; leave one of the two out", ("precision",)
+        )
+    return Precision(experiment.precision)
+
+
+def _report_targets(loaded: loading.Data, experiment: Experiment) -> None:
+    """Report how the targets of the user's data were interpreted, and what `target` means for them."""
+    name, target, has_classes = experiment.data.name, experiment.target, loaded.classes is not None
+    if loaded.read_as is not None:
+        loaded.read_as.report(name, target, classes=has_classes)
+    elif isinstance(experiment.data, OwnCode) and not has_classes and target is not None and 0.5 <= target <= 1:
+        warnings.warn(f"target: {target:g} is a test loss: {name} says that it has no classes", Notice, stacklevel=2)
+
+
+def _batch_sizes(experiment: Experiment) -> tuple[int, ...]:
+    batch_size, nodes = experiment.batch_size, experiment.nodes
+    sizes = batch_size if isinstance(batch_size, list) else [batch_size] * nodes
+    if len(sizes) != nodes:
+        raise ConfigError(f"found {len(sizes)} sizes; required: one for each of {nodes} nodes", ("batch_size",))
+    return tuple(sizes)
+
+
+def _report_small_nodes(shards: tuple[Tensor, ...], sizes: tuple[int, ...], samples: int) -> None:
+    """Report if most nodes have fewer samples than a batch, unless batches are meant to hold all samples."""
+    counts = [len(shard) for shard, size in zip(shards, sizes, strict=True) if len(shard) < size < samples]
+    if 2 * len(counts) > len(shards):
+        text = f"{len(counts)} of {len(shards)} nodes hold fewer samples than batch_size (the fewest: {min(counts)})"
+        warnings.warn(f"{text}; their batches have as many as they hold", Notice, stacklevel=2)

@@ -1,0 +1,295 @@
+"""The public functions of `import decentral`, with one session per process, under any launcher."""
+
+import atexit
+import logging
+import warnings
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from itertools import count
+from multiprocessing import current_process
+from typing import Any
+
+import networkx as nx
+from torch import nn
+from torch.optim import Optimizer
+
+from decentral.errors import ConfigError
+from decentral.integrations.loop.batch_agreement import agree_between_steps
+from decentral.integrations.loop.crash_report import CrashReport
+from decentral.integrations.loop.joining import Joined
+from decentral.integrations.loop.optimizer import GossipOptimizer
+from decentral.integrations.loop.overrides import Overrides
+from decentral.integrations.loop.reported_values import to_numbers
+from decentral.integrations.loop.session import Session
+from decentral.integrations.loop.settings import SectionSpec, prefix_errors_with_key, resolve_transport
+from decentral.integrations.loop.step_log import StepLog
+from decentral.integrations.loop.wrapped_model import Buffers
+from decentral.interface.algorithm import Algorithm
+from decentral.nn.weight_matching import WeightMatching
+from decentral.runtime.events import log_event
+from decentral.runtime.launch.default_group import DefaultGroup, adopt_ranks
+from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.rank_count import describe_separate_jobs
+from decentral.runtime.launch.world import World
+
+_RUN_NUMBERS = count()
+_session: Session | None = None
+_default_group: DefaultGroup | None = None
+_crash_report: CrashReport | None = None
+_overrides = Overrides()
+_log: StepLog | None = None
+
+
+def init(
+    transport: SectionSpec | None = None,
+    *,
+    timeout_s: float | None = None,
+    connect_timeout_s: float | None = None,
+    ranks_per_node: int = 1,
+) -> None:
+    """Connect to the other ranks of the job that a launcher started; without a launcher, run as the only rank.
+
+    It also makes all ranks the default process group of torch.distributed, unless the script has one.
+
+    Args:
+        transport: a name or a mapping, as the `transport` section of an experiment.
+        timeout_s: how long a step waits for a neighbor; half an hour by default, as in torch, so that one rank may
+            evaluate or save while the others wait. A neighbor that has ended is noticed at once.
+        connect_timeout_s: how long ranks wait for each other here and in `wrap`; half an hour by default.
+        ranks_per_node: how many ranks, numbered one after the other, share one model that FSDP divides over them.
+
+    Raises:
+        ConfigError: called twice, with an unknown transport, or with ranks that cannot be divided so.
+        MissingEnvironmentError: the launcher's variables are incomplete, or rank 0 cannot be reached.
+        LostNeighborError: a rank did not connect in time.
+    """
+    global _session, _default_group, _crash_report, _overrides, _log
+    if _session is not None:
+        raise ConfigError("decentral.init() was called before; call it once, or decentral.shutdown() in between")
+    if getattr(current_process(), "_inheriting", False):
+        raise ConfigError(
+            "found decentral.init() in a worker process that imports this script, as those of a DataLoader do; put the "
+            'program under `if __name__ == "__main__":`'
+        )
+    adopt_ranks()
+    with prefix_errors_with_key():
+        section = resolve_transport(transport, timeout_s=timeout_s, connect_timeout_s=connect_timeout_s)
+    launched = detect_launcher()
+    if (warning := describe_separate_jobs(launched)) is not None and (launched is None or launched.rank == 0):
+        warnings.warn(warning, stacklevel=2)
+    world = World.single_rank(section) if launched is None else World.join(launched, section, launched.size, 0, None)
+    _overrides = Overrides.of_job(world)
+    _log = None if _overrides.measurement is None else StepLog.open(world, _overrides.measurement)
+    _session = Session(world.select_counterparts(ranks_per_node), _RUN_NUMBERS, _log)
+    _default_group = DefaultGroup(world)
+    if world.size > 1:
+        _crash_report = CrashReport(world, _session.counts)
+    atexit.register(shutdown)
+
+
+def ensure_init() -> None:
+    """Call `init` unless the script has done so."""
+    if _session is None:
+        init()
+
+
+def is_wrapped(model: nn.Module) -> bool:
+    """Return whether `wrap` has returned this model."""
+    return _get_session().is_wrapped(model)
+
+
+def wrap(
+    model: nn.Module,
+    optimizer: Optimizer,
+    *,
+    algorithm: SectionSpec | type[Algorithm] = "dsgd",
+    topology: SectionSpec | nx.Graph = "ring",
+    compression: str | None = None,
+    buffers: Buffers = "local",
+    synchronize: bool = True,
+    seed: int = 0,
+    samples: int | None = None,
+    weight_matching: WeightMatching | None = None,
+) -> tuple[nn.Module, GossipOptimizer]:
+    """Make an ordinary training loop train by gossip; all ranks must call this function together.
+
+    The returned model is the given one, with its trained parameters moved into one vector and their names unchanged.
+    Each `step()` of the returned optimizer runs one round of the algorithm, whose local optimizer is the given one.
+
+    The environment variables DECENTRAL_ALGORITHM, DECENTRAL_TOPOLOGY and DECENTRAL_LR replace what the script says.
+
+    Args:
+        model: complete, on this rank's device, with trained parameters of one dtype.
+        optimizer: over parameters of the model; nodes do not exchange frozen parameters and those not in the optimizer.
+        algorithm: a name such as "dsgd", `module:Class`, a class that extends Algorithm, or a mapping with one of
+            these as `name` and the algorithm's options; "ddp" for torch's DistributedDataParallel, "none" for no
+            communication.
+        topology: a name of the gallery, the path of a graph file, a networkx graph on the nodes 0..size-1, or a mapping
+            with one of these as `name`, `weights` and the graph's options.
+        compression: of the messages, such as "bf16", for algorithms that support it; None for no compression.
+        buffers: "local": each node keeps its running statistics; "average": `evaluate_averaged` averages them.
+        synchronize: start every node with node 0's parameters and buffers; otherwise each keeps its own.
+        seed: of the algorithm's random numbers.
+        samples: this node's number of training samples, by which fedavg weights the models; on every rank or on none.
+        weight_matching: with it dsgd, fedavg and `evaluate_averaged` put hidden units into one order before averages.
+
+    Raises:
+        ConfigError: `init` was not called, the model is already wrapped, or arguments are invalid or differ by rank.
+        LostNeighborError: a rank did not respond in time.
+    """
+    arguments: dict[str, Any] = {
+        "algorithm": algorithm,
+        "topology": topology,
+        "compression": compression,
+        "buffers": buffers,
+        "synchronize": synchronize,
+        "seed": seed,
+        "samples": samples,
+        "weight_matching": weight_matching,
+    }
+    session = _get_session()
+    if session.world.rank == 0 and (change := _overrides.describe(arguments)):
+        log_event(logging.WARNING, "overridden", change)
+    return session.wrap(model, optimizer, **_overrides.apply(arguments, optimizer))
+
+
+def evaluate_averaged(
+    model: nn.Module, *, patience_s: float = 600.0, weight_matching: WeightMatching | None = None
+) -> AbstractContextManager[nn.Module]:
+    """Return a context in which a wrapped model is the average of all nodes' models; all ranks enter and exit together.
+
+    Use it for evaluation and for the final model: training never averages over all nodes. Parameters are averaged, and
+    with `buffers="average"` in `wrap` also floating-point buffers.
+
+    Args:
+        patience_s: extra time to wait at the end, compared with a step, for ranks that evaluate longer.
+        weight_matching: puts hidden units into node 0's order first; on every rank or on none. By default `wrap`'s.
+
+    Raises:
+        ConfigError: the model is not wrapped.
+        LostNeighborError: a rank failed or did not enter in time.
+    """
+    averaged = _get_session().find_wrapped(model).use_average(patience_s, weight_matching)
+    return averaged if _log is None else _log.pause(averaged)
+
+
+def log_metrics(**values: Any) -> None:
+    """Tell `decentral compare` numbers such as accuracy=0.9; on one rank, or on all if each has its own.
+
+    If `decentral compare` did not start the script, this only checks that they are numbers.
+
+    Raises:
+        ConfigError: one is no number, or there is none.
+    """
+    numbers = to_numbers(values)
+    if _log is not None:
+        _log.report(numbers)
+
+
+def finish_steps(*models: nn.Module) -> Joined:
+    """Let ranks that have more steps to take go on: call it after the last step, on every rank, and before evaluation.
+
+    Until all ranks have called it, this one mixes its models with its neighbors' and takes no steps of its own. Then
+    all have the same number of steps, and training can go on. `with decentral.finish_steps(model):` around the loop
+    does the same.
+
+    Args:
+        models: the wrapped models, in the order in which the loop steps them.
+
+    Raises:
+        ConfigError: a model is not wrapped.
+        LostNeighborError: a rank failed, or did not call this in time.
+    """
+    return _get_session().join(models)
+
+
+def agree_on_batch_size(optimizer: Optimizer, size: int) -> int:
+    """Return the largest `size` of this node and its neighbors; of all nodes if the method has no graph.
+
+    Every rank calls it after the same steps, right after `optimizer.step()`.
+
+    Raises:
+        ConfigError: the optimizer is not wrapped, a round is under way, or the method's nodes cannot agree.
+        LostNeighborError: a neighbor failed, or did not call this.
+    """
+    return agree_between_steps(_get_session().find_wrapped(optimizer), size)
+
+
+def state_dict(optimizer: Optimizer) -> dict[str, Any]:
+    """Return the algorithm's state that is neither in `model.state_dict()` nor in `optimizer.state_dict()`.
+
+    Every rank must save all three of its own to resume a run exactly.
+
+    Raises:
+        ConfigError: the optimizer is not wrapped, or a round is under way: from a forward pass in training to `step()`.
+    """
+    return _get_session().find_wrapped(optimizer).state_dict()
+
+
+def load_state_dict(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
+    """Load what `state_dict` returned on this rank.
+
+    Raises:
+        ConfigError: the state is of another rank, number of ranks or method, or a round is under way.
+    """
+    _get_session().find_wrapped(optimizer).load_state_dict(saved)
+
+
+def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
+    """Return numbers about this node's run so far; any rank may call it at any time, and it waits for no other.
+
+    The keys are the same for all methods:
+
+    - `steps`, `bytes_sent`, `waited_s`: this node's completed steps, its bytes, and its seconds in communication.
+    - `mean_staleness`, `max_staleness`: in steps, of what an asynchronous method has used; 0 for others.
+    - `neighbors`, `living_neighbors`: how many the node has, and how many of them it has not lost.
+    - `neighbor_distance`: the Euclidean distance from its model to the weighted mean of its neighbors' models in its
+      last exchange, as they were sent; of the public copies, if a method has them. For a model of more than 4,096
+      numbers it is estimated from a sample. It is -1 before the first exchange, and where a node never sees its
+      neighbors' models: at a hub, and with tokens, relay-sgd, power-gossip and alone.
+
+    Args:
+        optimizer: the optimizer that `wrap` returned, or the model.
+
+    Raises:
+        ConfigError: it is not wrapped.
+
+    Example:
+        >>> for name, value in decentral.stats(optimizer).items():
+        ...     writer.add_scalar(f"decentral/{name}", value, step)
+    """
+    return _get_session().find_wrapped(optimizer).read_statistics()
+
+
+def rank() -> int:
+    """Return the node number of this process, 0..size-1."""
+    return _get_session().world.rank
+
+
+def local_rank() -> int:
+    """Return the number of this process on its host, from 0: torch.cuda.set_device(decentral.local_rank())."""
+    _get_session()
+    launched = detect_launcher()
+    return 0 if launched is None else launched.local_rank or 0
+
+
+def size() -> int:
+    """Return the number of nodes."""
+    return _get_session().world.size
+
+
+def shutdown() -> None:
+    """Close all links, and keep the models as they are; called automatically when the program exits."""
+    global _session, _default_group, _crash_report, _overrides, _log
+    atexit.unregister(shutdown)
+    for part in (_log, _crash_report, _session, _default_group):
+        if part is not None:
+            part.close()
+    _session = _default_group = _crash_report = _log = None
+    _overrides = Overrides()
+
+
+def _get_session() -> Session:
+    if _session is None:
+        raise ConfigError("decentral.init() has not been called; call it first, on every rank")
+    return _session

@@ -1,0 +1,126 @@
+"""Tells whose error ended a job: its traceback is marked with the rank, and the other ranks say one line.
+
+Under `decentral supervise`, only the first rank with an error prints it, and tells the supervisors to end the job.
+"""
+
+import logging
+import os
+import sys
+import traceback
+from contextlib import suppress
+from time import sleep
+from types import TracebackType
+
+from decentral.errors import INTERRUPTED, DecentralError, DivergedError, LostNeighborError
+from decentral.runtime.events import log_event
+from decentral.runtime.launch.detection import BY_HAND, SUPERVISED_SCRIPT, detect_launcher
+from decentral.runtime.launch.guarded_collectives import BrokenCollectiveError
+from decentral.runtime.launch.roster import Roster
+from decentral.runtime.launch.step_counts import StepCounts
+from decentral.runtime.launch.torchrun import JobOutcome, write_error_file
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.gloo import describe_connection_error
+from decentral.runtime.transport.liveness import Liveness
+
+LINGER_S = 5.0
+"""Seconds that a rank waits with its end after it lost another, so that the launcher sees that one end first."""
+
+
+class CrashReport:
+    """Prints the errors that nobody catches, in place of Python, until it is closed."""
+
+    def __init__(self, world: World, counts: StepCounts) -> None:
+        self._world, self._node, self._nodes, self._counts = world, world.rank, world.size, counts
+        self._roster, self._is_supervised = Roster(world.store), SUPERVISED_SCRIPT in os.environ
+        if self._is_supervised and not world.transport.survive:
+            self._roster.require_all_ranks()
+        elif not self._is_supervised and world.transport.survive and world.rank == 0:
+            _advise_supervisor()
+        self._hook, self._before = self._report, sys.excepthook
+        sys.excepthook = self._hook
+
+    def _report(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if isinstance(error, RuntimeError) and (how := describe_connection_error(error)) is not None:
+            # torch's collectives, such as those of DDP, do not know why another rank has gone.
+            lost = LostNeighborError(f"node {self._node} lost another node: {how}")
+            error = self._counts.explain_lost_collective(lost, range(self._nodes)) or error
+        if self._is_supervised:
+            raise SystemExit(self._report_to_supervisor(error))  # Python's own exit code would be 1 for all errors
+        if isinstance(error, BrokenCollectiveError) and not self._claim_report(error.exit_code):
+            sleep(LINGER_S)
+            return
+        if isinstance(error, LostNeighborError):
+            sys.stderr.write(f"decentral: {error}\n")
+            sleep(LINGER_S)  # launchers end the other ranks once the first has failed
+            return
+        if not isinstance(error, Exception):
+            self._before(kind, error, trace)
+            return
+        summary = summarize_error(error)
+        self._counts.report_failure(summary)
+        write_error_file(summary, of_user_code=True)
+        self._print(error)
+
+    def _report_to_supervisor(self, error: BaseException) -> int:
+        """Print an error unless another process was first, end the job if it must, and return the exit code."""
+        if isinstance(error, KeyboardInterrupt):
+            return INTERRUPTED
+        code, summary = error.exit_code if isinstance(error, DecentralError) else 1, summarize_error(error)
+        write_error_file(summary)
+        if self._goes_on_without_node(error):
+            self._print(error, as_line=isinstance(error, DecentralError))
+            return code
+        if not isinstance(error, LostNeighborError):
+            self._counts.report_failure(summary)
+        elif not isinstance(error, BrokenCollectiveError):
+            sleep(LINGER_S)  # the supervisor of the lost rank knows more, and ends this one
+        if self._claim_report(code):
+            self._print(error, as_line=isinstance(error, LostNeighborError))
+            with suppress(RuntimeError):  # now, since the script's threads may keep this process alive
+                self._roster.end_job(JobOutcome(code, f"node {self._node} failed: {summary}"))
+        else:
+            sleep(LINGER_S)  # so that the first rank is not stopped before it has printed
+        return code
+
+    def _goes_on_without_node(self, error: BaseException) -> bool:
+        """Whether the node has diverged, was left out, or has not come back yet."""
+        if not self._world.transport.survive or isinstance(error, BrokenCollectiveError):
+            return False
+        with suppress(RuntimeError):
+            return isinstance(error, DivergedError) or Liveness(self._world.store).is_dead(self._node)
+        return True  # without the store, nobody can be told
+
+    def _claim_report(self, code: int) -> bool:
+        with suppress(RuntimeError):
+            return self._roster.claim_report(code)
+        return True
+
+    def _print(self, error: BaseException, *, as_line: bool = False) -> None:
+        if as_line:
+            sys.stderr.write(f"decentral: {error}\n")
+            return
+        lines = "".join(traceback.format_exception(error)).splitlines()
+        sys.stderr.write("".join(f"[rank {self._node}] {line}\n" for line in lines))
+        sys.stderr.flush()
+
+    def close(self) -> None:
+        """Let Python print errors again."""
+        if sys.excepthook is self._hook:
+            sys.excepthook = self._before
+
+
+def _advise_supervisor() -> None:
+    """Say how to survive under a launcher that ends all ranks when one of them dies."""
+    if (launched := detect_launcher()) is not None and launched.launcher != BY_HAND.launcher:
+        start = {"torchrun": "torchrun ... -m", "srun": "srun ..."}.get(launched.launcher, "mpirun ...")
+        line = (
+            f"under {launched.launcher} alone, a rank that dies may end the job in spite of `survive`, and "
+            f"is not started again; start the script with `{start} decentral supervise {sys.argv[0]}`"
+        )
+        log_event(logging.WARNING, "unsupervised", line)
+
+
+def summarize_error(error: BaseException) -> str:
+    """Return one line: the first of the message, or the last if it repeats the traceback of another process."""
+    lines = traceback.format_exception_only(error)[-1].strip().splitlines()
+    return lines[-1] if any("Traceback" in line for line in lines) else lines[0]

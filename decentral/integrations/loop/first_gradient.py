@@ -1,0 +1,55 @@
+"""Checks the first gradient of a wrapped training loop for two common mistakes that training would hide."""
+
+import warnings
+from collections.abc import Sequence
+from math import isfinite, sqrt
+
+from torch import Tensor
+
+from decentral.interface.double_precision import copy_to_host, squared_norm
+from decentral.runtime.launch.world import World
+
+NO_GRADIENT = "the first optimizer.step() found no gradient; call loss.backward() before it and zero_grad() after"
+
+
+class FirstGradientCheck:
+    """Warns if there is no first gradient, and if neighbors have the same, since they then train on the same samples.
+
+    Node 0 and its neighbors compare their gradients through the store, without waiting for each other.
+    """
+
+    def __init__(self, world: World, epoch: int, neighbors: Sequence[int]) -> None:
+        self._node = world.rank
+        self._store = world.run_store(epoch, "first gradient")
+        self._neighbors = [str(neighbor) for neighbor in neighbors]
+        self._own: str | None = None
+        self._is_compared = world.rank > 0 or not neighbors
+
+    def record(self, gradient: Tensor) -> None:
+        """Record the gradient `(d,)` of the node's own loss; only the first call has an effect."""
+        if self._own is not None:
+            return
+        total, norm = fingerprint(gradient)
+        self._own = f"{total!r} {norm!r}"
+        self._store.set(str(self._node), self._own)
+        self._is_compared |= norm == 0 or not isfinite(norm)
+        if norm == 0:
+            warnings.warn(NO_GRADIENT, stacklevel=5)
+
+    def compare(self) -> None:
+        """Compare node 0's gradient with those of its neighbors as soon as all are recorded."""
+        if self._is_compared or not self._store.check(self._neighbors):
+            return
+        self._is_compared = True
+        alike = [neighbor for neighbor in self._neighbors if self._store.get(neighbor).decode() == self._own]
+        if alike:
+            warnings.warn(
+                f"nodes 0 and {alike[0]} computed the same first gradient, so they seem to train on the same samples; "
+                "give each node its own, such as by DistributedSampler(data, decentral.size(), decentral.rank())",
+                stacklevel=5,
+            )
+
+
+def fingerprint(vector: Tensor) -> tuple[float, float]:
+    """Return the sum and the norm of a vector `(d,)`, which identify the vector in practice."""
+    return float(copy_to_host(vector).sum()), sqrt(squared_norm(vector))

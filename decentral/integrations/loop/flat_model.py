@@ -1,0 +1,263 @@
+"""A user's module as one flat vector of the parameters that the optimizer trains, in the module's order."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
+
+from decentral.errors import ConfigError
+from decentral.integrations.loop.rounded_parameters import ParameterHolder, RoundedParameters, use_float32
+from decentral.integrations.loop.sharded_model import ShardCopies
+from decentral.interface.peer import Block
+from decentral.optim.state import match_state_strides, match_strides
+from decentral.runtime.parameter_views import ParameterViews
+from decentral.runtime.shards import get_shard, is_sharded, wrap_shard
+
+
+class FlatModel:
+    """The trained parameters of a module, moved into one vector; the module and its parameter names do not change.
+
+    Args:
+        module: the user's.
+        optimizer: the user's; frozen parameters and those not in the optimizer stay where they are.
+
+    Attributes:
+        x: `(d,)`, the vector that holds the parameters between rounds.
+        excluded_names: names of parameters that require gradients but are not in the optimizer.
+
+    Raises:
+        ConfigError: the parameters are not the module's, or have several dtypes or devices.
+    """
+
+    def __init__(self, module: nn.Module, optimizer: Optimizer) -> None:
+        trained = _select_trained(module, optimizer)
+        self.module, self._optimizer = module, optimizer
+        self.parameters = list(trained.values())
+        self._ids = {id(parameter) for parameter in self.parameters}
+        self.excluded_names = [
+            name
+            for name, parameter in module.named_parameters()
+            if parameter.requires_grad and id(parameter) not in self._ids
+        ]
+        blocks, start = [], 0
+        for name, parameter in trained.items():
+            shard = get_shard(parameter)
+            blocks.append(Block(name, tuple(shard.shape), start))
+            start += shard.numel()
+        self.layout = tuple(blocks)
+        self.x = torch.cat([get_shard(parameter).detach().reshape(-1) for parameter in self.parameters])
+        self._dtype = self.x.dtype
+        self.is_sharded = is_sharded(self.parameters[0])
+        self._steps_in_float32 = False
+        self._views: ParameterHolder = (
+            ShardCopies(module, self.parameters, self.layout)
+            if self.is_sharded
+            else ParameterViews(self.parameters, self.layout, separate=True)
+        )
+        self.point_at(self.x)
+        self._strides: list[tuple[int, ...]] = []
+        self._follow_strides()
+        # A saved state has the strides of the run that saved it.
+        optimizer.register_load_state_dict_post_hook(match_state_strides)
+        self._owned_parameters = [
+            (owner, name, parameter)
+            for owner in module.modules()
+            for name, parameter in owner.named_parameters(recurse=False)
+            if id(parameter) in self._ids
+        ]
+
+        self._children = _list_children(module)
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """Dtype of the parameters."""
+        return self._dtype
+
+    @property
+    def is_rounded(self) -> bool:
+        """Whether the parameters hold the rounding of a wider vector."""
+        return self.x.dtype != self.dtype
+
+    def widen(self, nodes: int) -> None:
+        """Replace a vector of 16 bits by one of float32, for an algorithm of so many nodes."""
+        if self.dtype.itemsize < torch.float32.itemsize:
+            self.x, self._views = self.x.float(), RoundedParameters(self._views)
+            self._steps_in_float32 = nodes > 1 and not self.is_sharded  # FSDP owns the memory of its shards
+            self.point_at(self.x)
+
+    @property
+    def owners(self) -> list[nn.Module]:
+        """The modules that have a trained parameter of their own, and the whole module."""
+        return list(
+            {id(owner): owner for owner in (self.module, *(entry[0] for entry in self._owned_parameters))}.values()
+        )
+
+    def count_trained(self, parameters: Iterable[Tensor]) -> int:
+        """Return how many of these parameters are in the vector."""
+        return sum(id(parameter) in self._ids for parameter in parameters)
+
+    def point_at(self, vector: Tensor) -> None:
+        """Make the parameters hold the values of `vector: (d,)`. Call it again once the vector has changed."""
+        self._views.point_at(vector)
+
+    def read_parameters(self) -> None:
+        """Bring the vector up to date after a change of the parameters, if these have memory of their own."""
+        self._views.read()
+
+    def load_unrounded(self, saved: Tensor | None) -> None:
+        """Restore the float32 vector `(d,)` of parameters of 16 bits; None if it has no remainders."""
+        if isinstance(self._views, RoundedParameters):
+            self._views.load(self.x.to(self.dtype) if saved is None else saved)
+
+    def read_step(self) -> None:
+        """Bring the vector up to date after a step of the optimizer."""
+        if isinstance(self._views, RoundedParameters):
+            self._views.read_step()
+        else:
+            self._views.read()
+
+    @contextmanager
+    def use_vector(self, vector: Tensor) -> Iterator[None]:
+        """Make the parameters hold the values of `vector: (d,)` within the context.
+
+        Unless FSDP owns their memory, they get other memory for it: a `state_dict()` taken within keeps these values.
+        """
+        views, before = self._views, self._views.vector
+        assert before is not None
+        memories = [] if self.is_sharded else [parameter.data for parameter in self.parameters]
+        with torch.inference_mode(False):
+            if memories:
+                self._views, vector = ParameterViews(self.parameters, self.layout, separate=True), vector.to(self.dtype)
+            self.point_at(vector)
+        try:
+            yield
+        finally:
+            self._views = views
+            for parameter, memory in zip(self.parameters, memories, strict=False):
+                parameter.data = memory
+            self.point_at(before)
+
+    @torch.no_grad()
+    def write_gradient(self, out: Tensor) -> None:
+        """Write the parameters' gradients to `out: (d,)`, with zeros for missing gradients."""
+        parts = []
+        for parameter in self.parameters:
+            gradient = get_shard(torch.zeros_like(parameter) if parameter.grad is None else parameter.grad)
+            parts.append((gradient.to_dense() if gradient.is_sparse else gradient).reshape(-1))
+        torch.cat(parts, out=out)
+
+    def step_with(self, gradient: Tensor, may_lack: Sequence[bool]) -> None:
+        """Step the optimizer with `gradient: (d,)` in place of the parameters' gradients, and update the vector.
+
+        Args:
+            may_lack: by parameter, whether a block of zeros stands for no gradient, so that the optimizer skips it.
+        """
+        own_gradients = [parameter.grad for parameter in self.parameters]
+        blocks = [block.of(self.x) for block in self.layout] if self._steps_in_float32 else []
+        try:
+            with use_float32(self._optimizer, self.parameters, blocks) if blocks else nullcontext():
+                for parameter, block, is_optional in zip(self.parameters, self.layout, may_lack, strict=True):
+                    given = match_strides(block.of(gradient).to(parameter.dtype), get_shard(parameter))
+                    parameter.grad = None if is_optional and not given.any() else wrap_shard(given, parameter)
+                self._optimizer.step()
+        finally:
+            for parameter, own_gradient in zip(self.parameters, own_gradients, strict=True):
+                parameter.grad = own_gradient
+        if not blocks:
+            self.read_step()
+
+    def check_unchanged(self) -> None:
+        """Raise ConfigError if a parameter has left the vector for good, or a trained parameter is not in it."""
+        for group in self._optimizer.param_groups:
+            for parameter in group["params"]:
+                if parameter.requires_grad and id(parameter) not in self._ids:
+                    raise ConfigError(
+                        f"{self._find_name(parameter)} was added to the optimizer or unfrozen after decentral.wrap; "
+                        "wrap once the model and the optimizer are complete, with requires_grad set"
+                    )
+        for owner, name, parameter in self._owned_parameters:
+            if owner._parameters.get(name) is not parameter:
+                raise ConfigError(
+                    f"parameter {self._find_name(parameter)} was replaced after decentral.wrap; "
+                    "wrap the complete model, and load into it without assign=True"
+                )
+        self._check_layers()
+        if (moved := self._views.adopt_moved()) is not None:
+            raise ConfigError(
+                f"parameter {moved} has another dtype, device or shape since decentral.wrap, by model.to() or .half(); "
+                "convert and move the model before it is wrapped, and the optimizer made"
+            )
+        self._follow_strides()
+
+    def _follow_strides(self) -> None:
+        """Give the optimizer's state the parameters' strides, if these have changed, as by `to(memory_format=...)`."""
+        if (strides := [parameter.stride() for parameter in self.parameters]) != self._strides:
+            self._strides = strides
+            match_state_strides(self._optimizer)
+
+    def _check_layers(self) -> None:
+        """Raise ConfigError if a layer was replaced, unless the new one holds the same parameters."""
+        if all(parent._modules.get(name) is child for parent, name, child in self._children):
+            return
+        present = {id(parameter) for parameter in self.module.parameters()}
+        for parameter, block in zip(self.parameters, self.layout, strict=True):
+            if id(parameter) not in present:
+                raise ConfigError(
+                    f"parameter {block.name} has left the model since decentral.wrap, with its layer; "
+                    "wrap the complete model, and make the optimizer from its parameters"
+                )
+        self._children = _list_children(self.module)
+
+    def _find_name(self, parameter: nn.Parameter) -> str:
+        names = {id(other): name for name, other in self.module.named_parameters()}
+        for block, other in zip(self.layout, self.parameters, strict=True):
+            names.setdefault(id(other), block.name)
+        return names.get(id(parameter), f"a parameter of shape {tuple(parameter.shape)}")
+
+
+def _list_children(module: nn.Module) -> list[tuple[nn.Module, str, nn.Module | None]]:
+    return [(parent, name, child) for parent in module.modules() for name, child in parent._modules.items()]
+
+
+def _select_trained(module: nn.Module, optimizer: Optimizer) -> dict[str, nn.Parameter]:
+    named = dict(module.named_parameters())
+    optimized = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    if foreign := len(optimized - {id(parameter) for parameter in named.values()}):
+        raise ConfigError(
+            f"{foreign} of the optimizer's {len(optimized)} parameters are not the model's; "
+            "make the optimizer from the parameters of the model that is wrapped"
+        )
+    for name, parameter in named.items():
+        if is_lazy(parameter):
+            raise ConfigError(f"parameter {name} has no shape yet; run the model once before decentral.wrap")
+    trained = {name: p for name, p in named.items() if p.requires_grad and id(p) in optimized}
+    if not trained:
+        raise ConfigError("the optimizer holds no parameter with requires_grad; there is nothing to train")
+    _check_dtype_and_device(trained)
+    return trained
+
+
+def _check_dtype_and_device(trained: dict[str, nn.Parameter]) -> None:
+    dtypes = Counter(str(parameter.dtype).removeprefix("torch.") for parameter in trained.values())
+    if len(dtypes) > 1:
+        found = ", ".join(f"{dtype} ({count})" for dtype, count in dtypes.items())
+        raise ConfigError(
+            f"the trained parameters are of dtypes {found}; one is required: convert the model with model.to(dtype), "
+            "and use torch.autocast for mixed precision"
+        )
+    name, first = next(iter(trained.items()))
+    if not first.is_floating_point():
+        raise ConfigError(f"parameter {name} is {first.dtype}; real floating-point numbers are required")
+    devices = Counter(str(parameter.device) for parameter in trained.values())
+    if len(devices) > 1:
+        found = ", ".join(f"{device} ({count})" for device, count in devices.items())
+        raise ConfigError(f"found trained parameters on {found}; one device is required: move the whole model to it")
+    if first.is_meta:
+        raise ConfigError(
+            "found parameters on the meta device, which stores no numbers; give the model memory by "
+            'model.to_empty(device="cpu") and initialize it before decentral.wrap'
+        )

@@ -1,0 +1,184 @@
+"""The optimizer that a wrapped training loop steps: a torch optimizer whose `step` runs a round of the algorithm."""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from decentral.errors import ConfigError
+from decentral.integrations.loop.closures import RepeatableClosure
+from decentral.integrations.loop.distributed_checkpoint import is_creating_optimizer_state
+from decentral.integrations.loop.round_progress import RoundProgress
+from decentral.integrations.loop.shared_state import check_shareable
+from decentral.integrations.loop.step_loop import StepLoop
+from decentral.integrations.loop.user_optimizer import UserOptimizer
+from decentral.interface.double_precision import find_widest_dtype
+from decentral.runtime.handover import Stateful
+from decentral.runtime.transport.devices import is_capturing_graph
+
+
+class GossipOptimizer(Optimizer):
+    """Shares groups, state and state_dict with `inner`, the user's optimizer; works with schedulers and GradScaler."""
+
+    # Makes GradScaler call `step` even after an overflow; otherwise neighbors would wait for this node.
+    _step_supports_amp_scaling = True
+
+    def __init__(self, inner: Optimizer, rounds: RoundProgress, local: UserOptimizer, loop: StepLoop) -> None:
+        self.inner, self._rounds, self._local, self.loop = inner, rounds, local, loop
+        # Set what Optimizer.__init__ sets, except for groups and state, which are the inner optimizer's.
+        hooks = {name: value for name, value in vars(inner).items() if "state_dict" in name}
+        self.__setstate__({"defaults": inner.defaults, **hooks})
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
+        return self.inner.param_groups
+
+    @property
+    def state(self) -> Any:  # type: ignore[override]
+        return self.inner.state
+
+    @property
+    def is_stepping_locally(self) -> bool:
+        """True while the user's optimizer takes a local step for the algorithm."""
+        return self._local.is_stepping
+
+    @property
+    def local_optimizer(self) -> Optimizer | None:
+        """The user's optimizer; None if the algorithm takes the local step itself."""
+        return None if self._rounds.replaces_optimizer else self.inner
+
+    def steps(
+        self, steps: int | None = None, *, seconds: float | None = None, scheduler: LRScheduler | None = None
+    ) -> Iterator[int]:
+        """Yield the job's step whenever this node owes a gradient, until the job has spent a budget.
+
+        Each pass must call `step()` once. With most methods this is `range(steps)`. With token methods a node has a
+        pass for each visit. With asynchronous ones the step is that of the mean node: a fast rank has more passes,
+        and all ranks end together, with no message in flight.
+
+        Calls follow each other: the second `steps(100)` yields 100 to 199. Steps that are done are skipped, after
+        `decentral.load_state_dict` and in a script that comes back, so that a script can always run from its top.
+
+        Args:
+            steps: number of the job's steps.
+            seconds: duration, in place of `steps`.
+            scheduler: is kept at the job's step, whether the loop steps it or not.
+
+        Raises:
+            ConfigError: not exactly one budget is given, or a pass does not call `step()`.
+
+        Example:
+            >>> for step in optimizer.steps(1000, scheduler=scheduler):
+            ...     optimizer.zero_grad()
+            ...     compute_loss(model, next(batches)).backward()
+            ...     optimizer.step()
+        """
+        self.loop.check_arguments(steps, seconds, scheduler)
+        return self.loop.iterate(None if steps is None else int(steps), seconds, scheduler, [self, self.inner])
+
+    @property
+    def progress(self) -> float:
+        """The part of the budget of `steps` that the job has spent, from 0 to 1; for schedules by `seconds`."""
+        return self.loop.progress
+
+    def register_state(self, **holders: Stateful) -> None:
+        """Let a script that comes back take the state of these objects from a neighbor, as it takes the model.
+
+        All ranks register the same, before their first step. Schedulers of a loop of `steps` need no registration.
+
+        Args:
+            holders: objects with `state_dict` and `load_state_dict`, whose states consist of tensors and numbers.
+
+        Raises:
+            ConfigError: an object has no such state.
+
+        Example:
+            >>> optimizer.register_state(scaler=scaler, average=moving_average)
+        """
+        for name, holder in holders.items():
+            check_shareable(name, holder, self._rounds.state.x)
+            self._rounds.shared[f"registered.{name}"] = holder
+
+    def begin_round(self) -> None:
+        """Begin the next round now; needed if the loss is computed without calling the wrapped model itself."""
+        self._rounds.begin()
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Run one round with the gradients in the parameters' `grad`: gossip and the local step.
+
+        Args:
+            closure: computes the gradients and returns the loss; required by optimizers such as LBFGS.
+
+        Returns:
+            The closure's result, or None.
+
+        Raises:
+            ConfigError: the model changed since it was wrapped, or a required closure is missing.
+            LostNeighborError: a neighbor failed or timed out.
+        """
+        if is_capturing_graph():
+            raise ConfigError(
+                "found optimizer.step() in the capture of a CUDA graph, which cannot contain communication; capture "
+                "the forward and backward pass, and step after each replay"
+            )
+        if not self.inner.state and is_creating_optimizer_state():
+            self._local.step_plainly(None, None)
+            return None
+        if closure is None and self._local.needs_closure:
+            raise ConfigError(f"{type(self.inner).__name__} evaluates the loss itself; use optimizer.step(closure)")
+        if self._rounds.accumulates and hasattr(self, "found_inf"):
+            raise ConfigError(
+                "found a GradScaler with every of ddp, whose steps add up gradients that it would scale several times; "
+                "leave every out, and accumulate in the loop"
+            )
+        loss = None
+        if closure is None:
+            self._rounds.begin_late()
+        else:
+            self._rounds.begin()
+            closure = RepeatableClosure(closure, self._rounds.state.x.device)
+            with torch.enable_grad():
+                loss = closure()
+            if loss is None and self._local.needs_closure:
+                raise ConfigError(f"the closure returned None; {type(self.inner).__name__} needs the loss")
+        self._rounds.answer_total += 1
+        value = torch.tensor(loss) if isinstance(loss, float) else loss
+        self._rounds.answer_gradient(value if isinstance(value, Tensor) else None, closure, self._unscale_gradients())
+        return loss
+
+    def _unscale_gradients(self) -> bool:
+        """Undo GradScaler's scaling of the gradients if it has not done so; return True if they overflowed."""
+        if bool(getattr(self, "found_inf", False)):
+            return True
+        scale: Tensor | None = getattr(self, "grad_scale", None)
+        if scale is not None:
+            inverse = scale.to(find_widest_dtype(scale.device)).reciprocal().float()  # in GradScaler's own precision
+            for group in self.param_groups:
+                for parameter in group["params"]:
+                    if parameter.grad is not None:
+                        parameter.grad.mul_(inverse)
+        return False
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Clear the gradients, unless they await a later step (`every` of ddp)."""
+        if not self._rounds.keeps_gradients:
+            self.inner.zero_grad(set_to_none)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the user's optimizer's state; `decentral.state_dict` returns the algorithm's."""
+        return self.inner.state_dict()
+
+    def load_state_dict(self, state_dict: Any) -> None:
+        self.inner.load_state_dict(state_dict)
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:  # noqa: ARG002
+        raise ConfigError(
+            "found a parameter group added after decentral.wrap, which fixes the vector that nodes exchange; add all "
+            "groups before wrapping"
+        )
+
+    def __getstate__(self) -> dict[str, Any]:
+        raise TypeError("a wrapped optimizer holds connections and cannot be copied or pickled; save its state_dict()")

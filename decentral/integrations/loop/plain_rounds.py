@@ -1,0 +1,160 @@
+"""Rounds of an ordinary PyTorch loop: each node takes its optimizer's step, with torch's DDP or without messages."""
+
+import warnings
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentral.integrations.loop.ddp_reducer import DDPReducer
+from decentral.integrations.loop.first_gradient import NO_GRADIENT
+from decentral.integrations.loop.flat_model import FlatModel
+from decentral.integrations.loop.recomputation import is_in_backward
+from decentral.integrations.loop.round_progress import RoundProgress
+from decentral.integrations.loop.user_optimizer import Closure, UserOptimizer
+from decentral.interface.absence import NO_LOSS
+from decentral.runtime.ddp.ddp_communication import DDPCommunication
+from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
+from decentral.runtime.launch.step_counts import StepCounts
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.transfer_watch import TransferWatch
+
+
+class PlainRounds(RoundProgress):
+    """The rounds of a `DDPNode` whose requests the user's loop answers; it trains alone until `connect` is called.
+
+    Attributes:
+        transports: names of what carries the gradients.
+    """
+
+    node: DDPNode
+
+    def __init__(self, node: DDPNode, model: FlatModel, local: UserOptimizer, counts: StepCounts) -> None:
+        super().__init__(node)
+        self._model, self._local, self._counts = model, local, counts
+        self._reducer: DDPReducer | None = None
+        self.transports: frozenset[str] = frozenset()
+
+    def connect(self, options: Any, world: World, watch: TransferWatch, number: int) -> None:
+        """Average gradients as the section `options` of `ddp` says, for the job's wrapped model of this number."""
+        model = self._model
+        communication = DDPCommunication(options, model.layout, model.dtype, world.size)
+        self._reducer = DDPReducer(
+            self.node,
+            communication,
+            model.module,
+            world,
+            number,
+            always=self._local.needs_closure,
+            on_begin=self._publish,
+            on_wait=lambda: watch.add_computation(self.round, "DDP", model.x.nbytes, str(communication.transport)),
+        )
+        self.transports = frozenset({str(communication.transport)})
+        self.needs_one_start = self.needs_equal_models = True
+
+    def _publish(self) -> None:
+        if self._counts.is_asked:
+            self._counts.publish()
+
+    @property
+    def is_plain(self) -> bool:
+        return True
+
+    @property
+    def has_one_model(self) -> bool:
+        return self._reducer is not None
+
+    @property
+    def accumulates(self) -> bool:
+        return self.node.every > 1
+
+    @property
+    def keeps_gradients(self) -> bool:
+        return bool(self.node.state.gradients)
+
+    @property
+    def has_memory(self) -> bool:
+        return False
+
+    @property
+    def committed(self) -> int:
+        return self.round + (self._is_committed or (self._reducer is not None and self._reducer.has_begun))
+
+    @property
+    def waits_since(self) -> float | None:
+        return (None if self._reducer is None else self._reducer.waits_since) or self.node.waits_since
+
+    @waits_since.setter
+    def waits_since(self, since: float | None) -> None:
+        self.node.waits_since = since
+
+    def begin(self) -> None:
+        if self.is_suspended or not self.is_running:
+            self.check_can_begin()
+            # The other methods check this in each round. DDP does not, and is to be as fast as without this package.
+            if self.round & (self.round - 1) == 0:
+                self._model.check_unchanged()
+            self.observer.before_round()
+            self.node.begin()
+            self.observer.before_gradient()
+            self.node.restore_gradients()
+        self.see_forward()
+
+    def see_forward(self) -> None:
+        if self._reducer is not None and self.node.takes_step and not is_in_backward():
+            self._reducer.see_forward()
+
+    def begin_late(self, action: str = "step") -> None:  # noqa: ARG002
+        if self.is_suspended or not self.is_running:
+            self.begin()
+
+    def withdraw(self) -> bool:
+        if self._reducer is not None and self._reducer.has_begun:
+            return False
+        self.node.withdraw()
+        return True
+
+    def answer_gradient(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
+        if self.round == 0 and all(parameter.grad is None for parameter in self._model.parameters):
+            warnings.warn(NO_GRADIENT, stacklevel=4)
+        self.node.check_kept_gradients()
+        if self.node.takes_step and self._reducer is not None:
+            self._reducer.finish()  # before the observer waits for other ranks, whose backward pass may wait for this
+        skip |= self.observer.before_step()
+        self.step_count += 1
+        self._end_round(partial(self._step_optimizer, loss, closure, skip))
+
+    def _step_optimizer(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
+        if not skip:
+            self._local.step_plainly(loss, closure)  # may evaluate the closure again, and so average again
+        if self._reducer is not None:
+            self._reducer.end_step()
+
+    def _end_round(self, step_optimizer: Callable[[], None]) -> None:
+        self.node.answer(BackwardPass(NO_LOSS, step_optimizer))
+        self.observer.after_round()
+        self.log_round(self.node.driver.bytes_sent[self.node.peer.node])
+
+    def finish_without_gradient(self) -> None:
+        """Take the step of the others: under DDP all have one model, and this node's gradient counts as zero."""
+        if not self.is_running:
+            return
+        if self._reducer is None:
+            self._end_round(lambda: None)
+            return
+        if not self.keeps_gradients:
+            for parameter in self._model.parameters:
+                parameter.grad = torch.zeros_like(parameter)
+        self.answer_gradient(None, None, skip=False)
+
+    def averaging_weight(self) -> tuple[Tensor, float | None]:
+        return self._model.x, None
+
+    def end(self, why: str) -> None:
+        super().end(why)
+        self.node.withdraw()
+        if self._reducer is not None:
+            self._reducer.close()
+            self._reducer = None

@@ -1,0 +1,75 @@
+"""Gossip of a model whose parameters have 16 bits, in messages of 16 bits.
+
+With R the rounding to the parameters' dtype, a node sends R(x_i) of its float32 vector, and takes
+R(x_j) + (x_i - R(x_i)) for a neighbor's vector. Mixing is then, in float32,
+
+    x_i+ = x_i + sum_j w_ij (R(x_j) - R(x_i))
+
+Each remainder stays at its node, so the mean of all vectors is kept. Any other tensor is sent as it is.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentral.interface.fused import add_differences_, sum_weights
+from decentral.interface.peer import Collect, Effect, Exchange, ExchangeMessages, Mix, Payload, Post, Ticket
+
+
+class RoundedMessages:
+    """Answers effects as `perform` does, but rounds the model in what is sent to all neighbors.
+
+    Args:
+        x: `(d,)`, the model in float32.
+        dtype: of its parameters.
+    """
+
+    def __init__(self, perform: Callable[[Effect[Any]], Any], x: Tensor, dtype: torch.dtype) -> None:
+        self._perform, self._x, self._dtype = perform, x, dtype
+        self._posted: dict[Ticket, tuple[Payload, Payload]] = {}  # the algorithm's payload, and what was sent
+
+    def answer(self, effect: Effect[Any]) -> object:
+        """Answer one effect."""
+        match effect:
+            case Mix() if effect.x is self._x:
+                self._mix(effect)
+                return None
+            case Exchange(messages=messages) if self._broadcasts_model(messages):
+                sent = self._round(messages)
+                return self._widen(self._perform(Exchange(sent)), messages.like, sent.like)
+            case Post(messages=messages) if self._broadcasts_model(messages):
+                sent = self._round(messages)
+                ticket: Ticket = self._perform(Post(sent))
+                self._posted[ticket] = messages.like, sent.like
+                return ticket
+            case Collect(ticket=ticket) if ticket in self._posted:
+                return self._widen(self._perform(effect), *self._posted.pop(ticket))
+        return self._perform(effect)
+
+    def _mix(self, effect: Mix) -> None:
+        x, row, sent = self._x, effect.row, self._x.to(self._dtype)
+        received = self._perform(Exchange(ExchangeMessages.broadcast((sent,), row.to, row.sources)))
+        if (scale := sum_weights(list(row.weights.values()))) != 1:
+            x.mul_(scale)
+        senders = sorted(received)
+        add_differences_(x, [row.weights[j] for j in senders], [received[j][0] for j in senders], sent)
+
+    def _broadcasts_model(self, messages: ExchangeMessages) -> bool:
+        is_broadcast = all(payload is messages.like for payload in messages.to.values())
+        return is_broadcast and any(tensor is self._x for tensor in messages.like)
+
+    def _round(self, messages: ExchangeMessages) -> ExchangeMessages:
+        payload = tuple(tensor.to(self._dtype) if tensor is self._x else tensor for tensor in messages.like)
+        return ExchangeMessages.broadcast(payload, tuple(messages.to), messages.sources)
+
+    def _widen(self, received: Mapping[int, Payload], given: Payload, sent: Payload) -> dict[int, Payload]:
+        """Return the received payloads with this node's remainder added to each model."""
+        return {
+            sender: tuple(
+                theirs if exact is rounded else (exact - rounded).add_(theirs)
+                for theirs, exact, rounded in zip(payload, given, sent, strict=True)
+            )
+            for sender, payload in received.items()
+        }

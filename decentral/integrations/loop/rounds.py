@@ -1,0 +1,314 @@
+"""Connects a `Node` with the user's loop, which answers the algorithm's `Gradient`.
+
+A round begins with the first forward pass in training after the last step, so that whatever the algorithm does before
+its gradient is done by then: combine-then-adapt mixes, adapt-while-communicate posts. It ends in `optimizer.step()`.
+Between rounds, the model is the state's x and no message is under way: evaluate, save and load the model there.
+"""
+
+import logging
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, LostNeighborError
+from decentral.integrations.loop.closures import repeat_closure
+from decentral.integrations.loop.first_gradient import FirstGradientCheck
+from decentral.integrations.loop.flat_model import FlatModel
+from decentral.integrations.loop.needed_samples import refuse_samples
+from decentral.integrations.loop.round_progress import RoundProgress
+from decentral.integrations.loop.rounded_messages import RoundedMessages
+from decentral.integrations.loop.user_optimizer import Closure, GradientAnswer, UserOptimizer
+from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.peer import Computation, Gradient, LossAndGradient, RepeatedGradient
+from decentral.runtime.bitwise_equality import is_bitwise_equal
+from decentral.runtime.events import log_event
+from decentral.runtime.launch.step_counts import StepCounts
+from decentral.runtime.method_state import get_own_fields, list_tensors, observe_state
+from decentral.runtime.node import NO_END, Node
+from decentral.runtime.statistics import measure_distances
+from decentral.runtime.token_recovery import complete_state
+
+T = TypeVar("T")
+MAX_ROUNDS_WITHOUT_GRADIENT = 1_000_000
+
+
+class RoundRunner(RoundProgress):
+    """The rounds of a node whose requests the user's loop answers."""
+
+    def __init__(
+        self,
+        node: Node,
+        model: FlatModel,
+        local: UserOptimizer,
+        first_gradient: FirstGradientCheck,
+        counts: StepCounts,
+        explain_loss: Callable[[LostNeighborError], LostNeighborError],
+    ) -> None:
+        super().__init__(node)
+        self._model, self._local = model, local
+        self._first_gradient, self._explain_loss = first_gradient, explain_loss
+        algorithm, driver, number = node.algorithm, node.driver, node.peer.node
+        self.replaces_optimizer = algorithm.stepping_method.replaces_optimizer
+        if model.is_rounded:
+            node.perform = RoundedMessages(node.perform, model.x, model.dtype).answer
+        measure_distances(node)
+        node.before_wait = lambda: counts.publish() if counts.is_asked else None
+        local.gather = lambda numbers: driver.gather({number: numbers})
+        self.is_asynchronous, self.works_on_request = algorithm.is_asynchronous, algorithm.works_on_request
+        self.needs_equal_models = algorithm.needs_equal_models
+        self.needs_one_start = algorithm.needs_common_init or algorithm.needs_equal_models
+        self._gradients: list[Tensor] = []  # by Gradient effect of a step
+        self._answer_count = 0
+        self._before: list[object] = []  # what `observe_state` returned when the step began
+
+    @property
+    def algorithm(self) -> Algorithm:
+        return self.node.algorithm
+
+    @property
+    def committed(self) -> int:
+        """Number of rounds that neighbors take part in, or will: those completed, and one with messages under way."""
+        return self.node.round + (self.is_running and (self.node.effect_count > 0 or self._is_committed))
+
+    def begin(self) -> None:
+        """Begin a round, if none is under way, and run it up to its gradient.
+
+        Raises:
+            ConfigError: the model or the optimizer changed since it was wrapped, or the run has ended or is suspended.
+            LostNeighborError: a neighbor failed or timed out.
+        """
+        if self.is_suspended or not self.is_running:
+            self._prepare()
+            self._start()
+
+    def begin_once(self) -> bool:
+        if not self.is_running:
+            self._check_and_read()
+            self.observer.before_round()
+            self._start_once()
+        return self.is_running
+
+    def prepare(self) -> bool:
+        if not self.node.survives:
+            return False
+        self._check_and_read()
+        return self._prepare_node()
+
+    def _prepare_node(self) -> bool:
+        if not self.node.survives or not self._run(self.node.prepare):
+            return False
+        self._model.point_at(self._model.x)
+        self.has_just_returned = True
+        self.observer.after_return()
+        return True
+
+    def admit_until(self, round: int) -> None:
+        self.node.last_round = round
+        self.node.needs_handover = round != NO_END  # only its neighbors know how they have moved this limit
+
+    def start_segment(self) -> None:
+        if self.is_asynchronous and not self.node.is_in_segment:
+            self.node.start_segment()
+
+    def drain(self) -> None:
+        if not self.node.is_in_segment or self.has_failed:
+            return
+        if not self.withdraw():
+            self.finish_without_gradient()
+        self._model.read_parameters()
+        try:
+            self._run(self.node.drain, ExcludedNodeError, LostMeetingError)
+        except LostMeetingError as error:
+            log_event(logging.WARNING, "store_lost", str(error))
+        finally:
+            self._model.point_at(self._model.x)
+        self.has_just_returned = False
+
+    def begin_late(self, action: str = "step") -> None:
+        """Begin a round after its loss was computed; `action` names the user's current action, for the message.
+
+        Raises:
+            ConfigError: the algorithm changes the model before its gradient, or as for `begin`.
+        """
+        if self.is_running and not self.is_suspended:
+            return
+        self._prepare()
+        x = self._model.x
+        before = x._version
+        self._start()
+        if self.node.request is None or self.node.request.at is not x or x._version != before:
+            self.end("an earlier step failed")
+            raise ConfigError(
+                f"{type(self.algorithm).__name__} moves the model before its gradient, but no forward pass of the "
+                f"model in training mode (model.train(), gradients enabled) was seen before this {action}; call the "
+                "model itself (compile it before it is wrapped), or optimizer.begin_round() before the loss is computed"
+            )
+
+    def _prepare(self) -> None:
+        """Check that a round can begin, and bring the vector up to date."""
+        self._check_and_read()
+        if self.works_on_request and not self.is_in_loop:
+            raise ConfigError(
+                f"with {type(self.algorithm).__name__} a node computes when a token or a job reaches it, which a loop "
+                "of its own length cannot know; write `for step in optimizer.steps(n)`, and run other passes with "
+                "model.eval() or torch.no_grad()"
+            )
+        if not self.node.is_prepared:
+            self._prepare_node()
+        self.observer.before_round()
+
+    def _check_and_read(self) -> None:
+        self.check_can_begin()
+        self._model.check_unchanged()
+        self._model.read_parameters()
+
+    @property
+    def can_withdraw(self) -> bool:
+        has_moved = self.node.request is None or self.node.request.at is not self._model.x
+        return (
+            not (has_moved or self.node.effect_count or self._answer_count)
+            and observe_state(self.state) == self._before
+        )
+
+    def withdraw(self) -> bool:
+        """Return to the end of the last round if one has begun since; False if it has already changed or sent anything.
+
+        The next forward pass in training, or the next step, begins the round again.
+        """
+        if self.is_running and not self.can_withdraw:
+            return False
+        self.node.withdraw()
+        return True
+
+    @torch.no_grad()
+    def restart(self, keep: Collection[str] | None = None) -> None:
+        self.node.restart(None if keep is None else {name: getattr(self.state, name) for name in keep})
+
+    @torch.no_grad()
+    def renew_own_model(self) -> None:
+        x = self._model.x
+        weights = x.clone()
+        x.neg_()
+        others = list_tensors(self._create_state())
+        x.copy_(weights)
+        fresh = list_tensors(self._create_state())
+        for name, tensor in list_tensors(self.state).items():
+            if name in fresh and not is_bitwise_equal(fresh[name], others[name]):
+                tensor.copy_(fresh[name])
+
+    @torch.no_grad()
+    def _create_state(self) -> State:
+        self.node.peer.round = 0
+        return self.algorithm.init(self._model.x, self.node.peer)
+
+    def _start(self) -> None:
+        for _ in range(MAX_ROUNDS_WITHOUT_GRADIENT):
+            self._start_once()
+            if self.is_running:
+                return
+        raise RuntimeError(
+            f"{type(self.algorithm).__name__} requested no gradient in {MAX_ROUNDS_WITHOUT_GRADIENT} rounds"
+        )
+
+    def _start_once(self) -> None:
+        self._before, self._answer_count = observe_state(self.state), 0
+        self.step_count += self.works_on_request
+        self.has_just_returned = False  # the others count on it from the beginning of its first round
+        self._advance(self.node.begin)
+        if self.is_running:
+            self.observer.before_gradient()
+
+    def answer_gradient(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
+        """Answer the pending gradient with the parameters' `grad`, and run the round to its end.
+
+        Args:
+            loss: of the minibatch, `()`, if a closure returned it.
+            closure: evaluates the loss again, if the user gave one.
+            skip: True if the gradients overflowed under GradScaler: the node communicates, but ignores its gradient.
+        """
+        skip |= self.observer.before_step()
+        self.step_count += not self.works_on_request
+        assert self.is_running
+        self._model.read_parameters()  # the forward pass may have changed them, as by a limit on their norm
+        gradient = self._next_gradient()
+        if skip:
+            gradient.zero_()
+        else:
+            self._model.write_gradient(gradient)
+            self._first_gradient.record(gradient)
+        loss = torch.zeros((), dtype=gradient.dtype) if loss is None else loss.detach()
+        self._local.answer = GradientAnswer(gradient, gradient._version, skip, loss, closure)
+        self._advance(partial(self.node.answer, LossAndGradient(loss, gradient)))
+        while isinstance(self.node.request, RepeatedGradient):
+            self._advance(partial(self.node.answer, self._repeat_gradient(closure, skip)))
+        self._local.answer = None
+        self._first_gradient.compare()
+        self.log_round(self.node.driver.bytes_sent[self.node.peer.node])
+
+    def _repeat_gradient(self, closure: Closure | None, skip: bool) -> LossAndGradient:
+        """Return the gradient of the last minibatch at the point that the model has now."""
+        gradient = torch.zeros_like(self._model.x)
+        if skip:
+            return LossAndGradient(gradient.new_zeros(()), gradient)
+        if closure is None:
+            self._model.point_at(self._model.x)
+            self.end("an earlier step failed")
+            raise ConfigError(
+                f"{type(self.algorithm).__name__} needs a second gradient of each minibatch, at other weights; compute "
+                "loss and gradients in a function, and call optimizer.step(closure)"
+            )
+        return LossAndGradient(repeat_closure(closure, self._model, gradient), gradient)
+
+    def finish_without_gradient(self) -> None:
+        """Run the begun round to its end as one in which this node communicates, but takes no step of its own."""
+        while self.is_running:
+            self.answer_gradient(None, None, skip=True)
+
+    @property
+    def has_memory(self) -> bool:
+        """True if the algorithm carries more than the model from round to round."""
+        return bool(get_own_fields(self.state)) and self.algorithm.has_memory
+
+    def averaging_weight(self) -> tuple[Tensor, float | None]:
+        """Return the node's summand of the averaged model `(d,)` and its weight; None if all nodes weigh the same."""
+        return self.algorithm.weighted_model(complete_state(self.node), self.node.peer) or (self._model.x, None)
+
+    def end(self, why: str) -> None:
+        """Refuse all further rounds, for the reason `why`."""
+        self._model.read_parameters()
+        self.node.withdraw()
+        super().end(why)
+        self._model.point_at(self._model.x)
+
+    def _advance(self, proceed: Callable[[], Computation[Any] | None]) -> None:
+        """Let the node proceed to its next request or the end of its step, and give the model the vector for that."""
+        request = self._run(proceed)
+        if request is not None and not isinstance(request, Gradient | RepeatedGradient):
+            self.end("an earlier step failed")
+            refuse_samples(self.algorithm, type(request).__name__)  # in a later round than the trial had
+        self._model.point_at(self._model.x if request is None else request.at)
+        if request is None:
+            self.observer.after_round()
+
+    def _run(self, action: Callable[[], T], *passing: type[Exception]) -> T:
+        """Let the node act; an error ends all rounds, unless it is of one of the `passing` classes."""
+        try:
+            with torch.no_grad():
+                return action()
+        except passing:
+            raise
+        except BaseException as error:
+            self._model.point_at(self._model.x)  # the node had the vector last
+            self.end(f"round {self.round} failed ({type(error).__name__})")
+            if isinstance(error, LostNeighborError) and not isinstance(error, ExcludedNodeError):
+                raise self._explain_loss(error) from error
+            raise
+
+    def _next_gradient(self) -> Tensor:
+        if self._answer_count == len(self._gradients):
+            self._gradients.append(torch.empty_like(self._model.x))
+        self._answer_count += 1
+        return self._gradients[self._answer_count - 1]

@@ -1,0 +1,234 @@
+"""The connection of this process to the other ranks, and the models that it has wrapped."""
+
+import gc
+import warnings
+from collections.abc import Iterator, Sequence
+from hashlib import sha256
+from itertools import count
+from numbers import Integral
+from weakref import finalize, ref
+
+import networkx as nx
+from torch import nn
+from torch.optim import Optimizer
+
+from decentral.errors import ConfigError, Notice
+from decentral.integrations.loop.data_parallel import check_not_data_parallel
+from decentral.integrations.loop.first_gradient import fingerprint
+from decentral.integrations.loop.flat_model import FlatModel
+from decentral.integrations.loop.joining import Joined, join
+from decentral.integrations.loop.optimizer import GossipOptimizer
+from decentral.integrations.loop.plain_rounds import PlainRounds
+from decentral.integrations.loop.plans import Planner, RoundContext
+from decentral.integrations.loop.rank_agreement import check_own_device, compare_arguments, gather_sample_counts
+from decentral.integrations.loop.round_progress import RoundProgress
+from decentral.integrations.loop.settings import SectionSpec, prefix_errors_with_key
+from decentral.integrations.loop.sharded_model import check_shards
+from decentral.integrations.loop.shared_state import UntrainedTensors, check_shareable
+from decentral.integrations.loop.step_log import StepLog
+from decentral.integrations.loop.step_loop import StepLoop
+from decentral.integrations.loop.user_optimizer import UserOptimizer
+from decentral.integrations.loop.weight_matching import fit_matching
+from decentral.integrations.loop.wrapped_model import Buffers, WrappedModel
+from decentral.interface.algorithm import Algorithm
+from decentral.interface.fused import warm_up
+from decentral.nn.weight_matching import WeightMatching
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.events import log_consensus_step
+from decentral.runtime.initial_model import broadcast_initial_model
+from decentral.runtime.launch.step_counts import StepCounts
+from decentral.runtime.launch.world import World
+from decentral.runtime.planning.consensus_step import ConsensusSteps
+
+
+class Session:
+    """The ranks and wrapped models from `decentral.init` to `decentral.shutdown`.
+
+    Args:
+        epochs: yields a number for each wrapped model, the same on all ranks.
+        log: times the steps of the first wrapped model.
+    """
+
+    def __init__(self, world: World, epochs: Iterator[int] | None = None, log: StepLog | None = None) -> None:
+        self.world, self._log = world, log
+        self._run_numbers = count() if epochs is None else epochs
+        self._has_wrapped = False
+        self._wrapped: list[ref[WrappedModel]] = []
+        self._abandoned: list[RankDriver] = []  # of models that exist no more; see `_close_abandoned`
+        self.counts = StepCounts(world.open_store("steps"), world.rank, self._list_rounds, world.transport.timeout_s)
+        self._planner = Planner(world, ConsensusSteps(world, log=log_consensus_step if world.rank == 0 else None))
+
+    def wrap(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer,
+        *,
+        algorithm: SectionSpec | type[Algorithm] = "dsgd",
+        topology: SectionSpec | nx.Graph = "ring",
+        compression: str | None = None,
+        buffers: Buffers = "local",
+        synchronize: bool = True,
+        seed: int = 0,
+        samples: int | None = None,
+        rate_factor: float = 1.0,
+        weight_matching: WeightMatching | None = None,
+    ) -> tuple[nn.Module, GossipOptimizer]:
+        """See `decentral.wrap`; `rate_factor` multiplies the optimizer's learning rates."""
+        self._close_abandoned()
+        self._check_arguments(model, optimizer, buffers, samples)
+        self._check_survival()
+        if (shared_by := self.world.ranks_per_node) > 1:
+            check_shards(model, self.world.rank * shared_by, shared_by)
+        else:
+            check_not_data_parallel(model, optimizer)
+        flat = FlatModel(model, optimizer)
+        local = UserOptimizer(optimizer, flat, rate_factor)
+        plan = self._planner.plan(algorithm, compression, topology, flat, local, synchronize, seed)
+        if (matching := fit_matching(weight_matching, flat)) is not None:
+            plan.match_weights(matching)
+        graph, layout = plan.node_plan.topology, [tuple(block) for block in flat.layout]
+        fingerprint = None if graph is None else graph.fingerprint
+        run = _digest(plan.description, fingerprint, layout, flat.dtype, buffers, seed)
+        epoch = next(self._run_numbers)
+        with prefix_errors_with_key():
+            world = self.world.with_device(flat.x.device)
+        check_own_device(world, epoch, flat.x.device)
+        arguments = {"synchronize": str(synchronize), "samples": "None" if samples is None else "a number"}
+        compare_arguments(world, epoch, run, plan.description, optimizer, arguments)
+        self._notify_of_excluded_parameters(flat)
+        if flat.x.is_cpu:
+            warm_up(flat.x.dtype)
+        driver = plan.node_plan.connect(
+            world, flat.x, flat.layout, experiment_digest=run, run_index=epoch, sent_dtype=flat.dtype
+        )
+        try:
+            if synchronize and self.world.size > 1 and not world.returns:
+                self._copy_first_model(driver, flat, optimizer)
+            counts = gather_sample_counts(world, driver, epoch, samples)
+            context = RoundContext(self.world, driver, self.counts, epoch, counts)
+            rounds = plan.build_rounds(context)
+            rounds.log, self._log = self._log, None
+            if rounds.log is not None:
+                sender = rounds if isinstance(rounds, PlainRounds) else driver
+                rounds.log.describe(plan.description, lambda: sender.transports)
+            outer = GossipOptimizer(optimizer, rounds, local, StepLoop(world, driver, rounds, epoch))
+            if world.transport.survive:
+                check_shareable("optimizer", optimizer, flat.x)
+                check_shareable("model", untrained := UntrainedTensors(flat), flat.x)
+                rounds.shared.update(model=untrained, optimizer=optimizer)
+            wrapped = WrappedModel(world, driver, flat, rounds, outer, plan, buffers, epoch, self.counts)
+            wrapped.matching = matching
+        except BaseException:
+            driver.close()
+            raise
+        self._wrapped.append(ref(wrapped))
+        self._has_wrapped = True
+        finalize(wrapped, self._abandoned.append, driver).atexit = False
+        if self.world.size > 1:
+            self.counts.start()
+        return model, wrapped.optimizer
+
+    def _close_abandoned(self) -> None:
+        """Close the links of models that exist no more, as after each trial of a search; these would run out of files.
+
+        A model and its hooks refer to each other, so only the garbage collector can tell that nobody uses them.
+        """
+        if len(self._list_wrapped()) > 1:
+            gc.collect()
+        while self._abandoned:
+            self._abandoned.pop().close(graceful=False)  # neighbors may still have their models
+
+    def _check_survival(self) -> None:
+        if self.world.transport.survive and self._has_wrapped:
+            raise ConfigError(
+                "found a second decentral.wrap with `survive`, under which a job trains one model; put the models "
+                "into one module with one optimizer, or leave `survive` out"
+            )
+        if self.world.transport.survive and self.world.ranks_per_node > 1:
+            raise ConfigError("`ranks_per_node` cannot be combined with `survive`: FSDP does not outlive a rank")
+
+    def _list_rounds(self) -> dict[int, RoundProgress]:
+        """Return the rounds of each model that still exists, by its number; called by other threads too."""
+        found = [wrapped for reference in self._wrapped if (wrapped := reference()) is not None]
+        return {wrapped.run_number: wrapped.rounds for wrapped in found}
+
+    def _list_wrapped(self) -> list[WrappedModel]:
+        """Return the wrapped models that still exist."""
+        self._wrapped = [reference for reference in self._wrapped if reference() is not None]
+        return [wrapped for reference in self._wrapped if (wrapped := reference()) is not None]
+
+    def _notify_of_excluded_parameters(self, flat: FlatModel) -> None:
+        if self.world.size == 1 or self.world.rank > 0:
+            return
+        if flat.excluded_names:
+            names = ", ".join(flat.excluded_names[:3]) + (", ..." if len(flat.excluded_names) > 3 else "")
+            warnings.warn(
+                f"nodes do not exchange {len(flat.excluded_names)} of the model's parameters, which require gradients "
+                f"but are not in its optimizer: {names}",
+                Notice,
+                stacklevel=4,
+            )
+
+    def _copy_first_model(self, driver: RankDriver, flat: FlatModel, optimizer: Optimizer) -> None:
+        """Copy node 0's model, and warn if this node's own was already trained."""
+        before = fingerprint(flat.x) if optimizer.state else None
+        broadcast_initial_model(driver, flat.module, patience_s=self.world.transport.connect_timeout_s)
+        flat.read_parameters()
+        if before is not None and before != fingerprint(flat.x):
+            warnings.warn(
+                f"node {self.world.rank} had trained its model before and now starts from node 0's; load checkpoints "
+                "after decentral.wrap, or give it synchronize=False",
+                stacklevel=4,
+            )
+
+    def _check_arguments(self, model: nn.Module, optimizer: Optimizer, buffers: str, samples: int | None) -> None:
+        if not isinstance(model, nn.Module) or not isinstance(optimizer, Optimizer):
+            found = f"{type(model).__name__}, {type(optimizer).__name__}"
+            raise ConfigError(f"found decentral.wrap({found}, ...); required: a torch.nn.Module, then its optimizer")
+        if samples is not None and (not isinstance(samples, Integral) or samples < 1):
+            raise ConfigError(f"found samples={samples!r}; required: how many training samples this node has")
+        if buffers not in ("local", "average"):
+            raise ConfigError(f"found buffers {buffers!r}; required: 'local' or 'average'")
+        if isinstance(optimizer, GossipOptimizer):
+            raise ConfigError("this optimizer is wrapped already; wrap it with its model, once")
+        wrapped_ids = {
+            id(parameter) for wrapped in self._list_wrapped() for parameter in wrapped.model.module.parameters()
+        }
+        if any(id(parameter) in wrapped_ids for parameter in model.parameters()):
+            raise ConfigError("this model, or a part of it, is wrapped already; wrap the whole of it, once")
+
+    def find_wrapped(self, model_or_optimizer: object) -> WrappedModel:
+        """Return the wrapped model with this model or optimizer; raise ConfigError if `wrap` did not return either."""
+        if (found := self._search_wrapped(model_or_optimizer)) is None:
+            kind = type(model_or_optimizer).__name__
+            raise ConfigError(f"this {kind} is not one that decentral.wrap returned in this session")
+        return found
+
+    def is_wrapped(self, model: nn.Module) -> bool:
+        """Return whether `wrap` has returned this model."""
+        return self._search_wrapped(model) is not None
+
+    def _search_wrapped(self, wanted: object) -> WrappedModel | None:
+        ids = id(wanted), id(getattr(wanted, "_orig_mod", wanted))  # torch.compile may come before or after `wrap`
+        found = (each for each in self._list_wrapped() if id(each.model.module) in ids or wanted is each.optimizer)
+        return next(found, None)
+
+    def join(self, models: Sequence[nn.Module]) -> Joined:
+        """See `decentral.finish_steps`."""
+        if not models:
+            raise ConfigError("decentral.finish_steps() without a model; give it the models that the loop has trained")
+        found = [self.find_wrapped(model) for model in models]
+        join(found, self.counts)
+        return Joined(found, self.counts)
+
+    def close(self) -> None:
+        """End all runs of this process and close their links."""
+        self.counts.stop()
+        for wrapped in self._list_wrapped():
+            wrapped.close("decentral.shutdown() was called")
+        self._wrapped.clear()
+        self._close_abandoned()
+
+
+def _digest(*parts: object) -> int:
+    return int.from_bytes(sha256(repr(parts).encode()).digest()[:8], "little")

@@ -1,0 +1,164 @@
+"""Validates the arguments of `init` and `wrap` as sections of an experiment: same names, bounds and messages."""
+
+import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import networkx as nx
+
+from decentral.config.document import format_key_path
+from decentral.config.loading import validate_sections
+from decentral.errors import ConfigError
+from decentral.interface.algorithm import Algorithm
+from decentral.interface.optimizer import OptimizerFactory
+from decentral.runtime.launch.detection import is_first_rank
+from decentral.runtime.planning.method_loading import build_algorithm, build_user_algorithm, check_mixing_weights
+from decentral.topology import gallery
+from decentral.topology.builder import build_from_graph
+from decentral.topology.option_wording import rewrite_options_in_warnings
+from decentral.topology.topology import Topology
+
+SectionSpec = str | Mapping[str, Any]
+"""A name, or a mapping with `name` and options, as in a section of an experiment file."""
+PATIENCE_S = 1800.0
+"""Seconds that ranks of a user's own loop wait for each other, like those of torch's process groups."""
+
+
+def resolve_transport(transport: SectionSpec | None, **shorthands: Any) -> Any:
+    """Build the transport section; each shorthand that is not None replaces the option of its name.
+
+    Raises:
+        ConfigError: a name or an option is unknown, or a value is out of bounds.
+    """
+    given = {key: value for key, value in shorthands.items() if value is not None}
+    patience = dict.fromkeys(("timeout_s", "connect_timeout_s"), PATIENCE_S)
+    return validate_sections(transport={**patience, **_to_mapping(transport or {}), **given}).transport
+
+
+@dataclass(frozen=True)
+class PlainMethod:
+    """An ordinary PyTorch loop: with DDP, or each node alone.
+
+    Args:
+        name: "ddp" or "none".
+        options: the section of `ddp`.
+    """
+
+    name: str
+    options: Any = None
+
+    def __str__(self) -> str:
+        if self.options is None:
+            return "training without messages"
+        given = [f"{key}={getattr(self.options, key)}" for key in sorted(self.options.model_fields_set - {"name"})]
+        return f"DDP({', '.join(given)})"
+
+
+def resolve_plain_method(algorithm: Any, compression: str | None) -> PlainMethod | None:
+    """Return the method if `wrap` is to leave the loop an ordinary one, by `ddp` or `none`; None for other algorithms.
+
+    Raises:
+        ConfigError: an option is unknown or out of bounds.
+    """
+    options = _to_mapping(algorithm) | ({} if compression is None else {"compression": compression})
+    name = options.get("name")
+    if name == "none":
+        if len(options) > 1:
+            found = " and ".join(sorted(options.keys() - {"name"}))
+            raise ConfigError(f"found {found} for algorithm 'none', which has no options")
+        return PlainMethod("none")
+    if name != "ddp":
+        return None
+    with prefix_errors_with_key():
+        return PlainMethod("ddp", validate_sections(algorithm=options).algorithm)
+
+
+def resolve_algorithm(
+    algorithm: SectionSpec | type[Algorithm], local: OptimizerFactory, compression: str | None = None
+) -> Algorithm:
+    """Build the algorithm from the argument of `wrap`: a name, a class, or a mapping whose `name` is either.
+
+    Args:
+        compression: an option of the algorithm; None to leave it out.
+
+    Raises:
+        ConfigError: the algorithm is unknown, cannot run in a user's loop, or does not accept the options.
+    """
+    options = _to_mapping(algorithm) | ({} if compression is None else {"compression": compression})
+    name = options.get("name")
+    with prefix_errors_with_key():
+        if isinstance(name, Algorithm):
+            kind = type(name).__name__
+            raise ConfigError(
+                f"found an instance of {kind}; give the class, {kind}, or a mapping with it as `name` and its options",
+                ("algorithm",),
+            )
+        if isinstance(name, type):
+            name, kind = name.__qualname__, options.pop("name")
+            method: Algorithm | None = build_user_algorithm(kind, options, local, name, ("algorithm",))
+        else:
+            method = build_algorithm(validate_sections(algorithm=options).algorithm, local, Path())
+    assert method is not None, "see resolve_plain_method"
+    return method
+
+
+def resolve_topology(topology: SectionSpec | nx.Graph, nodes: int, algorithm: Algorithm) -> Topology:
+    """Build the topology from the argument of `wrap`: a name, path or graph, or a mapping whose `name` is one of these.
+
+    Raises:
+        ConfigError: the graph does not exist, is invalid or is not on the nodes 0..nodes-1, or an option is unknown or
+            would be ignored by the algorithm.
+    """
+    options = _to_mapping(topology)
+    graph = options.get("name")
+    # stacklevel=7 is the line that calls decentral.wrap: above this function, four that plan and the public one.
+    with (
+        prefix_errors_with_key(),
+        _silence_other_ranks(),
+        rewrite_options_in_warnings(_format_as_argument, stacklevel=7),
+    ):
+        if isinstance(graph, nx.Graph):
+            section = validate_sections(topology={**options, "name": "graph"}).topology
+            check_mixing_weights(algorithm, section, type(algorithm).__name__)
+            return build_from_graph(graph, section, nodes, mixes=algorithm.uses_weights)
+        section = validate_sections(topology=options).topology
+        check_mixing_weights(algorithm, section, type(algorithm).__name__)
+        if nodes == 1:  # a ring of one node has no edges, and other graphs do not exist in this size
+            gallery.find(section.name, Path())
+            return Topology.static(section.name, nx.empty_graph(1), "metropolis")
+        return gallery.load(section, nodes, Path(), mixes=algorithm.uses_weights)
+
+
+@contextmanager
+def prefix_errors_with_key() -> Iterator[None]:
+    """Prefix errors within the context with their key path, if they have one."""
+    try:
+        yield
+    except ConfigError as error:
+        if not error.at:
+            raise
+        raise ConfigError(f"{format_key_path(error.at)}: {error}") from error
+
+
+@contextmanager
+def _silence_other_ranks() -> Iterator[None]:
+    """Ignore warnings within the context on all ranks but 0, since they would repeat those of rank 0."""
+    if is_first_rank():
+        yield
+        return
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        yield
+
+
+def _format_as_argument(key: str, value: str) -> str:
+    """Format an option of the topology as an argument of `wrap`."""
+    literal = {"true": "True", "false": "False"}.get(value, f'"{value}"')
+    return f'topology={{"name": ..., "{key}": {literal}}}'
+
+
+def _to_mapping(spec: Any) -> dict[str, Any]:
+    return dict(spec) if isinstance(spec, Mapping) else {"name": spec}

@@ -1,0 +1,89 @@
+"""Refuses steps of other optimizers on a wrapped model, which would train the node alone, without the algorithm."""
+
+from collections.abc import Callable
+from threading import Lock
+from typing import Any
+from weakref import WeakMethod
+
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+from decentral.errors import ConfigError
+from decentral.integrations.loop.flat_model import FlatModel
+from decentral.integrations.loop.optimizer import GossipOptimizer
+
+
+class StepGuard:
+    """Checks every optimizer of the process before it steps: only `optimizer` may change the trained parameters."""
+
+    def __init__(self, model: FlatModel, optimizer: GossipOptimizer) -> None:
+        self._model, self._optimizer = model, optimizer
+        _HOOK.add(self._check)
+
+    def remove(self) -> None:
+        _HOOK.discard(self._check)
+
+    def _check(self, optimizer: Optimizer) -> None:
+        """Raise ConfigError if a step of `optimizer` would change the model outside of a round."""
+        own = self._optimizer
+        if optimizer is own or own.is_stepping_locally:
+            return
+        shared = self._model.count_trained(
+            parameter for group in optimizer.param_groups for parameter in group["params"]
+        )
+        if not shared or _contains(optimizer, own):
+            return
+        name, usage = type(optimizer).__name__, "model, optimizer = decentral.wrap(model, optimizer)"
+        if optimizer is own.inner:
+            raise ConfigError(
+                f"found a step of the {name} that was given to decentral.wrap, with which this node would train alone; "
+                f"step the optimizer that it returned: {usage}"
+            )
+        raise ConfigError(
+            f"found a step of another optimizer, {name}, over {shared} parameters of a wrapped model, with which this "
+            f"node would train alone; give decentral.wrap that optimizer, and step the one that it returns: {usage}"
+        )
+
+
+class _SharedHook:
+    """One global hook of torch for all guards, which it does not keep alive.
+
+    torch iterates over its hooks without a lock, so none may be added while another thread steps.
+    """
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        self._checks: tuple[WeakMethod[Callable[[Optimizer], None]], ...] = ()
+        self._handle: RemovableHandle | None = None
+
+    def add(self, check: Callable[[Optimizer], None]) -> None:
+        with self._lock:
+            self._checks = (*self._list_others(check), WeakMethod(check))
+            if self._handle is None:
+                self._handle = register_optimizer_step_pre_hook(self._run)
+
+    def discard(self, check: Callable[[Optimizer], None]) -> None:
+        with self._lock:
+            self._checks = self._list_others(check)
+            if not self._checks and self._handle is not None:
+                self._handle.remove()
+                self._handle = None
+
+    def _list_others(self, check: Callable[[Optimizer], None]) -> tuple[WeakMethod[Callable[[Optimizer], None]], ...]:
+        """Return the other checks whose guards still exist."""
+        return tuple(other for other in self._checks if other() not in (None, check))
+
+    def _run(self, optimizer: Optimizer, *_: Any) -> None:
+        for reference in self._checks:
+            if (check := reference()) is not None:
+                check(optimizer)
+
+
+_HOOK = _SharedHook()
+
+
+def _contains(outer: Optimizer, inner: Optimizer) -> bool:
+    """Return True if `outer` steps through `inner`, as Lookahead does with the optimizer inside of it."""
+    optimizers = [value for value in vars(outer).values() if isinstance(value, Optimizer) and value is not outer]
+    return any(value is inner or _contains(value, inner) for value in optimizers)

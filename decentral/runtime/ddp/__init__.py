@@ -1,0 +1,1 @@
+"""torch's DistributedDataParallel as a node, the centralized baseline."""

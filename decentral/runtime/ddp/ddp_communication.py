@@ -1,0 +1,123 @@
+"""How the DDP baseline averages gradients: with torch's options and hooks for communication."""
+
+import os
+from math import prod
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, fp16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+from torch.nn.parallel import DistributedDataParallel
+
+from decentral.errors import ConfigError
+from decentral.interface.peer import Layout
+from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
+from decentral.runtime.stragglers import Straggler
+from decentral.runtime.transport import nccl
+from decentral.runtime.transport.collectives import GlooGroup
+
+WARM_UP = 2
+"""First steps of PowerSGD that send whole gradients: torch needs two for error feedback."""
+MIN_COMPRESSION_RATE = 2
+_MPS_FALLBACK = "PYTORCH_ENABLE_MPS_FALLBACK"
+_NEEDS_TORCH_GROUP = ("low-rank",)
+_BACKENDS = {"gloo": GlooGroup.name, "nccl": nccl.NAME}
+_SENT_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
+
+
+class DDPCommunication:
+    """Builds DDP as the options of an experiment's `ddp` say, and counts what it sends.
+
+    Args:
+        options: the section of the method.
+        layout, dtype: of the trained parameters.
+
+    Attributes:
+        straggler: delays each bucket.
+        averager: averages gradients in place of torch's process group, if the compression allows it.
+        transport: what carries the gradients, once DDP is built.
+    """
+
+    def __init__(self, options: Any, layout: Layout, dtype: torch.dtype, nodes: int) -> None:
+        self.every: int = options.every
+        self._options, self._nodes = options, nodes
+        self._warm_up_bytes = self._step_bytes = sum(prod(block.shape) for block in layout) * dtype.itemsize
+        if options.compression in _SENT_DTYPES:
+            self._warm_up_bytes = self._step_bytes = self._warm_up_bytes * 2 // dtype.itemsize
+        elif options.compression == "low-rank":
+            self._step_bytes = sum(self._count_low_rank(block.shape) for block in layout) * dtype.itemsize
+        self.straggler: Straggler | None = None
+        self.averager: GradientAverager | None = None
+        self.transport: str | None = None
+
+    def build(self, module: nn.Module) -> DistributedDataParallel:
+        """Return the module within DDP."""
+        if next(module.parameters()).is_mps and os.environ.get(_MPS_FALLBACK) != "1":
+            raise ConfigError(
+                "found `ddp` with a model on mps, where torch has no all-reduce; use the method `allreduce`, or set "
+                f"{_MPS_FALLBACK}=1"
+            )
+        model = DistributedDataParallel(module, bucket_cap_mb=self._options.bucket_mb)
+        averager = None if self._options.compression in _NEEDS_TORCH_GROUP else self.averager
+        self.transport = describe_torch_backend() if averager is None else averager.name
+        hook, state = self._choose_hook(averager)
+        if self.straggler is not None:
+            hook, state = _delay(hook or allreduce_hook, state, self.straggler), None
+        if hook is not None:
+            model.register_comm_hook(state, hook)
+        return model
+
+    def _choose_hook(self, averager: GradientAverager | None) -> tuple[Any, Any]:
+        """Return a hook and its state; None for DDP's default."""
+        if averager is not None:
+            return averager.build_hook(_SENT_DTYPES.get(self._options.compression)), None
+        if self._options.compression == "bf16":
+            return _average_in_bf16, None
+        if self._options.compression == "fp16":
+            return fp16_compress_hook, None
+        if self._options.compression == "low-rank":
+            state = PowerSGDState(None, self._options.rank, WARM_UP, MIN_COMPRESSION_RATE)
+            return powerSGD_hook, state
+        return None, None
+
+    def count_bytes(self, rounds: int) -> int:
+        """Return the bytes that each node sends in so many rounds, with a ring all-reduce."""
+        steps = rounds // self.every
+        sent = min(steps, WARM_UP) * self._warm_up_bytes + max(steps - WARM_UP, 0) * self._step_bytes
+        return round(2 * (self._nodes - 1) / self._nodes * sent)
+
+    def _count_low_rank(self, shape: tuple[int, ...]) -> int:
+        """Return how many numbers PowerSGD sends of a gradient, which it leaves as it is if that is not much more."""
+        rows, columns = shape[0] if shape else 1, prod(shape[1:])
+        compressed = (rows + columns) * min(rows, columns, self._options.rank)
+        return compressed if compressed * MIN_COMPRESSION_RATE < rows * columns else rows * columns
+
+
+def describe_torch_backend() -> str:
+    """Return the name of what carries the messages of torch's default process group."""
+    name = dist.get_backend()  # "undefined" if the group has one backend for each kind of device
+    return _BACKENDS.get(name, nccl.NAME if dist.is_nccl_available() and torch.cuda.is_available() else GlooGroup.name)
+
+
+def _average_in_bf16(
+    _: Any,
+    bucket: dist.GradBucket,  # type: ignore[name-defined]
+) -> torch.futures.Future[Tensor]:
+    """Do what torch's bf16_compress_hook does, which refuses the CPU. DDP checks the annotations of a hook."""
+    gradients = bucket.buffer()
+    sent = gradients.to(torch.bfloat16).div_(dist.get_world_size())
+    done = dist.all_reduce(sent, async_op=True).get_future()
+    return done.then(lambda reduced: gradients.copy_(reduced.value()[0]))  # type: ignore[no-any-return]
+
+
+def _delay(hook: Any, state: Any, straggler: Straggler) -> Any:
+    def delayed(
+        _: Any,
+        bucket: dist.GradBucket,  # type: ignore[name-defined]
+    ) -> torch.futures.Future[Tensor]:
+        straggler.delay_bucket()
+        return hook(state, bucket)  # type: ignore[no-any-return]
+
+    return delayed

@@ -1,0 +1,142 @@
+"""The node of the DDP baseline: torch's DistributedDataParallel averages its gradients during the backward pass.
+
+Gradients stay in the parameters' `grad`, and the optimizer steps the parameters themselves: no step copies either.
+"""
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from decentral.errors import ConfigError
+from decentral.interface.absence import begin_step
+from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.peer import Computation, Gradient, Peer
+from decentral.optim.state import match_strides
+from decentral.runtime.ddp.ddp_communication import DDPCommunication
+from decentral.runtime.drivers.driver import Driver
+from decentral.runtime.node import Node
+
+
+@dataclass(slots=True)
+class PlainState(State):
+    gradients: list[Tensor] = field(default_factory=list)  # by parameter, of minibatches that await their step
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlainStep(Algorithm):
+    """The method of a `DDPNode`: one request in each round, and no messages of its own."""
+
+    centralized: ClassVar[bool] = True
+
+    def init(self, x: Tensor, peer: Peer) -> PlainState:
+        return PlainState(x=x, local=self.local.bind(x, peer.layout))
+
+    async def step(self, state: PlainState, peer: Peer) -> Tensor:  # noqa: ARG002
+        return (await Gradient(state.x)).loss
+
+
+class BackwardPass(NamedTuple):
+    """The answer to the request of a `DDPNode`, once a minibatch's gradients are added to the parameters' `grad`."""
+
+    loss: Tensor  # ()
+    step_optimizer: Callable[[], None]
+
+
+class DDPNode(Node):
+    """A node that steps its optimizer with the mean gradient of all nodes and of `every` minibatches.
+
+    It trains alone until `connect` is called.
+
+    Args:
+        parameters: those that the optimizer trains.
+
+    Attributes:
+        model: torch's DDP, whose forward pass prepares the reducer for a backward pass.
+        every: number of rounds for each step of the optimizer.
+    """
+
+    state: PlainState
+    model: DistributedDataParallel
+
+    def __init__(
+        self, algorithm: Algorithm, x: Tensor, peer: Peer, driver: Driver, parameters: Sequence[nn.Parameter]
+    ) -> None:
+        super().__init__(algorithm, x, peer, driver)
+        self.every, self._parameters, self._gradient = 1, parameters, Gradient(x)
+        self._count_bytes: Callable[[int], int] = lambda _: 0
+
+    def connect(self, communication: DDPCommunication, module: nn.Module) -> None:
+        """Put the module with the parameters into DDP; all ranks call it together."""
+        self.model = communication.build(module)
+        self.every, self._count_bytes = communication.every, communication.count_bytes
+
+    @property
+    def takes_step(self) -> bool:
+        """Whether this round steps the optimizer; otherwise it keeps its gradients for a later one."""
+        return (self.round + 1) % self.every == 0
+
+    def accumulate(self) -> AbstractContextManager[None]:
+        """Return the context of this round's passes through `model`, which communicate only before a step."""
+        return nullcontext() if self.takes_step else self.model.no_sync()
+
+    def restore_gradients(self) -> None:
+        """Give the parameters the kept gradients, which may come from a checkpoint."""
+        self.state.gradients = list(map(match_strides, self.state.gradients, self._parameters))
+        for parameter, gradient in zip(self._parameters, self.state.gradients, strict=False):
+            parameter.grad = gradient
+
+    def check_kept_gradients(self) -> None:
+        """Raise ConfigError if the loop has removed gradients that await their step."""
+        for parameter, kept in zip(self._parameters, self.state.gradients, strict=False):
+            if parameter.grad is not kept:
+                raise ConfigError(
+                    f"gradients were removed within the {self.every} minibatches whose sum makes a step (every of "
+                    "ddp); clear them by zero_grad() of the optimizer that decentral.wrap returned"
+                )
+
+    @property
+    def is_running(self) -> bool:
+        return self.request is not None
+
+    def begin(self) -> Computation[Any] | None:
+        if self.tracer is not None or self.open_step is not begin_step:
+            return super().begin()
+        # Without a coroutine and the driver's round, whose cost a loop with torch's DDP alone does not have.
+        self.state.local.begin_round(self.round)
+        self.request = self._gradient
+        return self.request
+
+    def answer(self, result: object) -> Computation[Any] | None:
+        """End the round of a `BackwardPass`: step the optimizer, or keep the gradients."""
+        assert isinstance(result, BackwardPass)
+        if self.takes_step:
+            self._prepare_step()
+            result.step_optimizer()
+        else:
+            self.state.gradients = fill_gradients(self._parameters)
+        if self._step is not None:
+            return self._advance(result)
+        self.request = None
+        self.end_step(result.loss)
+        return None
+
+    def _prepare_step(self) -> None:
+        """Count what the reducer has sent, and turn the sum of the minibatches' gradients into their mean."""
+        self.driver.bytes_sent[self.peer.node] += self._count_bytes(self.round + 1) - self._count_bytes(self.round)
+        if self.every > 1:
+            gradients = [parameter.grad for parameter in self._parameters if parameter.grad is not None]
+            torch._foreach_div_(gradients, self.every)
+            self.state.gradients = []
+
+
+def fill_gradients(parameters: Sequence[nn.Parameter]) -> list[Tensor]:
+    """Return the gradient of each parameter; one that has none gets zeros."""
+    for parameter in parameters:
+        if parameter.grad is None:
+            parameter.grad = torch.zeros_like(parameter)
+    return [parameter.grad for parameter in parameters if parameter.grad is not None]

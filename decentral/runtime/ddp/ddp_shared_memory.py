@@ -1,0 +1,66 @@
+"""Averages DDP's gradients over shared memory, while the backward pass goes on."""
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from decentral.runtime.transport.collectives import ProcessGroup
+from decentral.runtime.transport.links import BrokenLinkError
+
+
+class GradientAverager:
+    """Communication hooks for DDP, and the thread that performs them bucket by bucket, in the same order on all ranks.
+
+    Args:
+        group: group of all ranks, for gradients alone.
+        timeout_s: seconds to wait for the other ranks in each bucket.
+    """
+
+    def __init__(self, group: ProcessGroup, ranks: int, timeout_s: float) -> None:
+        self.name = group.name
+        self.failure: BrokenLinkError | None = None
+        """Error that ended the averaging; DDP itself raises a RuntimeError without a reason."""
+        self._group, self._ranks, self._timeout_s = group, ranks, timeout_s
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="decentral-gradients")
+
+    def build_hook(self, dtype: torch.dtype | None = None) -> Callable[..., torch.futures.Future[Tensor]]:
+        """Return a hook that sends gradients in a dtype, by default their own."""
+
+        def average(
+            _: Any,
+            bucket: dist.GradBucket,  # type: ignore[name-defined]
+        ) -> torch.futures.Future[Tensor]:
+            gradients, future = bucket.buffer(), torch.futures.Future[Tensor]()
+            averaged = future.then(lambda done: self._return_or_raise(done.value()))
+            self._thread.submit(self._average, gradients, dtype or gradients.dtype, future)
+            return averaged
+
+        return average
+
+    def _average(self, gradients: Tensor, dtype: torch.dtype, future: torch.futures.Future[Tensor]) -> None:
+        try:
+            if self.failure is None and dtype == gradients.dtype:
+                self._group.average(gradients, gradients, self._ranks, self._timeout_s)
+            elif self.failure is None:
+                # Divided first, as in torch's own hooks: a sum could exceed the range of fp16.
+                sent = gradients.to(dtype).div_(self._ranks)
+                self._group.all_reduce(sent, self._timeout_s)
+                gradients.copy_(sent)
+        except BrokenLinkError as error:
+            self.failure = error
+        finally:
+            future.set_result(gradients)
+
+    def _return_or_raise(self, gradients: Tensor) -> Tensor:
+        if self.failure is not None:
+            raise self.failure
+        return gradients
+
+    def close(self) -> None:
+        """Close the group, which ends the thread's wait for other ranks, if any."""
+        self._group.close()
+        self._thread.shutdown()

@@ -1,0 +1,159 @@
+"""Asynchronous runs of a real process: its node steps at its own pace, then serves others until all have finished.
+
+The run ends once all nodes have made their steps and no message is in flight, so messages that must not be lost have
+arrived. A thread beside the node's own detects this: all nodes gather their message counts repeatedly, until two
+successive totals are equal, as many messages are read as sent, and no node is busy (Mattern 1987).
+"""
+
+from collections.abc import Callable, Mapping
+from math import inf
+from threading import Event, Thread
+from time import sleep
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from decentral.interface.peer import Arrival, Message, Poll, Receive
+from decentral.runtime.transport.channel import Channel
+from decentral.runtime.transport.links import BrokenLinkError
+from decentral.runtime.transport.messages import NodeMessages
+from decentral.runtime.transport.pushes import Pushes
+
+MAX_SLOWDOWN = 100
+"""How many times longer than this node another one may take for its steps before it counts as lost."""
+
+COUNT_INTERVAL_S = 2e-3
+"""Seconds between two gathers of message counts."""
+
+
+class TimeOverError(Exception):
+    """The run's time is over, or all nodes have made their steps, while the node waits."""
+
+
+class MessageCounts(NamedTuple):
+    """Messages that a node has sent and read so far; `busy` is 1 if it may send more in response to them."""
+
+    sent: int
+    read: int
+    busy: int
+
+
+AllGatherCounts = Callable[[Tensor, float], Tensor]
+"""Called as gather(own `(k,)` numbers, seconds) by all nodes; returns `(nodes, k)`, the numbers in order of nodes."""
+
+
+class TerminationDetector:
+    """Detects, in a thread of its own, that all nodes have made their steps and no message is in flight.
+
+    Args:
+        gather: gathers the counts of all nodes; raises BrokenLinkError.
+        counts: returns the counts of this node.
+        patience_s: seconds that the other nodes may take for their steps.
+        timeout_s: seconds that each gather after the first may take.
+        wake: called at the end of the run or after an error, since the node may wait for a message that never comes.
+    """
+
+    def __init__(
+        self,
+        node: int,
+        gather: AllGatherCounts,
+        counts: Callable[[], MessageCounts],
+        patience_s: float,
+        timeout_s: float,
+        wake: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._is_over = Event()
+        self._error: BrokenLinkError | None = None
+        self._gather, self._counts, self._wake = gather, counts, wake
+        self._patience_s, self._timeout_s = patience_s, timeout_s
+        Thread(target=self._wait, name=f"all-through-{node}", daemon=True).start()
+
+    def _wait(self) -> None:
+        try:
+            before, now = self._totals(self._patience_s), self._totals(self._timeout_s)
+            while now != before or now.sent != now.read or now.busy:
+                sleep(COUNT_INTERVAL_S)
+                before, now = now, self._totals(self._timeout_s)
+        except BrokenLinkError as error:
+            self._error = error
+        finally:
+            self._is_over.set()
+            self._wake()
+
+    def _totals(self, timeout_s: float) -> MessageCounts:
+        own = torch.tensor(self._counts(), dtype=torch.float64)
+        return MessageCounts(*map(int, self._gather(own, timeout_s).nansum(0).tolist()))  # NaN: a failed node
+
+    def is_over(self) -> bool:
+        """Return True if the run is over, or the gather of counts failed."""
+        return self._is_over.is_set()
+
+    def wait(self, seconds: float) -> bool:
+        """Wait up to this many seconds for the end of the run; return `is_over()`."""
+        return self._is_over.wait(seconds)
+
+    def check(self, _timeout_s: float) -> None:
+        """Raise BrokenLinkError if another node is gone or took too long."""
+        if self._error is not None:
+            raise self._error
+
+
+class MessageReceiver:
+    """Receives messages and pushes for a node, and ends its waits after `timeout_s` seconds or when the run is over."""
+
+    def __init__(self, channel: Channel, messages: NodeMessages, pushes: Pushes, timeout_s: float) -> None:
+        self._channel = channel
+        self._messages, self._pushes, self._most_s = messages, pushes, timeout_s
+        self._timeout_s = timeout_s
+        self._serves = True
+        self.now_s: Callable[[], float] = lambda: 0.0  # seconds since the run began
+        self.is_over: Callable[[], bool] = lambda: False  # True once a waiting node should stop waiting
+
+    def begin_run(self, now_s: Callable[[], float], limit_s: float) -> None:
+        """Begin a run, whose time limit also ends the node's waits."""
+        self.now_s, self.is_over = now_s, lambda: now_s() >= limit_s
+        self._timeout_s, self._serves = self._most_s, True
+
+    def end_run(self) -> None:
+        """Discard pushes that were not read. Called before any node sends again."""
+        self._messages.is_waiting = False
+        self._pushes.discard_all()
+
+    def wake(self) -> None:
+        """Wake a waiting node, which then checks whether to go on waiting."""
+        self._messages.wake()
+        self._pushes.wake()
+
+    def receive(self, effect: Receive) -> Message | None:
+        """Return the next message, or None; raises TimeOverError as `poll` does."""
+        patience_s = max(effect.until_s - self.now_s(), 0.0)
+        message = self._messages.receive(effect, self.is_over, self._timeout_s, patience_s)
+        if effect.wait and message is None and (effect.until_s == inf or self.is_over()):
+            raise TimeOverError
+        return message
+
+    def poll(self, effect: Poll) -> Mapping[int, Arrival]:
+        """Return what neighbors have pushed; raises TimeOverError if the run is over while the node waits."""
+        arrivals = self._pushes.poll(effect, self.is_over, self._timeout_s)
+        if effect.wait and not arrivals and self.is_over():
+            raise TimeOverError
+        return arrivals
+
+    def wait_until_over(self, detector: TerminationDetector) -> None:
+        """Let later waits last until the run is over, without a timeout."""
+        self.is_over, self._timeout_s = detector.is_over, inf
+
+    def count_messages(self) -> MessageCounts:
+        """Count the messages and pushes that the node has sent and read."""
+        sent, read = self._channel.count_frames()
+        read += self._pushes.windows.fresh_count  # second, so that a frame that is taken meanwhile does not count twice
+        busy = self._serves and not (self._messages.is_waiting or self._pushes.is_waiting)
+        return MessageCounts(sent, read, int(busy))
+
+    def discard_until_over(self, detector: TerminationDetector) -> None:
+        """Discard messages until all nodes have finished; raises LostNeighborError."""
+        self._serves = False
+        while not detector.wait(COUNT_INTERVAL_S):
+            self._messages.discard_all()
+            self._pushes.check_neighbors("Poll")

@@ -1,0 +1,254 @@
+"""Drivers host nodes, advance their steps and answer the effects that they await."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Coroutine, Mapping
+from dataclasses import dataclass
+from time import perf_counter
+from types import MappingProxyType
+from typing import Any
+
+from torch import Tensor
+
+from decentral.interface.peer import AllReduce, Effect, Gradient, Payload
+from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.liveness import Return
+
+Step = Coroutine[Any, Any, Tensor]
+"""A running step of a node; its result is the minibatch loss `()`."""
+
+GradientFunction = Callable[..., Any]
+"""Answers `Gradient` for a node: returns the loss and flat gradient of its next minibatch at a point `(d,)`.
+
+Any other `Computation` is passed after its point, and the function returns the answer to that.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class FinishedStep:
+    loss: Tensor
+
+
+def advance_step(step: Step, answer: object) -> Effect[Any] | FinishedStep:
+    """Advance a step to its next effect, or to its end.
+
+    Raises:
+        TypeError: the step awaited something that is not an effect.
+    """
+    try:
+        effect = step.send(answer)
+    except StopIteration as done:
+        return FinishedStep(done.value)
+    except RuntimeError as error:
+        if "no running event loop" not in str(error):
+            raise
+        raise TypeError(_describe_non_effect(step, "an asyncio call")) from error
+    if not isinstance(effect, Effect):
+        step.close()
+        raise TypeError(_describe_non_effect(step, f"something that yields {effect!r}"))
+    return effect
+
+
+def _describe_non_effect(step: Step, found: str) -> str:
+    name = getattr(step, "__qualname__", "step")
+    # A set, since a dataclass with slots replaces its original class, which stays a subclass for a while.
+    kinds = (*Effect.__subclasses__(), Gradient)
+    effects = ", ".join(sorted({kind.__name__ for kind in kinds if kind.__module__ == Effect.__module__}))
+    return f"{name} awaited {found}; a step may await effects only ({effects}), through the methods of its peer"
+
+
+class AsynchronousRun(ABC):
+    """An asynchronous run, in which each node steps at its own pace, as a simulator sees it.
+
+    Times are seconds since the run began, on the simulator's clock.
+    """
+
+    elapsed_s: float = 0.0  # when this segment begins; the driver sets it to the segment's end
+    simulator_state: Mapping[int, Any] | None = None  # of each node, from one segment to the next
+
+    @abstractmethod
+    def begin_step(self, node: int, now_s: float) -> Step | None:
+        """Return a node's next step, or None if it has made all steps of the run or of this segment."""
+
+    @abstractmethod
+    def end_step(self, node: int, loss: Tensor, now_s: float) -> None:
+        """Record the end of a node's step, with the loss `()`."""
+
+    @abstractmethod
+    def serve(self, node: int) -> Step:
+        """Return the step that answers other nodes after this node's last one; it is closed once all nodes are done."""
+
+    @abstractmethod
+    def next_snapshot_s(self) -> float:
+        """Return the time of the next model snapshot; infinite if there is none."""
+
+    @abstractmethod
+    def snapshot_models(self, now_s: float) -> None:
+        """Take a snapshot of the hosted nodes' models."""
+
+    @abstractmethod
+    def rejoin(self, node: int, now_s: float) -> tuple[int, int] | None:
+        """Copy a neighbor's model to a node that was down; return the neighbor and the bytes, or None without one."""
+
+    @property
+    @abstractmethod
+    def is_timed(self) -> bool:
+        """Whether the run ends at a time, when nodes may still be waiting; if not, each node makes all of its steps."""
+
+
+class Driver(ABC):
+    """Answers effects for the nodes it hosts: one in a real process, all of them in a simulator.
+
+    `mean` and `gather` are for measurement between rounds; no algorithm can reach them.
+    """
+
+    hosted_nodes: tuple[int, ...]  # the nodes of this process, ascending
+    bytes_sent: dict[int, int]  # by each hosted node so far, headers included
+    lost_neighbors: Mapping[int, Collection[int]] = MappingProxyType({})
+    """By hosted node, the neighbors that it goes on without at present, if the run survives failures."""
+    _unmeasured: Collection[int] = ()
+
+    def take_losses(self, node: int) -> list[int]:  # noqa: ARG002
+        """Return the neighbors that a hosted node has lost since the last call, also those that have returned since."""
+        return []
+
+    def rejoin(self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes]) -> Return | None:  # noqa: ARG002
+        """Let nodes that have failed take part again, before a round, if the run survives failures.
+
+        Args:
+            round: the next one; in an asynchronous run, the number of the segment.
+            rounds: number of rounds of the run; None in an asynchronous run.
+            take_snapshot: returns a snapshot of the hosted node, for a neighbor that comes back.
+
+        Returns:
+            The round and the snapshot with which the hosted node goes on, if the others had gone on without it.
+
+        Raises:
+            LostNeighborError: the others had gone on without the hosted node, and no neighbor answers.
+        """
+        return None
+
+    @property
+    def is_left_out(self) -> bool:
+        """Whether the others go on without the hosted node at present."""
+        return False
+
+    def measure_without(self, nodes: Collection[int]) -> None:
+        """Leave nodes that have nothing to show out of `mean` and `living_nodes`, until the next call."""
+        self._unmeasured = nodes
+
+    def synchronize(self) -> None:  # noqa: B027  most drivers leave nothing under way
+        """Wait until all work begun on a GPU has ended; called before a clock is stopped or a value is read.
+
+        Raises:
+            LostNeighborError: a neighbor did not answer in time, so the work cannot end.
+        """
+
+    def read_clock(self) -> float:
+        """Return the seconds, from an arbitrary start, of the clock that measures training."""
+        return perf_counter()
+
+    @property
+    def transports(self) -> frozenset[str]:
+        """Names of what carries the algorithm's messages; none in a simulator."""
+        return frozenset()
+
+    @property
+    @abstractmethod
+    def living_nodes(self) -> tuple[int, ...]:
+        """Nodes, ascending, that took part in the last `mean` or `gather`: all, unless the run survived a failure."""
+
+    @abstractmethod
+    def mean(self, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None = None) -> Tensor:
+        """Return the mean over all living nodes of one vector `(d,)` each, given those of the hosted nodes.
+
+        With `weights`, by hosted node, the sum of the vectors is divided by the sum of the weights instead.
+        """
+
+    @abstractmethod
+    def gather(self, values: Mapping[int, list[float]], patience_s: float = 0.0) -> list[list[float]]:
+        """Return all nodes' lists of numbers, by node, given those of the hosted nodes; those of failed nodes are NaN.
+
+        All lists have one length. The other nodes may take `patience_s` longer than in a round, to finish evaluating.
+        """
+
+    def broadcast(self, x: Tensor, patience_s: float = 0.0) -> None:  # noqa: B027  a simulator has one copy for all
+        """Overwrite `x` with that of node 0. All processes call this together at the start of a run."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Release links, threads and memory."""
+
+
+class Simulator(Driver):
+    """Driver that hosts all nodes, and advances their steps itself; measurement needs no communication."""
+
+    @abstractmethod
+    def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
+        """Run one step of each hosted node to its end; return the loss `()` of each."""
+
+    def run_asynchronous(self, run: AsynchronousRun) -> None:  # noqa: ARG002
+        """Run the hosted nodes' steps, each at its own pace, until all nodes are done and no message is in flight.
+
+        Messages that are unread by then are dropped; a method that needs them reads them while it serves.
+
+        Raises:
+            TypeError: this driver supports only runs in rounds.
+        """
+        raise TypeError(f"{type(self).__name__} does not support asynchronous runs")
+
+    @property
+    def living_nodes(self) -> tuple[int, ...]:
+        return tuple(node for node in self.hosted_nodes if node not in self._unmeasured)
+
+    def mean(self, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None = None) -> Tensor:
+        living = self.living_nodes
+        total = total_of([vectors[node] for node in living])
+        return total.div_(
+            len(living) if weights is None else sum(w for node, w in weights.items() if node not in self._unmeasured)
+        )
+
+    def gather(self, values: Mapping[int, list[float]], patience_s: float = 0.0) -> list[list[float]]:  # noqa: ARG002
+        return [values[node] for node in self.hosted_nodes]
+
+
+def total_of(vectors: list[Tensor]) -> Tensor:
+    """Return the sum of vectors, added in ascending order of nodes."""
+    total = vectors[0].clone()
+    for vector in vectors[1:]:
+        total.add_(vector)
+    return total
+
+
+def mean_of(vectors: list[Tensor]) -> Tensor:
+    """Return the mean of vectors, added in ascending order of nodes."""
+    return total_of(vectors).div_(len(vectors))
+
+
+def all_reduce_bytes(x: Tensor, nodes: int) -> int:
+    """Return the bytes that each node sends in a ring all-reduce of `x`: 2 (n-1)/n of its size (backends may vary)."""
+    return round(2 * (nodes - 1) / nodes * x.nbytes)
+
+
+def gather_bytes(payload: Payload, nodes: int) -> int:
+    """Return the bytes that each node sends in a gather: n-1 frames, its own or those that it forwards."""
+    return (nodes - 1) * (HEADER_BYTES + payload_bytes(payload))
+
+
+def resolve_members(effect: AllReduce, node: int, nodes: int) -> tuple[int, ...]:
+    """Return the nodes that take part in an all-reduce.
+
+    Raises:
+        ValueError: `node` is not among them, or they are not nodes in ascending order.
+    """
+    if effect.among is None:
+        return tuple(range(nodes))
+    if node not in effect.among or [*effect.among] != sorted({*effect.among} & {*range(nodes)}):
+        raise ValueError(
+            f"node {node} asked for the mean among {effect.among}; required: ascending nodes below {nodes}, with itself"
+        )
+    return effect.among
+
+
+def mixed_communication_error(node: int, ways: str = "sends messages and exchanges") -> RuntimeError:
+    """Return the error for a node that mixes several kinds of communication in one run."""
+    return RuntimeError(f"node {node} {ways} in one run, which a link cannot tell apart; use one kind of communication")

@@ -1,0 +1,303 @@
+"""The lockstep simulator runs all nodes in one process, round by round. It is the reference for every other driver.
+
+Each node is advanced until it awaits an effect; then all effects that can be answered are, in ascending order of nodes.
+Messages between two nodes match if they belong to the same exchange: the n-th that each end began in the same round, as
+in the header of a real frame.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from decentral.errors import DecentralError
+from decentral.interface.peer import (
+    AllReduce,
+    Collect,
+    Computation,
+    Effect,
+    Exchange,
+    ExchangeMessages,
+    Gather,
+    LossAndGradient,
+    Mix,
+    Payload,
+    Post,
+    Receive,
+    Send,
+    Ticket,
+    first_tensors,
+    weighted_sum,
+)
+from decentral.runtime.drivers.driver import (
+    FinishedStep,
+    GradientFunction,
+    Simulator,
+    Step,
+    advance_step,
+    all_reduce_bytes,
+    gather_bytes,
+    mean_of,
+    mixed_communication_error,
+    resolve_members,
+)
+from decentral.runtime.drivers.simulated_messages import SimulatedMessages, changed_payload_error
+from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.payload_checks import check_alike, check_untouched, copy_views, versions
+
+_PENDING = object()
+
+
+class DeadlockError(DecentralError):
+    """No node can go on; the message names what each node waits for."""
+
+
+class _SentPayload(NamedTuple):
+    payload: Payload
+    versions: tuple[int, ...]
+    copy: Payload  # with copies of its views
+
+
+@dataclass(slots=True)
+class _Posted:
+    node: int
+    messages: ExchangeMessages
+    offered: list[_SentPayload]
+    exchange_id: tuple[int, int]  # round, and number of the exchange in it
+
+
+class LockstepDriver(Simulator):
+    """Simulator that advances all nodes round by round.
+
+    Args:
+        gradients: for each node, the function that answers `Gradient`.
+        poison: overwrite every answer with NaN once its step has ended, to catch a method that keeps an alias.
+    """
+
+    def __init__(self, gradients: Sequence[GradientFunction], poison: bool = False) -> None:
+        self.hosted_nodes = tuple(range(len(gradients)))
+        self.bytes_sent = dict.fromkeys(self.hosted_nodes, 0)
+        self._gradients = gradients
+        self._poison = poison
+        self._answered: list[Tensor] = []
+        self._given: list[tuple[int | None, Payload, tuple[int, ...]]] = []  # of this round, by receiver; None: all
+        self._in_flight: dict[tuple[int, int, tuple[int, int]], Payload] = {}  # (sender, receiver, exchange_id)
+        self._round = 0
+        self._exchanges: dict[int, int] = {}  # begun by each node in this round
+        self._posted: dict[Ticket, _Posted] = {}
+        self._tickets = 0
+        self._mixing: dict[int, Ticket] = {}  # by node, the exchange of its Mix
+        self._messages = SimulatedMessages(self.hosted_nodes, poison)
+
+    def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
+        try:
+            losses = self._advance(steps, round)
+        except BaseException:
+            self.close()  # a later round would take this round's messages for its own
+            raise
+        finally:
+            for step in steps.values():
+                step.close()
+        self._check_unchanged()
+        self._poison_answers()
+        return losses
+
+    def _advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
+        self._round, self._exchanges = round, dict.fromkeys(self.hosted_nodes, 0)
+        losses: dict[int, Tensor] = {}
+        waiting: dict[int, Effect[Any]] = {}
+        answers: dict[int, object] = dict.fromkeys(sorted(steps))
+        while answers:
+            for node, answer in answers.items():
+                effect = advance_step(steps[node], answer)
+                if isinstance(effect, FinishedStep):
+                    losses[node] = effect.loss
+                else:
+                    waiting[node] = self._begin(node, effect)
+            answers = self._answers(waiting)
+            if waiting and not answers:
+                raise DeadlockError(f"round {round}: {self._describe_waiting(waiting)}")
+            for node in answers:
+                del waiting[node]
+        self._check_all_received()
+        return losses
+
+    def _begin(self, node: int, effect: Effect[Any]) -> Effect[Any]:
+        """Send the messages of an exchange, and return the effect that remains to be answered."""
+        if isinstance(effect, Exchange):
+            return Collect(self._post(node, effect.messages))
+        if isinstance(effect, Mix):
+            self._mixing[node] = self._post(
+                node, ExchangeMessages.broadcast((effect.x,), effect.row.to, effect.row.sources)
+            )
+        return effect
+
+    def _answers(self, waiting: Mapping[int, Effect[Any]]) -> dict[int, object]:
+        messages, effects = self._messages, waiting
+        answerable = (
+            node for node in sorted(effects) if not (_is_blocking_receive(effects[node]) and messages.is_empty(node))
+        )
+        answers = {node: self._answer(node, effects[node]) for node in answerable}
+        answered = {node: answer for node, answer in answers.items() if answer is not _PENDING}
+        return answered | self._answer_all_reduces(waiting) | self._answer_gathers(waiting)
+
+    def _answer(self, node: int, effect: Effect[Any]) -> object:
+        match effect:
+            case Computation():
+                answer = effect.ask(self._gradients[node])
+                if isinstance(answer, LossAndGradient):
+                    self._track_answers(answer.gradient)
+                return answer
+            case Post(messages=messages):
+                return self._post(node, messages)
+            case Collect(ticket=ticket):
+                return self._collect(node, ticket)
+            case Mix():
+                return self._mix(node, effect)
+            case AllReduce() | Gather():
+                return _PENDING
+            case Send():
+                self._send(node, effect)
+                return None
+            case Receive(wait=True):
+                return self._messages.take(node, effect) or _PENDING
+            case _:
+                raise TypeError(f"the lockstep driver does not answer {type(effect).__name__}")
+
+    def _send(self, node: int, effect: Send) -> None:
+        if self._tickets:
+            raise mixed_communication_error(node)
+        message, nbytes = self._messages.build_message(node, effect)
+        self._messages.deliver(effect.to, message)
+        self.bytes_sent[node] += nbytes
+
+    def _post(self, node: int, messages: ExchangeMessages) -> Ticket:
+        if self._messages.is_used:
+            raise mixed_communication_error(node)
+        exchange_id = self._round, self._exchanges[node]
+        self._exchanges[node] += 1
+        for receiver, payload in messages.to.items():
+            check_alike(payload, messages.like, node, receiver)
+            self._in_flight[node, receiver, exchange_id] = tuple(tensor.clone() for tensor in payload)
+        self.bytes_sent[node] += len(messages.to) * (HEADER_BYTES + payload_bytes(messages.like))
+        self._tickets += 1
+        ticket = Ticket(self._tickets)
+        offered = [
+            _SentPayload(payload, versions(payload), copy_views(payload)) for payload in messages.frozen_payloads
+        ]
+        self._posted[ticket] = _Posted(node, messages, offered, exchange_id)
+        return ticket
+
+    def _collect(self, node: int, ticket: Ticket) -> Any:
+        posted = self._posted[ticket]
+        if self._missing(node, posted):
+            return _PENDING
+        for offered in posted.offered:
+            check_untouched(offered.payload, offered.versions, node, offered.copy)
+        del self._posted[ticket]
+        sources = sorted({*posted.messages.sources})
+        received = {sender: self._in_flight.pop((sender, node, posted.exchange_id)) for sender in sources}
+        for sender, payload in received.items():
+            check_alike(payload, posted.messages.like, sender, node)
+        self._track_answers(*(tensor for payload in received.values() for tensor in payload))
+        self._given += [(node, payload, versions(payload)) for payload in received.values()]
+        return received
+
+    def _mix(self, node: int, effect: Mix) -> object:
+        received = self._collect(node, self._mixing[node])
+        if received is _PENDING:
+            return _PENDING
+        weighted_sum(effect.row.weights, first_tensors(node, effect.x, received), out=effect.x)
+        return None
+
+    def _check_all_received(self) -> None:
+        """Raise if a message was not received: on a real link, its sender would wait in vain."""
+        if not self._in_flight:
+            return
+        expected = {
+            (j, posted.node, posted.exchange_id) for posted in self._posted.values() for j in posted.messages.sources
+        }
+        for sender, receiver, (round, sequence) in self._in_flight.keys() - expected:
+            raise RuntimeError(
+                f"node {sender} sent node {receiver} a message that it does not receive (exchange {sequence} of round "
+                f"{round}); a row lists whom its node sends to in `to`, and whom the node receives from in `sources`"
+            )
+
+    def _missing(self, node: int, posted: _Posted) -> list[int]:
+        return [
+            sender for sender in posted.messages.sources if (sender, node, posted.exchange_id) not in self._in_flight
+        ]
+
+    def _answer_all_reduces(self, waiting: Mapping[int, Effect[Any]]) -> dict[int, object]:
+        """Return the means for which all members of a group have asked."""
+        vectors_by_group: dict[tuple[int, ...], dict[int, Tensor]] = {}
+        for node, effect in sorted(waiting.items()):
+            if isinstance(effect, AllReduce):
+                vectors_by_group.setdefault(resolve_members(effect, node, len(self.hosted_nodes)), {})[node] = effect.x
+        answers: dict[int, object] = {}
+        for members, vectors in vectors_by_group.items():
+            if len(vectors) == len(members):
+                answers |= self._mean_among(vectors)
+        return answers
+
+    def _mean_among(self, vectors: Mapping[int, Tensor]) -> dict[int, Tensor]:
+        mean = mean_of([*vectors.values()])
+        for node in vectors:
+            self.bytes_sent[node] += all_reduce_bytes(mean, len(vectors))
+        copies = {node: mean.clone() for node in vectors}
+        self._track_answers(*copies.values())
+        return copies
+
+    def _answer_gathers(self, waiting: Mapping[int, Effect[Any]]) -> dict[int, object]:
+        """Return all nodes' payloads once all have asked; every node receives the same copies."""
+        payloads = {node: effect.payload for node, effect in sorted(waiting.items()) if isinstance(effect, Gather)}
+        if len(payloads) < len(self.hosted_nodes):
+            return {}
+        for node, payload in payloads.items():
+            check_alike(payload, payloads[0], node, 0)
+            self.bytes_sent[node] += gather_bytes(payload, len(payloads))
+        copies = {node: tuple(tensor.clone() for tensor in payload) for node, payload in payloads.items()}
+        self._track_answers(*(tensor for payload in copies.values() for tensor in payload))
+        self._given += [(None, payload, versions(payload)) for payload in copies.values()]
+        return {node: dict(copies) for node in payloads}
+
+    def _track_answers(self, *answered: Tensor) -> None:
+        if self._poison:
+            self._answered += answered
+
+    def _check_unchanged(self) -> None:
+        """Raise if a node wrote into a received payload: on one host, that is the sender's own memory."""
+        for node, payload, before in self._given:
+            if versions(payload) != before:
+                raise changed_payload_error(node)
+        self._given.clear()
+        self._messages.end_round()
+
+    def _poison_answers(self) -> None:
+        for tensor in self._answered:
+            tensor.fill_(torch.nan if tensor.is_floating_point() else 1)
+        self._answered.clear()
+
+    def _describe_waiting(self, waiting: Mapping[int, Effect[Any]]) -> str:
+        def reason(node: int, effect: Effect[Any]) -> str:
+            if isinstance(effect, Receive):
+                return f"node {node} waits for a message"
+            if not isinstance(effect, Collect | Mix):
+                return f"node {node} waits in {type(effect).__name__}"
+            ticket = effect.ticket if isinstance(effect, Collect) else self._mixing[node]
+            return f"node {node} waits for node {self._missing(node, self._posted[ticket])[0]}"
+
+        return "no node can go on: " + ", ".join(reason(node, effect) for node, effect in sorted(waiting.items())[:5])
+
+    def close(self) -> None:
+        self._in_flight.clear()
+        self._posted.clear()
+        self._answered.clear()
+        self._given.clear()
+        self._messages.clear()
+
+
+def _is_blocking_receive(effect: Effect[Any]) -> bool:
+    return isinstance(effect, Receive) and effect.wait

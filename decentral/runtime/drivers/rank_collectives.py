@@ -1,0 +1,177 @@
+"""Collective operations of one rank: those that centralized methods await, and those of measurement."""
+
+from collections.abc import Callable
+from functools import partial
+from time import monotonic, perf_counter
+from typing import TypeVar
+
+import torch
+from rich.filesize import decimal
+from torch import Tensor
+
+from decentral.errors import ExcludedNodeError, LostMeetingError, LostNeighborError
+from decentral.interface.peer import AllReduce, Payload
+from decentral.runtime.drivers.driver import all_reduce_bytes, gather_bytes, resolve_members
+from decentral.runtime.transport.collectives import ProcessGroup, WorldGroup
+from decentral.runtime.transport.fault_tolerant_group import ExcludedRankError, LostStoreError
+from decentral.runtime.transport.frames import RunInfo
+from decentral.runtime.transport.gather import Gathers
+from decentral.runtime.transport.links import BrokenLinkError
+from decentral.runtime.transport.process_group_links import StreamGroup
+from decentral.runtime.transport.transfer_watch import TransferWatch
+
+T = TypeVar("T")
+
+BuildGroup = Callable[[tuple[int, ...]], ProcessGroup]
+"""Returns the process group of some nodes, when they first need it."""
+
+
+class RankCollectives:
+    """The process groups of one rank. All operations raise LostNeighborError if a rank does not take part.
+
+    Args:
+        bytes_sent: the driver's count, by node.
+        on_excluded: called if the others have gone on without this rank.
+
+    Attributes:
+        transports: names of the groups that the method has used.
+        connecting_s: seconds spent on connecting groups, which are no part of a round.
+    """
+
+    def __init__(
+        self,
+        run: RunInfo,
+        world_group: WorldGroup,
+        build_group: BuildGroup,
+        bytes_sent: dict[int, int],
+        on_excluded: Callable[[], object],
+        watch: TransferWatch,
+    ) -> None:
+        self._run, self._node, self._all = run, run.node, tuple(range(run.nodes))
+        self._world_group, self._build_group = world_group, build_group
+        self._bytes_sent, self._on_excluded, self._watch = bytes_sent, on_excluded, watch
+        self._gathers = Gathers(run)
+        self._groups: dict[tuple[int, ...], ProcessGroup] = {}
+        self._sums: list[Tensor] = []  # one for each AllReduce of a round
+        self._round = self._reduced = 0  # and the AllReduces begun in it
+        self.transports: set[str] = set()
+        self.connecting_s = 0.0
+
+    def begin_round(self, round: int) -> None:
+        """Begin a round; the answers of the last one must not be read any more."""
+        self._round, self._reduced = round, 0
+        self._gathers.begin_round(round)
+
+    def all_reduce(self, effect: AllReduce) -> Tensor:
+        """Answer `AllReduce`."""
+        members = resolve_members(effect, self._node, self._run.nodes)
+        group = self._get_group(members)
+        self.transports.add(group.name)
+        out = self._next_sum(effect.x, group)
+        self._bytes_sent[self._node] += all_reduce_bytes(effect.x, len(members))
+        self.run("AllReduce", effect.x.nbytes, partial(group.average, effect.x, out, len(members)), members)
+        self._watch_transfer("AllReduce", effect.x.nbytes, members)
+        return out.to(effect.x.device)
+
+    def _get_group(self, members: tuple[int, ...]) -> ProcessGroup:
+        if members not in self._groups:
+            began = perf_counter()
+            self._groups[members] = group = self._build_group(members)
+            self.run("connect", 0, lambda _: group.connect(), members)
+            self.connecting_s += perf_counter() - began
+        return self._groups[members]
+
+    def _next_sum(self, x: Tensor, group: ProcessGroup) -> Tensor:
+        device, number = torch.device(_memory(x, group)), self._reduced
+        self._reduced += 1
+        if number == len(self._sums):
+            self._sums.append(torch.empty_like(x, device=device))
+        buffer = self._sums[number]
+        if (buffer.shape, buffer.dtype, buffer.device) != (x.shape, x.dtype, device):
+            self._sums[number] = torch.empty_like(x, device=device)
+        return self._sums[number]
+
+    def gather_payloads(self, payload: Payload) -> dict[int, Payload]:
+        """Answer `Gather`: by NCCL if each rank has a GPU of its own, else over the group that also measures."""
+        members = None if self._run.survive else self._all
+        group = self._world_group if members is None else self._get_group(members)
+        assert isinstance(group, StreamGroup | WorldGroup)
+
+        def perform(own: Tensor, out: Tensor) -> None:
+            self.run("Gather", own.nbytes, partial(group.all_gather, own, out=out), members)
+            self._watch_transfer("Gather", own.nbytes, members)
+
+        self._bytes_sent[self._node] += gather_bytes(payload, self._run.nodes)
+        answer = self._gathers.perform(payload, perform, group.stream if isinstance(group, StreamGroup) else None)
+        self.transports.add(group.name)
+        return answer
+
+    def sum(self, x: Tensor) -> Tensor:
+        """Return the sum of `x: (d,)` over all living ranks."""
+        # By NCCL if each rank has a GPU of its own.
+        members = self._all if x.device.type != "cpu" and not self._run.survive else None
+        group = self._world_group if members is None else self._get_group(members)
+        out = torch.empty_like(x, device=_memory(x, group)).copy_(x)
+        self.run("evaluation", x.nbytes, partial(group.all_reduce, out), members)
+        self._watch_transfer("evaluation", x.nbytes, members)
+        return out
+
+    def gather(self, own: Tensor, patience_s: float = 0.0, kind: str = "evaluation") -> Tensor:
+        """Return the `(k,)` numbers of all ranks, `(ranks, k)`; the others may take `patience_s` longer than usual."""
+        return self.run(kind, own.nbytes, lambda timeout_s: self._world_group.all_gather(own, timeout_s + patience_s))
+
+    def broadcast(self, x: Tensor, patience_s: float) -> None:
+        """Overwrite `x` with that of the first rank."""
+        own = x.to(_memory(x, self._world_group))  # x itself if the group can send from its memory
+        self.run("start", x.nbytes, lambda timeout_s: self._world_group.broadcast(own, timeout_s + patience_s))
+        if own is not x:
+            x.copy_(own)
+
+    def synchronize(self) -> None:
+        """Wait until all sums and gathers are complete and checked."""
+        for members, group in self._groups.items():
+            self.run("evaluation", 0, group.synchronize, members)
+        self._gathers.check_headers(self._run.timeout_s)
+
+    def _watch_transfer(self, kind: str, nbytes: int, members: tuple[int, ...] | None) -> None:
+        """Keep the deadline of the operation that has just begun, if it runs on a stream."""
+        if members is not None and (transfer := (group := self._groups[members]).last_transfer) is not None:
+            self._watch.add(transfer, self._describe(members), self._round, kind, 2 * nbytes, group.name)
+
+    def _describe(self, members: tuple[int, ...] | None) -> str:
+        return "all nodes" if members is None or members == self._all else f"nodes {', '.join(map(str, members))}"
+
+    def run(self, kind: str, nbytes: int, perform: Callable[[float], T], members: tuple[int, ...] | None = None) -> T:
+        """Perform an operation within the timeout, and name the nodes and the round if it fails.
+
+        Args:
+            members: of its group; None for the group of all ranks that measures.
+        """
+        began = monotonic()
+        try:
+            return perform(self._run.allowed_s(2 * nbytes))  # an all-reduce sends and receives each byte about twice
+        except LostStoreError as error:
+            raise LostMeetingError(
+                f"node {self._node} lost the store in which nodes agree, in round {self._round}: {error}; nothing "
+                "is measured from here on, and no node can come back"
+            ) from error
+        except ExcludedRankError as error:
+            self._on_excluded()
+            raise ExcludedNodeError(f"{error} (node {self._node}, round {self._round})") from error
+        except BrokenLinkError as error:
+            group = self._world_group if members is None else self._groups[members]
+            whom = self._describe(members)
+            raise LostNeighborError(
+                f"node {self._node} waited {monotonic() - began:.1f} s for {whom} in round {self._round}: {error} "
+                f"({kind}, {decimal(nbytes)}, {group.name})"
+            ) from error
+
+    def close(self) -> None:
+        """Close the connections of all groups."""
+        for group in [*self._groups.values(), self._world_group]:
+            group.close()
+
+
+def _memory(x: Tensor, group: ProcessGroup) -> torch.device | str:
+    """Return the device on which a process group reduces `x`."""
+    return x.device if x.device.type == group.device_type else group.device_type

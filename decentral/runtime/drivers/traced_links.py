@@ -1,0 +1,105 @@
+"""Links that record on a timeline what the links that they wrap do."""
+
+from functools import partial
+from time import perf_counter_ns
+
+from torch import Tensor
+
+from decentral.runtime.timeline import Span, Timeline
+from decentral.runtime.transport.connect import Links
+from decentral.runtime.transport.frames import HEADER_BYTES, Header
+from decentral.runtime.transport.links import Finish, Link, Wait
+from decentral.runtime.transport.mpi_windows import Window
+
+
+def trace_links(links: Links, timeline: Timeline) -> Links:
+    """Return the same links, whose sends and waits are recorded on the timeline."""
+    timeline.links = {neighbor: link.name for neighbor, link in links.by_neighbor.items()}
+    timeline.pushed_bytes = dict.fromkeys(links.by_neighbor, 0)
+    link_groups = (
+        link_group._replace(links={j: TracedLink(link, j, timeline) for j, link in link_group.links.items()})
+        for link_group in links.groups
+    )
+    return Links(tuple(link_groups))
+
+
+class TracedLink(Link):
+    """Link whose sends and waits are recorded as spans.
+
+    Both ends number their exchanges in a round alike, which matches a send with its wait at the other end.
+    """
+
+    def __init__(self, link: Link, neighbor: int, timeline: Timeline) -> None:
+        self.name, self.supports_messages, self.needs_polling = link.name, link.supports_messages, link.needs_polling
+        self._link, self._neighbor, self._timeline = link, neighbor, timeline
+        self._round, self._sequence = -1, -1
+        self._total_bytes = 0
+
+    def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
+        timeline = self._timeline
+        self._sequence = self._sequence + 1 if timeline.round == self._round else 0
+        self._round = timeline.round
+        began = perf_counter_ns()
+        finish = self._link.start_exchange(outgoing, incoming, overlapped)
+        self.last_transfer = self._link.last_transfer
+        if outgoing is not None:
+            ended = perf_counter_ns()
+            self._total_bytes += outgoing.numel()
+            exchange_key = self._neighbor, self._sequence
+            timeline.add_span(Span("send", self._round, began, ended, *exchange_key, self._total_bytes))
+        return partial(self._finish, finish, self._round, self._sequence)
+
+    def _finish(self, finish: Finish, round: int, sequence: int, timeout_s: float) -> Tensor | None:
+        began = perf_counter_ns()
+        try:
+            return finish(timeout_s)
+        finally:
+            self._timeline.add_span(Span("wait", round, began, perf_counter_ns(), self._neighbor, sequence))
+
+    def check(self, frame: Tensor, expected: Header) -> None:
+        self._link.check(frame, expected)
+
+    def send(self, frame: Tensor) -> Wait | None:
+        self._count(frame)
+        return self._link.send(frame)
+
+    def _count(self, frame: Tensor) -> None:
+        if frame.numel() > HEADER_BYTES:  # a close frame is not counted
+            self._add(frame.numel())
+
+    def _add(self, sent_bytes: int) -> None:
+        self._timeline.pushed_bytes[self._neighbor] += sent_bytes
+
+    @property
+    def supports_pushes(self) -> bool:
+        return self._link.supports_pushes
+
+    def receive(self, size: int) -> Tensor:
+        return self._link.receive(size)
+
+    def poll(self, size: int) -> Tensor | None:
+        return self._link.poll(size)
+
+    def has_room(self) -> bool:
+        return self._link.has_room()
+
+    def window(self, size: int) -> Window | None:
+        if (window := self._link.window(size)) is not None:
+            window.on_sent = self._add
+        return window
+
+    def start_send(self, frame: Tensor) -> None:
+        self._count(frame)
+        self._link.start_send(frame)
+
+    def is_sent(self, frame: Tensor) -> bool:
+        return self._link.is_sent(frame)
+
+    def synchronize(self, timeout_s: float) -> None:
+        self._link.synchronize(timeout_s)
+
+    def release(self, frame: Tensor) -> None:
+        self._link.release(frame)
+
+    def close(self) -> None:
+        self._link.close()

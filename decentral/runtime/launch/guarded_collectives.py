@@ -1,0 +1,189 @@
+"""Under `survive`, a script's own calls of torch.distributed raise one line once a rank is lost, and never hang.
+
+torch's process groups cannot go on without a rank, nor take one back. So the methods of all groups first check that
+every member is still its first process, and their waits watch the members: one that has ended closes its connections,
+and one that is frozen no longer counts up its heartbeat in the store.
+"""
+
+import traceback
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from functools import partial
+from threading import Event, Thread
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d
+
+from decentral.errors import LostNeighborError
+from decentral.runtime.launch.step_counts import poll
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.gloo import abort_gloo_group, describe_connection_error
+from decentral.runtime.transport.liveness import Liveness
+
+Result = TypeVar("Result")
+BEAT_S = 0.25
+NAMING_S = 2.0
+"""Seconds in which the others or the supervisor find out which rank has closed its connections."""
+_TRANSFERS = ("send", "recv", "recv_anysource")
+_OPERATIONS = ("all", "_allgather", "reduce", "_reduce", "barrier", "broadcast", "gather", "scatter", *_TRANSFERS)
+"""How the names of a process group's methods begin that communicate; versions of torch differ in the rest."""
+
+
+class BrokenCollectiveError(LostNeighborError):
+    """A call of torch.distributed needs a rank that is lost. It ends the job, also under `survive`."""
+
+    @classmethod
+    def of_call(cls, call: str, reason: str) -> "BrokenCollectiveError":
+        """Return the error of a function of torch.distributed."""
+        return cls(
+            f"`torch.distributed.{call}` needs all ranks as they were started, but {reason}; leave the call out under "
+            "`survive`: `decentral.evaluate_averaged` averages the models of the living nodes"
+        )
+
+
+def list_operations() -> list[str]:
+    """Return the names of a process group's methods that communicate."""
+    return [name for name in vars(dist.ProcessGroup) if name.startswith(_OPERATIONS)]
+
+
+def name_call(default: str) -> str:
+    """Return the outermost function of torch.distributed on this thread's stack."""
+    codes = [frame.f_code for frame, _ in traceback.walk_stack(None)]
+    return next((code.co_name for code in reversed(codes) if code.co_filename == distributed_c10d.__file__), default)
+
+
+class CollectiveGuard:
+    """Guards all process groups of torch.distributed in this process, until it is closed.
+
+    Args:
+        world: of all ranks.
+    """
+
+    def __init__(self, world: World) -> None:
+        self._world, self._store = world, world.store.clone()  # type: ignore[attr-defined]
+        self._liveness, self._is_closed = Liveness(self._store), Event()
+        self._originals = {name: vars(dist.ProcessGroup)[name] for name in list_operations()}
+        for name in self._originals:
+            setattr(dist.ProcessGroup, name, self._guard_method(name, getattr(dist.ProcessGroup, name)))
+        self._store.add(f"heartbeat/{world.rank}", 1)
+        self._heart = Thread(target=self._beat, name="decentral heartbeat", daemon=True)
+        self._heart.start()
+
+    def _beat(self) -> None:
+        with suppress(RuntimeError):  # the store may have ended with its process
+            while not self._is_closed.wait(BEAT_S):
+                self._store.add(f"heartbeat/{self._world.rank}", 1)
+
+    def _guard_method(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        def guarded(group: Any, *arguments: Any, **options: Any) -> Any:
+            call, members = name_call(name), self._list_members(group)
+            if name in ("send", "recv"):
+                members = [members[arguments[1]]]
+            self.check(call, members)
+            try:
+                work = method(group, *arguments, **options)
+            except RuntimeError as error:
+                raise self._explain(error, call, members) from None
+            finish = partial(self._finish, work, group, call, members, is_transfer=name in _TRANSFERS)
+            return None if work is None else _GuardedWork(work, finish)
+
+        return guarded
+
+    def _list_members(self, group: Any) -> list[int]:
+        return [*distributed_c10d._world.pg_group_ranks.get(group, range(self._world.size))]
+
+    def check(self, call: str, members: Sequence[int]) -> None:
+        """Raise BrokenCollectiveError unless this rank and some others have taken part in the job all the time."""
+        if self._world.returns:
+            raise BrokenCollectiveError.of_call(call, f"node {self._world.rank} was started again")
+        if (reason := self._find_loss(members)) is not None:
+            raise BrokenCollectiveError.of_call(call, reason)
+
+    def _find_loss(self, members: Sequence[int]) -> str | None:
+        try:
+            lost = next((rank for rank in (*members, self._world.rank) if self._liveness.is_dead(rank, 0)), None)
+        except RuntimeError:
+            return "the store on the host of node 0 is gone"
+        return None if lost is None else f"node {lost} has failed or was left out"
+
+    def watch(self, call: str, members: Sequence[int], function: Callable[[], Result]) -> Result:
+        """Call a function that waits for some ranks in another thread, which is left behind if one of them is lost.
+
+        Raises:
+            BrokenCollectiveError: one of them has ended, or stands still for the transport's `patience_s`.
+        """
+        result: Future[Result] = Future()
+        Thread(target=_resolve, args=(result, function), name="decentral collective", daemon=True).start()
+        beats = dict.fromkeys({*members} - {self._world.rank}, (-1, 0))  # the last one, and the looks since
+        while not wait([result], BEAT_S).done:
+            if reason := self._find_loss(members) or self._find_silence(beats):
+                raise BrokenCollectiveError.of_call(call, reason)
+        try:
+            return result.result()
+        except RuntimeError as error:
+            raise self._explain(error, call, members) from None
+
+    def _find_silence(self, beats: dict[int, tuple[int, int]]) -> str | None:
+        """Counts looks, not seconds, since this process may have been stopped itself."""
+        patience_s = self._world.transport.patience_s
+        with suppress(RuntimeError):  # `_find_loss` says so
+            for rank, (last, looks) in beats.items():
+                beat = self._store.add(f"heartbeat/{rank}", 0)
+                beats[rank] = beat, looks + 1 if beat == last else 0
+                if beat and looks * BEAT_S >= max(patience_s, NAMING_S):
+                    return f"node {rank} has ended or does not respond"
+        return None
+
+    def _explain(self, error: RuntimeError, call: str, members: Sequence[int]) -> Exception:
+        """Return the error to raise for one of torch: the same, unless a connection has failed."""
+        if (how := describe_connection_error(error)) is None:
+            return error
+        poll(lambda: self._find_loss(members) is not None, NAMING_S)
+        if reason := self._find_loss(members):
+            return BrokenCollectiveError.of_call(call, reason)
+        ended = [rank for rank in members if self._store.check([f"heartbeat/ended/{rank}"])]
+        return BrokenCollectiveError.of_call(call, f"node {ended[0]} has ended" if ended else f"a node is lost ({how})")
+
+    def _finish(
+        self, work: Any, group: Any, call: str, members: Sequence[int], *timeout: Any, is_transfer: bool
+    ) -> bool:
+        try:
+            is_done = bool(self.watch(call, members, partial(work.wait, *timeout)))
+        except BrokenCollectiveError:
+            with suppress(RuntimeError):  # a group without gloo; gloo's would wait for this operation at its end
+                abort_gloo_group(group._get_backend(torch.device("cpu")))
+            raise
+        # Again in this thread, whose stream on a GPU has to wait. gloo's transfers can be waited for only once.
+        return is_done if is_transfer else bool(work.wait())
+
+    def close(self) -> None:
+        """Give torch its methods back."""
+        self._is_closed.set()
+        self._heart.join(timeout=1.0)  # it may ask a store whose host is gone
+        with suppress(RuntimeError):
+            self._store.set(f"heartbeat/ended/{self._world.rank}", "1")
+        for name, method in self._originals.items():
+            setattr(dist.ProcessGroup, name, method)
+
+
+class _GuardedWork:
+    """An operation of a process group under way, with another `wait`."""
+
+    def __init__(self, work: Any, finish: Callable[..., bool]) -> None:
+        self._work, self._finish = work, finish
+
+    def wait(self, timeout: Any = None) -> bool:
+        return self._finish() if timeout is None else self._finish(timeout)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._work, name)
+
+
+def _resolve(result: Future[Result], function: Callable[[], Result]) -> None:
+    try:
+        result.set_result(function())
+    except Exception as error:  # noqa: BLE001  raised in the thread that waits
+        result.set_exception(error)

@@ -1,0 +1,194 @@
+"""How the ranks of a job meet at a store, and over which network interface they reach each other."""
+
+import os
+from datetime import timedelta
+from functools import partial
+from typing import NamedTuple
+
+from torch.distributed import PrefixStore, Store, rendezvous  # type: ignore[attr-defined]
+
+from decentral.config import Transport
+from decentral.errors import MissingEnvironmentError
+from decentral.runtime.launch.detection import TORCHRUN, LaunchedRank, count_restarts
+from decentral.runtime.launch.stores import (
+    LOOPBACK,
+    StoreAddress,
+    call_within,
+    connect_to_store,
+    find_own_address,
+    host_store,
+    locate_store,
+    select_only_address,
+)
+from decentral.runtime.transport.gloo import INTERFACE_VARIABLE, loopback_interface
+from decentral.runtime.transport.interfaces import (
+    find_interface,
+    find_reachable,
+    find_route,
+    list_addresses,
+    list_outward_addresses,
+)
+from decentral.runtime.transport.liveness import was_linked
+from decentral.runtime.transport.mpi_context import MPIContext
+
+_MAX_ADDRESSES = 16
+NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
+_PATIENCE_S = 5.0
+"""Seconds after its own timeout that torch may take to give up."""
+
+
+class Meeting(NamedTuple):
+    """The store where the ranks meet, and the address at which this rank found it."""
+
+    store: Store
+    host: str
+
+
+def meet(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None) -> Meeting:
+    """Return the part of `open_meeting`'s store for this attempt."""
+    store, host = open_meeting(launched, transport, mpi_context)
+    return Meeting(select_attempt(store, count_restarts()), host)
+
+
+def open_meeting(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None) -> Meeting:
+    """Connect to the store of the job, which rank 0 or its launcher hosts.
+
+    Raises:
+        MissingEnvironmentError: it cannot be reached.
+    """
+    try:
+        if mpi_context is not None and launched.master is None:
+            return _meet_by_mpi(launched, transport, mpi_context)
+        connect = partial(_meet_at_address, launched.rendezvous_url, launched, transport)
+        return Meeting(call_within(transport.connect_timeout_s + _PATIENCE_S, connect), str(launched.master))
+    except TimeoutError as error:
+        raise MissingEnvironmentError(
+            f"rank {launched.rank} reaches {launched.master}:{launched.port}, where another program than rank 0 "
+            "answers; set MASTER_PORT to a free port"
+        ) from error
+    except (OSError, RuntimeError, ValueError) as error:
+        if launched.rank == 0 and "EADDR" in str(error):
+            raise MissingEnvironmentError(
+                f"another program on this host uses port {launched.port}; set MASTER_PORT to a free port"
+            ) from error
+        raise MissingEnvironmentError(
+            f"rank {launched.rank} cannot meet the others at {launched.master}:{launched.port} "
+            f"({str(error).splitlines()[0][:120]}); check MASTER_ADDR, MASTER_PORT and that rank 0 runs"
+        ) from error
+
+
+def select_attempt(store: Store, restarts: int) -> Store:
+    """Return the part of a job's store for one attempt, since torchrun keeps the addresses of the last one in it."""
+    return PrefixStore(f"attempt/{restarts}", store)
+
+
+def _meet_at_address(url: str, launched: LaunchedRank, transport: Transport) -> Store:
+    timeout_s = transport.connect_timeout_s
+    if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == str(True):
+        store, _, _ = next(rendezvous(url, launched.rank, launched.size, timeout=timedelta(seconds=timeout_s)))
+        return store  # type: ignore[no-any-return]
+    # With a named interface, rank 0 may call its host localhost although the others are elsewhere.
+    is_alone = launched.local_size == launched.size or choose_store_host(transport, launched.one_machine) == LOOPBACK
+    address, port = locate_store(str(launched.master), is_alone), launched.port or 0
+    if launched.rank == 0:
+        return host_store(address, timeout_s, port, launched.size)
+    return connect_to_store(address.host, port, timeout_s, launched.size)
+
+
+def _meet_by_mpi(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext) -> Meeting:
+    """Meet at a free port of rank 0, whose addresses MPI broadcasts."""
+    hosts, timeout_s = _list_meeting_addresses(launched, transport), transport.connect_timeout_s
+    if launched.rank == 0:
+        only = select_only_address(hosts)
+        hosts = [only] if only else hosts[:_MAX_ADDRESSES]
+        store = host_store(StoreAddress(hosts[0], only), timeout_s)
+        mpi_context.broadcast_text(" ".join([str(store.port), *hosts]))
+        return Meeting(store, hosts[0])
+    port, *hosts = mpi_context.broadcast_text("").split()
+    host = find_reachable(hosts, int(port), timeout_s)
+    return Meeting(connect_to_store(host, int(port), timeout_s), host)
+
+
+def choose_store_host(transport: Transport, one_machine: bool) -> str:
+    """Return the address for a further store on this host: that of a named interface, or loopback; else ""."""
+    return find_own_address(_get_named_interface(transport)) or (LOOPBACK if one_machine else "")
+
+
+def _get_named_interface(transport: Transport) -> str:
+    return transport.interface or os.environ.get(INTERFACE_VARIABLE, "").split(",")[0]
+
+
+def open_lasting_store(launched: LaunchedRank, meeting: Meeting, transport: Transport) -> Store:
+    """Return a store that outlives the launcher, for checkpoints: torchrun's own store ends with torchrun.
+
+    In a run that survives failures it must outlive every rank instead, so that is the launcher's.
+    """
+    timeout_s = transport.connect_timeout_s
+    if launched.launcher != TORCHRUN.launcher or transport.survive:
+        return meeting.store
+    if launched.rank == 0:  # the others reach it where they reach its links
+        named = choose_store_host(transport, launched.one_machine or transport.interface == loopback_interface())
+        store = host_store(StoreAddress(LOOPBACK, named or None), timeout_s)
+        meeting.store.set("lasting store", f"{store.port} {named}")
+        return store
+    port, _, host = meeting.store.get("lasting store").decode().partition(" ")
+    return connect_to_store(host or meeting.host, int(port), timeout_s)
+
+
+def _list_meeting_addresses(launched: LaunchedRank, transport: Transport) -> list[str]:
+    """Return the addresses of this host at which the other ranks may reach it."""
+    if launched.one_machine:
+        return [LOOPBACK]
+    found = list_outward_addresses()
+    chosen = [address for name, address in found if transport.interface in (None, name)]
+    if not chosen:
+        raise MissingEnvironmentError(
+            f"this host has no address that others reach on {transport.interface or 'any interface'}; "
+            f"{_describe_candidates()}, or set MASTER_ADDR and MASTER_PORT"
+        )
+    return chosen
+
+
+def choose_interface(launched: LaunchedRank, transport: Transport, meeting: Meeting) -> str | None:
+    """Return the interface of this host over which the ranks reach each other; None if any does.
+
+    It is the one toward the store. Ranks on the store's own host cannot see it themselves, so a rank of another host
+    tells them the address at which it found the store.
+
+    Raises:
+        MissingEnvironmentError: it cannot be told.
+    """
+    if named := _get_named_interface(transport):
+        return named
+    if launched.one_machine:
+        return None
+    store, route = PrefixStore("interfaces", meeting.store), find_route(meeting.host)
+    away = None if route is None or route.is_local else route
+    if away is not None:
+        store.compare_set("address", "", away.other)
+    elif route is not None and transport.survive and was_linked(meeting.store, launched.rank):
+        store.compare_set("address", "", route.own)  # the others may have had no need to tell
+    if store.add("ranks", 1) == launched.size - len(transport.vacant):
+        store.compare_set("address", "", "none")
+    address = store.get("address").decode() if away is None else away.own
+    if address == "none":
+        return loopback_interface()
+    interface = find_interface(address)
+    if interface is None:  # it is that of a router which forwards to this host, or not Linux
+        candidates = {name for name, _ in list_outward_addresses()}
+        if len(candidates) > 1:
+            raise MissingEnvironmentError(
+                f"rank {launched.rank} cannot tell which network leads to the other hosts; {_describe_candidates()}"
+            )
+        interface = next(iter(candidates), None)
+    return interface
+
+
+def _describe_candidates() -> str:
+    found = ", ".join(f"{name} ({address})" for name, address in list_addresses()) or "none with an address"
+    return f"set transport.interface to one of this host's interfaces: {found}"
+
+
+def select_nccl_interface(interface: str) -> None:
+    """Make NCCL use an interface, unless the user has set one."""
+    os.environ.setdefault(NCCL_VARIABLE, f"={interface}")

@@ -1,0 +1,41 @@
+"""TLS for gloo's connections, which some builds of torch have, and which torch's own variables turn on."""
+
+import os
+
+import torch
+
+from decentral.errors import MissingEnvironmentError
+from decentral.runtime.transport.gloo import create_gloo_device
+
+VARIABLE, TLS = "GLOO_DEVICE_TRANSPORT", "TCP_TLS"
+_UNSUPPORTED = "unsupported gloo device"
+
+
+def check_tls() -> None:
+    """Raise MissingEnvironmentError if TLS is asked for and gloo cannot use it."""
+    if os.environ.get(VARIABLE) != TLS or not (fault := _try_device()):
+        return
+    if _UNSUPPORTED in fault:
+        raise MissingEnvironmentError(
+            f"{VARIABLE}={TLS}, but the gloo of torch {torch.__version__} has no TLS; install a torch built with "
+            "USE_GLOO_WITH_OPENSSL=1, or unset it and connect the hosts by a VPN"
+        )
+    raise MissingEnvironmentError(
+        f"{VARIABLE}={TLS}, but gloo cannot start it ({fault}); name its files in {VARIABLE}_{TLS}_PKEY, _CERT and "
+        "_CA_FILE"
+    )
+
+
+def probe_tls() -> dict[str, bool]:
+    """Return whether gloo has TLS and whether it is asked for; needs a new process, as torch reads that only once."""
+    requested = os.environ.get(VARIABLE) == TLS
+    os.environ[VARIABLE] = TLS
+    return {"available": _UNSUPPORTED not in _try_device(), "requested": requested}
+
+
+def _try_device() -> str:
+    try:
+        create_gloo_device(None, one_machine=True)
+    except RuntimeError as error:
+        return str(error).splitlines()[0][:160]
+    return ""

@@ -1,0 +1,68 @@
+"""Whether a rank may use NCCL and MPI, given its device, its launcher and the experiment's transport."""
+
+import torch
+
+from decentral.config import Transport
+from decentral.errors import ConfigError, MissingEnvironmentError
+from decentral.runtime.launch.detection import LaunchedRank
+from decentral.runtime.launch.mpi_library import select_mpi_library
+from decentral.runtime.transport import nccl
+from decentral.runtime.transport.mpi_context import MPIContext, select_interfaces
+from decentral.runtime.transport.process_group_links import Backend
+
+
+def check_surviving_transport(transport: Transport) -> None:
+    """Raise ConfigError if a run is to survive failures over links that cannot be made anew."""
+    if transport.survive and transport.name in ("mpi", "nccl"):
+        raise ConfigError(
+            f"survive over {transport.name}, which ends with the first failure; use gloo or shared-memory",
+            (*transport.path, "survive"),
+        )
+
+
+def choose_backend(transport: Transport, device: torch.device) -> Backend | None:
+    """Return the NCCL backend if the ranks compute on GPUs and may use it, else None."""
+    check_transport_device(transport, device)
+    if transport.name in ("auto", "nccl") and not transport.survive and nccl.is_available(device):
+        return nccl.build_backend(device, transport.timeout_s)
+    return None
+
+
+def check_transport_device(transport: Transport, device: torch.device) -> None:
+    """Check that the ranks' device supports the transport.
+
+    Raises:
+        ConfigError: NCCL is required on the CPU, or with `survive`.
+        MissingEnvironmentError: NCCL is required, and this torch has none.
+    """
+    check_surviving_transport(transport)
+    if transport.name == "nccl" and device.type == "cpu":
+        raise ConfigError(
+            "transport: nccl moves GPU memory, but this rank computes on the CPU; set device: cuda, or use auto",
+            (*transport.path, "name"),
+        )
+    if transport.name == "nccl" and not nccl.is_available(device):
+        raise MissingEnvironmentError(f"transport: nccl, but torch {torch.__version__} has no NCCL; use auto")
+
+
+def init_mpi(launched: LaunchedRank, transport: Transport) -> MPIContext | None:
+    """Initialize MPI if the launcher supports it and the run needs it or may use it; else return None.
+
+    Raises:
+        MissingEnvironmentError: MPI is needed and not available.
+    """
+    needed = transport.name == "mpi" or (launched.mpi and launched.master is None)
+    if not needed and not (launched.mpi and transport.name == "auto" and not transport.survive):
+        return None
+    try:
+        if not launched.mpi:
+            raise MissingEnvironmentError(
+                f"transport: mpi, but {launched.launcher} started this rank; start it with mpirun, or use auto"
+            )
+        select_mpi_library()
+        select_interfaces(transport.interface)
+        return MPIContext(launched.rank, launched.size)
+    except MissingEnvironmentError:
+        if needed:
+            raise
+        return None

@@ -1,0 +1,406 @@
+"""Connect the ranks of a run on real processes: a store where they meet, their links and process groups."""
+
+import os
+import socket
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import torch
+from torch.distributed import HashStore, PrefixStore, Store  # type: ignore[attr-defined]
+
+from decentral.config import Transport
+from decentral.errors import ConfigError, DecentralError, LostNeighborError
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.drivers.traced_links import trace_links
+from decentral.runtime.events import log_membership
+from decentral.runtime.launch.admission import admit
+from decentral.runtime.launch.detection import SUPERVISED_ALONE, TORCHRUN, LaunchedRank
+from decentral.runtime.launch.first_fault import end_rank, read_first_fault, report_fault
+from decentral.runtime.launch.meeting import choose_interface, meet, open_lasting_store, select_nccl_interface
+from decentral.runtime.launch.process_settings import (
+    end_with_parent,
+    raise_file_limit,
+    use_environment,
+    warn_of_file_limit,
+)
+from decentral.runtime.launch.survival import Survival
+from decentral.runtime.launch.tls import check_tls
+from decentral.runtime.launch.transport_choice import choose_backend, init_mpi
+from decentral.runtime.timeline import Timeline
+from decentral.runtime.transport import nccl
+from decentral.runtime.transport.collectives import GlooGroup, ProcessGroup, SelectedGroup, WorldGroup
+from decentral.runtime.transport.connect import (
+    MAIN_MEMORY,
+    Connector,
+    Links,
+    MakeLink,
+    describe_memory,
+    separate_hosts_error,
+)
+from decentral.runtime.transport.devices import CPU, describe_device
+from decentral.runtime.transport.frames import RunInfo
+from decentral.runtime.transport.gloo import (
+    INTERFACE_VARIABLE,
+    create_gloo_device,
+    create_gloo_group,
+    loopback_interface,
+)
+from decentral.runtime.transport.links import Link
+from decentral.runtime.transport.liveness import Liveness, announce_linked, was_linked
+from decentral.runtime.transport.mpi import MPIGroup, MPILink
+from decentral.runtime.transport.mpi_context import MPIContext
+from decentral.runtime.transport.process_group_links import Backend, StreamGroup
+from decentral.runtime.transport.shared_memory_group import SeparateHostsError, SharedMemoryGroup, connect_host_group
+from decentral.runtime.transport.transfer_watch import TransferWatch
+from decentral.topology.edge_coloring import split_into_matchings
+from decentral.topology.topology import Topology
+
+
+@dataclass(frozen=True)
+class World:
+    """All ranks of this job, one node each. The store is for addresses and short texts, not for tensors or pickles."""
+
+    rank: int
+    size: int
+    store: Store
+    device: Any
+    transport: Transport
+    one_machine: bool = True
+    mpi_context: MPIContext | None = None  # if MPI started the ranks and may be used
+    backend: Backend | None = None  # of process-group links (NCCL), if this node computes on a GPU
+    compute_device: torch.device = CPU
+    ranks_per_node: int = 1  # ranks that share one model; this world then has one rank of each node
+    lasting_store: Store | None = None  # for checkpoints, if another store than `store`
+    on_linked: Callable[[str], None] | None = None  # called with a description of the first run's links
+    notify: Callable[[str], None] = log_membership  # called with a line about a node that fails or comes back
+    returns: bool = False  # whether this process comes to a running job, whose agreements it only reads
+
+    @classmethod
+    def join(
+        cls, launched: LaunchedRank, transport: Transport, nodes: int, digest: int, device: torch.device | None = CPU
+    ) -> "World":
+        """Connect to the other ranks.
+
+        Args:
+            digest: digest of the experiment, which must be the same on all ranks.
+            device: on which this rank computes; None if it is not known yet: see `with_device`.
+
+        Raises:
+            ConfigError: there are more or fewer ranks than nodes, or rank 0 has another experiment or secret.
+            MissingEnvironmentError: the store, the network interface or a required NCCL is not available.
+        """
+        raise_file_limit()
+        check_tls()
+        if launched.launcher == TORCHRUN.launcher and SUPERVISED_ALONE not in os.environ:
+            end_with_parent()
+        compute_device = device or CPU
+        backend = choose_backend(transport, device) if device is not None else None
+        if launched.size != nodes:
+            raise ConfigError(
+                f"{launched.launcher} started {launched.size} ranks for nodes: {nodes}; one rank is one node, "
+                f"so start {nodes} ranks or set -s nodes={launched.size}"
+            )
+        mpi_context = init_mpi(launched, transport)
+        meeting = meet(launched, transport, mpi_context)
+        admit(meeting.store, launched.rank, transport.list_starting_nodes(nodes), digest)
+        if (interface := choose_interface(launched, transport, meeting)) is not None:
+            transport = transport.model_copy(update={"interface": interface})
+            select_nccl_interface(interface)
+        return cls(
+            launched.rank,
+            nodes,
+            meeting.store,
+            create_gloo_device(interface, launched.one_machine),
+            transport,
+            launched.one_machine,
+            None if transport.survive else mpi_context,
+            backend,
+            compute_device,
+            lasting_store=open_lasting_store(launched, meeting, transport),
+            returns=transport.survive and was_linked(meeting.store, launched.rank),
+        )
+
+    @classmethod
+    def single_rank(cls, transport: Transport) -> "World":
+        """Build the world of a process that no launcher started: one rank."""
+        check_tls()
+        return cls(0, 1, HashStore(), create_gloo_device(transport.interface, one_machine=True), transport)
+
+    def select_counterparts(self, ranks_per_node: int) -> "World":
+        """Return the world of those ranks that hold the same part of each node's model, numbered by node.
+
+        Args:
+            ranks_per_node: how many ranks, numbered one after the other, share one model.
+
+        Raises:
+            ConfigError: the number of ranks is no multiple of it, or MPI is to link them.
+        """
+        if ranks_per_node < 1 or self.size % ranks_per_node:
+            raise ConfigError(
+                f"found ranks_per_node={ranks_per_node} for {self.size} ranks; required: a divisor of their number"
+            )
+        if ranks_per_node == 1:
+            return self
+        if self.transport.name == "mpi":
+            raise ConfigError("found ranks_per_node with transport: mpi, whose links are between all ranks; use auto")
+        node, part = divmod(self.rank, ranks_per_node)
+        return replace(
+            self,
+            rank=node,
+            size=self.size // ranks_per_node,
+            store=PrefixStore(f"part/{part}", self.store),
+            mpi_context=None,
+            ranks_per_node=ranks_per_node,
+        )
+
+    def with_device(self, device: torch.device) -> "World":
+        """Return this world for a model on a device; one that has a backend already keeps it.
+
+        Raises:
+            ConfigError: the transport cannot carry that device's memory.
+            MissingEnvironmentError: a required NCCL is not available.
+        """
+        if self.backend is not None:
+            return self
+        return replace(self, backend=choose_backend(self.transport, device), compute_device=device)
+
+    def broadcast_text(self, key: str, value: str) -> str:
+        """Return rank 0's value on all ranks.
+
+        Raises:
+            LostNeighborError: rank 0 did not send it in time.
+        """
+        if self.rank == 0 and not (self.returns and self.store.check([key])):
+            self.store.set(key, value)
+            return value
+        try:
+            return str(self.store.get(key).decode())
+        except RuntimeError as error:
+            raise LostNeighborError(f"node {self.rank} waited for node 0's {key!r} until the timeout") from error
+
+    def broadcast_first_text(self, key: str, value: str) -> str:
+        """Return on all ranks the first text that is not empty, in order of ranks, once every rank has sent its own.
+
+        A rank that comes to a running job gets its own text.
+
+        Raises:
+            LostNeighborError: a rank did not send its text in time.
+        """
+        if self.returns:
+            return value
+        starting = self.transport.list_starting_nodes(self.size)
+        try:
+            self.store.set(f"{key}/{self.rank}", value)
+            texts = (self.store.get(f"{key}/{rank}").decode() for rank in starting)
+            verdict = next(filter(None, texts), "") if self.rank == 0 else ""
+        except RuntimeError as error:
+            raise LostNeighborError(f"node {self.rank} waited for the others' {key!r} until the timeout") from error
+        return self.broadcast_text(f"{key}/verdict", verdict)
+
+    def open_store(self, name: str) -> Store:
+        """Return the part of the store for one purpose of the whole job."""
+        return PrefixStore(name, self.store)
+
+    def run_store(self, epoch: int, name: str) -> Store:
+        """Return the part of the store for one purpose in one run."""
+        return self.open_store(f"run/{epoch}/{name}")
+
+    def checkpoint_store(self, epoch: int) -> Store:
+        """Return the store in which the nodes agree on checkpoints of one run."""
+        return PrefixStore(f"run/{epoch}/checkpoint", self.lasting_store or self.store)
+
+    def build_driver(
+        self,
+        topology: Topology | None,
+        run: int,
+        epoch: int,
+        largest: int = 0,
+        timeline: Timeline | None = None,
+        waits: bool = True,
+        pushed: int = 0,
+    ) -> RankDriver:
+        """Build this node's driver for one run, with links to its neighbors.
+
+        Args:
+            topology: None for a centralized method, which has no links.
+            run: 64-bit digest of the experiment.
+            epoch: number of the run in this job; no two runs share one.
+            largest: bytes of the receives that are posted a round ahead, until a frame needs more; 0 for none.
+            timeline: records the use of the links, if given.
+            waits: whether nodes wait for each other; only then can NCCL links be used.
+            pushed: upper bound on the bytes of a pushed message; 0 if unknown.
+        """
+        neighbors = len(topology.neighbors(self.rank)) if topology else 0
+        is_over_tcp = self.transport.name == "gloo" or not self.one_machine
+        warn_of_file_limit(self.size, neighbors if is_over_tcp else 0)
+        world = self if waits else replace(self, backend=None)
+        returns = self.transport.survive and was_linked(self.store, self.rank)
+        if topology is None:
+            links = Links()
+        elif returns:
+            links = self.build_connector(epoch, largest).connect_nobody()
+        else:
+            links = world._connect(topology, epoch, largest, pushed)
+        if self.on_linked is not None and epoch == 0 and not returns:
+            self.on_linked(self._describe_links(links))
+        if timeline is not None:
+            links = trace_links(links, timeline)
+        transport, membership = self.transport, None
+        info = RunInfo(run, epoch, self.rank, self.size, transport.timeout_s, transport.survive)
+        if transport.survive and topology is not None:
+            survival = self.build_survival(epoch)  # one for both, so that collectives find what was decided
+            world_group: WorldGroup = survival.build_group(self.run_store(epoch, "all"))
+            membership = survival.build_membership(info, topology, links, returns)
+        else:
+            world_group = self.build_world_group(epoch)
+        build_group = partial(world.build_group, epoch, world_group)
+        stream = None if world.backend is None else world.backend.stream
+        watch = TransferWatch(info, stream, partial(end_rank, self.store, epoch, self.rank))
+        return RankDriver(info, links, world_group, build_group, membership, watch)
+
+    def _describe_links(self, links: Links) -> str:
+        """Describe this node's device and links, as `node 0 on host1 computes on cuda:0, linked by NCCL to 1, 3`."""
+        interface = self.transport.interface
+        sent = f"linked by {described}" if (described := links.describe()) else "without links to neighbors"
+        over = f", over {interface}" if interface else ""
+        host = "" if self.one_machine else f" on {socket.gethostname()}"  # where the run is recorded
+        return f"node {self.rank}{host} computes on {describe_device(self.compute_device)}, {sent}{over}"
+
+    def _connect(self, topology: Topology, epoch: int, largest: int, pushed: int = 0) -> Links:
+        connector, neighbors = self.build_connector(epoch, largest, pushed), topology.neighbors(self.rank)
+        for vacant in self.transport.vacant:  # as if it had failed at once
+            Liveness(self.store).declare_dead(vacant, 0)
+            announce_linked(self.store, vacant)
+        if self.transport.survive:
+            present = [neighbor for neighbor in neighbors if neighbor not in self.transport.vacant]
+            return connector.connect(present) if present else connector.connect_nobody()
+        if self.backend is None:  # only NCCL links need an order of edges, and coloring a large graph takes long
+            return connector.connect(neighbors)
+        colored = enumerate(split_into_matchings(topology.graph))
+        colors = {sum(edge) - self.rank: color for color, edges in colored for edge in edges if self.rank in edge}
+        return connector.connect(neighbors, colors)
+
+    def build_group(self, epoch: int, world_group: WorldGroup, among: tuple[int, ...]) -> ProcessGroup:
+        """Build the process group of some nodes, for their collectives in one run."""
+        store = self.run_store(epoch, f"circle/{'-'.join(map(str, among))}")
+        patience_s, own = self.transport.connect_timeout_s, among.index(self.rank)
+        if (backend := self._get_common_backend(epoch, among)) is not None:
+            return StreamGroup(backend, lambda: backend.make_group(store, own, len(among), patience_s))
+        if len(among) == self.size:
+            return world_group
+        if self.mpi_context is not None and self.transport.name == "mpi":
+            return MPIGroup(self.mpi_context, among)
+        return self._build_host_group(store, among)
+
+    def ddp_backend(self, epoch: int) -> str:
+        """Return the backend for DDP: NCCL, the usual choice, if every rank has its own GPU; else gloo."""
+        backend = self._get_common_backend(epoch, tuple(range(self.size)))
+        return "nccl" if backend is not None and backend.name == nccl.NAME else "gloo"
+
+    def build_gradient_group(self, epoch: int) -> ProcessGroup | None:
+        """Build a group of all ranks for DDP's gradients; None if its own process group is to average them.
+
+        Raises:
+            BrokenLinkError: a rank did not take part in time.
+        """
+        if self.compute_device.type != "cpu":
+            return None
+        group = self._build_host_group(self.run_store(epoch, "gradients"), tuple(range(self.size)))
+        if isinstance(group, GlooGroup):
+            return None
+        group.connect()
+        return group if group.name == SharedMemoryGroup.name else None
+
+    def _get_common_backend(self, epoch: int, among: tuple[int, ...]) -> Backend | None:
+        """Return this node's backend if each of these ranks computes on a GPU of its own, as NCCL requires, else None.
+
+        All of these ranks call this function, those on the CPU too.
+        """
+        store, backend = self.run_store(epoch, "memory"), self.backend
+        store.set(str(self.rank), describe_memory(backend, self.rank))
+        if backend is None:
+            return None
+        memories = {store.get(str(rank)).decode() for rank in among}
+        return backend if len(memories) == len(among) and MAIN_MEMORY not in memories else None
+
+    def build_world_group(self, epoch: int) -> WorldGroup:
+        """Build the process group of all ranks for one run."""
+        if self.mpi_context is not None and self.transport.name == "mpi":
+            return MPIGroup(self.mpi_context)
+        store = self.run_store(epoch, "all")
+        if self.transport.survive:
+            return self.build_survival(epoch).build_group(store)
+        return self._build_host_group(store, tuple(range(self.size)))
+
+    def _build_host_group(self, store: Store, among: tuple[int, ...]) -> WorldGroup:
+        """Build the process group of some nodes: over shared memory if they are on one host, else over gloo."""
+        own, patience_s = among.index(self.rank), self.transport.connect_timeout_s
+        gloo = GlooGroup(lambda: create_gloo_group(store, own, len(among), self.device, patience_s), len(among))
+        if self.transport.name not in ("auto", "shared-memory"):
+            return gloo
+
+        def select() -> WorldGroup:
+            try:
+                return connect_host_group(store, own, len(among), patience_s)
+            except SeparateHostsError as error:
+                if self.transport.name == "shared-memory":
+                    raise separate_hosts_error(*(among[rank] for rank in error.ranks)) from error
+                return gloo
+
+        return SelectedGroup(select, SharedMemoryGroup.name if self.one_machine else gloo.name)
+
+    def build_survival(self, epoch: int) -> Survival:
+        """Build what this rank needs to go on without others in one run."""
+
+        def has_failed() -> bool:
+            return self.first_fault(epoch) is not None
+
+        return Survival(self.size, self.store, self.build_connector(epoch), self.transport, self.notify, has_failed)
+
+    def build_connector(self, epoch: int, largest: int = 0, pushed: int = 0) -> Connector:
+        """Build the connector that links this node to others in one run."""
+        transport = self.transport
+        store = self.run_store(epoch, "wires")
+        make_mpi_link = (
+            None if self.mpi_context is None else self._mpi_link_factory(self.mpi_context, epoch, largest, pushed)
+        )
+        return Connector(
+            self.rank,
+            store,
+            self.device,
+            transport.connect_timeout_s,
+            transport.name,
+            make_mpi_link,
+            largest,
+            self.backend,
+            transport.timeout_s,
+            self.compute_device.type == "cuda",
+            transport.survive,
+        )
+
+    def _mpi_link_factory(self, mpi_context: MPIContext, epoch: int, largest: int, pushed: int) -> MakeLink:
+        # Otherwise shared memory links the ranks of this host.
+        host_group = mpi_context.host_group if pushed and self.transport.name == "mpi" else None
+
+        def link(neighbor: int) -> Link:
+            window = host_group.open_window(neighbor, pushed) if host_group else None
+            return MPILink(mpi_context, neighbor, epoch, largest, window)
+
+        return link
+
+    def gloo_interface(self) -> AbstractContextManager[None]:
+        """Make torch's own gloo groups use the same network interface as ours within the block."""
+        named = self.transport.interface or os.environ.get(INTERFACE_VARIABLE)
+        interface = named or (loopback_interface() if self.one_machine else None)
+        return use_environment({INTERFACE_VARIABLE: interface} if interface else {})
+
+    def report(self, epoch: int, error: DecentralError) -> None:
+        """Store the error with which this node ends the run, unless it is left out or another node was first."""
+        report_fault(self.store, epoch, self.rank, error)
+
+    def first_fault(self, epoch: int) -> tuple[int, str] | None:
+        """Return exit code and text of the first error that a node reported in this run; None without errors."""
+        return read_first_fault(self.store, epoch)

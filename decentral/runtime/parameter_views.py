@@ -1,0 +1,138 @@
+"""Module parameters that hold the values of a flat vector: as views of it, or as copies where views will not do."""
+
+from collections.abc import Iterable, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from decentral.interface.moved_views import MovedViews
+from decentral.interface.peer import Block, Layout
+from decentral.runtime.transport.devices import needs_alignment
+
+ALIGNMENT = 16
+"""Bytes. Accelerators read a matrix four numbers at a time only if its address is a multiple."""
+
+
+class ParameterCopies:
+    """Tensors with memory of their own, copied from the blocks of a flat vector and back."""
+
+    def __init__(self, tensors: list[Tensor], layout: Layout) -> None:
+        self._tensors, self._layout = tensors, layout
+
+    @torch.no_grad()
+    def write(self, vector: Tensor) -> None:
+        """Copy the blocks of `vector: (d,)` to the tensors."""
+        torch._foreach_copy_(self._tensors, [block.of(vector) for block in self._layout])
+
+    @torch.no_grad()
+    def read(self, vector: Tensor) -> None:
+        """Copy the tensors to the blocks of `vector: (d,)`."""
+        torch._foreach_copy_([block.of(vector) for block in self._layout], self._tensors)
+
+
+class ParameterViews:
+    """Parameters that hold the values of `vector: (d,)`; it is None while they have values of their own.
+
+    Parameters keep their strides, and a block always has its numbers in row-major order. So a parameter with another
+    order, such as `channels_last`, is a copy of its block. On an accelerator, so is one whose block does not begin at a
+    multiple of `ALIGNMENT`.
+
+    Args:
+        separate: give each parameter a storage of its own, which ends with it. torch saves whole storages, and
+            safetensors refuses tensors that share one.
+    """
+
+    def __init__(self, parameters: Sequence[nn.Parameter], layout: Layout, *, separate: bool = False) -> None:
+        self._parameters, self._layout = parameters, layout
+        self._build_view = _build_separate_view if separate else _build_view
+        self.vector: Tensor | None = None
+        self._address = 0
+        self._strides = [_find_dense_strides(parameter) for parameter in parameters]
+        self._copied: dict[int, Tensor] = {}  # by the parameter's position in the layout
+        self._copies: ParameterCopies | None = None
+        self._moved = MovedViews()
+
+    def point_at(self, vector: Tensor) -> None:
+        """Make the parameters hold the values of `vector: (d,)`. Call it again once the vector has changed."""
+        if self.vector is None:
+            self._choose_copies(vector, range(len(self._layout)))
+        memories: Sequence[Tensor] = ()
+        if vector is not self.vector:
+            self._moved.clear()
+            memories = self._list_memories(vector)
+        elif vector.data_ptr() != self._address:  # mixing moves a vector to other memory
+            memories = self._moved.find(vector, self._list_memories)
+        for parameter, memory in zip(self._parameters, memories, strict=False):
+            parameter.data = memory
+        self.vector, self._address = vector, vector.data_ptr()
+        if self._copies is not None:
+            self._copies.write(vector)
+
+    def read(self) -> None:
+        """Bring the vector up to date after a change of the parameters."""
+        if self._copies is not None and self.vector is not None:
+            self._copies.read(self.vector.data)  # which keeps the vector's version, as a write to a view does
+
+    def adopt_moved(self) -> str | None:
+        """Copy the values of parameters that were given other memory since the last `point_at`, and point them back.
+
+        They keep the strides that they were given.
+
+        Returns:
+            The name of one that cannot be copied, as it has another dtype, device or shape; None if there is none.
+        """
+        vector = self.vector
+        assert vector is not None
+        for position, (parameter, block) in enumerate(zip(self._parameters, self._layout, strict=True)):
+            copy = self._copied.get(position)
+            address = vector.data_ptr() + vector.element_size() * block.start if copy is None else copy.data_ptr()
+            if parameter.data_ptr() == address or not parameter.numel():
+                continue
+            kind = parameter.dtype, parameter.device.type, tuple(parameter.shape)
+            if kind != (vector.dtype, vector.device.type, block.shape):
+                return block.name
+            if (strides := _find_dense_strides(parameter)) != self._strides[position]:
+                self._strides[position] = strides
+                self._choose_copies(vector, [position])
+            with torch.no_grad():
+                parameter.data = self._find_memory(vector, position).copy_(parameter.data)
+        return None
+
+    def _list_memories(self, vector: Tensor) -> list[Tensor]:
+        return [self._find_memory(vector, position) for position in range(len(self._parameters))]
+
+    def _find_memory(self, vector: Tensor, position: int) -> Tensor:
+        copy = self._copied.get(position)
+        return self._build_view(vector, self._layout[position], self._strides[position]) if copy is None else copy
+
+    def _choose_copies(self, vector: Tensor, positions: Iterable[int]) -> None:
+        """Give memory of their own to those of these parameters that cannot be views."""
+        self._moved.clear()
+        for position in positions:
+            block, strides = self._layout[position], self._strides[position]
+            is_misaligned = needs_alignment(vector.device) and block.start * vector.element_size() % ALIGNMENT
+            if is_misaligned or not _build_view(vector, block, strides).is_contiguous():
+                self._copied[position] = vector.new_empty_strided(block.shape, strides)
+            else:
+                self._copied.pop(position, None)
+        blocks = [self._layout[position] for position in self._copied]
+        self._copies = ParameterCopies(list(self._copied.values()), blocks) if blocks else None
+
+
+def _find_dense_strides(parameter: Tensor) -> tuple[int, ...]:
+    """Return the parameter's strides, without gaps or overlaps."""
+    return torch.empty_like(parameter).stride()
+
+
+def _build_view(vector: Tensor, block: Block, strides: tuple[int, ...]) -> Tensor:
+    # Strides count even where the order is the same: by those of a 1x1 kernel, torch chooses the format of the output.
+    view = block.of(vector)
+    return view.as_strided(block.shape, strides) if view.is_contiguous() else view
+
+
+def _build_separate_view(vector: Tensor, block: Block, strides: tuple[int, ...]) -> Tensor:
+    """Return the block's memory as a tensor with a storage that has only this memory, and keeps the vector's alive."""
+    size, numbers = vector.element_size(), torch.Size(block.shape).numel()
+    start = (vector.storage_offset() + block.start) * size
+    storage = vector.untyped_storage()[start : start + numbers * size]
+    return vector.new_empty(0).set_(storage, 0, block.shape, strides)

@@ -1,0 +1,1 @@
+"""Builds a method, and checks it against its optimizer, its graph and the transport."""

@@ -1,0 +1,240 @@
+"""Builds the algorithm that an experiment names, from the registry or from the user's code, and checks its topology."""
+
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+from decentral import config
+from decentral.config import KeyPath
+from decentral.config.user_code import call_user_function, import_function, validate_options
+from decentral.errors import ConfigError, Notice
+from decentral.interface.algorithm import Algorithm
+from decentral.interface.guarantees import EVERYTHING, Guarantee, Part, check_parts
+from decentral.interface.optimizer import OptimizerFactory
+from decentral.runtime.launch.transport_choice import check_surviving_transport
+from decentral.runtime.planning.method_source_checks import check_declarations, find_undeclared_options
+from decentral.topology.schedule import weakest_kind
+from decentral.topology.topology import Topology
+
+UNEVEN_RATIO = 1.1
+"""Ratio of the largest to the smallest number of samples of a node above which equal weighting is reported."""
+EQUAL_WEIGHTING_NOTICE = (
+    "nodes hold different numbers of training samples and have equal weights, so a sample of a small node weighs more; "
+    "only fedavg, mime, mime-lite and curriculum weight nodes by their samples"
+)
+UNBIASED_METHODS = "async-sgd with assign: random or shuffled and a constant rule, or fedfix, has no such bias"
+
+
+def build_algorithm(section: config.Algorithm, local: OptimizerFactory, folder: Path) -> Algorithm | None:
+    """Build the algorithm of a config section; None for DDP, which has its own training loop.
+
+    Raises:
+        ConfigError: the class does not exist or is no algorithm, or does not accept the options.
+    """
+    if isinstance(section, config.OwnCode):
+        own = import_function(section.name, folder, section.path)
+        return build_user_algorithm(own, section.options, local, section.name, section.path)
+    build_inner = partial(build_algorithm, local=local, folder=folder)
+    try:
+        algorithm: Algorithm | None = section.method.from_section(section, local, build_inner)
+    except ConfigError as error:
+        raise ConfigError(str(error), error.at or section.path) from error
+    return algorithm
+
+
+def build_user_algorithm(
+    own: object, options: Mapping[str, Any], local: OptimizerFactory, name: str, at: KeyPath
+) -> Algorithm:
+    """Build an algorithm of the user's own class.
+
+    Raises:
+        ConfigError: the class is no algorithm, or does not accept the options.
+    """
+    if not (isinstance(own, type) and issubclass(own, Algorithm)):
+        found = own if isinstance(own, type) else f"a {type(own).__name__}"
+        raise ConfigError(f"{name} is {found}; it must be a class that extends decentral.Algorithm", at)
+    check_declarations(own)
+    for option, remedy in find_undeclared_options(own).items():
+        if option in options or not hasattr(own, option):
+            raise ConfigError(f"{option} is no option of {own.__name__} yet; {remedy}", at)
+    checked = validate_options(partial(own, local=local), options, at)
+    algorithm: Algorithm = call_user_function(own, options={"local": local, **checked}, at=at)
+    return algorithm
+
+
+def is_user_algorithm(algorithm: Algorithm) -> bool:
+    """Whether the method that takes the steps is of the user's own class."""
+    return not type(algorithm.stepping_method).__module__.startswith("decentral.")
+
+
+def describe_part(algorithm: Algorithm | None, name: str) -> Part:
+    """Return what a method guarantees and needs; it is None for DDP, and for a loop without messages."""
+    lacks = Guarantee.SURVIVAL | Guarantee.ABSENCE
+    return Part(name, EVERYTHING & ~lacks) if algorithm is None else algorithm.to_part(name)
+
+
+def check_optimizer(algorithm: Algorithm, name: str, at: KeyPath) -> str:
+    """Return the notice of `Algorithm.check_optimizer`; `at` is the optimizer's key path, for its errors."""
+    try:
+        return algorithm.check_optimizer(name)
+    except ConfigError as error:
+        raise ConfigError(str(error), at) from error
+
+
+def check_mixing_weights(algorithm: Algorithm | None, section: config.Topology, name: str) -> None:
+    """Raise ConfigError if a topology's section sets weights that the method would ignore; `name` is the method's."""
+    if algorithm is None or algorithm.uses_weights:
+        return
+    for key, value in {"weights": section.weights, "scaling": section.scaling}.items():
+        if value in (None, "none"):
+            continue
+        if algorithm.passes_tokens:  # release 0.1 ignored them
+            walk = f"{name} with kernel: {cast(Any, algorithm).kernel}"
+            warnings.warn(f"topology.{key} changes nothing for {walk}; only weighted uses it", Notice, stacklevel=2)
+            continue
+        raise ConfigError(f"found {value}; {name} uses no mixing weights: leave {key} out", (*section.path, key))
+
+
+def check_survival(algorithm: Algorithm | None, transport: config.Transport, nodes: int, name: str) -> None:
+    """Raise ConfigError if `transport.survive` is set for a run that does not support it; `name` is the method's."""
+    starting = transport.list_starting_nodes(nodes)
+    if not transport.survive:
+        return
+    at = (*transport.path, "survive")
+    remedy = "leave survive out, or use a method such as dsgd, choco or gradient-tracking"
+    check_parts(Part("survive", needs=Guarantee.SURVIVAL, remedy=remedy, at=at), describe_part(algorithm, name))
+    check_surviving_transport(transport)
+    for key, is_set in {"restarts": transport.restarts > 0, "vacant": len(starting) < nodes}.items():
+        if is_set and algorithm is not None and not algorithm.can_rejoin:
+            raise ConfigError(f"{key}, but a node of {name} cannot come back; leave it out", (*transport.path, key))
+
+
+def check_surviving_checkpoints(algorithm: Algorithm | None, experiment: config.Experiment, name: str) -> None:
+    """Raise ConfigError if a run that survives failures is to write checkpoints that need all nodes."""
+    if experiment.transport.survive and experiment.checkpoint.every and algorithm and algorithm.passes_tokens:
+        at = (*experiment.transport.path, "survive")
+        raise ConfigError(f"survive with checkpoint.every; checkpoints of {name} need all nodes: leave one out", at)
+
+
+def can_return(experiment: config.Experiment) -> bool:
+    """Whether nodes of an experiment's own method can come to a running job: all but those of token methods."""
+    section = experiment.algorithm
+    is_own = isinstance(section, config.OwnCode)
+    method = import_function(section.name, experiment.folder, section.path) if is_own else section.method
+    return bool(getattr(method, "can_rejoin", True))
+
+
+def check_surviving_topology(algorithm: Algorithm | None, graph: Topology | None, at: KeyPath) -> None:
+    """Raise ConfigError if the mean of the models would drift once a node of this topology has failed."""
+    if algorithm is None or graph is None or not algorithm.uses_weights or algorithm.mixing == "column-stochastic":
+        return
+    if (kind := graph.schedule.kind) != "symmetric":
+        raise ConfigError(
+            f"the mixing matrix of {graph.name} is {kind}, so without a node the mean of the others would drift; "
+            "transport.survive needs links in both directions, such as schedule: matchings, or sgp",
+            at,
+        )
+
+
+def warn_of_bias(algorithm: Algorithm | None, experiment: config.Experiment, is_split: bool, name: str) -> None:
+    """Warn if nodes hold different data and a hub method gives fast nodes more influence.
+
+    Args:
+        is_split: whether the data set has a split of its own.
+        name: the method's, for the message.
+    """
+    if algorithm is None or not (why := algorithm.describe_speed_bias()):
+        return
+    sections = experiment.partition, experiment.shift
+    causes: list[str] = [section.name for section in sections if section and section.name != "iid"]
+    causes += ["split by nature"] if is_split else []
+    if causes:
+        warnings.warn(
+            f"{name} with {why}: nodes hold different data ({', '.join(causes)}), and the model will be biased to that "
+            f"of fast nodes; {UNBIASED_METHODS}",
+            stacklevel=3,
+        )
+
+
+def report_equal_weighting(algorithm: Algorithm | None, samples: Sequence[int]) -> None:
+    """Report that a method weights nodes equally, if their numbers of training `samples` clearly differ."""
+    if max(samples) > UNEVEN_RATIO * min(samples) and not (algorithm and algorithm.weighs_samples):
+        warnings.warn(EQUAL_WEIGHTING_NOTICE, Notice, stacklevel=2)
+
+
+def count_vertices(algorithm: Algorithm | None, nodes: int, at: KeyPath) -> int:
+    """Return the number of vertices of the algorithm's topology: one for each node, or for each group of nodes.
+
+    Raises:
+        ConfigError: the number of nodes is not a multiple of the group size.
+    """
+    size = 1 if algorithm is None else algorithm.group_size
+    if nodes % size:
+        raise ConfigError(f"nodes: {nodes} do not fall into groups of {size}; group must divide nodes", (*at, "group"))
+    return nodes // size
+
+
+def build_node_topology(algorithm: Algorithm | None, graph: Topology, at: KeyPath, *, warns: bool = True) -> Topology:
+    """Return the graph of nodes for an algorithm's topology: the topology itself, or its groups expanded to nodes.
+
+    Args:
+        at: the topology's key path, for errors.
+        warns: warn if the method uses another mixing matrix than the topology's.
+
+    Raises:
+        ConfigError: the algorithm does not work with such mixing matrices.
+    """
+    needed, found = algorithm.mixing if algorithm else "doubly-stochastic", graph.schedule.kind
+    if weakest_kind(needed, found) != needed:
+        raise ConfigError(
+            f"the mixing matrix of {graph.name} is {found}, and {type(algorithm).__name__} needs one that is {needed}: "
+            "else the mean of all models drifts; use undirected links, nodes that send and receive equally, or sgp",
+            at,
+        )
+    return _adapt_topology(algorithm, graph, at, warns)
+
+
+def bind_to_graph(algorithm: Algorithm | None, graph: Topology | None, at: KeyPath) -> Algorithm | None:
+    """Return the algorithm configured for the graph of nodes; `at` is the algorithm's key path, for errors.
+
+    Raises:
+        ConfigError: the algorithm's options do not fit the graph.
+    """
+    if algorithm is None or graph is None:
+        return algorithm
+    try:
+        bound: Algorithm = _call_hook(algorithm.for_topology, graph, at)
+    except ConfigError as error:
+        raise ConfigError(str(error), error.at or at) from error
+    if not isinstance(bound, Algorithm):
+        raise ConfigError(f"{type(algorithm).__name__}.for_topology returned {bound!r}; it must return a method", at)
+    return bound
+
+
+def _call_hook(hook: Callable[[Topology], Any], graph: Topology, at: KeyPath) -> Any:
+    """Call a function of a method with the topology; errors of a user's function get one line."""
+    if hook.__module__.startswith("decentral."):
+        return hook(graph)
+    return call_user_function(hook, graph, options={}, at=at)
+
+
+def _adapt_topology(algorithm: Algorithm | None, graph: Topology, at: KeyPath, warns: bool) -> Topology:
+    if algorithm is None:
+        return graph
+    try:
+        found = _call_hook(algorithm.adapt_topology, graph, at)
+    except ConfigError as error:
+        raise ConfigError(str(error), error.at or at) from error
+    match found:
+        case (Topology() as adapted, str() as warning):
+            pass
+        case _:
+            name = f"{type(algorithm).__name__}.adapt_topology"
+            raise ConfigError(
+                f"{name} returned a {type(found).__name__}; required: a topology, and a warning or ''", at
+            )
+    if warning and warns:
+        warnings.warn(warning, stacklevel=4)
+    return adapted

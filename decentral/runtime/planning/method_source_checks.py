@@ -1,0 +1,129 @@
+"""Searches the source of a user's method for mistakes that Python accepts: unused results and misspelled attributes."""
+
+import ast
+import inspect
+import textwrap
+import warnings
+from collections.abc import Iterator
+from dataclasses import fields
+from difflib import get_close_matches
+from types import FunctionType
+
+from decentral.config.options import PARSER_LOCK
+from decentral.config.signatures import list_annotated_names, read_signature
+from decentral.errors import ConfigError
+from decentral.interface.algorithm import Algorithm
+from decentral.topology.stochastic_matrices import MATRIX_KINDS
+
+RETURNING_METHODS = ("mix", "all_reduce", "exchange", "exchange_each", "collect", "gather", "combine")
+"""Methods of `Peer` that return a result and leave their arguments unchanged."""
+
+NAME_SIMILARITY = 0.85
+"""Similarity to a name of `Algorithm` above which another name is taken for a misspelling."""
+
+
+def check_declarations(method: type[Algorithm]) -> None:
+    """Warn about attributes whose names resemble one of `Algorithm`'s, which then keeps its default.
+
+    Raises:
+        ConfigError: `mixing` is not a kind of matrix, `step` is missing, or a function has other arguments than that of
+            `Algorithm`.
+    """
+    _check_functions(method)
+    if method.mixing not in MATRIX_KINDS:
+        raise ConfigError(
+            f"{method.__name__}.mixing is {method.mixing!r}; required: one of {', '.join(map(repr, MATRIX_KINDS))}"
+        )
+    own = [
+        each for each in method.__mro__ if issubclass(each, Algorithm) and not each.__module__.startswith("decentral.")
+    ]
+    defined = {name for each in own for name in vars(each) if not name.startswith("_")}
+    known = {name for each in method.__mro__ if each not in own for name in vars(each) if not name.startswith("_")}
+    options = {each.name for each in fields(method)}
+    for name in sorted(defined - known - options):
+        for meant in get_close_matches(name, known - defined, n=1, cutoff=NAME_SIMILARITY):
+            warnings.warn(
+                f"{method.__name__} defines {name}, which only its own code uses; did you mean {meant!r}?",
+                stacklevel=2,
+            )
+
+
+def _check_functions(method: type[Algorithm]) -> None:
+    """Raise ConfigError if `step` is missing, or a function cannot be called with the arguments that it gets."""
+    name = method.__name__
+    for missing in sorted(method.__abstractmethods__):
+        similar = get_close_matches(missing, [each for each in vars(method) if not each.startswith("_")], n=1)
+        hint = f"; rename {similar[0]!r}?" if similar else ""
+        raise ConfigError(f"{name} has no {missing}; required: `{_format_signature(missing)}`{hint}")
+    parameters = read_signature(method.__init__).parameters.values()
+    if not any(each.name == "local" or each.kind is each.VAR_KEYWORD for each in parameters):
+        raise ConfigError(
+            f"{name} has an __init__ without `local`; leave it out, and declare options as fields: `beta: float = 0.9`"
+        )
+    for function, own in inspect.getmembers(method, inspect.isfunction):
+        expected = vars(Algorithm).get(function)
+        if inspect.isfunction(expected) and not function.startswith("_") and not _takes_arguments_of(own, expected):
+            found = f"{function}({', '.join(read_signature(own).parameters)})"
+            raise ConfigError(f"{name} defines {found}; required: `{_format_signature(function)}`")
+
+
+def _takes_arguments_of(own: FunctionType, expected: FunctionType) -> bool:
+    """Return whether a function takes as many arguments as another, and none with the name of one at another place."""
+    arguments = [*read_signature(expected).parameters]
+    try:
+        read_signature(own).bind(*arguments)
+    except TypeError:
+        return False
+    pairs = zip(read_signature(own).parameters, arguments, strict=False)
+    return all(given == argument or given not in arguments for given, argument in pairs)
+
+
+def _format_signature(name: str) -> str:
+    """Format a method of `Algorithm` as its author writes it, such as `async def step(self, state, peer)`."""
+    function = vars(Algorithm)[name]
+    keyword = "async def" if inspect.iscoroutinefunction(function) else "def"
+    return f"{keyword} {name}({', '.join(read_signature(function).parameters)})"
+
+
+def find_undeclared_options(method: type[Algorithm]) -> dict[str, str]:
+    """Find attributes of a class that may be meant as options but are none, with how to declare each."""
+    found = {}
+    for each in method.__mro__:
+        if each.__module__.startswith("decentral.") or not issubclass(each, Algorithm):
+            continue
+        annotated = list_annotated_names(each)
+        for name in [*annotated, *vars(each)]:
+            value = vars(each).get(name)
+            if name.startswith("_") or hasattr(Algorithm, name) or not isinstance(value, int | float | str | None):
+                continue
+            if name not in annotated:
+                found[name] = f"give it a type: `{name}: {type(value).__name__} = {value!r}`"
+            elif "__dataclass_fields__" not in vars(each):
+                found[name] = f"write @dataclass(frozen=True, kw_only=True) above class {each.__name__}"
+    return found
+
+
+def warn_of_unused_results(method: type[Algorithm]) -> None:
+    """Warn about statements such as `await peer.mix(x)`, which discard the mean and leave x unchanged."""
+    for line, name in find_unused_results(method):
+        remedy = "; `mix_` changes x in place" if name == "mix" else ""
+        warnings.warn(
+            f"{method.__name__}, line {line}: the result of peer.{name}(...) is not used, and its arguments are not "
+            f"changed{remedy}",
+            stacklevel=2,
+        )
+
+
+def find_unused_results(method: type[Algorithm]) -> Iterator[tuple[int, str]]:
+    """Yield the line and name of each effect in a class whose result is discarded."""
+    try:
+        with PARSER_LOCK:
+            lines, first = inspect.getsourcelines(method)
+            tree = ast.parse(textwrap.dedent("".join(lines)))
+    except (OSError, TypeError, SyntaxError, SystemError):  # no source, as in an interactive session; see PARSER_LOCK
+        return
+    for node in ast.walk(tree):
+        match node:
+            case ast.Expr(value=ast.Await(value=ast.Call(func=ast.Attribute(value=ast.Name("peer"), attr=name)))):
+                if name in RETURNING_METHODS:
+                    yield first + node.lineno - 1, name

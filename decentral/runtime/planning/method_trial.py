@@ -1,0 +1,137 @@
+"""Trial of a user's method before a run, to find mistakes that would otherwise go unnoticed.
+
+A few rounds on the run's own graph are simulated several times: normally; with other global random seeds, and with the
+driver's memory overwritten after each step, as on real links; and with a restart from a checkpoint. All runs must give
+the same models.
+"""
+
+import warnings
+from collections.abc import Callable
+from copy import copy
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentral.errors import ConfigError
+from decentral.interface.algorithm import Algorithm
+from decentral.interface.optimizer import NodeOptimizer, OptimizerFactory
+from decentral.interface.peer import Layout, Peer
+from decentral.runtime.planning.method_source_checks import warn_of_unused_results
+from decentral.runtime.planning.method_trial_runs import ROUNDS, EndlessStepError, Trial, TrialResult
+from decentral.runtime.state_serialization import pack
+
+MAX_NUMBERS = 20_000_000
+"""Largest total number of parameters of all nodes; larger runs are not tried."""
+
+
+def try_method(
+    algorithm: Algorithm, peer_of: Callable[[int], Peer], nodes: int, start: Tensor, is_optimizer_given: bool
+) -> None:
+    """Simulate a few rounds of a user's method, and warn about likely mistakes.
+
+    Args:
+        peer_of: returns the peer of a node.
+        start: `(d,)`, the initial model, which is not changed.
+        is_optimizer_given: True if the user chose an optimizer, which the method then should use.
+
+    Raises:
+        ConfigError: the method fails, replaces `state.x`, does not await an effect, or keeps the driver's memory.
+    """
+    warn_of_unused_results(type(algorithm))
+    if nodes * len(start) > MAX_NUMBERS:
+        return
+    used: set[str] = set()
+    recording = copy(algorithm)
+    object.__setattr__(recording, "local", RecordingOptimizerFactory(algorithm.local, used))
+    trial, name = Trial(peer_of, nodes, start), type(algorithm).__name__
+    try:
+        first = trial.run(recording)
+        again = trial.run(recording, seed=1, overwrites=True)
+        if first.models.isfinite().all() and not again.models.isfinite().all():
+            raise ConfigError(
+                f"{name} keeps a gradient or a received payload from one round to the next, but that memory is reused: "
+                "keep a copy, as tensor.clone()"
+            )
+        _warn_of_nondeterminism(algorithm, trial, first, again)
+    except EndlessStepError:
+        return
+    if _is_untrained(algorithm, first, start):
+        x = "token.x" if algorithm.passes_tokens else "state.x"
+        warnings.warn(f"{name} did not change the model in {ROUNDS} rounds; change {x} in place", stacklevel=2)
+    for purpose in sorted(trial.repeated_purposes):
+        warnings.warn(
+            f"{name} calls peer.generator({purpose!r}) in several rounds, and gets the same numbers in each; add the "
+            f'round to the name, as peer.generator(f"{purpose} {{peer.round}}"), or keep the generator in the State',
+            stacklevel=2,
+        )
+    _warn_of_unused_optimizer(algorithm, used, is_optimizer_given)
+
+
+def _warn_of_nondeterminism(algorithm: Algorithm, trial: Trial, first: TrialResult, again: TrialResult) -> None:
+    """Warn if a method gives other models in a second run, or after a restart from a checkpoint."""
+    name = type(algorithm).__name__
+    if not torch.equal(first.models, again.models) and torch.equal(first.models, trial.run(algorithm).models):
+        warnings.warn(
+            f"{name} draws from a global random generator, which simulated nodes share, so that simulated and real "
+            "runs differ; draw from peer.generator(purpose)",
+            stacklevel=3,
+        )
+        return
+    try:
+        resumed = trial.run(algorithm, resumes=True)
+        for state in resumed.states.values():
+            pack(state, "state")
+    except ConfigError as error:
+        warnings.warn(f"{name}: {error}; so its runs can be neither checkpointed nor resumed", stacklevel=3)
+        return
+    if not torch.equal(first.models, again.models) or not torch.equal(first.models, resumed.models):
+        warnings.warn(
+            f"{name} keeps something outside of its State, as in a class attribute or a global variable, which "
+            "simulated nodes share and checkpoints do not contain; make it a field of the State",
+            stacklevel=3,
+        )
+
+
+def _is_untrained(algorithm: Algorithm, outcome: TrialResult, start: Tensor) -> bool:
+    if algorithm.passes_tokens:  # the nodes' own models are only copies of the tokens'
+        return torch.equal(outcome.averaged, start)
+    return torch.equal(outcome.models, start.expand_as(outcome.models))
+
+
+def _warn_of_unused_optimizer(algorithm: Algorithm, used: set[str], is_given: bool) -> None:
+    """Warn if a method ignores the optimizer that the user chose under `optimizer:`."""
+    name = type(algorithm).__name__
+    if "step" in used or not is_given:
+        return
+    if not used:
+        warnings.warn(f"{name} does not use the chosen optimizer: it never calls state.local.step", stacklevel=3)
+    elif beyond := algorithm.local.describe_beyond_sgd():
+        warnings.warn(f"{name} uses only the learning rate of the optimizer, and not {beyond}", stacklevel=3)
+
+
+class RecordingOptimizerFactory:
+    """Records which members of the local optimizers a method uses."""
+
+    def __init__(self, local: OptimizerFactory, used: set[str]) -> None:
+        self._local, self._used = local, used
+
+    def bind(self, x: Tensor, layout: Layout) -> NodeOptimizer:
+        return RecordingOptimizer(self._local.bind(x, layout), self._used)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._local, name)
+
+
+class RecordingOptimizer:
+    """One node's optimizer of a `RecordingOptimizerFactory`."""
+
+    def __init__(self, optimizer: NodeOptimizer, used: set[str]) -> None:
+        self._steps, self._used = optimizer, used
+
+    def begin_round(self, round: int) -> None:
+        self._steps.begin_round(round)
+
+    def __getattr__(self, name: str) -> Any:
+        self._used.add(name)
+        return getattr(self._steps, name)

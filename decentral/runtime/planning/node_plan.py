@@ -1,0 +1,238 @@
+"""Checks that a method, its optimizer, its graph and the transport fit each other, for experiments and for `wrap`.
+
+`plan_node` needs no model, so that a mistake is found before any data is loaded. What depends on the model or on its
+device is a method of the plan.
+"""
+
+import warnings
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import lru_cache, partial
+
+import torch
+from rich.filesize import decimal
+from torch import Tensor
+
+from decentral.config import KeyPath, Transport
+from decentral.errors import ConfigError, Notice
+from decentral.interface.absence import IntermittentPeer
+from decentral.interface.algorithm import Algorithm
+from decentral.interface.peer import Layout, Peer
+from decentral.runtime.batch_agreement import is_size
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.world import World
+from decentral.runtime.planning.method_loading import (
+    bind_to_graph,
+    build_node_topology,
+    check_optimizer,
+    check_survival,
+    check_surviving_topology,
+    count_vertices,
+)
+from decentral.runtime.planning.method_trial import try_method
+from decentral.runtime.timeline import Timeline
+from decentral.runtime.transport.devices import MAX_NCCL_LINKS, NCCL_LINK_BYTES
+from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.topology.mixing import Row
+from decentral.topology.schedule import CACHED_MATRICES
+from decentral.topology.topology import Topology
+
+PUSH_OVERHEAD_BYTES = 1 << 12
+"""Bytes of a push besides the model: its header, and weights."""
+
+
+@dataclass(frozen=True)
+class MethodKeys:
+    """What messages call a method, and the keys under which the user has chosen it and its parts."""
+
+    name: str
+    algorithm: KeyPath = ("algorithm",)
+    optimizer: KeyPath = ("optimizer",)
+    topology: KeyPath = ("topology",)
+
+
+@dataclass(frozen=True, eq=False)
+class NodePlan:
+    """A method and its graph, adapted to each other; the same on all nodes.
+
+    Args:
+        algorithm: bound to the graph; None for a loop without one, such as DDP's.
+        topology: graph of the nodes; None if they have no neighbors.
+        survives: whether the run goes on when nodes fail.
+        original_topology: the user's graph, if nodes use another: its groups expanded, or its (I+W)/2 for D2.
+    """
+
+    algorithm: Algorithm | None
+    topology: Topology | None
+    nodes: int
+    keys: MethodKeys
+    seed: int = 0
+    survives: bool = False
+    original_topology: Topology | None = None
+
+    @property
+    def is_asynchronous(self) -> bool:
+        """Whether nodes step at their own pace."""
+        return self.algorithm is not None and self.algorithm.is_asynchronous
+
+    @property
+    def mixed_graph(self) -> Topology | None:
+        """The graph on which different models mix: that of the groups, if nodes form any."""
+        return self.original_topology if self.algorithm and self.algorithm.group_size > 1 else self.topology
+
+    def build_peer(self, node: int, layout: Layout, samples: float = 1.0) -> Peer:
+        """Build the peer through which the algorithm reaches a node's gradients and neighbors.
+
+        Args:
+            samples: the node's number of training samples, divided by the mean over all nodes.
+        """
+        topology = self.topology
+        static = topology is None or topology.schedule.period == 1
+
+        @lru_cache(CACHED_MATRICES)  # a node needs its row several times in a step
+        def row(turn: int) -> Row:
+            return topology.row(node, turn) if topology else Row(node, {node: 1.0}, ())
+
+        rows = (lambda turn: row(0)) if static else row  # noqa: ARG005  every turn is alike
+        build: Callable[..., Peer] = Peer
+        if topology and topology.participation and not (self.algorithm and self.algorithm.has_server):
+            build = partial(IntermittentPeer, schedule=topology.schedule, participation=topology.participation)
+            static = False
+        static = static and not self.survives
+        return build(node, self.nodes, rows, layout, self.seed, static=static, samples=samples, survives=self.survives)
+
+    def try_method(
+        self, x: Tensor, layout: Layout, is_optimizer_given: bool, samples: Callable[[int], float] = lambda _: 1.0
+    ) -> None:
+        """Simulate a few rounds of the user's own method from the model `x: (d,)`; see `method_trial.try_method`."""
+        assert self.algorithm is not None
+        # With all nodes, since a trial's few rounds may have no two that are neighbors.
+        plan = replace(self, topology=self.topology and replace(self.topology, participation=None))
+        try_method(self.algorithm, lambda n: plan.build_peer(n, layout, samples(n)), self.nodes, x, is_optimizer_given)
+
+    def count_nccl_links(self, transport: Transport, device_name: str) -> int:
+        """Return the largest number of links between GPUs that a node may have; 0 if the run uses none."""
+        is_on_gpus = device_name.startswith("cuda") and transport.name in ("auto", "nccl")
+        if not is_on_gpus or transport.survive or self.topology is None or self.is_asynchronous:
+            return 0
+        return max(len(self.topology.neighbors(node)) for node in range(self.nodes))
+
+    def check_transport(self, transport: Transport, device_name: str) -> None:
+        """Check that real processes on a device can use a transport; simulated nodes need not.
+
+        Raises:
+            ConfigError: the method is asynchronous and the transport is NCCL, or nodes have too many neighbors for it.
+        """
+        if self.is_asynchronous and transport.name == "nccl":
+            problem = "NCCL's links need both ends at once, and its nodes do not wait; use transport: gloo, or auto"
+            raise ConfigError(f"{self.keys.name} is asynchronous: {problem}", (*transport.path, "name"))
+        if (degree := self.count_nccl_links(transport, device_name)) > MAX_NCCL_LINKS:
+            raise ConfigError(
+                f"found {degree} neighbors of a node on a GPU; NCCL takes {decimal(NCCL_LINK_BYTES)} of its memory for "
+                f"each, so at most {MAX_NCCL_LINKS} are accepted: choose a sparser graph, or transport: gloo",
+                self.keys.topology or None,
+            )
+
+    def estimate_frame_bytes(self, x: Tensor) -> int:
+        """Return the size of the receives that links post a round ahead at first; 0 if they cannot post any.
+
+        It is that of the model `x: (d,)`, or of a header if the model is not sent as it is. A link enlarges its
+        receives when a frame needs it, so no dry run is necessary, for which torch would import its compiler.
+        """
+        algorithm = self.algorithm
+        if algorithm is None or self.topology is None or algorithm.is_asynchronous or algorithm.model_walks:
+            return 0
+        compression = getattr(algorithm, "compression", None)
+        is_compressed = getattr(compression, "name", compression) not in (None, "none")
+        return HEADER_BYTES + (0 if is_compressed else payload_bytes((x,)))
+
+    def connect(
+        self,
+        world: World,
+        x: Tensor,
+        layout: Layout,
+        *,
+        experiment_digest: int,
+        run_index: int,
+        sent_dtype: torch.dtype | None = None,
+        timeline: Timeline | None = None,
+    ) -> RankDriver:
+        """Link this rank to its neighbors and return its driver; a rank that comes to a running job waits for nobody.
+
+        Args:
+            x: `(d,)`, gives only size and dtype of the model, the same on all ranks; it may be a meta tensor.
+            experiment_digest: 64 bits, by which frames of another experiment are refused.
+            run_index: number of the run in this job; no two runs share one.
+            sent_dtype: to which the model is rounded in messages; that of `x` by default.
+            timeline: records the use of the links, if given.
+        """
+        x = torch.empty(x.shape, dtype=x.dtype, device="meta")
+        frame_bytes = self.estimate_frame_bytes(torch.empty(x.shape, dtype=sent_dtype or x.dtype, device="meta"))
+        driver = world.build_driver(
+            self.topology,
+            experiment_digest,
+            run_index,
+            largest=frame_bytes,
+            timeline=timeline,
+            waits=not self.is_asynchronous,
+            pushed=x.nbytes + PUSH_OVERHEAD_BYTES if self.is_asynchronous else 0,
+        )
+        if driver.membership is not None and (algorithm := self.algorithm) is not None:
+            peer = self.build_peer(world.rank, layout)
+            driver.membership.decode = lambda payload, round: (
+                payload if is_size(payload) else algorithm.decode_payload(payload, x, replace(peer, round=round))
+            )
+        return driver
+
+
+def plan_node(
+    algorithm: Algorithm | None,
+    nodes: int,
+    transport: Transport,
+    keys: MethodKeys,
+    load_graph: Callable[[int], Topology] | None,
+    *,
+    seed: int = 0,
+    finish_graph: Callable[[Topology | None], Topology | None] = lambda graph: graph,
+    warns: bool = True,
+) -> NodePlan:
+    """Check a method against its optimizer, its graph and `transport.survive`, and bind it to them.
+
+    Args:
+        algorithm: with its local optimizer; None for a loop without one, such as DDP's.
+        load_graph: returns the user's graph on a number of vertices; None if the method does not use it.
+        seed: random seed of the algorithm.
+        finish_graph: adds to the graph of nodes what the user's graph does not say: a server, or who is present.
+        warns: tell the user of what the method changes, such as the graph's mixing matrix.
+
+    Raises:
+        ConfigError: the parts do not fit each other.
+
+    Example:
+        >>> plan = plan_node(algorithm, 8, Transport(), MethodKeys("dsgd"), lambda vertices: ring)
+        >>> state = plan.algorithm.init(x, plan.build_peer(0, layout))
+    """
+    if algorithm is not None:
+        for notice in filter(None, (check_optimizer(algorithm, keys.name, keys.optimizer), _label(algorithm, keys))):
+            if warns:
+                warnings.warn(notice, Notice, stacklevel=2)
+    check_survival(algorithm, transport, nodes, keys.name)
+    if transport.survive and algorithm is not None:
+        algorithm = algorithm.for_survival()
+    given_graph = graph = None
+    if load_graph is not None:
+        given_graph = load_graph(count_vertices(algorithm, nodes, keys.algorithm))
+        graph = build_node_topology(algorithm, given_graph, keys.topology, warns=warns)
+    original = None if graph is given_graph else given_graph
+    if transport.survive:
+        check_surviving_topology(algorithm, graph, keys.topology)
+    graph = finish_graph(graph)
+    algorithm = bind_to_graph(algorithm, graph, keys.algorithm)
+    return NodePlan(algorithm, graph, nodes, keys, seed, transport.survive, original)
+
+
+def _label(algorithm: Algorithm, keys: MethodKeys) -> str:
+    """Say that no paper has a method with these options; empty if one has."""
+    method = algorithm.stepping_method
+    added = " and ".join(method.list_additions(method))
+    return added and f"no paper has {keys.name} with {added}, so no proof covers it"

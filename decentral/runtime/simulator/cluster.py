@@ -1,0 +1,299 @@
+"""The world of simulated nodes that fail: crashes, links, inboxes and clocks. Each node's `Membership` decides.
+
+A node that is left out stops at once, and comes back like one that has crashed. Two nodes meet in no time. Notices and
+ticks have a queue of their own, whose time never goes back, although nodes in rounds are simulated ahead of each other.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from math import inf
+
+import networkx as nx
+
+from decentral.config.experiment import Transport
+from decentral.interface.peer import SENDER_DIED, Payload
+from decentral.runtime.simulator.durations import VirtualTime
+from decentral.runtime.simulator.event_queue import Event, EventQueue, Phase
+from decentral.runtime.simulator.network import LinkEnd, Network
+from decentral.runtime.simulator.outages import next_up_s
+from decentral.runtime.simulator.packets import Observer, Packet
+from decentral.runtime.transport.activity import compute_silence_s
+from decentral.runtime.transport.edges import Edge, Listener
+from decentral.runtime.transport.frames import FrameError
+from decentral.runtime.transport.links import CLOSED
+from decentral.runtime.transport.membership import Membership
+from decentral.runtime.transport.notices import Heartbeat, Notice
+from decentral.runtime.transport.payload_checks import check_values
+
+PATIENT = Transport(max_magnitude=None).model_copy(update={"patience_s": inf})
+"""Settings with which nodes send no heartbeats and leave no straggler out."""
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """What a simulation that survives failures needs besides its virtual time.
+
+    Attributes:
+        neighbors: of each node, in either direction.
+        can_return: whether nodes come back; those of token methods do not.
+        network: builds the links of all nodes.
+        decode: returns the numbers that a payload stands for at a node, as `Algorithm.decode_payload` does.
+    """
+
+    neighbors: Sequence[Sequence[int]]
+    transport: Transport = PATIENT
+    can_return: bool = True
+    network: Callable[..., Network] = Network
+    observer: Observer = field(default_factory=Observer)
+    decode: Callable[[int, Payload], Payload] = lambda _, payload: payload
+
+
+class SimulatedEdge(Edge):
+    """One end of a simulated link; notices take its latency, wait out partitions, and are never lost."""
+
+    other: "SimulatedEdge"
+    end: LinkEnd
+
+    def __init__(self, cluster: "Cluster", node: int, neighbor: int) -> None:
+        super().__init__(neighbor)
+        self._cluster, self.node, self.unread = cluster, node, deque[Notice]()
+
+    def send(self, notice: Notice) -> None:
+        self.other.unread.append(notice)
+        self._cluster.schedule_notice(self.other)
+
+    def close(self) -> None:
+        self._cluster.network.close(self.end, self.other.end, self._cluster.queue.now_s)
+
+
+class Cluster:
+    """All nodes.
+
+    Args:
+        wake: called with a node at which a message has arrived or a link has closed.
+        stop: called with a node that goes down.
+
+    Attributes:
+        time: without outages, since nothing waits for a node that is down.
+        down: since when nodes are down.
+        lost: by node, the neighbors that it goes on without.
+        inboxes: by node, unread messages in the order of arrival.
+    """
+
+    def __init__(
+        self, scenario: Scenario, time: VirtualTime, wake: Callable[[int], None], stop: Callable[[int], None]
+    ) -> None:
+        nodes, self._graph = range(len(scenario.neighbors)), nx.DiGraph(dict(enumerate(map(list, scenario.neighbors))))
+        self._scenario, self._observer, self._wake, self._stop = scenario, scenario.observer, wake, stop
+        self._outages, self.time = time.outages, replace(time, outages={})
+        self.queue, self._control = EventQueue(len(nodes)), EventQueue(len(nodes))
+        self.down: dict[int, float] = {}
+        self.lost: dict[int, set[int]] = {node: set() for node in nodes}
+        self.inboxes: list[list[Packet]] = [[] for _ in nodes]
+        self.network = scenario.network(self.time, self.queue, self._observer, self._deliver, self._handle_close)
+        self.memberships = [self._build_membership(node) for node in nodes]
+        self._edges: dict[tuple[int, int], SimulatedEdge] = {}  # the newest ones
+        for node, neighbor in self._graph.edges:
+            if node < neighbor:
+                self._connect(self._build_edge(node, neighbor), 0.0)
+        for node, membership in enumerate(self.memberships):
+            membership.start(self._edges[node, neighbor] for neighbor in membership.neighbors)
+            for edge in membership.open_edges:  # all are linked at once, so none has to be given time for that
+                membership.receive(edge, Heartbeat())
+            self.use_edges(membership.open_edges)
+            self._schedule_crashes(node, 0.0)
+        self._tick(0.0)
+
+    def _build_membership(self, node: int) -> Membership[SimulatedEdge]:
+        membership = Membership[SimulatedEdge](
+            node, self._graph, self._scenario.transport, lambda: self._control.now_s, Listener(), spare_rounds=0
+        )
+        self.lost[node].update(membership.lost)
+        membership.lost = self.lost[node]  # which the node's peer holds
+        return membership
+
+    def pop_event(self) -> Event | None:
+        """Return the next event, after the notices and ticks before it; None if none comes, even by a timeout."""
+        quiet_s = self._control.now_s + 2 * compute_silence_s(self._scenario.transport)
+        while inf > self._control.next_s <= (self.queue.next_s if self.queue.next_s < inf else quiet_s):
+            notice = self._control.pop()
+            assert notice is not None
+            self.queue.now_s = notice.at_s
+            notice.action(notice.at_s)
+        if (event := self.queue.pop()) is not None:
+            self._control.now_s = max(self._control.now_s, event.at_s)
+        return event
+
+    def _tick(self, at_s: float) -> None:
+        for membership in self.memberships:
+            membership.tick()
+        self._control.schedule(at_s + self.memberships[0].tick_s, Phase.POLL, 0, self._tick)
+
+    def schedule_notice(self, edge: SimulatedEdge) -> None:
+        """Let the next notice arrive at an end."""
+        at_s = self._control.now_s + self.time.link(edge.neighbor, edge.node).latency_s
+        at_s = self.network.reachable_s(edge.node, edge.neighbor, at_s)
+        self._control.schedule(at_s, Phase.ARRIVE, edge.node, partial(self._read_notice, edge))
+
+    def _read_notice(self, edge: SimulatedEdge, at_s: float) -> None:
+        if edge.unread:
+            self.memberships[edge.node].receive(edge, edge.unread.popleft())
+        if self.memberships[edge.node].is_left_out and edge.node not in self.down:
+            self.queue.schedule(at_s, Phase.ARRIVE, edge.node, partial(self._go_down, edge.node, "exclusion"))
+
+    def _deliver(self, packet: Packet) -> None:
+        self.inboxes[packet.receiver].append(packet)
+        self._wake(packet.receiver)
+
+    def _handle_close(self, node: int, neighbor: int) -> None:
+        membership, edge = self.memberships[node], self._edges[node, neighbor]
+        self._observer.on_close(node, neighbor)
+        if edge.is_open:  # the neighbor has closed it
+            while edge.unread:
+                membership.receive(edge, edge.unread.popleft())
+            membership.receive(edge, None)
+            if membership.is_left_out:
+                self._go_down(node, "exclusion", self.queue.now_s)
+        if neighbor not in self.lost[node]:
+            self._wake_soon(node)
+
+    def _wake_soon(self, node: int) -> None:
+        """Wake a node in an event of its own, since its membership may be in the middle of a decision."""
+        self.queue.schedule(self.queue.now_s, Phase.ARRIVE, node, lambda _: self._wake(node))
+
+    def notice(self, node: int, neighbor: int) -> bool:
+        """Let a node go on without a neighbor if their link has closed; return whether the neighbor is lost."""
+        if neighbor not in self.lost[node] and not self.memberships[node].edges[neighbor].end.is_open:
+            self.memberships[node].lose(neighbor, CLOSED)
+        return neighbor in self.lost[node]
+
+    def take(self, packet: Packet, own: Payload | None) -> bool:
+        """Take a message out of its inbox; return False if it is refused, which closes its link.
+
+        Args:
+            own: what the receiver sends in its place; without that, numbers only have to be finite.
+        """
+        if packet.is_death_notice:
+            self.inboxes[packet.receiver].remove(packet)
+            return True
+        decode = partial(self._scenario.decode, packet.receiver)
+        try:
+            numbers = decode(packet.payload)
+            if own is None:
+                check_values(numbers, numbers, None)
+            else:
+                check_values(numbers, decode(own), self._scenario.transport.max_magnitude)
+        except (FrameError, ValueError) as error:
+            self._refuse(packet.receiver, packet.sender, str(error))
+            return False
+        self.inboxes[packet.receiver].remove(packet)
+        self._observer.on_take(packet)
+        return True
+
+    def _refuse(self, node: int, sender: int, fault: str) -> None:
+        self._observer.on_fault("corruption", node)
+        self.drop_unread(node, sender)
+        if sender not in self.lost[node]:
+            self.inboxes[node].append(Packet(sender, node, (SENDER_DIED,), ()))
+        self.memberships[node].refuse({sender: fault})
+
+    def drop_unread(self, node: int, sender: int) -> None:
+        """Drop what a neighbor has sent and a node has not read."""
+        for packet in [each for each in self.inboxes[node] if each.sender == sender and not each.is_death_notice]:
+            self.inboxes[node].remove(packet)
+            self._observer.on_drop(packet)
+
+    def admit(self, node: int, round: int, rounds: float | None) -> None:
+        """Let a node use its new links, between two of its steps; arguments as of `Membership.admit`."""
+        self.use_edges(self.memberships[node].admit(round, rounds))
+
+    def use_edges(self, edges: Sequence[SimulatedEdge]) -> None:
+        """Begin to pass on messages at ends that their memberships have admitted."""
+        for edge in edges:
+            self.drop_unread(edge.node, edge.neighbor)
+            # An unread SENDER_DIED would be taken for the end of the new link.
+            self.inboxes[edge.node][:] = [each for each in self.inboxes[edge.node] if each.sender != edge.neighbor]
+            self.network.admit(edge.end)
+            if not edge.end.is_open:  # the neighbor has failed again meanwhile
+                self._wake_soon(edge.node)
+
+    def bring_back(self, read_clock: Callable[[int], float], round: int) -> Iterator[tuple[int, int, float]]:
+        """Let the nodes that are up again ask to return from a round on; yield each with its neighbor and the time."""
+        for node in sorted(self.down) if self._scenario.can_return else ():
+            membership = self.memberships[node]
+            living = [j for j in membership.neighbors if j not in self.down and j not in membership.quarantined]
+            at_s = max(map(read_clock, living), default=-inf)
+            if at_s < self.down[node] or not self._is_up(node, at_s):
+                continue
+            for neighbor in living:
+                if self._can_meet(node, neighbor, at_s) and self.ask(node, neighbor, at_s, round):
+                    del self.down[node]
+                    self._observer.on_fault("rejoin", node)
+                    self._log("up", node, at_s)
+                    self._schedule_crashes(node, at_s)
+                    yield node, neighbor, at_s
+                    break
+
+    def repair(self, node: int, read_clock: Callable[[int], float]) -> None:
+        """Let a node ask its lost neighbors for new links."""
+        for neighbor in self.memberships[node].list_neighbors_to_ask() if self._scenario.can_return else ():
+            at_s = max(read_clock(node), read_clock(neighbor))
+            if neighbor not in self.down and self._can_meet(node, neighbor, at_s):
+                self.ask(node, neighbor, at_s, None)
+
+    def _is_up(self, node: int, at_s: float) -> bool:
+        return next_up_s(at_s, self._outages.get(node, ())) == at_s
+
+    def _can_meet(self, node: int, neighbor: int, at_s: float) -> bool:
+        return self.network.reachable_s(node, neighbor, at_s) == at_s
+
+    def ask(self, node: int, neighbor: int, at_s: float, return_round: int | None) -> bool:
+        """Let a node ask for a link, with a round if it is left out; return whether it has got one."""
+        asking, edge = self.memberships[node], self._build_edge(node, neighbor)
+        request = asking.request_link(neighbor) if return_round is None else asking.request_return(return_round)
+        if request is None:
+            return False
+        answer = self.memberships[neighbor].answer_request(edge.other, request)
+        if is_linked := asking.take_answer(edge, request, answer):
+            self._connect(edge, at_s)
+        return is_linked
+
+    def _build_edge(self, node: int, neighbor: int) -> SimulatedEdge:
+        edge, other = SimulatedEdge(self, node, neighbor), SimulatedEdge(self, neighbor, node)
+        edge.other, other.other = other, edge
+        return edge
+
+    def _connect(self, edge: SimulatedEdge, at_s: float) -> None:
+        edge.end, edge.other.end = self.network.connect(edge.node, edge.neighbor, at_s)
+        self._edges[edge.node, edge.neighbor], self._edges[edge.neighbor, edge.node] = edge, edge.other
+
+    def _schedule_crashes(self, node: int, at_s: float) -> None:
+        for outages in self._outages.get(node, ()):
+            crash_s = at_s if outages.intervals.contains(at_s) else outages.intervals.next_boundary_s(at_s)
+            self.queue.schedule(crash_s, Phase.ARRIVE, node, partial(self.crash, node))
+
+    def crash(self, node: int, at_s: float) -> None:
+        """End a node's process, and with it all that its membership knew."""
+        self._go_down(node, "crash", at_s)
+        self.memberships[node] = self._build_membership(node)
+
+    def _go_down(self, node: int, cause: str, at_s: float) -> None:
+        if node in self.down:
+            return
+        self._observer.on_fault(cause, node)
+        self._observer.on_down(node)
+        self._log("down", node, at_s)
+        self.down[node] = at_s
+        self.queue.incarnations[node] += 1
+        self._stop(node)
+        self.memberships[node].drop_all()
+        self.memberships[node].pop_lost_neighbors()
+        for neighbor in self._scenario.neighbors[node]:
+            self.drop_unread(node, neighbor)
+        self.inboxes[node].clear()
+
+    def _log(self, event: str, node: int, at_s: float) -> None:
+        if self.time.log is not None:
+            self.time.log.write_event(event, node=node, at_s=at_s, rejoin="neighbor")

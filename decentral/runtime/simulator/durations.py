@@ -1,0 +1,230 @@
+"""Durations in virtual time: of gradients at their nodes, of messages on their links, of all-reduces."""
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any, Protocol
+
+from decentral.interface.effects import Computation
+from decentral.runtime.drivers.lockstep import DeadlockError
+from decentral.runtime.simulator.all_reduces import compute_halving_s, compute_ring_s
+from decentral.runtime.simulator.event_log import EventLog, RecordedRun, Transfer
+from decentral.runtime.simulator.outages import Outages, Slowdowns, compute_end_s, next_up_s
+from decentral.runtime.simulator.saved_state import SimulatedLinkState, SimulatedNodeState
+from decentral.runtime.simulator.sequence_numbers import SequenceNumbers
+
+
+@dataclass(frozen=True)
+class SimulatedLink:
+    """One direction of a link.
+
+    Attributes:
+        loss: share of messages, and of acknowledgments, that are lost.
+        retransmit_s: seconds after which a message is sent again if it was not acknowledged.
+    """
+
+    latency_s: float = 0.0
+    bytes_s: float = inf
+    loss: float = 0.0
+    retransmit_s: float = inf
+
+
+class Random(Protocol):
+    def random(self) -> float:
+        """Return a number from 0 to 1."""
+
+
+@dataclass
+class VirtualTime:
+    """Virtual time of a run: how long everything takes, and how far each node is.
+
+    Args:
+        gradient_s: seconds of a gradient, by node.
+        link: returns the link from one node to another.
+        factors: for nodes whose gradients vary in time, the factor of each gradient in turn.
+        loss_generator: returns the generator that decides which messages of a link are lost.
+        node_bytes_s: rate of each node's own connection, in each direction, which all its links share; it sends one
+            message after the other, and receives one after the other.
+        fastest_all_reduce: whether an all-reduce uses the faster of two algorithms, and not always a ring.
+        recorded: log of an earlier run, whose times replace all of the above.
+        work: for nodes whose batches grow, returns how many times `gradient_s` a computation takes.
+        now_s: time of each node.
+    """
+
+    gradient_s: Sequence[float]
+    link: Callable[[int, int], SimulatedLink]
+    factors: Mapping[int, Iterator[float]] = field(default_factory=dict)
+    slowdowns: Mapping[int, Sequence[Slowdowns]] = field(default_factory=dict)
+    outages: Mapping[int, Sequence[Outages]] = field(default_factory=dict)
+    loss_generator: Callable[[int, int], Random] | None = None
+    node_bytes_s: float = inf
+    fastest_all_reduce: bool = False
+    log: EventLog | None = None
+    recorded: RecordedRun | None = None
+    work: Mapping[int, Callable[[Computation[Any]], int]] = field(default_factory=dict)
+    now_s: list[float] = field(init=False)
+    _free_s: dict[tuple[int, int], float] = field(default_factory=dict)  # when each link is free
+    _up_s: dict[int, float] = field(default_factory=dict)  # when a node's connection can send the next message
+    _down_s: dict[int, float] = field(default_factory=dict)  # when it has received the last one
+    _random: dict[tuple[int, int], Random] = field(default_factory=dict)
+    _drawn: dict[tuple[int, int], int] = field(default_factory=dict)  # random numbers, for each link
+    _sent: dict[tuple[int, int], int] = field(default_factory=dict)  # messages over each link
+    _gradients: list[int] = field(init=False)  # gradients begun by each node
+
+    def __post_init__(self) -> None:
+        self.now_s = [0.0] * len(self.gradient_s)
+        self._gradients = [0] * len(self.gradient_s)
+        if self.recorded is not None:
+            self.outages = self.recorded.outages
+        # A node that is down computes nothing.
+        self._standing = {n: [Slowdowns(each.intervals, inf) for each in down] for n, down in self.outages.items()}
+
+    @property
+    def elapsed_s(self) -> float:
+        """Time of the node that is furthest ahead."""
+        return max(self.now_s)
+
+    def gradient_end_s(self, node: int, at_s: float, effect: Computation[Any] | None = None) -> float:
+        """Return when a gradient that begins at `at_s` is finished; infinite for never."""
+        number = self._gradients[node]
+        self._gradients[node] += 1
+        if self.recorded is not None:
+            until_s = self.recorded.gradient_end_s(node, number, at_s)
+        else:
+            work_s = self.gradient_s[node]
+            if effect is not None and node in self.work:
+                work_s *= self.work[node](effect)
+            if node in self.factors:
+                work_s *= next(self.factors[node])
+            slowdowns = [*self.slowdowns.get(node, ()), *self._standing.get(node, ())]
+            until_s = compute_end_s(at_s, work_s, slowdowns) if slowdowns else at_s + work_s
+        if self.log is not None:
+            self.log.write_gradient(node, number, at_s, until_s)
+        return until_s
+
+    def finite_gradient_end_s(self, node: int, at_s: float, effect: Computation[Any] | None = None) -> float:
+        """Return when a gradient is finished, for a node that all others wait for.
+
+        Raises:
+            DeadlockError: the gradient is never finished.
+        """
+        until_s = self.gradient_end_s(node, at_s, effect)
+        if until_s == inf:
+            raise DeadlockError(f"node {node} stands still for ever in a gradient that it began at {at_s:g} s")
+        return until_s
+
+    def free_s(self, sender: int, receiver: int) -> float:
+        """Return when a link is free for the next message."""
+        return self._free_s.get((sender, receiver), 0.0)
+
+    def transfer(self, sender: int, receiver: int, nbytes: int, at_s: float) -> Transfer:
+        """Send a message after those before it on its link. It occupies the link while it is sent, not later."""
+        edge = sender, receiver
+        number = self._sent.get(edge, 0)
+        self._sent[edge] = number + 1
+        if self.recorded is not None:
+            found = self.recorded.transfer(sender, receiver, number, at_s)
+        else:
+            found = self._transfer(edge, nbytes, max(at_s, self._free_s.get(edge, 0.0)))
+        self._free_s[edge] = found.free_s
+        if self.log is not None:
+            self.log.write_message(sender, receiver, number, at_s, found)
+        return found
+
+    def _transfer(self, edge: tuple[int, int], nbytes: int, at_s: float) -> Transfer:
+        sender, receiver = edge
+        link, sender_outages, receiver_outages = (
+            self.link(sender, receiver),
+            self.outages.get(sender),
+            self.outages.get(receiver),
+        )
+        if sender_outages:
+            at_s = next_up_s(at_s, sender_outages)
+        if link.loss:
+            return self._until_acknowledged(edge, link, nbytes, at_s)
+        sent_s = self._sent_s(edge, link, nbytes, at_s)
+        arrival_s = self._came_s(edge, link, nbytes, sent_s)
+        return Transfer((next_up_s(arrival_s, receiver_outages) if receiver_outages else arrival_s,), sent_s, 1)
+
+    def _sent_s(self, edge: tuple[int, int], link: SimulatedLink, nbytes: int, at_s: float) -> float:
+        """Return when the last byte of a message leaves its sender, which first sends all earlier messages."""
+        if self.node_bytes_s == inf:
+            return at_s + nbytes / link.bytes_s
+        sent_s = max(at_s, self._up_s.get(edge[0], 0.0)) + nbytes / min(link.bytes_s, self.node_bytes_s)
+        self._up_s[edge[0]] = sent_s
+        return sent_s
+
+    def _came_s(self, edge: tuple[int, int], link: SimulatedLink, nbytes: int, sent_s: float) -> float:
+        """Return when a message has arrived; the receiver's connection first takes in all earlier ones."""
+        arrival_s = sent_s + link.latency_s
+        if self.node_bytes_s < inf:
+            arrival_s = max(arrival_s, self._down_s.get(edge[1], 0.0) + nbytes / self.node_bytes_s)
+            self._down_s[edge[1]] = arrival_s
+        return arrival_s
+
+    def _until_acknowledged(self, edge: tuple[int, int], link: SimulatedLink, nbytes: int, at_s: float) -> Transfer:
+        """Send a message by stop-and-wait: the link is occupied until the acknowledgment arrives."""
+        sender_outages, receiver_outages = (self.outages.get(node, ()) for node in edge)
+        arrivals, tries = [], 0
+        while True:
+            tries += 1
+            sent_s = self._sent_s(edge, link, nbytes, at_s)
+            arrival_s = self._came_s(edge, link, nbytes, sent_s)
+            if self._draw(edge) >= link.loss and next_up_s(arrival_s, receiver_outages) == arrival_s:
+                arrivals.append(arrival_s)
+                acknowledged_s = arrival_s + link.latency_s
+                if self._draw(edge) >= link.loss and next_up_s(acknowledged_s, sender_outages) == acknowledged_s:
+                    return Transfer(tuple(arrivals), acknowledged_s, tries)
+            at_s = next_up_s(sent_s + link.retransmit_s, sender_outages)
+            if at_s == inf or (receiver_outages and next_up_s(at_s, receiver_outages) == inf):
+                return Transfer(tuple(arrivals) or (inf,), inf, tries)
+
+    def _draw(self, edge: tuple[int, int]) -> float:
+        assert self.loss_generator is not None
+        self._drawn[edge] = self._drawn.get(edge, 0) + 1
+        return (self._random.get(edge) or self._random.setdefault(edge, self.loss_generator(*edge))).random()
+
+    def capture_state(self, numbers: SequenceNumbers, down: Collection[int]) -> dict[int, SimulatedNodeState]:
+        """Return the state of all nodes, some of which are `down`, at a time when nothing is under way."""
+        links: list[dict[int, SimulatedLinkState]] = [{} for _ in self._gradients]
+        for edge, sent in sorted(self._sent.items()):
+            link = SimulatedLinkState(sent, numbers.count_sent(*edge), self._free_s[edge], self._drawn.get(edge, 0))
+            links[edge[0]][edge[1]] = link
+        logged = 0 if self.log is None else self.log.length()
+        return {
+            node: SimulatedNodeState(
+                gradients, links[node], self._up_s.get(node, 0.0), self._down_s.get(node, 0.0), node in down, logged
+            )
+            for node, gradients in enumerate(self._gradients)
+        }
+
+    def restore_state(self, states: Mapping[int, SimulatedNodeState]) -> None:
+        """Restore the state of all nodes.
+
+        Raises:
+            ConfigError: the event log is shorter than it was.
+        """
+        # Random generators are not saved: new ones repeat the draws made so far.
+        for node, state in states.items():
+            while self._gradients[node] < state.gradients:
+                self._gradients[node] += 1
+                if self.recorded is None and node in self.factors:
+                    next(self.factors[node])
+            self._up_s[node], self._down_s[node] = state.up_s, state.down_s
+            for receiver, link in state.links.items():
+                edge = node, receiver
+                self._sent[edge], self._free_s[edge] = link.sent, link.free_s
+                while self._drawn.get(edge, 0) < link.draws:
+                    self._draw(edge)
+        if self.log is not None and states:
+            self.log.truncate(next(iter(states.values())).logged)
+
+    def all_reduce_s(self, members: Sequence[int], nbytes: int) -> float:
+        """Return the seconds of an all-reduce; a node sends to one other at a time, so links do not share its rate."""
+
+        def send_s(sender: int, receiver: int, part: float) -> float:
+            link = self.link(sender, receiver)
+            return link.latency_s + part / min(link.bytes_s, self.node_bytes_s)
+
+        ring_s = compute_ring_s(members, nbytes, send_s)
+        return min(ring_s, compute_halving_s(members, nbytes, send_s)) if self.fastest_all_reduce else ring_s

@@ -1,0 +1,188 @@
+"""Event log of a simulated run, from which it can be replayed: a line of JSON for each event.
+
+    {"event": "run", "nodes": 8}                                                                     the first line
+    {"event": "gradient", "node": 3, "number": 0, "from_s": 0.0, "until_s": 0.01}
+    {"event": "message", "from": 3, "to": 4, "number": 0, "at_s": 0.0, "tries": 1, "arrivals_s": [0.02], "free_s": 0.01}
+    {"event": "taken", "node": 4, "at_s": 0.02, "pushes": {"3": 0}}                                by sender, its step
+    {"event": "duplicate", "node": 4, "at_s": 0.07, "from": 3, "number": 0}
+    {"event": "step", "node": 3, "at_s": 0.01}
+    {"event": "down", "node": 2, "at_s": 0.5, "rejoin": "own"}, {"event": "up", "node": 2, "at_s": 0.9}
+
+An infinite time is null. Numbers count from 0, for each node or link. A replay reads gradients, messages and outages;
+all else follows from them.
+"""
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+from math import inf
+from os import SEEK_END
+from pathlib import Path
+from typing import Any, NamedTuple, TextIO
+
+from decentral.errors import ConfigError
+from decentral.runtime.simulator.outages import Intervals, Outages
+
+
+class Transfer(NamedTuple):
+    """Outcome of one message."""
+
+    arrivals_s: tuple[float, ...]  # of each copy that arrived; all but the first are duplicates
+    free_s: float  # when the link is free for the next message
+    tries: int  # how often the message was sent
+
+
+@dataclass(frozen=True)
+class EventLog:
+    """Writer of the log, in the order of the simulation, which is not the order of all times.
+
+    Frequent events are formatted here: the bytes are those of `json.dumps`, which takes five times as long.
+    """
+
+    file: TextIO
+
+    def write_start(self, nodes: int) -> None:
+        """Write the first line."""
+        self.write_event("run", nodes=nodes)
+
+    def write_gradient(self, node: int, number: int, from_s: float, until_s: float) -> None:
+        """Write the beginning and end of a gradient."""
+        times = f'"from_s":{_number(from_s)},"until_s":{_number(until_s)}'
+        self.file.write(f'{{"event":"gradient","node":{node},"number":{number},{times}}}\n')
+
+    def write_message(self, sender: int, receiver: int, number: int, at_s: float, found: Transfer) -> None:
+        """Write when a message was handed to its link, and its outcome."""
+        where = f'"from":{sender},"to":{receiver},"number":{number},"at_s":{_number(at_s)},"tries":{found.tries}'
+        times = f'"arrivals_s":[{",".join(map(_number, found.arrivals_s))}],"free_s":{_number(found.free_s)}'
+        self.file.write(f'{{"event":"message",{where},{times}}}\n')
+
+    def write_taken(self, node: int, at_s: float, steps: Mapping[int, int]) -> None:
+        """Write which pushes a node took: by sender, the step of each."""
+        pushes = ",".join([f'"{sender}":{step}' for sender, step in steps.items()])
+        self.file.write(f'{{"event":"taken","node":{node},"at_s":{_number(at_s)},"pushes":{{{pushes}}}}}\n')
+
+    def write_step(self, node: int, at_s: float) -> None:
+        """Write that a node finished a step."""
+        self.file.write(f'{{"event":"step","node":{node},"at_s":{_number(at_s)}}}\n')
+
+    def length(self) -> int:
+        """Return the length of the log."""
+        self.file.flush()
+        return self.file.tell()
+
+    def truncate(self, length: int) -> None:
+        """Cut the log back to an earlier length, and continue it there.
+
+        Raises:
+            ConfigError: the log is shorter.
+        """
+        if (found := self.file.seek(0, SEEK_END)) < length:
+            raise ConfigError(
+                f"the event log has {found} bytes, and had {length} when the checkpoint was written; required: the "
+                "events.jsonl of the run that is resumed"
+            )
+        self.file.seek(length)
+        self.file.truncate()
+
+    def write_event(self, event: str, **fields: Any) -> None:
+        """Write any event."""
+        self.file.write(json.dumps({"event": event, **fields}, separators=(",", ":"), allow_nan=False) + "\n")
+
+
+@dataclass(frozen=True)
+class RecordedRun:
+    """Times of an earlier run, read from the event log `source`."""
+
+    source: str
+    nodes: int
+    gradients: dict[tuple[int, int], tuple[float, float]]
+    messages: dict[tuple[int, int, int], Transfer]
+    outages: dict[int, Sequence[Outages]] = field(default_factory=dict)
+
+    @classmethod
+    def read(cls, path: Path) -> "RecordedRun":
+        """Read an event log from a file.
+
+        Raises:
+            ConfigError: the file cannot be read, or is not an event log.
+        """
+        try:
+            with path.open(encoding="utf-8") as file:
+                return cls.parse(str(path), file)
+        except (OSError, UnicodeDecodeError) as error:
+            raise ConfigError(f"{path} cannot be read: {error}; required: the events.jsonl of a run") from error
+
+    @classmethod
+    def parse(cls, source: str, lines: Iterable[str]) -> "RecordedRun":
+        """Read an event log from its lines."""
+        run: RecordedRun | None = None
+        ends: dict[tuple[int, str], list[float]] = {}
+        for number, line in enumerate(lines, 1):
+            try:
+                event = json.loads(line)
+                if run is None:
+                    run = cls(source, event["nodes"], {}, {})
+                run._add_event(event, ends)
+            except (ValueError, KeyError, TypeError) as error:
+                raise ConfigError(f"{source}:{number}: no line of an event log of a simulated run") from error
+        if run is None:
+            raise ConfigError(f"{source} is empty; required: the events.jsonl of a run")
+        for (node, rejoin), boundaries in ends.items():
+            run.outages[node] = [
+                *run.outages.get(node, ()),
+                Outages(Intervals(boundaries), "neighbor" if rejoin != "own" else "own"),
+            ]
+        return run
+
+    def _add_event(self, event: dict[str, Any], ends: dict[tuple[int, str], list[float]]) -> None:
+        match event["event"]:
+            case "gradient":
+                self.gradients[event["node"], event["number"]] = float(event["from_s"]), _read(event["until_s"])
+            case "message":
+                arrivals = tuple(_read(each) for each in event["arrivals_s"])
+                found = Transfer(arrivals, _read(event["free_s"]), event["tries"])
+                self.messages[event["from"], event["to"], event["number"]] = found
+            case "down" | "up":
+                ends.setdefault((event["node"], event["rejoin"]), []).append(float(event["at_s"]))
+
+    def gradient_end_s(self, node: int, number: int, at_s: float) -> float:
+        """Return when a node's gradient was finished.
+
+        Raises:
+            ConfigError: the gradient began at another time, or not at all.
+        """
+        what = f"gradient {number} of node {node}"
+        from_s, until_s = self.gradients.get((node, number)) or self._missing(what)
+        if from_s != at_s:
+            raise self._other_run_error(f"{what} begins at {at_s:g} s, but began at {from_s:g} s")
+        return until_s
+
+    def transfer(self, sender: int, receiver: int, number: int, at_s: float) -> Transfer:
+        """Return the outcome of a message.
+
+        Raises:
+            ConfigError: the message was sent later, or not at all.
+        """
+        what = f"message {number} from node {sender} to node {receiver}"
+        found = self.messages.get((sender, receiver, number)) or self._missing(what)
+        if found.arrivals_s[0] < at_s:
+            raise self._other_run_error(f"{what} is sent at {at_s:g} s, but arrived at {found.arrivals_s[0]:g} s")
+        return found
+
+    def _missing(self, what: str) -> Any:
+        raise self._other_run_error(f"it has no {what}")
+
+    def _other_run_error(self, how: str) -> ConfigError:
+        return ConfigError(
+            f"{self.source} is of another run: {how}; replay it with the experiment, the method and the seed of its run"
+        )
+
+
+@lru_cache(256)  # most times recur: a node sends to all neighbors at once, and an event begins when another ends
+def _number(at_s: float) -> str:
+    return float.__repr__(at_s) if at_s < inf else "null"
+
+
+def _read(at_s: float | None) -> float:
+    return inf if at_s is None else float(at_s)

@@ -1,0 +1,124 @@
+"""Pushes in virtual time: one slot at the sender's end of each link, and one at the receiver's."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from decentral.interface.peer import Arrival, Payload, Push
+from decentral.runtime.drivers.simulated_messages import changed_payload_error
+from decentral.runtime.simulator.durations import VirtualTime
+from decentral.runtime.simulator.event_queue import EventQueue, Phase
+from decentral.runtime.simulator.sequence_numbers import SequenceNumbers
+from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.payload_checks import check_alike, versions
+
+
+class PushedPayload(NamedTuple):
+    """Payload under way. Its tensors are never written to: sums are new tensors."""
+
+    payload: Payload
+    nbytes: int  # of its frame
+    step: int
+    adds: bool
+
+    def merge(self, earlier: "PushedPayload") -> "PushedPayload":
+        """Return what a slot contains after this push, if `earlier` was in it."""
+        if not self.adds:
+            return self
+        total = tuple(a + b for a, b in zip(earlier.payload, self.payload, strict=True))
+        return self._replace(payload=total)
+
+
+class SimulatedPushes:
+    """Pushes of all nodes.
+
+    Args:
+        bytes_sent: the driver's count, by node.
+        on_arrival: called with a node when a push has arrived that it can take.
+        on_duplicate: called with receiver, sender and number of a message that has arrived before.
+    """
+
+    def __init__(
+        self,
+        nodes: int,
+        time: VirtualTime,
+        queue: EventQueue,
+        bytes_sent: dict[int, int],
+        on_arrival: Callable[[int], None],
+        on_duplicate: Callable[[int, int, int], None],
+    ) -> None:
+        self._time, self._queue, self._bytes_sent = time, queue, bytes_sent
+        self._on_arrival, self._on_duplicate = on_arrival, on_duplicate
+        self.is_used = False
+        self.numbers = SequenceNumbers()
+        self._leaving: dict[tuple[int, int], PushedPayload] = {}  # by sender and receiver
+        self._boxes: list[dict[int, tuple[PushedPayload, float]]] = [{} for _ in range(nodes)]  # by receiver and sender
+        self._in_use: dict[tuple[int, int], tuple[Payload, tuple[int, ...]]] = {}  # by receiver and sender
+
+    def push(self, sender: int, effect: Push, at_s: float) -> None:
+        """Put payloads into the slots for some neighbors, and send those whose links are free.
+
+        Raises:
+            RuntimeError: a payload is not like what its receiver expects, or there is no such node.
+        """
+        self.is_used = True
+        copies: dict[int, PushedPayload] = {}
+        for receiver, payload in effect.to.items():
+            if not 0 <= receiver < len(self._boxes):
+                raise RuntimeError(f"node {sender} pushed to node {receiver}, which does not exist")
+            check_alike(payload, effect.like, sender, receiver)
+            # The sender may change its tensors after the push. Receivers of the same payload share one copy.
+            if (pushed := copies.get(id(payload))) is None:
+                copy, nbytes = tuple([tensor.clone() for tensor in payload]), HEADER_BYTES + payload_bytes(payload)
+                pushed = copies[id(payload)] = PushedPayload(copy, nbytes, effect.step, effect.adds)
+            edge = sender, receiver
+            if edge in self._leaving:
+                self._leaving[edge] = pushed.merge(self._leaving[edge])
+            elif (free_s := self._time.free_s(sender, receiver)) <= at_s:
+                self._leave(edge, pushed, at_s)
+            else:
+                self._leaving[edge] = pushed
+                self._queue.schedule(free_s, Phase.ARRIVE, sender, partial(self._leave_later, edge), for_ever=True)
+
+    def _leave_later(self, edge: tuple[int, int], at_s: float) -> None:
+        self._leave(edge, self._leaving.pop(edge), at_s)
+
+    def _leave(self, edge: tuple[int, int], pushed: PushedPayload, at_s: float) -> None:
+        sender, receiver = edge
+        found = self._time.transfer(sender, receiver, pushed.nbytes, at_s)
+        self._bytes_sent[sender] += pushed.nbytes * found.tries
+        number = self.numbers.next(sender, receiver)
+        for arrival_s in found.arrivals_s:
+            deliver = partial(self._deliver, edge, number, pushed)
+            self._queue.schedule(arrival_s, Phase.ARRIVE, receiver, deliver, for_ever=True)
+
+    def _deliver(self, edge: tuple[int, int], number: int, pushed: PushedPayload, at_s: float) -> None:
+        sender, receiver = edge
+        if not self.numbers.is_new(sender, receiver, number):
+            self._on_duplicate(receiver, sender, number)
+            return
+        box = self._boxes[receiver]
+        box[sender] = (pushed.merge(box[sender][0]) if sender in box else pushed), at_s
+        self._on_arrival(receiver)
+
+    def take(self, node: int) -> dict[int, Arrival]:
+        """Take all pushes that have arrived at a node, by sender in ascending order.
+
+        Raises:
+            RuntimeError: the node has written to what it took before.
+        """
+        taken = {}
+        for sender, (pushed, at_s) in sorted(self._boxes[node].items()):
+            payload, before = self._in_use.get((node, sender), ((), ()))
+            if versions(payload) != before:
+                raise changed_payload_error(None)
+            self._in_use[node, sender] = pushed.payload, versions(pushed.payload)
+            taken[sender] = Arrival(pushed.payload, pushed.step, at_s)
+        self._boxes[node].clear()
+        return taken
+
+    def discard_all(self) -> None:
+        """Drop all pushes that are under way or have arrived."""
+        self._leaving.clear()
+        for box in self._boxes:
+            box.clear()

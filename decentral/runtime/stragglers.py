@@ -1,0 +1,77 @@
+"""Delays nodes of real processes: after its gradient, a straggler sleeps for the rest of its longer computing time.
+
+It sleeps instead of computing because a busy node would also slow the others if there are more nodes than cores.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from time import perf_counter, sleep, thread_time
+from typing import NamedTuple
+
+from torch import Tensor
+
+from decentral.runtime.drivers.driver import GradientFunction
+from decentral.runtime.simulator.outages import Slowdowns, compute_end_s
+from decentral.runtime.transport.devices import synchronize
+
+
+class Straggler:
+    """The slowness of one node.
+
+    Args:
+        slowdowns: times and factors of slowdowns, in seconds since its first gradient.
+        least_s: minimum duration of a gradient before slowdowns.
+    """
+
+    def __init__(self, slowdowns: Sequence[Slowdowns], least_s: float = 0.0) -> None:
+        self._slowed, self._least_s = slowdowns, least_s
+        self._start_s: float | None = None
+        self._current_step: _StepStart | None = None
+        self._stretch = 1.0  # factor of CPU time that reaches `least_s`, from the last DDP step
+
+    @contextmanager
+    def slow_down(self, clock: Callable[[], float]) -> Iterator[None]:
+        """Make the work within the context take longer; `clock` measures its normal duration."""
+        began_s, clocked_s = perf_counter(), clock()
+        if self._start_s is None:
+            self._start_s = began_s
+        yield
+        self._sleep(began_s, max(clock() - clocked_s, self._least_s))
+
+    def _sleep(self, began_s: float, work_s: float) -> None:
+        """Sleep until work of `work_s` seconds that began at `began_s` would be done on a slow node."""
+        assert self._start_s is not None
+        until_s = self._start_s + compute_end_s(began_s - self._start_s, work_s, self._slowed)
+        sleep(max(until_s - perf_counter(), 0.0))
+
+    def slow_gradient(self, gradient: GradientFunction) -> GradientFunction:
+        """Return a function that computes the same gradients, slower in proportion to their wall-clock time."""
+
+        def slowed(at: Tensor, *computation: object) -> object:
+            with self.slow_down(perf_counter):
+                answer = gradient(at, *computation)
+                synchronize(at.device)
+            return answer
+
+        return slowed
+
+    @contextmanager
+    def slow_step(self) -> Iterator[None]:
+        """Slow down a DDP step in proportion to this thread's CPU time: wall time includes waiting for other ranks."""
+        began = self._current_step = _StepStart(perf_counter(), thread_time())
+        with self.slow_down(thread_time):
+            yield
+        self._current_step = None
+        self._stretch = max(self._least_s / max(thread_time() - began.cpu_s, 1e-9), 1.0)
+
+    def delay_bucket(self) -> None:
+        """Delay a bucket of gradients within a DDP step, for which the other ranks wait, by the share due so far."""
+        if self._current_step is not None:
+            self._sleep(self._current_step.wall_s, (thread_time() - self._current_step.cpu_s) * self._stretch)
+
+
+class _StepStart(NamedTuple):
+    """When a step began, in wall-clock time and in CPU time of its thread."""
+
+    wall_s: float
+    cpu_s: float

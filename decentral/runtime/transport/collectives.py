@@ -1,0 +1,154 @@
+"""Collective operations of all ranks, or of some: for centralized methods, measurement between rounds, and groups.
+
+Decentralized methods never involve all ranks at once.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+from torch import Tensor
+from torch.distributed.distributed_c10d import AllgatherOptions, AllreduceOptions, BroadcastOptions  # type: ignore[attr-defined]
+
+from decentral.runtime.transport.gloo import describe_error
+from decentral.runtime.transport.links import BrokenLinkError
+from decentral.runtime.transport.transfer_watch import Transfer
+
+
+class ProcessGroup(ABC):
+    """Ranks that sum vectors; all of them perform the operations in the same order.
+
+    All operations raise BrokenLinkError if another rank is gone or does not take part within `timeout_s` seconds.
+    """
+
+    name: str
+    device_type: str = "cpu"
+    """Type of the device whose memory the group sums."""
+    last_transfer: Transfer | None = None
+    """That of the latest operation, if the group performs operations on a stream."""
+
+    def connect(self) -> None:  # noqa: B027  some backends are connected from the start
+        """Connect to the other ranks, which the first operation would do otherwise."""
+
+    @abstractmethod
+    def all_reduce(self, x: Tensor, timeout_s: float) -> None:
+        """Replace `x: (d,)` by the sum over these ranks; the backend chooses the order of summation."""
+
+    def average(self, x: Tensor, out: Tensor, ranks: int, timeout_s: float) -> None:
+        """Write the mean of `x: (d,)` over these ranks, whose number is `ranks`, into `out`."""
+        out.copy_(x)
+        self.all_reduce(out, timeout_s)
+        out.div_(ranks)
+
+    def synchronize(self, timeout_s: float) -> None:  # noqa: B027  most backends leave nothing under way
+        """Wait until all sums are complete, if the backend computes them in the background."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close the connections."""
+
+
+class WorldGroup(ProcessGroup):
+    """Process group that also serves measurement and the start of a run."""
+
+    members: tuple[int, ...] | None = None  # ranks that took part in the last operation; None if it is always all
+
+    @abstractmethod
+    def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
+        """Return the `(k,)` numbers of each of these ranks, in order of ranks: `(ranks, k)`.
+
+        Args:
+            own: numbers in main memory; as many, of the same dtype, at each rank.
+            out: contiguous memory for the result; allocated by default.
+        """
+
+    @abstractmethod
+    def broadcast(self, x: Tensor, timeout_s: float) -> None:
+        """Replace `x` by that of the first of these ranks."""
+
+    def begin_round(self, round: int) -> None:
+        """Begin a round of the run."""
+
+    def leave(self) -> None:
+        """Announce the end of this rank's part; called before `close`, unless this rank has failed."""
+
+
+def create_group(make: Callable[[], Any]) -> Any:
+    """Return the process group that `make` connects; raises BrokenLinkError if another rank does not take part."""
+    try:
+        return make()
+    except RuntimeError as error:
+        raise BrokenLinkError(describe_error(error)) from error
+
+
+class GlooGroup(WorldGroup):
+    """Gloo group of `size` ranks, made when it is first needed, since it connects every rank to every other."""
+
+    name = "gloo"
+
+    def __init__(self, make: Callable[[], Any], size: int) -> None:
+        self._make, self._size = make, size
+        self._group: Any = None
+
+    def all_reduce(self, x: Tensor, timeout_s: float) -> None:
+        self._perform(AllreduceOptions(), timeout_s, lambda group, options: group.allreduce([x], options))
+
+    def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
+        rows = own.new_empty((self._size, *own.shape)) if out is None else out
+        self._perform(AllgatherOptions(), timeout_s, lambda group, options: group.allgather([[*rows]], [own], options))
+        return rows
+
+    def broadcast(self, x: Tensor, timeout_s: float) -> None:
+        self._perform(BroadcastOptions(), timeout_s, lambda group, options: group.broadcast([x], options))
+
+    def connect(self) -> None:
+        self._group = self._group or create_group(self._make)
+
+    def _perform(self, options: Any, timeout_s: float, begin: Callable[[Any, Any], Any]) -> None:
+        # The operation itself needs the timeout, too: one that outlasts the wait would delay `close`.
+        options.timeout = timeout = timedelta(seconds=timeout_s)
+        self.connect()
+        try:
+            begin(self._group, options).wait(timeout)
+        except RuntimeError as error:
+            raise BrokenLinkError(describe_error(error)) from error
+
+    def close(self) -> None:
+        self._group = None
+
+
+class SelectedGroup(WorldGroup):
+    """Group whose backend is selected when it connects, by all of its ranks alike."""
+
+    def __init__(self, select: Callable[[], WorldGroup], name: str) -> None:
+        self.name = name  # until then, for error messages
+        self._select = select
+        self._group: WorldGroup | None = None
+
+    def connect(self) -> None:
+        self._connected()
+
+    def _connected(self) -> WorldGroup:
+        if self._group is None:
+            self._group = self._select()
+            self._group.connect()
+            self.name = self._group.name
+        return self._group
+
+    def all_reduce(self, x: Tensor, timeout_s: float) -> None:
+        self._connected().all_reduce(x, timeout_s)
+
+    def average(self, x: Tensor, out: Tensor, ranks: int, timeout_s: float) -> None:
+        self._connected().average(x, out, ranks, timeout_s)
+
+    def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
+        return self._connected().all_gather(own, timeout_s, out)
+
+    def broadcast(self, x: Tensor, timeout_s: float) -> None:
+        self._connected().broadcast(x, timeout_s)
+
+    def close(self) -> None:
+        if self._group is not None:
+            self._group.close()
+        self._group = None

@@ -1,0 +1,206 @@
+"""Links and collectives by MPI: persistent requests over NumPy views of the frames' memory, which are reused."""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentral.runtime.transport.collectives import WorldGroup
+from decentral.runtime.transport.frame_bound import FrameBound
+from decentral.runtime.transport.links import Finish, Link, Wait
+from decentral.runtime.transport.mpi_context import MPIContext, load_mpi
+from decentral.runtime.transport.mpi_windows import Window
+
+_UNSENT: list["MPILink"] = []
+"""Closed links whose memory must be kept."""
+_TAG_STRIDE = 1 << 12
+"""Distance between the tags of one run, which has one for each size of the receives that it posts ahead."""
+
+
+class MPILink(Link):
+    """One edge by MPI's point-to-point messages.
+
+    Args:
+        neighbor: number of the neighbor, which is its rank.
+        tag: tag of this run's messages.
+        largest: bytes of the receives that are posted ahead, until a frame needs more; 0 to post none ahead.
+        window: window for pushes; None to send them as messages.
+    """
+
+    name = "MPI"
+    needs_polling = True
+
+    def __init__(
+        self, mpi_context: MPIContext, neighbor: int, tag: int, largest: int = 0, window: Window | None = None
+    ) -> None:
+        self._window = window
+        self._context, self._neighbor, self._tag = mpi_context, neighbor, tag
+        self._incoming, self._outgoing = FrameBound(largest), FrameBound(largest)
+        self._sends: dict[tuple[int, int], Any] = {}  # by the frame's address and tag
+        self._puts: dict[int, Any] = {}  # by the frame's address
+        self._receives: dict[int, tuple[Tensor, Any]] = {}  # by the buffer's address
+        self._free: dict[int, list[int]] = {}  # by size, buffers that nothing is received into
+        self._ahead: deque[int] = deque()  # buffers posted before their exchange began
+        self._active: set[int] = set()  # buffers that MPI may write to
+        self._pending_receive: int | None = None  # the buffer that waits for a message
+
+    def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
+        requests, address = [], None
+        if self._incoming.fit(incoming):
+            self._ahead.clear()  # they stay active until the link is closed
+        try:
+            if incoming:
+                address = self._ahead.popleft() if self._ahead else self._receive(incoming)
+                requests.append(self._receives[address][1])
+            if outgoing is not None:
+                self._outgoing.fit(outgoing.numel())
+                requests.append(self._send(outgoing, self._choose_tag(self._outgoing)))
+        except self._context.exception_type() as error:
+            raise self._context.to_link_error(error) from error
+        if overlapped:
+            self._context.overlap(+1)
+        return partial(self._finish, requests, address, incoming, overlapped)
+
+    def send(self, frame: Tensor) -> Wait:
+        try:
+            request = self._send(frame, self._tag)
+        except self._context.exception_type() as error:
+            raise self._context.to_link_error(error) from error
+        self._context.overlap(+1)
+        return partial(self._wait_until_sent, request)
+
+    def _wait_until_sent(self, request: Any, timeout_s: float) -> None:
+        self._context.overlap(-1)
+        self._context.wait([request], timeout_s)
+
+    @property
+    def supports_pushes(self) -> bool:
+        return self._context.is_thread_safe()
+
+    def window(self, size: int) -> Window | None:
+        return self._window if self._window is not None and size <= self._window.largest else None
+
+    def start_send(self, frame: Tensor) -> None:
+        address = frame.data_ptr()
+        try:
+            if address not in self._puts:
+                # Synchronous, so that frames for a neighbor that accepts none do not pile up in MPI's own memory.
+                self._puts[address] = self._context.comm.Ssend_init(frame.numpy(), self._neighbor, self._tag)
+            self._puts[address].Start()
+        except self._context.exception_type() as error:
+            raise self._context.to_link_error(error) from error
+
+    def is_sent(self, frame: Tensor) -> bool:
+        try:
+            return bool(self._puts[frame.data_ptr()].Test())
+        except self._context.exception_type() as error:
+            raise self._context.to_link_error(error) from error
+
+    def poll(self, size: int) -> Tensor | None:
+        self._incoming = FrameBound(0)  # messages are received one by one
+        try:
+            if self._pending_receive is None:
+                self._pending_receive = self._receive(size)
+            buffer, request = self._receives[self._pending_receive]
+            if not request.Test():
+                return None
+        except self._context.exception_type() as error:
+            raise self._context.to_link_error(error) from error
+        self._active.discard(self._pending_receive)
+        self._pending_receive = None
+        return buffer
+
+    def _choose_tag(self, bound: FrameBound) -> int:
+        return self._tag + bound.growths * _TAG_STRIDE
+
+    def _send(self, frame: Tensor, tag: int) -> Any:
+        key = frame.data_ptr(), tag
+        if key not in self._sends:
+            self._sends[key] = self._context.comm.Send_init(frame.numpy(), self._neighbor, tag)
+        self._sends[key].Start()
+        return self._sends[key]
+
+    def _receive(self, size: int) -> int:
+        size = max(size, self._incoming.nbytes)
+        free = self._free.setdefault(size, [])
+        if not free:
+            buffer = torch.zeros(size, dtype=torch.uint8)
+            request = self._context.comm.Recv_init(buffer.numpy(), self._neighbor, self._choose_tag(self._incoming))
+            self._receives[buffer.data_ptr()] = buffer, request
+            free.append(buffer.data_ptr())
+        address = free.pop()
+        self._receives[address][1].Start()
+        self._active.add(address)
+        return address
+
+    def _finish(
+        self, requests: Sequence[Any], address: int | None, size: int, overlapped: bool, timeout_s: float
+    ) -> Tensor | None:
+        if overlapped:
+            self._context.overlap(-1)
+        self._context.wait(requests, timeout_s)
+        if address is None:
+            return None
+        self._active.discard(address)
+        return self._receives[address][0][:size]
+
+    def release(self, frame: Tensor) -> None:
+        address = frame.data_ptr()
+        buffer, _ = self._receives[address]
+        self._free[buffer.numel()].append(address)
+        if self._incoming.nbytes:
+            self._ahead.append(self._receive(self._incoming.nbytes))
+
+    def close(self) -> None:
+        with suppress(self._context.exception_type()):  # the neighbor may be gone
+            for address in self._active:
+                request = self._receives[address][1]
+                request.Cancel()
+                request.Wait()
+            if not all(request.Test() for request in (*self._sends.values(), *self._puts.values())):
+                _UNSENT.append(self)  # MPI may still read these frames, if a neighbor ended before it received them
+        self._receives.clear()
+
+
+class MPIGroup(WorldGroup):
+    """All ranks, or some, by MPI's nonblocking collectives.
+
+    Args:
+        ranks: ascending ranks, all of which create this group at about the same time; None for all.
+    """
+
+    name = "MPI"
+
+    def __init__(self, mpi_context: MPIContext, ranks: Sequence[int] | None = None) -> None:
+        self._context = mpi_context
+        self._own = None if ranks is None else mpi_context.create_communicator(ranks)
+        self._comm = self._own or mpi_context.comm
+
+    def all_reduce(self, x: Tensor, timeout_s: float) -> None:
+        self._perform(partial(self._comm.Iallreduce, load_mpi().IN_PLACE, x.numpy()), timeout_s)
+
+    def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
+        rows = own.new_empty((self._comm.size, *own.shape)) if out is None else out
+        self._perform(partial(self._comm.Iallgather, own.numpy(), rows.numpy()), timeout_s)
+        return rows
+
+    def broadcast(self, x: Tensor, timeout_s: float) -> None:
+        self._perform(partial(self._comm.Ibcast, x.numpy()), timeout_s)
+
+    def _perform(self, begin: Callable[[], Any], timeout_s: float) -> None:
+        try:
+            request = begin()
+        except self._context.exception_type() as error:
+            raise self._context.to_link_error(error) from error
+        self._context.wait([request], timeout_s)
+
+    def close(self) -> None:
+        """Free the communicator, if the group has its own."""
+        if self._own is not None:
+            with suppress(self._context.exception_type()):
+                self._own.Free()
+            self._own = None

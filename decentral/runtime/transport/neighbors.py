@@ -1,0 +1,96 @@
+"""The neighbors of a node, and what follows if one fails: exchanges, messages and pushes all report to them."""
+
+from collections.abc import Mapping
+from time import monotonic
+from typing import NamedTuple
+
+from rich.filesize import decimal
+from torch import Tensor
+
+from decentral.errors import LostNeighborError
+from decentral.interface.peer import Payload
+from decentral.runtime.transport.connect import Links
+from decentral.runtime.transport.frames import RunInfo
+from decentral.runtime.transport.links import NO_ANSWER, Finish, Link
+from decentral.runtime.transport.notices import ExchangeId
+
+
+class Operation(NamedTuple):
+    """What a node does with a link, for error messages."""
+
+    name: str  # of the effect
+    began: float  # a time of `monotonic`
+    nbytes: int | None = None
+
+
+class Neighbors:
+    """Neighbors of one node in a run that ends with the first failure; `SurvivingNeighbors` go on instead.
+
+    Attributes:
+        links: by neighbor; that of a lost neighbor is closed.
+        lost: neighbors that the node goes on without.
+        round: the current one; in an asynchronous run, the node's own step.
+    """
+
+    def __init__(self, run: RunInfo, links: Links) -> None:
+        self.run, self.link_groups, self.links = run, links.groups, links.by_neighbor
+        self.lost: set[int] = set()
+        self.round = 0
+
+    def lose(self, neighbor: int, reason: str, operation: Operation) -> None:
+        """Handle a link that has broken.
+
+        Raises:
+            LostNeighborError: the run cannot go on.
+        """
+        raise self.build_error(neighbor, reason, operation)
+
+    def build_error(self, neighbor: int, reason: str, operation: Operation) -> LostNeighborError:
+        """Return the error with which a broken link ends the run."""
+        size = "" if operation.nbytes is None else f"{decimal(operation.nbytes)}, "
+        details, waited_s = f"({operation.name}, {size}{self.links[neighbor].name})", monotonic() - operation.began
+        where = f"node {neighbor} in round {self.round}"
+        if reason == NO_ANSWER:
+            return LostNeighborError(f"node {self.run.node} waited {waited_s:.1f} s for {where} {details}")
+        return LostNeighborError(f"node {self.run.node} lost {where} after {waited_s:.1f} s: {reason} {details}")
+
+    def refuse(self, faults: Mapping[int, str], others: int = 0) -> None:  # noqa: ARG002
+        """Handle neighbors that have sent something wrong.
+
+        Args:
+            faults: by neighbor, what was wrong.
+            others: number of neighbors that have sent what they should in the same exchange.
+
+        Raises:
+            LostNeighborError: the run cannot go on.
+        """
+        neighbor = min(faults)
+        raise LostNeighborError(
+            f"node {self.run.node} refused a message of node {neighbor} in round {self.round}: {faults[neighbor]}; "
+            "start every node with the same experiment"
+        )
+
+    def check_payload(self, payload: Payload, own: Payload) -> None:
+        """Raise FrameError if the node must not use the numbers that it has received; called by any thread."""
+
+    def announce(self, neighbor: int, link: Link, reason: str) -> None:
+        """Tell the other nodes of a broken link before the node itself handles it; called by any thread."""
+
+    def begin_exchange(self, exchange: ExchangeId) -> None:
+        """Prepare for an exchange, before anything of it is sent."""
+
+    def wait(self, neighbor: int, finish: Finish, exchange: ExchangeId, period: tuple[float, float]) -> Tensor | None:  # noqa: ARG002
+        """Wait for a neighbor's part of an exchange, and return what `finish` returns.
+
+        Args:
+            period: the times at which the node began to wait and at which it gives up.
+        """
+        return finish(period[1] - monotonic())
+
+    def describe_links(self) -> str:
+        """Return the names of the links' transports."""
+        return ", ".join(sorted({link.name for link in self.links.values()}))
+
+    def close(self) -> None:
+        """Close the links and free their memory."""
+        Links(self.link_groups).close()

@@ -1,0 +1,66 @@
+"""Which nodes are gone, as far as one node has heard from its neighbors, and whether the graph falls apart by that.
+
+Each rumor is passed on to all neighbors once. A node that hears that it is gone, and is not, answers with a higher
+version, as in SWIM (Das, Gupta and Motivala, 2002); that is also how a return becomes known.
+"""
+
+from collections.abc import Iterable
+
+import networkx as nx
+
+from decentral.errors import LostNeighborError
+from decentral.runtime.transport.notices import Rumor
+
+_NAMED_NODES = 8
+
+
+class Census:
+    """The latest rumor of each node.
+
+    Args:
+        graph: directed, of all nodes.
+        vacant: nodes that are missing from the start.
+    """
+
+    def __init__(self, graph: nx.DiGraph, vacant: Iterable[int]) -> None:
+        self._graph, self._versions = graph, dict.fromkeys(vacant, 1)
+
+    @property
+    def rumors(self) -> list[Rumor]:
+        """All that is known."""
+        return [Rumor(*item) for item in sorted(self._versions.items())]
+
+    def build_rumor(self, node: int, is_gone: bool) -> Rumor:
+        """Return a rumor that a node is gone, or is there; a new one unless that is known."""
+        version = self._versions.get(node, 0)
+        return Rumor(node, version + (version % 2 != is_gone))
+
+    def add(self, rumor: Rumor) -> bool:
+        """Take note of a rumor; return whether it is new."""
+        if is_new := rumor.version > self._versions.get(rumor.node, 0):
+            self._versions[rumor.node] = rumor.version
+        return is_new
+
+    def describe_partition(self, must_stop: bool) -> tuple[int, str] | None:
+        """Return a number that stands for the partition at all nodes, and a line; None if the graph holds together.
+
+        Raises:
+            LostNeighborError: the partition ends the run.
+        """
+        gone = tuple(rumor for rumor in self.rumors if rumor.version % 2)
+        living = self._graph.subgraph(self._graph.nodes - {rumor.node for rumor in gone})
+        parts = sorted(map(sorted, nx.strongly_connected_components(living)))
+        if len(parts) < 2:
+            return None
+        text = f"the graph has fallen into {len(parts)} parts without {_name_nodes([rumor.node for rumor in gone])}: "
+        text += "; ".join(map(_name_nodes, parts[:_NAMED_NODES]))
+        if nx.number_weakly_connected_components(living) < len(parts):
+            raise LostNeighborError(f"{text}; one would only send, and diverge: choose a graph with more edges")
+        if must_stop:
+            raise LostNeighborError(f"{text}; choose a graph with more edges, or set transport.partition: continue")
+        return hash(gone), f"{text}; each trains on by itself"
+
+
+def _name_nodes(nodes: list[int]) -> str:
+    more = f" and {len(nodes) - _NAMED_NODES} more" if len(nodes) > _NAMED_NODES else ""
+    return f"node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes[:_NAMED_NODES]))}{more}"

@@ -1,0 +1,1 @@
+"""Graphs in files: edge lists, matrices, DOT, and the formats of NetworkX."""

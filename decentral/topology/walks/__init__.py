@@ -1,0 +1,1 @@
+"""Random walks of tokens: their kernels, steps and populations."""
