@@ -6,6 +6,8 @@ The names here are imported, and torch with them, when they are first used.
 from importlib import import_module
 from os import environ
 
+from decentral import moved_modules
+
 __version__ = "0.1.0"
 
 _MODULES = {
@@ -58,6 +60,8 @@ def __getattr__(name: str) -> object:
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
+
+moved_modules.install()
 
 # Here, since a script may call torch's `init_process_group` before `decentral.init`. See `launch.detection`.
 if "DECENTRAL_RETURNS" in environ and "DECENTRAL_SUPERVISED_SCRIPT" in environ:

@@ -1,4 +1,4 @@
-"""Imports point down, read from the syntax trees; what no module may do; and what the light commands do not load."""
+"""Imports follow allowed edges; what no module may do; and what the light commands do not load."""
 
 import ast
 import subprocess
@@ -10,76 +10,41 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
-from decentral.benchmarks.startup import EXPERIMENT
+
+from decentral.config.registry import METHODS, class_of
+from decentral.experiment.benchmarks.startup import EXPERIMENT
+from decentral.interface import Algorithm
+from decentral.moved_modules import find_new_path
 
 PACKAGE = Path(__file__).parents[1] / "decentral"
 
-# From the lowest to the highest. A name is a module, or all modules of a folder; each module is in exactly one layer.
-LAYERS = {
-    "ground": (
-        "decentral",
-        "decentral.compiled",
-        "decentral.errors",
-        "decentral.events",
-        "decentral.missing_packages",
-        "decentral.notices",
-        "decentral.operating_system",
-        "decentral.registry",
-        "decentral.seeding",
-        "decentral.shipped",
-        "decentral.signatures",
-        "decentral.synonyms",
-        "decentral.text_encoding",
-        "decentral.text_files",
-        "decentral.timeline",
-    ),
-    "config": ("decentral.config", "decentral.user_code", "decentral.user_errors"),
-    "topology": ("decentral.topology",),
-    "interface": (
-        "decentral.double_precision",
-        "decentral.fused",
-        "decentral.fused_loops",
-        "decentral.interface",
-        "decentral.peer",
-    ),
-    "optim": ("decentral.optim",),
-    "nn": ("decentral.nn",),
-    "compression": ("decentral.compression",),
-    "algorithms": ("decentral.algorithms",),
-    "transport": ("decentral.transport",),
-    "drivers": ("decentral.drivers",),
-    "simulator": ("decentral.simulator",),
-    "launch": ("decentral.launch",),
-    "data": ("decentral.data",),
-    "training": ("decentral.runtime", "decentral.training"),
-    "wrapping": ("decentral.wrapping",),
-    "integrations": ("decentral.integrations",),
-    "results": ("decentral.results",),
-    "checkpoint": ("decentral.checkpoint",),
-    "tracing": ("decentral.tracing",),
-    "experiment": ("decentral.experiment",),
-    "report": ("decentral.report",),
-    "prediction": ("decentral.prediction",),
-    "benchmarks": ("decentral.benchmarks",),
-    "own_script": ("decentral.own_script",),
-    "chaos": ("decentral.chaos",),
-    "api": ("decentral.api",),
-    "cli": ("decentral.cli", "decentral.__main__"),
+TOP = "top"
+"""Stands for the few modules beside the packages, which all may import."""
+ALLOWED_IMPORTS = {
+    TOP: "",
+    "config": "",
+    "topology": "config",
+    "interface": "config topology",
+    "optim": "config interface",
+    "nn": "config interface optim",
+    "compression": "config topology interface",
+    "data": "config interface",
+    "algorithms": "config topology interface optim nn compression data",
+    "runtime": "config topology interface optim nn compression algorithms",
+    "integrations": "config topology interface optim nn compression algorithms runtime",
+    "experiment": "config topology interface optim nn compression data algorithms runtime integrations",
+    "cli": "config topology optim data runtime experiment",
 }
-ORDER = list(LAYERS)
-TORCH_FREE = ("ground", "config", "topology")
-RUNS_ALGORITHMS = ("decentral.transport", "decentral.drivers", "decentral.simulator", "decentral.launch")
+"""The packages that each one may import."""
+TORCH_FREE = (TOP, "config", "topology")
+RUNS_ALGORITHMS = tuple(f"decentral.runtime.{name}" for name in ("transport", "drivers", "simulator", "launch"))
 MAY_IMPORT_DISTRIBUTED = (
-    "decentral.wrapping.checkpoint_planners",
-    "decentral.benchmarks.baselines",
-    "decentral.drivers",
-    "decentral.launch",
-    "decentral.simulator",
-    "decentral.training.ddp",
-    "decentral.training.ddp_communication",
-    "decentral.training.ddp_shared_memory",
-    "decentral.training.shards",
-    "decentral.transport",
+    *RUNS_ALGORITHMS,
+    "decentral.runtime.ddp",
+    "decentral.runtime.shards",
+    "decentral.integrations.loop.checkpoint_planners",
+    "decentral.experiment.benchmarks.baselines",
+    "decentral.experiment.training.ddp",
 )
 MAY_EXECUTE_USER_FILES = ("decentral.topology.gallery",)
 
@@ -133,13 +98,9 @@ MODULES = {
 }
 
 
-def layers_of(module: str) -> list[str]:
-    """`decentral` itself stands for its `__init__` alone, not for all that lies below."""
-    return [
-        layer
-        for layer, names in LAYERS.items()
-        if any(module == name or (name != "decentral" and inside(module, name)) for name in names)
-    ]
+def package_of(module: str) -> str:
+    name = "cli" if module == "decentral.__main__" else [*module.split("."), ""][1]
+    return name if (PACKAGE / name / "__init__.py").exists() and name else TOP
 
 
 def imports_of(folder: str, modules: Iterable[str]) -> list[str]:
@@ -154,32 +115,57 @@ def imports_of(folder: str, modules: Iterable[str]) -> list[str]:
 
 def test_there_are_modules_to_read() -> None:
     assert len(MODULES) > 50
-    assert {"decentral", "decentral.interface.peer", "decentral.drivers.rank", "decentral.cli.main"} <= MODULES.keys()
+    assert {
+        "decentral",
+        "decentral.interface.peer",
+        "decentral.runtime.drivers.rank",
+        "decentral.cli.main",
+    } <= MODULES.keys()
 
 
-def test_each_module_is_in_one_layer() -> None:
-    wrong = {module: layers for module in MODULES if len(layers := layers_of(module)) != 1}
-    assert not wrong, f"put each in one of {ORDER}"
-
-
-def test_imports_point_down() -> None:
-    upwards = [
-        f"{name}:{line} imports {imported}, of the higher layer {layer!r}"
+def test_the_packages_import_each_other_along_the_allowed_edges() -> None:
+    edges = {
+        (package_of(name), package_of(imported)): f"{name}:{line} imports {imported}"
         for name, module in MODULES.items()
         for imported, line in module.imports_of_ours()
-        if ORDER.index(layer := layers_of(imported)[0]) > ORDER.index(layers_of(name)[0])
+        if package_of(imported) not in (TOP, package_of(name))
+    }
+    allowed = {(package, other) for package, others in ALLOWED_IMPORTS.items() for other in others.split()}
+    assert not [example for edge, example in edges.items() if edge not in allowed]
+    assert not allowed - edges.keys(), "nothing uses these edges"
+    assert {*map(package_of, MODULES)} == ALLOWED_IMPORTS.keys()
+    TopologicalSorter({package: others.split() for package, others in ALLOWED_IMPORTS.items()}).prepare()
+
+
+def test_no_module_uses_a_path_of_an_earlier_release() -> None:
+    imported = {(name, path) for name, module in MODULES.items() for path, _ in module.imports()}
+    assert not [(name, path) for name, path in imported if find_new_path(path)]
+
+
+def test_no_code_outside_the_algorithms_tests_the_class_of_a_method() -> None:
+    """It asks for traits, which a user's own class can have too."""
+    for name in METHODS:
+        class_of(name)
+    kinds, methods = [Algorithm], set[str]()
+    while kinds:
+        subclasses = [kind for kind in kinds.pop().__subclasses__() if inside(kind.__module__, "decentral.algorithms")]
+        kinds += subclasses
+        methods |= {kind.__name__ for kind in subclasses}
+    tests = [
+        f"{name}:{node.lineno}"
+        for name, module in MODULES.items()
+        if not inside(name, "decentral.algorithms")
+        for node in ast.walk(module.tree)
+        if isinstance(node, ast.Compare)
+        or (isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("isinstance", "issubclass"))
+        if any(isinstance(part, ast.Name) and part.id in methods for part in ast.walk(node))
     ]
-    assert not upwards
+    assert len(methods) > len(METHODS)
+    assert not tests
 
 
 def test_what_runs_algorithms_does_not_import_them() -> None:
     assert not imports_of("decentral.algorithms", [name for name in MODULES if inside_any(name, RUNS_ALGORITHMS)])
-
-
-def test_the_runtime_knows_no_data() -> None:
-    runtime = [name for name in MODULES if inside(name, "decentral.runtime")]
-    for forbidden in ("decentral.data", "decentral.training.objective", "decentral.training.task"):
-        assert not imports_of(forbidden, runtime)
 
 
 def test_no_module_imports_itself_round_about() -> None:
@@ -189,7 +175,7 @@ def test_no_module_imports_itself_round_about() -> None:
 
 
 def test_the_lowest_layers_do_without_torch() -> None:
-    assert not imports_of("torch", [name for name in MODULES if layers_of(name)[0] in TORCH_FREE])
+    assert not imports_of("torch", [name for name in MODULES if package_of(name) in TORCH_FREE])
 
 
 def test_torch_distributed_is_imported_where_ranks_are_made() -> None:
@@ -300,7 +286,7 @@ LIGHT_COMMANDS = (
 
 
 def test_help_loads_nothing_that_computes_or_draws() -> None:
-    heavy = {"torch", "matplotlib", "numpy", "networkx", "decentral.config"}
+    heavy = {"torch", "matplotlib", "numpy", "networkx", "decentral.config.section"}
     program = "".join(
         f"{run_as(*command)}loaded = {heavy} & sys.modules.keys()\nassert not loaded, ({command}, loaded)\n"
         for command in LIGHT_COMMANDS
@@ -328,14 +314,14 @@ def test_a_short_simulation_loads_what_it_needs(tmp_path: Path) -> None:
     """numba takes a second, torch._dynamo as long as torch, and the others a part of a second each."""
     (tmp_path / "tiny.yaml").write_text(EXPERIMENT)
     loaded = loaded_by(run_as("simulate", str(tmp_path / "tiny.yaml"), "--out", str(tmp_path / "run")))
-    assert "decentral.drivers.lockstep" in loaded
+    assert "decentral.runtime.drivers.lockstep" in loaded
     assert not loaded & {"numba", "torch._dynamo", "matplotlib", "sklearn", "jinja2", "rich.progress", "scipy.optimize"}
 
 
 @pytest.mark.long
 def test_the_lowest_layers_load_no_torch() -> None:
     """The syntax trees see our own imports; this sees what those import in turn."""
-    names = [name for name in MODULES if layers_of(name)[0] in TORCH_FREE]
+    names = [name for name in MODULES if package_of(name) in TORCH_FREE]
     loaded = loaded_by("".join(f"import {name}\n" for name in names))
     assert set(names) <= loaded
     assert not [name for name in loaded if inside(name, "torch")]

@@ -2,56 +2,64 @@
 
 A plain string is a section's name: `topology: ring` is `topology: {name: ring}`. Further keys of a section that names a
 function or class are options, checked against its signature. Error messages quote the descriptions of fields.
+
+Sections are imported when they are first used: `--help` needs other modules of this package, and no pydantic.
 """
 
-from typing import Any
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
-from decentral.config.algorithms import Algorithm, Optimizer
-from decentral.config.clock import Clock, ComputeTime, Crash, Interval
-from decentral.config.compression import Compression
-from decentral.config.data import (
-    CIFAR10,
-    CIFAR100,
-    CNN,
-    GPT,
-    GRU,
-    IID,
-    MLP,
-    MNIST,
-    AffineShift,
-    Data,
-    DataFolder,
-    Digits,
-    Dirichlet,
-    GroupedDirichlet,
-    ImageShift,
-    Linear,
-    MNIST5k,
-    Model,
-    Natural,
-    Partition,
-    PowerLaw,
-    PydocTopics,
-    Quadratics,
-    Quantity,
-    Shards,
-    Shift,
-    TableFile,
-)
-from decentral.config.experiment import Checkpoint, Experiment, Method, Metric, Transport, Tune
-from decentral.config.options import MethodSection, method_section
 from decentral.config.registry import method_named
-from decentral.config.section import (
-    DATA_FOLDER,
-    OWN_CODE,
-    TABLE_FILE,
-    KeyPath,
-    NameShorthand,
-    OpenSection,
-    OwnCode,
-    Section,
-)
-from decentral.config.topology import Matcha, Matchings, RandomMatchings, Schedule, Static, Topology
+
+if TYPE_CHECKING:
+    from decentral.config.algorithms import Algorithm, Optimizer
+    from decentral.config.clock import Clock, ComputeTime, Crash, Interval
+    from decentral.config.compression import Compression
+    from decentral.config.data import (
+        CIFAR10,
+        CIFAR100,
+        CNN,
+        GPT,
+        GRU,
+        IID,
+        MLP,
+        MNIST,
+        AffineShift,
+        Data,
+        DataFolder,
+        Digits,
+        Dirichlet,
+        GroupedDirichlet,
+        ImageShift,
+        Linear,
+        MNIST5k,
+        Model,
+        Natural,
+        Partition,
+        PowerLaw,
+        PydocTopics,
+        Quadratics,
+        Quantity,
+        Shards,
+        Shift,
+        TableFile,
+    )
+    from decentral.config.experiment import Checkpoint, Experiment, Method, Metric, Transport, Tune
+    from decentral.config.options import MethodSection, method_section
+    from decentral.config.section import (
+        DATA_FOLDER,
+        OWN_CODE,
+        TABLE_FILE,
+        KeyPath,
+        NameShorthand,
+        OpenSection,
+        OwnCode,
+        Section,
+    )
+    from decentral.config.topology import Matcha, Matchings, RandomMatchings, Schedule, Static, Topology
+
+_MODULES = ("section", "options", "clock", "topology", "data", "compression", "algorithms", "experiment")
+"""Those that define the names; where two have one, the first is meant."""
 
 __all__ = [
     "CIFAR10",
@@ -109,11 +117,16 @@ __all__ = [
     "Topology",
     "Transport",
     "Tune",
+    "method_section",
 ]
 
 
 def __getattr__(name: str) -> Any:
-    """Return the section of a method by the name of its class, such as `config.DSGD`."""
+    """Return a name of `__all__`, or the section of a method by the name of its class, such as `config.DSGD`."""
     if method := method_named(name):
-        return method_section(method)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return import_module(f"{__name__}.options").method_section(method)
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    modules = (vars(import_module(f"{__name__}.{module}")) for module in _MODULES)
+    globals()[name] = next(names[name] for names in modules if name in names)
+    return globals()[name]

@@ -5,7 +5,7 @@ from pathlib import Path
 
 def find_shipped_folder(folder: str) -> Path:
     """Return the path of a shipped folder: inside an installed wheel, or beside the package in a checkout."""
-    package = Path(__file__).parent
+    package = Path(__file__).parents[1]
     installed = package / "_shipped" / folder
     return installed if installed.is_dir() else package.parent / folder
 

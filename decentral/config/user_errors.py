@@ -7,7 +7,7 @@ from sysconfig import get_path
 
 from decentral.config.missing_packages import describe_missing_package
 
-PACKAGE = Path(__file__).parent
+PACKAGE = Path(__file__).parents[1]
 PYTHON = get_path("stdlib")
 
 ADVICE = {

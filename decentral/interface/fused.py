@@ -25,7 +25,7 @@ _loops: Any = None
 def _load_loops() -> Any:
     global _loops
     if _loops is None:
-        from decentral.interface import fused_loops
+        import decentral.interface.fused_loops as fused_loops
 
         _loops = fused_loops
     return _loops

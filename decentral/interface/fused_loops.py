@@ -1,4 +1,4 @@
-"""The compiled loops of `decentral.interface.fused`, which imports them when they are worth the second that this takes."""
+"""The compiled loops of `fused`, which imports them when they are worth the second that this takes."""
 
 from typing import Any
 

@@ -71,7 +71,7 @@ def find(name: str, folder: Path) -> Path:
         ConfigError: there is no such file.
     """
     if name == LISTED_EDGES:
-        return Path(__file__).with_name("listed_edges.py")
+        return Path(__file__).parent / "files" / "listed_edges.py"
     if not _is_path(name) and (Path(name).suffix == "" or _locate_file(name, folder) is None):
         known = _list_shipped_files()
         if name not in known:

@@ -12,7 +12,6 @@ from decentral.algorithms.mixers.mixer import Mixer
 from decentral.compression import CompressorSpec, to_section
 from decentral.config import algorithms as config
 from decentral.config.options import InFile
-from decentral.config.registry import class_of
 from decentral.config.section import Section
 from decentral.errors import ConfigError
 
@@ -57,13 +56,10 @@ class GossipWithAnyMixer(Gossip):
         return "rounded" if compression in ROUNDING_COMPRESSORS else "public-copies"
 
     def build_mixer(self) -> Mixer:
-        step = {"consensus_step": self.consensus_step or "auto"}
-        if self.mixer is None:
-            kind: type[Mixer] = class_of(self.choose_mixer(to_section(self.compression).name))
-            return self.build_part(kind, **step)
-        section: Any = self.mixer if isinstance(self.mixer, Section) else _SECTIONS.validate_python(self.mixer)
-        kind = class_of(section.name)
-        return self.build_part(kind, **step, **dict(section))
+        given: Any = self.mixer or self.choose_mixer(to_section(self.compression).name)
+        section: Any = given if isinstance(given, Section) else _SECTIONS.validate_python(given)
+        mixer: Mixer = self.build_part(section.method, consensus_step=self.consensus_step or "auto", **dict(section))
+        return mixer
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,0 +1,96 @@
+"""Import paths that releases had, and where their modules are today. `install` keeps them importable."""
+
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from types import CodeType, ModuleType
+from typing import Any
+
+MOVED = {
+    "config": "missing_packages notices operating_system registry shipped signatures text_encoding text_files "
+    "user_code user_errors",
+    "topology.files": "topology.dot_files topology.edge_lists topology.file_graph topology.graph_files "
+    "topology.listed_edges topology.matrix_graph topology.pasted_edges topology.text_matrices",
+    "topology.walks": "topology.markov_chain topology.random_walk topology.token_population topology.walk_steps",
+    "interface": "algorithms.algorithm double_precision fused fused_loops peer",
+    "optim": "training.muon",
+    "data": "algorithms.federated.pacing",
+    "data.readers": "data.array_archives data.arrow_tables data.cifar data.earlier_tables data.idx_files data.mnist "
+    "data.pickled_arrays data.picture_folders data.pictures data.text_cells data.text_layout data.text_numbers "
+    "data.text_tables",
+    "algorithms.mixers": "compression.pruning_mask",
+    "runtime": "drivers events launch simulator timeline transport training.averaged_model training.batch_agreement "
+    "training.bitwise_equality training.cpu_share training.initial_model training.kept_buffers training.matched_models "
+    "training.parameter_views training.shards training.state_serialization training.step_checks training.stragglers",
+    "runtime.planning": "training.consensus_step training.method_loading training.method_source_checks "
+    "training.method_trial training.method_trial_runs",
+    "runtime.ddp": "training.ddp_communication training.ddp_shared_memory",
+    "experiment": "api benchmarks chaos checkpoint prediction report results tracing training",
+}
+"""By today's package, the modules and packages that have moved into it and kept their last name."""
+
+RENAMED = {"own_script": "experiment.scripts", "wrapping": "integrations.loop", "training.data": "data.dataset"}
+
+OLD_NAMES = {
+    "peer": {"GONE": "SENDER_DIED", "LAST": "FINAL_PUSH", "Letter": "Message", "Messages": "ExchangeMessages"},
+    "training.data": {"load": "decentral.data.loading:load_data"},
+}
+"""Names that only an old path has, and those of today."""
+
+_PATHS = {old: f"{new}.{old.rpartition('.')[2]}" for new, olds in MOVED.items() for old in olds.split()} | RENAMED
+
+
+def find_new_path(path: str) -> str | None:
+    """Return today's path of a module that has moved, also with its package; None for any other."""
+    package, *parts = path.split(".")
+    for length in range(len(parts), 0, -1):
+        if package == "decentral" and (new := _PATHS.get(".".join(parts[:length]))):
+            return ".".join([package, new, *parts[length:]])
+    return None
+
+
+class _ReportPackage(ModuleType):
+    """Keeps `decentral.report(...)`, the old name of `log_metrics`, callable once the package has taken that name."""
+
+    def __call__(self, **values: Any) -> None:
+        import_module("decentral").log_metrics(**values)
+
+
+class _Forwarder:
+    """Finder and loader of old paths."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:  # noqa: ARG002
+        if (new := find_new_path(name)) is None or (spec := find_spec(new)) is None:
+            return None
+        loader: Any = self
+        return ModuleSpec(name, loader, loader_state=spec, is_package=spec.submodule_search_locations is not None)
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Let Python create the module."""
+
+    def exec_module(self, module: Any) -> None:
+        new = import_module(module.__spec__.loader_state.name)
+        old_names = OLD_NAMES.get(module.__name__.removeprefix("decentral."), {})
+        if not old_names and not hasattr(new, "__path__"):
+            sys.modules[module.__name__] = new
+            return
+        # A package stays one of its own, since its modules may have gone to different ones.
+        for old_name, name in old_names.items():
+            holder, _, name = name.rpartition(":")
+            setattr(module, old_name, getattr(import_module(holder) if holder else new, name))
+        module.__all__ = [*getattr(new, "__all__", ()), *old_names]
+        module.__getattr__ = lambda name: getattr(new, name)
+        if module.__name__ == "decentral.report":
+            module.__class__ = _ReportPackage
+
+    def get_code(self, name: str) -> CodeType | None:
+        """Return the code for `python -m`."""
+        spec: Any = find_spec(find_new_path(name) or name)
+        return spec.loader.get_code(spec.name)  # type: ignore[no-any-return]
+
+
+def install() -> None:
+    """Let old paths be imported."""
+    sys.meta_path.insert(0, _Forwarder())
