@@ -78,6 +78,9 @@ class Traits:
     steps_like_adam: ClassVar[bool] = False
     """Whether the method's own step is Adam's, whatever the local optimizer."""
 
+    amplifies_rounding: ClassVar[bool] = False
+    """Whether momentum would amplify the rounding of a model of 16 bits, which is then sent in float32."""
+
     needs_of_mixing: ClassVar[Guarantee] = NOTHING
     """What the method needs of a part that changes its mixing."""
 

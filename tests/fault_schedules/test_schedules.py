@@ -8,7 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from decentral.algorithms import ADPSGD, GradientTracking, MomentumTracking, Swift
+from decentral.algorithms import GradientTracking, MomentumTracking
+from decentral.algorithms.mixers.newest_value import NewestValue
+from decentral.algorithms.mixers.pairwise import Pairwise
 from decentral.algorithms.tokens.fault_tolerant_round import FaultTolerantRound
 from decentral.config.registry import METHODS, class_of
 from decentral.runtime.simulator import cluster
@@ -113,12 +115,12 @@ MUTATIONS = {
     "nothing to forget": (Membership, "pop_lost_neighbors", ask_nobody, "gradient-tracking mixed", "mass of ["),
     "gossip loses weights": (Row, "without", lose_weights, "dsgd atc", "mass of node"),
     "push-sum loses weights": (Row, "without", lose_weights, "async-gradient-push", "mass of all"),
-    "replies are ignored": (ADPSGD, "_handle_message", await_nothing, "ad-psgd", "mass of all"),
+    "replies are ignored": (Pairwise, "_handle_message", await_nothing, "ad-psgd", "mass of all"),
     "tracking does not forget": (GradientTracking, "forget", do_nothing, "gradient-tracking mixed", "mass of ["),
     "momenta do not forget": (MomentumTracking, "forget", do_nothing, "momentum-tracking", "corrections"),
-    "swift does not forget": (Swift, "forget", do_nothing, "swift", "not forgotten"),
-    "ad-psgd does not forget": (ADPSGD, "forget", do_nothing, "ad-psgd max_delay=0", "eadlock"),
-    "no averaging": (Swift, "_average", do_nothing, "swift", "consensus does not shrink"),
+    "swift does not forget": (NewestValue, "forget", do_nothing, "swift", "not forgotten"),
+    "ad-psgd does not forget": (Pairwise, "forget", do_nothing, "ad-psgd max_delay=0", "eadlock"),
+    "no averaging": (NewestValue, "_average", do_nothing, "swift", "consensus does not shrink"),
     "tokens are sent twice": (FaultTolerantRound, "pass_on", pass_on_twice, "mcgd tokens=3", "doubled"),
     "tokens skip visits": (FaultTolerantRound, "pass_on", pass_on_too_old, "mcgd tokens=3", "tokens and their visits"),
     "no token is restored": (FaultTolerantRound, "restore_token", await_nothing, "mcgd tokens=3", "DeadlockError"),

@@ -34,6 +34,7 @@ class DecentLaMRule(Rescaling, UpdateRule):
     guarantees: ClassVar[Guarantee] = EVERYTHING & ~Guarantee.ABSENCE
     limits: ClassVar[Limits] = {Guarantee.ABSENCE: "has the mixing in its momentum, and diverges if neighbors change"}
     replaces_optimizer: ClassVar[bool] = True
+    observes_mixing: ClassVar[bool] = True
 
     momentum: float
 

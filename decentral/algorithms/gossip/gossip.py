@@ -64,6 +64,7 @@ class Gossip(Algorithm):
     order = "adapt-then-combine"
 
     replaces_optimizer = _of_parts(lambda rule, _: rule.replaces_optimizer)
+    amplifies_rounding = _of_parts(lambda rule, _: rule.observes_mixing)
     mixing = _of_parts(lambda _, mixer: mixer.mixing)
     is_asynchronous = _of_parts(lambda _, mixer: mixer.is_asynchronous)
     staleness_counts = _of_parts(lambda _, mixer: mixer.staleness_counts)

@@ -28,7 +28,7 @@ from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import buffer
 from decentral.interface.fused import discard_rounding
-from decentral.interface.guarantees import EVERYTHING, Guarantee, Limits, Part, check_parts
+from decentral.interface.guarantees import EVERYTHING, NOTHING, Guarantee, Limits, Part, check_parts
 from decentral.interface.peer import Peer
 
 NEVER = 2**62
@@ -46,7 +46,15 @@ class SlowBuffers:
 class SlowRule(UpdateRule):
     """The local optimizer, beside the buffers of slow steps."""
 
-    guarantees: ClassVar[Guarantee] = EVERYTHING & ~Guarantee.ABSENCE
+    guarantees: ClassVar[Guarantee] = EVERYTHING & ~(Guarantee.ABSENCE | Guarantee.SURVIVAL | Guarantee.WHOLE_MODELS)
+
+    gossip: bool
+    average: str
+
+    def __post_init__(self) -> None:
+        if self.average == "none":
+            gained = Guarantee.SURVIVAL | (Guarantee.WHOLE_MODELS if self.gossip else NOTHING)
+            object.__setattr__(self, "guarantees", (self.guarantees | gained) & ~Guarantee.EXTRA_GOSSIP)
 
     def init(self, x: Tensor, peer: Peer) -> SlowBuffers:
         return SlowBuffers(buffer(x), buffer(x).copy_(x), is_new=peer.survives)
@@ -97,18 +105,6 @@ class SlowMo(Rescaling, GossipWithAnyMixer):
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
         return [options.name, graph, options.mixer.name if options.mixer else ""]
-
-    @property
-    def survives(self) -> bool:  # type: ignore[override]
-        return self.average == "none" and super().survives
-
-    @property
-    def allows_extra_gossip(self) -> bool:
-        return self.average == "exact" and super().allows_extra_gossip
-
-    @property
-    def allows_robust_aggregation(self) -> bool:
-        return self.gossip and self.average == "none" and super().allows_robust_aggregation
 
     @property
     def needs_equal_models(self) -> bool:

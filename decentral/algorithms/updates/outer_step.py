@@ -21,6 +21,7 @@ class OuterStep(UpdateRule, ABC):
 
     guarantees: ClassVar[Guarantee] = EVERYTHING & ~Guarantee.EXTRA_GOSSIP
     limits: ClassVar[Limits] = OUTER_LIMITS
+    observes_mixing: ClassVar[bool] = True
 
     @abstractmethod
     def offer_(self, own: Any, x: Tensor) -> None:

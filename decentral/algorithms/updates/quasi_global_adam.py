@@ -28,6 +28,7 @@ class AdamRule(UpdateRule):
 
     guarantees: ClassVar[Guarantee] = EVERYTHING & ~Guarantee.ABSENCE
     replaces_optimizer: ClassVar[bool] = True
+    observes_mixing: ClassVar[bool] = True
 
     beta1: float
     beta2: float

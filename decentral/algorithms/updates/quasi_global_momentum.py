@@ -24,6 +24,7 @@ class MomentumRule(Rescaling, UpdateRule):
     """Momentum of the model's whole change; an optimizer's own `momentum` and `nesterov` replace the options."""
 
     replaces_optimizer: ClassVar[bool] = True
+    observes_mixing: ClassVar[bool] = True
 
     momentum: float
     mu: float

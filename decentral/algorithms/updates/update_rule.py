@@ -32,6 +32,7 @@ class UpdateRule:
     needs: ClassVar[Guarantee] = NOTHING
     limits: ClassVar[Limits] = {}
     replaces_optimizer: ClassVar[bool] = False
+    observes_mixing: ClassVar[bool] = False
 
     def init(self, x: Tensor, peer: Peer) -> Any:  # noqa: ARG002
         """Return the rule's state: None, or a dataclass of tensors and numbers."""

@@ -52,7 +52,7 @@ class RoundRunner(RoundProgress):
         self._first_gradient, self._explain_loss = first_gradient, explain_loss
         algorithm, driver, number = node.algorithm, node.driver, node.peer.node
         self.replaces_optimizer = algorithm.stepping_method.replaces_optimizer
-        if model.is_rounded:
+        if model.is_rounded and not algorithm.stepping_method.amplifies_rounding:
             node.perform = RoundedMessages(node.perform, model.x, model.dtype).answer
         measure_distances(node)
         node.before_wait = lambda: counts.publish() if counts.is_asked else None
