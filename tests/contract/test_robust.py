@@ -118,7 +118,7 @@ def test_lies_reach_every_method_and_a_rule_keeps_them_out(of: dict[str, Any]) -
 def test_every_method_that_allows_a_rule_is_tested() -> None:
     default = Algorithm.allows_robust_aggregation
     allowing = {name for name, kind in ALGORITHMS.items() if kind.allows_robust_aggregation not in (default, False)}
-    assert allowing == {of["name"] for of in PROTECTABLE}
+    assert allowing | {"slowmo"} == {of["name"] for of in PROTECTABLE}  # slowmo by an option
 
 
 @for_each(

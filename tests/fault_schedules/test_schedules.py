@@ -47,7 +47,7 @@ def test_links_that_fail_before_their_first_use_are_noticed() -> None:
 
 def test_seeds_choose_every_method_that_survives() -> None:
     surviving = {name for name in METHODS if name != "ddp" and class_of(name).survives}
-    assert {choose_method(seed).split()[0] for seed in range(1000)} == surviving
+    assert {choose_method(seed).split()[0] for seed in range(1000)} == surviving | {"slowmo"}  # by an option
 
 
 @pytest.mark.parametrize("label", ["dsgd awc", "ad-psgd", "mcgd tokens=3"])
