@@ -34,12 +34,13 @@ class GossipWithAnyMixer(Gossip):
     def __post_init__(self) -> None:
         super().__post_init__()
         step = getattr(self.parts[1], "consensus_step", None)
-        if step is None and self.consensus_step is not None:
+        if step is not None:
+            object.__setattr__(self, "consensus_step", step)
+        elif self.consensus_step is not None and type(self).consensus_step is None:  # not a subclass's own option
             raise ConfigError(
-                f"found consensus_step: {self.consensus_step}, which only public copies "
-                "have; leave it out, or give a compression such as sign"
+                f"found consensus_step: {self.consensus_step}, which only public copies have; leave it out, or give a "
+                "compression such as sign"
             )
-        object.__setattr__(self, "consensus_step", step)
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:

@@ -53,7 +53,7 @@ class Mixer(ABC):
 
     @abstractmethod
     async def apply_(self, state: Any, x: Tensor, pending: Any, peer: Peer, turn: int) -> None:
-        """Add the change by mixing to x."""
+        """Add the change by mixing to x; in a run with rounds that may be a vector of zeros, which collects it."""
 
     async def mix_(self, state: Any, x: Tensor, peer: Peer, turn: int) -> None:
         """Mix at once."""
@@ -98,7 +98,7 @@ class MessageMixer(Mixer):
 
     @abstractmethod
     def add_(self, state: Any, x: Tensor, received: Mapping[int, Payload], peer: Peer, turn: int) -> None:
-        """Add the change that follows from the messages to x, which may have taken a local step since `encode`."""
+        """Add the change that follows from the messages to x, which is as in `apply_`."""
 
     async def start(self, state: Any, x: Tensor, peer: Peer, turn: int) -> Ticket:
         return await peer.post(self.encode(state, x, peer), turn)

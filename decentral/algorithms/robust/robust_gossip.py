@@ -56,10 +56,8 @@ class RobustGossip(Wrapper, RobustMethod):
 
     @classmethod
     def describe_part(cls) -> Part:
-        guarantees, needs = (
-            EVERYTHING & ~(Guarantee.LINEAR | Guarantee.KEPT_MEAN),
-            Guarantee.ROUNDS | Guarantee.WHOLE_MODELS,
-        )
+        guarantees = EVERYTHING & ~(Guarantee.LINEAR | Guarantee.KEPT_MEAN)
+        needs = Guarantee.ROUNDS | Guarantee.WHOLE_MODELS
         return Part("robust", guarantees, needs, remedy="protect another method, such as dsgd or qg-dsgdm")
 
     def weighted_model(self, state: State, peer: Peer) -> tuple[Tensor, float] | None:
