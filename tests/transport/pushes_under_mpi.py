@@ -45,7 +45,7 @@ def newest(driver: RankDriver, rank: int, nodes: int) -> dict[str, bool]:
         step += 1
         for sender, arrival in poll(driver, LIKE).items():
             in_order &= arrival.step > last[sender]
-            ages &= arrival.at_s <= driver._now_s()
+            ages &= arrival.at_s <= driver.now_s()
             last[sender], held[sender] = arrival.step, arrival
         sleep(0.0005 * (step % 7))
         for arrival in held.values():  # each lives until the next of the same neighbor
