@@ -20,6 +20,8 @@ from tests.laws.methods import build_wrap_arguments
 from tests.wrapping.test_whole_registry import REFUSALS
 
 SURVIVING = [name for name in METHODS if name not in {"ddp", *REFUSALS} and class_of(name).survives]
+SETTINGS = {"qg-dadam": {"algorithm": {"name": "qg-dadam", "variant": "sum"}}}
+"""The paper's variant circles around the optimum of this problem, also without a failure."""
 QUICK = ("choco", "ad-psgd", "mcgd")
 EPOCH, KILLED = 10, 1
 
@@ -56,7 +58,8 @@ def run_script(world: World, name: str, is_back: Event, device: str, dies: bool)
     model = nn.Linear(6, 1)
     model.bias.requires_grad_(False).uniform_(-0.01, 0.01, generator=generator)
     model.to(device)
-    _, optimizer = session.wrap(model, torch.optim.SGD([model.weight], 0.03), **build_wrap_arguments(name))
+    arguments = build_wrap_arguments(name, **SETTINGS.get(name, {}))
+    _, optimizer = session.wrap(model, torch.optim.SGD([model.weight], 0.03), **arguments)
     wrapped, counter, steps, losses = session.find_wrapped(model), Counter(), [], []
     scheduler = ExponentialLR(optimizer, 0.999)
     optimizer.register_state(counter=counter, unused=MultiStepLR(torch.optim.SGD([torch.zeros(1)], 0.1), [3]))
