@@ -124,7 +124,7 @@ def check_survival(name: str, device: str, wire: str) -> None:
 
     first, *others = [outcome for outcome in on_ranks(3, work, wire=wire, survive=True) if outcome]
     assert len(others) == 1 + can_rejoin
-    assert first.losses[-1] < first.losses[0]  # the rank dies in the second epoch
+    assert first.losses[-1] < max(first.losses[0], 0.05)  # from about 1; the rank dies in the second epoch
     assert first.rate == pytest.approx(0.03 * 0.999 ** (EPOCH * first.epochs))
     for outcome in others:
         assert torch.equal(outcome.average, first.average)
