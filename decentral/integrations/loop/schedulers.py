@@ -48,6 +48,7 @@ class FollowedScheduler:
     def _remember(self) -> None:
         groups = [{key: value for key, value in group.items() if key != "params"} for group in self._groups]
         self._left_at, self._saved = self._count(), deepcopy((self.scheduler.state_dict(), groups))
+        self._is_loaded = False
 
     @property
     def _groups(self) -> list[dict[str, Any]]:
@@ -60,6 +61,8 @@ class FollowedScheduler:
 
     def follow(self, step: int) -> None:
         """Set the rates of a step of the job."""
+        if self._is_loaded:
+            self._remember()
         if not self._is_followed:
             return
         if self._count() > step + self._offset:
@@ -79,4 +82,4 @@ class FollowedScheduler:
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         self.scheduler.load_state_dict(state_dict["scheduler"])
         self._offset, self._is_followed = state_dict["offset"], state_dict["is_followed"]
-        self._remember()
+        self._is_loaded = True  # not remembered yet: the optimizer may get the rates of this state later
