@@ -92,5 +92,5 @@ def test_a_message_takes_half_the_bytes() -> None:
 
 @pytest.mark.parametrize("compression", ["top-k", "sign", {"name": "qsgd", "bits": 8}, "low-rank"])
 def test_dsgd_refuses_what_leaves_too_much_of_a_model_out(compression: Any) -> None:
-    with pytest.raises(ConfigError, match="model would be lost; use one of none, bf16, fp16, or CHOCO-SGD"):
+    with pytest.raises(ConfigError, match=r"needs error feedback, but DSGD has none.*such as choco"):
         DSGD(local=sgd(0.1), compression=compression)
