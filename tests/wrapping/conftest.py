@@ -7,7 +7,9 @@ import torch
 
 import decentral
 from decentral.config import Transport
+from decentral.integrations.loop.distributed_checkpoint import CHECKPOINTED
 from decentral.integrations.loop.session import Session
+from decentral.integrations.loop.step_guard import _HOOK
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport import small_vectors
 
@@ -24,6 +26,15 @@ def _one_thread() -> Iterator[None]:
 def _moving_vectors(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the small models of these tests move in shared memory, as real ones do."""
     monkeypatch.setattr(small_vectors, "SMALL_BYTES", 0)
+
+
+@pytest.fixture
+def no_other_model() -> None:
+    """Forget the wrapped models that earlier tests of this process have left open."""
+    CHECKPOINTED.clear()
+    for check in filter(None, [reference() for reference in _HOOK._checks]):
+        _HOOK.discard(check)
+    _HOOK.discard(_HOOK._run)  # no guard's; this drops those that are gone
 
 
 @pytest.fixture

@@ -85,6 +85,7 @@ def test_optimizers_around_either_go_on(session: Session) -> None:
         assert session.find_wrapped(optimizer).rounds.round == 6
 
 
+@pytest.mark.usefixtures("no_other_model")
 def test_no_hook_is_left_at_the_end(session: Session) -> None:
     before = dict(_global_optimizer_pre_hooks)
     session.wrap(*FEATURES["ordinary"].start())
