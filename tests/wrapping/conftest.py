@@ -28,10 +28,15 @@ def _moving_vectors(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(small_vectors, "SMALL_BYTES", 0)
 
 
+@pytest.fixture(autouse=True)
+def _no_earlier_checkpointed_model() -> None:
+    """The planners of distributed checkpoints would take the world of a model that an earlier test has left open."""
+    CHECKPOINTED.clear()
+
+
 @pytest.fixture
 def no_other_model() -> None:
-    """Forget the wrapped models that earlier tests of this process have left open."""
-    CHECKPOINTED.clear()
+    """Remove the guards of the wrapped models that earlier tests of this process have left open."""
     for check in filter(None, [reference() for reference in _HOOK._checks]):
         _HOOK.discard(check)
     _HOOK.discard(_HOOK._run)  # no guard's; this drops those that are gone

@@ -27,7 +27,6 @@ def test_the_step_that_creates_the_optimizers_state_is_no_round(session: Session
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
-@pytest.mark.usefixtures("no_other_model")
 def test_the_algorithms_state_is_saved_with_the_optimizers(session: Session, tmp_path: Path) -> None:
     straight, resumed = (Loop.start(session, CASES["diloco"]) for _ in range(2))
     straight.train(range(4))
