@@ -6,6 +6,9 @@ function or class are options, checked against its signature. Error messages quo
 Sections are imported when they are first used: `--help` needs other modules of this package, and no pydantic.
 """
 
+# mypy: implicit-reexport
+# ruff: noqa: F401
+
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -45,7 +48,7 @@ if TYPE_CHECKING:
         TableFile,
     )
     from decentral.config.experiment import Checkpoint, Experiment, Method, Metric, Transport, Tune
-    from decentral.config.options import MethodSection, method_section
+    from decentral.config.options import MethodSection
     from decentral.config.section import (
         DATA_FOLDER,
         OWN_CODE,
@@ -61,72 +64,13 @@ if TYPE_CHECKING:
 _MODULES = ("section", "options", "clock", "topology", "data", "compression", "algorithms", "experiment")
 """Those that define the names; where two have one, the first is meant."""
 
-__all__ = [
-    "CIFAR10",
-    "CIFAR100",
-    "CNN",
-    "DATA_FOLDER",
-    "GPT",
-    "GRU",
-    "IID",
-    "MLP",
-    "MNIST",
-    "OWN_CODE",
-    "TABLE_FILE",
-    "AffineShift",
-    "Algorithm",
-    "Checkpoint",
-    "Clock",
-    "Compression",
-    "ComputeTime",
-    "Crash",
-    "Data",
-    "DataFolder",
-    "Digits",
-    "Dirichlet",
-    "Experiment",
-    "GroupedDirichlet",
-    "ImageShift",
-    "Interval",
-    "KeyPath",
-    "Linear",
-    "MNIST5k",
-    "Matcha",
-    "Matchings",
-    "Method",
-    "MethodSection",
-    "Metric",
-    "Model",
-    "NameShorthand",
-    "Natural",
-    "OpenSection",
-    "Optimizer",
-    "OwnCode",
-    "Partition",
-    "PowerLaw",
-    "PydocTopics",
-    "Quadratics",
-    "Quantity",
-    "RandomMatchings",
-    "Schedule",
-    "Section",
-    "Shards",
-    "Shift",
-    "Static",
-    "TableFile",
-    "Topology",
-    "Transport",
-    "Tune",
-    "method_section",
-]
-
 
 def __getattr__(name: str) -> Any:
-    """Return a name of `__all__`, or the section of a method by the name of its class, such as `config.DSGD`."""
+    """Return a class or constant above, or the section of a method by the name of its class, such as `config.DSGD`."""
     if method := method_named(name):
         return import_module(f"{__name__}.options").method_section(method)
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    modules = (vars(import_module(f"{__name__}.{module}")) for module in _MODULES)
-    globals()[name] = next(names[name] for names in modules if name in names)
-    return globals()[name]
+    if name[:1].isupper():  # Python also asks for each module of this package, before it imports that
+        for module in _MODULES:
+            if name in (names := vars(import_module(f"{__name__}.{module}"))):
+                return globals().setdefault(name, names[name])
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -2,9 +2,9 @@
 
 from typing import Annotated, Literal
 
-from pydantic import Discriminator, Field, Tag
+from pydantic import Field
 
-from decentral.config.section import NameShorthand, Section, get_tag
+from decentral.config.section import ByName, NameShorthand, Section
 
 
 class FixedBatch(Section):
@@ -43,11 +43,7 @@ class NormTest(GrowingBatch):
     """Only one of so many batches is tested."""
 
 
-AdaptiveBatch = Annotated[
-    Annotated[DiveBatch, Tag("divebatch")] | Annotated[NormTest, Tag("norm-test")] | Annotated[FixedBatch, Tag("none")],
-    Discriminator(get_tag),
-    NameShorthand,
-]
+AdaptiveBatch = Annotated[DiveBatch | NormTest | FixedBatch, ByName, NameShorthand]
 
 
 class BatchScaling(Section):

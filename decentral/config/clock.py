@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import Discriminator, Field, Tag
+from pydantic import Field
 
-from decentral.config.section import NameShorthand, Section, get_tag
+from decentral.config.section import ByName, NameShorthand, Section
 
 
 class ConstantTime(Section):
@@ -49,13 +49,7 @@ class TraceTime(Section):
 
 
 ComputeTime = Annotated[
-    Annotated[ConstantTime, Tag("constant")]
-    | Annotated[LogNormalTime, Tag("log-normal")]
-    | Annotated[ExponentialTime, Tag("exponential")]
-    | Annotated[TwoSpeedTime, Tag("two-speed")]
-    | Annotated[TraceTime, Tag("trace")],
-    Discriminator(get_tag),
-    NameShorthand,
+    ConstantTime | LogNormalTime | ExponentialTime | TwoSpeedTime | TraceTime, ByName, NameShorthand
 ]
 
 

@@ -2,9 +2,9 @@
 
 from typing import Annotated, Literal
 
-from pydantic import Discriminator, Field, Tag
+from pydantic import Field
 
-from decentral.config.section import NameShorthand, Section, get_tag
+from decentral.config.section import ByName, NameShorthand, Section
 
 
 class NoCompression(Section):
@@ -69,17 +69,8 @@ class Int8(Section):
     """Rounding at random, which is unbiased, or to the nearest."""
 
 
-Values = Annotated[
-    Annotated[NoCompression, Tag("none")]
-    | Annotated[BF16, Tag("bf16")]
-    | Annotated[FP16, Tag("fp16")]
-    | Annotated[Int8, Tag("int8")]
-    | Annotated[QSGD, Tag("qsgd")]
-    | Annotated[Natural, Tag("natural")]
-    | Annotated[Sign, Tag("sign")],
-    Discriminator(get_tag),
-    NameShorthand,
-]
+_OfValues = NoCompression | BF16 | FP16 | Int8 | QSGD | Natural | Sign
+Values = Annotated[_OfValues, ByName, NameShorthand]
 
 
 class _Sparse(Section):
@@ -146,20 +137,4 @@ class LowRank(Section):
     """Columns of each factor."""
 
 
-Compression = Annotated[
-    Annotated[NoCompression, Tag("none")]
-    | Annotated[BF16, Tag("bf16")]
-    | Annotated[FP16, Tag("fp16")]
-    | Annotated[Int8, Tag("int8")]
-    | Annotated[QSGD, Tag("qsgd")]
-    | Annotated[Natural, Tag("natural")]
-    | Annotated[Sign, Tag("sign")]
-    | Annotated[TopK, Tag("top-k")]
-    | Annotated[Threshold, Tag("threshold")]
-    | Annotated[BlockTopK, Tag("block-top-k")]
-    | Annotated[RandomK, Tag("random-k")]
-    | Annotated[Sketch, Tag("sketch")]
-    | Annotated[LowRank, Tag("low-rank")],
-    Discriminator(get_tag),
-    NameShorthand,
-]
+Compression = Annotated[_OfValues | TopK | Threshold | BlockTopK | RandomK | Sketch | LowRank, ByName, NameShorthand]

@@ -12,6 +12,7 @@ from decentral.config.section import (
     OWN_CODE,
     SECTION_LIST,
     TABLE_FILE,
+    ByName,
     NameShorthand,
     OwnCode,
     Section,
@@ -261,15 +262,7 @@ class Natural(Section):
 
 
 Partition = Annotated[
-    Annotated[IID, Tag("iid")]
-    | Annotated[Dirichlet, Tag("dirichlet")]
-    | Annotated[GroupedDirichlet, Tag("dirichlet-grouped")]
-    | Annotated[Shards, Tag("shards")]
-    | Annotated[Quantity, Tag("quantity")]
-    | Annotated[PowerLaw, Tag("power-law")]
-    | Annotated[Natural, Tag("natural")],
-    Discriminator(get_tag),
-    NameShorthand,
+    IID | Dirichlet | GroupedDirichlet | Shards | Quantity | PowerLaw | Natural, ByName, NameShorthand
 ]
 
 
@@ -301,11 +294,7 @@ class AffineShift(Section):
     """Whether each node's own model is tested on shifted test samples; the averaged model never is."""
 
 
-Shift = Annotated[
-    Annotated[ImageShift, Tag("images")] | Annotated[AffineShift, Tag("affine")],
-    Discriminator(get_tag),
-    NameShorthand,
-]
+Shift = Annotated[ImageShift | AffineShift, ByName, NameShorthand]
 
 
 class Linear(Section):

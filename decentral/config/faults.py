@@ -18,7 +18,7 @@ from pydantic_core import ErrorDetails
 from decentral.config import OWN_CODE, Experiment, KeyPath, NameShorthand, Section
 from decentral.config.document import Document
 from decentral.config.options import Registered, method_section
-from decentral.config.section import DATA_FOLDER, OWN_CODE_PATTERN, TABLE_FILE, UNNAMED_TAGS
+from decentral.config.section import DATA_FOLDER, OWN_CODE_PATTERN, TABLE_FILE, UNNAMED_TAGS, ByName
 from decentral.config.strict_yaml import format_value
 from decentral.errors import ConfigError, suggest_name
 from decentral.synonyms import OPTIMIZERS
@@ -69,7 +69,10 @@ class _SchemaEntry:
     @property
     def members(self) -> dict[str, Any]:
         """Sections of a union, by tag; empty for other types."""
-        tagged = {get_args(item)[-1]: item for item in get_args(self.annotation) if get_origin(item) is Annotated}
+        kinds = get_args(self.annotation)
+        if ByName in self.constraints:
+            return {get_args(kind.model_fields["name"].annotation)[0]: kind for kind in kinds}
+        tagged = {get_args(kind)[-1]: kind for kind in kinds if get_origin(kind) is Annotated}
         are_tagged = _is_union(self.annotation) and all(isinstance(tag, Tag) for tag in tagged)
         return {tag.tag: kind for tag, kind in tagged.items()} if are_tagged else {}
 

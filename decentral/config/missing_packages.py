@@ -1,58 +1,19 @@
 """Packages that models and data often import, to tell how to install one that is missing."""
 
-PACKAGES = {
+_SAME_NAMES = """accelerate albumentations datasets dgl einops fastai flwr geopandas gensim h5py igraph imageio keras
+kornia lightning lmdb medmnist monai nltk ogb openml osmnx pandas peft polars pyarrow requests seaborn sentencepiece
+spacy tensorboard tensorflow tiktoken timm tokenizers torchaudio torchmetrics torchtext torchvision tqdm transformers
+wandb wilds xgboost"""
+PACKAGES = {name: name for name in _SAME_NAMES.split()} | {
     "PIL": "pillow",
-    "accelerate": "accelerate",
-    "albumentations": "albumentations",
     "cv2": "opencv-python",
-    "datasets": "datasets",
-    "dgl": "dgl",
-    "einops": "einops",
-    "fastai": "fastai",
-    "flwr": "flwr",
-    "geopandas": "geopandas",
-    "gensim": "gensim",
-    "h5py": "h5py",
-    "igraph": "igraph",
-    "imageio": "imageio",
-    "keras": "keras",
-    "kornia": "kornia",
-    "lightning": "lightning",
-    "lmdb": "lmdb",
-    "medmnist": "medmnist",
-    "monai": "monai",
-    "nltk": "nltk",
-    "ogb": "ogb",
-    "openml": "openml",
-    "osmnx": "osmnx",
-    "pandas": "pandas",
-    "peft": "peft",
-    "polars": "polars",
-    "pyarrow": "pyarrow",
     "pytorch_lightning": "pytorch-lightning",
-    "requests": "requests",
-    "seaborn": "seaborn",
-    "sentencepiece": "sentencepiece",
     "skimage": "scikit-image",
     "sklearn": "scikit-learn",
-    "spacy": "spacy",
-    "tensorboard": "tensorboard",
-    "tensorflow": "tensorflow",
-    "tiktoken": "tiktoken",
-    "timm": "timm",
-    "tokenizers": "tokenizers",
     "torch_geometric": "torch-geometric",
-    "torchaudio": "torchaudio",
-    "torchmetrics": "torchmetrics",
-    "torchtext": "torchtext",
-    "torchvision": "torchvision",
-    "tqdm": "tqdm",
-    "transformers": "transformers",
-    "wandb": "wandb",
-    "wilds": "wilds",
-    "xgboost": "xgboost",
 }
 """Names for pip by those of the modules."""
+
 USE_LAUNCHERS_MPI = (
     "set MPI4PY_LIBMPI to the launcher's libmpi.so.12 or libmpi.so.40; Debian's libmpich.so.12 needs a link named "
     "libmpi.so.12 in a folder of LD_LIBRARY_PATH; for other MPIs, build mpi4py with MPICC set to their mpicc "

@@ -2,9 +2,9 @@
 
 from typing import Annotated, Literal
 
-from pydantic import Discriminator, Field, Tag
+from pydantic import Field
 
-from decentral.config.section import NameShorthand, Section, get_tag
+from decentral.config.section import ByName, NameShorthand, Section
 
 Pacing = Literal["linear", "quadratic", "root", "step", "exponential", "logarithmic"]
 
@@ -62,12 +62,5 @@ class HardFirst(PacedOrder):
 
 
 DataOrder = Annotated[
-    Annotated[DefaultOrder, Tag("default")]
-    | Annotated[WithReplacement, Tag("with-replacement")]
-    | Annotated[RandomReshuffling, Tag("random-reshuffling")]
-    | Annotated[SingleShuffle, Tag("single-shuffle")]
-    | Annotated[EasyFirst, Tag("curriculum")]
-    | Annotated[HardFirst, Tag("anti-curriculum")],
-    Discriminator(get_tag),
-    NameShorthand,
+    DefaultOrder | WithReplacement | RandomReshuffling | SingleShuffle | EasyFirst | HardFirst, ByName, NameShorthand
 ]

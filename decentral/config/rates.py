@@ -5,9 +5,9 @@ from collections.abc import Callable
 from math import cos, pi
 from typing import Annotated, Any, Literal
 
-from pydantic import BeforeValidator, Discriminator, Field, PrivateAttr, Tag
+from pydantic import BeforeValidator, Field, PrivateAttr
 
-from decentral.config.section import NameShorthand, Section, get_tag
+from decentral.config.section import ByName, NameShorthand, Section
 
 
 class Rate(Section, ABC):
@@ -25,17 +25,14 @@ class Rate(Section, ABC):
         """Checksum of the factors that come from a file; 0 if there are none."""
         return 0
 
-    @abstractmethod
-    def _after_warmup(self, round: int, rounds: int) -> float: ...
+    def _after_warmup(self, round: int, rounds: int) -> float:  # noqa: ARG002  other schedules need them
+        return 1.0
 
 
 class Constant(Rate):
     """The same rate in all rounds after the warm-up."""
 
     name: Literal["constant"] = "constant"
-
-    def _after_warmup(self, round: int, rounds: int) -> float:  # noqa: ARG002  as the others
-        return 1.0
 
 
 class Warmup(Rate):
@@ -44,9 +41,6 @@ class Warmup(Rate):
     name: Literal["warmup"]
     warmup: int = Field(100, ge=1)
     """Rounds over which the rate rises."""
-
-    def _after_warmup(self, round: int, rounds: int) -> float:  # noqa: ARG002  as the others
-        return 1.0
 
 
 class Step(Rate):
@@ -130,15 +124,7 @@ def _expand_path(raw: Any) -> Any:
 
 
 LearningRate = Annotated[
-    Annotated[Constant, Tag("constant")]
-    | Annotated[Warmup, Tag("warmup")]
-    | Annotated[Step, Tag("step")]
-    | Annotated[Cosine, Tag("cosine")]
-    | Annotated[Linear, Tag("linear")]
-    | Annotated[Refined, Tag("refined")],
-    Discriminator(get_tag),
-    BeforeValidator(_expand_path),
-    NameShorthand,
+    Constant | Warmup | Step | Cosine | Linear | Refined, ByName, BeforeValidator(_expand_path), NameShorthand
 ]
 
 

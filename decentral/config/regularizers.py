@@ -2,9 +2,9 @@
 
 from typing import Annotated, Any, Literal
 
-from pydantic import BeforeValidator, Discriminator, Field, Tag
+from pydantic import BeforeValidator, Field
 
-from decentral.config.section import NameShorthand, Section, get_tag
+from decentral.config.section import ByName, NameShorthand, Section
 from decentral.config.sparsity import LayerNames
 
 
@@ -51,13 +51,7 @@ def _expand_list(raw: Any) -> Any:
     return [raw] if isinstance(raw, str | dict) else raw
 
 
-Regularizer = Annotated[
-    Annotated[GhostNoise, Tag("ghost-noise")]
-    | Annotated[Spectral, Tag("spectral")]
-    | Annotated[Wasserstein, Tag("wasserstein")],
-    Discriminator(get_tag),
-    NameShorthand,
-]
+Regularizer = Annotated[GhostNoise | Spectral | Wasserstein, ByName, NameShorthand]
 
 Regularizers = Annotated[list[Regularizer], BeforeValidator(_expand_list)]
 """A list of regularizers; a single one, or `none`, may stand for it."""

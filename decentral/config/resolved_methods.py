@@ -136,6 +136,11 @@ def given(section: Section, *options: str) -> list[str]:
     return [f"{option}={values[option]}" for option in options if option in values]
 
 
+def _describe_section(section: Any) -> list[str]:
+    """Describe a section by its name and all options that differ from their defaults."""
+    return [section.name, *given(section, *(key for key in type(section).model_fields if key != "name"))]
+
+
 def describe_compression(compression: Section) -> list[str]:
     """Describe a compressor other than none by its non-default options, such as `top-k fraction=0.1 values=int8`."""
     options = compression.model_dump(exclude_defaults=True)
@@ -147,13 +152,7 @@ def describe_compression(compression: Section) -> list[str]:
 
 def describe_schedule(topology: Topology) -> list[str]:
     """Describe a schedule other than static by its non-default options, such as `matcha budget=0.3`."""
-    schedule = topology.schedule
-    if schedule.name == "static":
-        return []
-    return [
-        f"{schedule.name}",
-        *(f"{key}={value}" for key, value in schedule.model_dump(exclude_defaults=True).items() if key != "name"),
-    ]
+    return [] if topology.schedule.name == "static" else _describe_section(topology.schedule)
 
 
 def _list_differences(
@@ -189,7 +188,7 @@ def _collect_settings(method: ResolvedMethod) -> dict[str, Any]:
     rate = " ".join(describe_learning_rate(method.optimizer)) or "constant"
     optimizer = {"optimizer": method.optimizer.name, "lr": method.optimizer.lr, "rate": rate}
     if (scaling := method.optimizer.batch_scaling) is not None:
-        optimizer["batch_scaling"] = " ".join([scaling.name, *given(scaling, "reference")])
+        optimizer["batch_scaling"] = " ".join(_describe_section(scaling))
     return {**settings, **optimizer, **method.optimizer.options}
 
 
@@ -199,13 +198,12 @@ def describe_local_training(training: LocalTraining) -> dict[str, str]:
     def describe(section: Any) -> str:
         if isinstance(section, list):
             return " + ".join(map(describe, section)) or "none"
-        return " ".join([section.name, *given(section, *(key for key in type(section).model_fields if key != "name"))])
+        return " ".join(_describe_section(section))
 
     return {key: describe(section) for key, section in training.sections.items() if section is not None}
 
 
 def describe_learning_rate(optimizer: Optimizer) -> list[str]:
     """Describe a learning-rate schedule other than the default by its options, such as `cosine warmup=10`."""
-    options = optimizer.schedule.model_dump(exclude_defaults=True, exclude={"name"})
-    words = [f"{key}={value}" for key, value in options.items()]
-    return [optimizer.schedule.name, *words] if words or optimizer.schedule.name != "constant" else []
+    words = _describe_section(optimizer.schedule)
+    return [] if words == ["constant"] else words

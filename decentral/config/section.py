@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, PrivateAttr
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Discriminator, Field, PrivateAttr
 
 KeyPath = tuple[str | int, ...]
 
@@ -56,6 +56,9 @@ def get_tag(raw: Any) -> str | None:
 
 NameShorthand = BeforeValidator(_expand_name)
 """Validator that reads a plain string as a section's name."""
+
+ByName = Discriminator("name")
+"""Selects a section of a union by its `name`. A union that also takes own code or paths needs tags, and `get_tag`."""
 
 
 class OwnCode(OpenSection):

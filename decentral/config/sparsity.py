@@ -2,9 +2,9 @@
 
 from typing import Annotated, Any, Literal
 
-from pydantic import BeforeValidator, Discriminator, Field, Tag
+from pydantic import BeforeValidator, Field
 
-from decentral.config.section import NameShorthand, Section, get_tag
+from decentral.config.section import ByName, NameShorthand, Section
 
 
 def _expand_names(raw: Any) -> Any:
@@ -71,11 +71,4 @@ class TRP(_OfLayers):
     """Factor of the nuclear norm in the loss; above 0 it costs an SVD of each weight in every step."""
 
 
-SparsitySection = Annotated[
-    Annotated[Dense, Tag("none")]
-    | Annotated[DPF, Tag("dpf")]
-    | Annotated[Core, Tag("core")]
-    | Annotated[TRP, Tag("trp")],
-    Discriminator(get_tag),
-    NameShorthand,
-]
+SparsitySection = Annotated[Dense | DPF | Core | TRP, ByName, NameShorthand]

@@ -2,9 +2,9 @@
 
 from typing import Annotated, Literal
 
-from pydantic import Discriminator, Field, Tag
+from pydantic import Field
 
-from decentral.config.section import NameShorthand, OpenSection, Section, get_tag
+from decentral.config.section import ByName, NameShorthand, OpenSection, Section
 
 
 class Static(Section):
@@ -40,14 +40,7 @@ class Matcha(Section):
     """Seed of the draws, which are the same at all nodes."""
 
 
-Schedule = Annotated[
-    Annotated[Static, Tag("static")]
-    | Annotated[Matchings, Tag("matchings")]
-    | Annotated[RandomMatchings, Tag("random-matchings")]
-    | Annotated[Matcha, Tag("matcha")],
-    Discriminator(get_tag),
-    NameShorthand,
-]
+Schedule = Annotated[Static | Matchings | RandomMatchings | Matcha, ByName, NameShorthand]
 
 
 class Topology(OpenSection):

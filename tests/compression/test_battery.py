@@ -1,6 +1,7 @@
 """What every compressor promises, tried on each."""
 
 from math import sqrt
+from typing import get_args
 
 import numpy as np
 import pytest
@@ -63,13 +64,8 @@ TRIALS = 200
 def test_the_battery_has_all_compressors_and_the_configuration_too() -> None:
     assert {options["name"] for options in ENTRIES.values()} == COMPRESSORS.keys()
     assert BYTES.keys() == ENTRIES.keys()
-    assert {tag.tag for _, tag in (item.__metadata__ and (item, item.__metadata__[-1]) for item in members())} == set(
-        COMPRESSORS
-    )
-
-
-def members() -> tuple[object, ...]:
-    return Compression.__origin__.__args__  # type: ignore[attr-defined,no-any-return]
+    sections = get_args(get_args(Compression)[0])
+    assert {get_args(section.model_fields["name"].annotation)[0] for section in sections} == set(COMPRESSORS)
 
 
 @pytest.mark.parametrize("name", ENTRIES)

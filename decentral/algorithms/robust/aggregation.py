@@ -25,11 +25,11 @@ from typing import Annotated, ClassVar, Literal, NamedTuple
 
 import numpy as np
 import torch
-from pydantic import Discriminator, Field, Tag
+from pydantic import Field
 from torch import Tensor
 from torch.linalg import vector_norm
 
-from decentral.config.section import NameShorthand, Section, get_tag
+from decentral.config.section import ByName, NameShorthand, Section
 from decentral.interface.peer import weighted_sum
 
 MIN_DISTANCE = 1e-12
@@ -239,14 +239,14 @@ def _trim(rows: Tensor, f: int) -> Tensor:
 Rule = WeightedMean | RobustRule
 
 RuleSection = Annotated[
-    Annotated[NearestNeighbors, Tag("nearest-neighbors")]
-    | Annotated[SelfCenteredClipping, Tag("clipping")]
-    | Annotated[TrimmedMean, Tag("trimmed-mean")]
-    | Annotated[CoordinateMedian, Tag("median")]
-    | Annotated[GeometricMedian, Tag("geometric-median")]
-    | Annotated[Krum, Tag("krum")]
-    | Annotated[MultiKrum, Tag("multi-krum")]
-    | Annotated[WeightedMean, Tag("mean")],
-    Discriminator(get_tag),
+    NearestNeighbors
+    | SelfCenteredClipping
+    | TrimmedMean
+    | CoordinateMedian
+    | GeometricMedian
+    | Krum
+    | MultiKrum
+    | WeightedMean,
+    ByName,
     NameShorthand,
 ]

@@ -25,11 +25,11 @@ from dataclasses import dataclass
 from typing import Annotated, Any, Literal, cast
 
 import torch
-from pydantic import Discriminator, Field, Tag
+from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.robust.aggregation import Neighborhood, Rule
-from decentral.config.section import NameShorthand, Section, get_tag
+from decentral.config.section import ByName, NameShorthand, Section
 from decentral.interface.local_problem import Batch, LocalProblem
 from decentral.interface.peer import Computation, Gradient, LossAndGradient
 
@@ -202,14 +202,7 @@ class _FlippedProblem:
 
 
 AttackSection = Annotated[
-    Annotated[SignFlip, Tag("sign-flip")]
-    | Annotated[LabelFlip, Tag("label-flip")]
-    | Annotated[ALittleIsEnough, Tag("alie")]
-    | Annotated[FallOfEmpires, Tag("foe")]
-    | Annotated[Mimic, Tag("mimic")]
-    | Annotated[Dissensus, Tag("dissensus")]
-    | Annotated[NoisyModels, Tag("noise")]
-    | Annotated[NotANumber, Tag("nan")],
-    Discriminator(get_tag),
+    SignFlip | LabelFlip | ALittleIsEnough | FallOfEmpires | Mimic | Dissensus | NoisyModels | NotANumber,
+    ByName,
     NameShorthand,
 ]
