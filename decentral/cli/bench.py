@@ -16,11 +16,6 @@ from decentral.experiment.report.console import print_table, stdout
 app = typer.Typer(help="Run benchmarks with interleaved measurements.", no_args_is_help=True)
 
 
-@app.callback()
-def bench() -> None:
-    """Run benchmarks with interleaved measurements."""
-
-
 @app.command("step")
 def step(
     file: File = Path("bench_step"),

@@ -29,13 +29,10 @@ class JsonOutput:
             cls.stream = None
 
 
-def _result_stream() -> TextIO:
-    return JsonOutput.stream or sys.stdout
-
-
 def print_json(document: Any) -> None:
     """Print the one JSON document of a `--json` run."""
-    _result_stream().write(json.dumps(document, indent=2, allow_nan=False) + "\n")
+    stream = JsonOutput.stream or sys.stdout
+    stream.write(json.dumps(document, indent=2, allow_nan=False) + "\n")
 
 
 def report_error(error: DecentralError) -> int:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson, File, Overrides
+from decentral.cli.options import AsJson, File, Overrides, Picture
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
 
@@ -21,11 +21,6 @@ PICTURE_KINDS = ("svg", "png")
 app = typer.Typer(help="Show the data of an experiment.", no_args_is_help=True)
 
 
-@app.callback()
-def data() -> None:
-    """Keep `show` a subcommand: without a callback, typer merges a single command into its group."""
-
-
 @app.command("show")
 def show(
     file: File,
@@ -36,9 +31,7 @@ def show(
             "--seed", min=0, max=2**31 - 1, metavar="N", help="Seed of the split; default: the first of `seeds`."
         ),
     ] = None,
-    picture: Annotated[
-        Path | None, typer.Option("-o", "--output", metavar="FILE", help="Picture file to write: .svg or .png.")
-    ] = None,
+    picture: Picture = None,
     json: AsJson = False,
 ) -> None:
     """Show the samples of each class on each node, and how much the nodes' data differ."""

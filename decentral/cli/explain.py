@@ -7,7 +7,7 @@ import typer
 
 from decentral.cli import gradient_noise, predicted_steps, privacy
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson, File, Overrides
+from decentral.cli.options import AsJson, File, LinkLatency, Overrides
 from decentral.cli.refine import print_refinement, write_refined_schedule
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
@@ -32,9 +32,7 @@ def explain(
             help="Link rate such as 100mbit for predicted step times, one node per host; `none`: all on this host.",
         ),
     ] = None,
-    latency: Annotated[
-        str | None, typer.Option("--latency", metavar="TIME", help="One-way latency of the links, such as 1ms.")
-    ] = None,
+    latency: LinkLatency = None,
     compute: Annotated[
         str | None,
         typer.Option("--compute", metavar="TIME", help="Time of a step without communication; default: measured here."),

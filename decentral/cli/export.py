@@ -28,8 +28,7 @@ The model of a table comes with its encoding, which `decentral.load_encoding("mo
 def export(
     run: Annotated[Path, typer.Argument(help="Run folder.", metavar="RUN", show_default=False)],
     model: Annotated[
-        str,
-        typer.Option(metavar="average|node=N|best", help="Averaged model, one node's, or the best node's."),
+        str, typer.Option(metavar="average|node=N|best", help="Averaged model, one node's, or the best node's.")
     ] = "average",
     output: Annotated[Path, typer.Option("-o", "--output", metavar="FILE", help="File to write.")] = Path(
         "model.safetensors"

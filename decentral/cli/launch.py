@@ -5,6 +5,7 @@ import warnings
 from datetime import UTC, datetime
 from pathlib import Path
 from secrets import token_hex
+from shlex import quote
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -209,12 +210,12 @@ def _make_secret(path: Path, launcher: str, job: "Job") -> None:
         write_secret(path, token_hex(32))
     advice = "each host needs it beside the script"
     if launcher == "kubernetes":
-        advice = f"first run `kubectl create secret generic {job.label} --from-file=secret={_quoted(path)}`"
+        advice = f"first run `kubectl create secret generic {job.label} --from-file=secret={quote(str(path))}`"
     print_stderr(f"{path} has the job's secret, so do not publish it; {advice}")
 
 
 def _print_job(rendered: "RenderedJob", job: "Job", folder: Path, dry_run: bool, json: bool) -> None:
-    submit = rendered.submit if folder == Path() else f"cd {_quoted(folder)} && {rendered.submit}"
+    submit = rendered.submit if folder == Path() else f"cd {quote(str(folder))} && {rendered.submit}"
     if json:
         print_json({"files": rendered.files, "submit": submit, "hosts": job.hosts, "written": not dry_run})
         return
@@ -226,9 +227,3 @@ def _print_job(rendered: "RenderedJob", job: "Job", folder: Path, dry_run: bool,
     if not dry_run:
         out.print(f"wrote {', '.join(str(folder / name) for name in rendered.files)}; start it with:")
         out.print(f"  {submit}", soft_wrap=True)
-
-
-def _quoted(folder: Path) -> str:
-    from shlex import quote
-
-    return quote(str(folder))

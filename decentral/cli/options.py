@@ -59,12 +59,10 @@ Overrides = Annotated[
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON document and nothing else on stdout.")]
 Out = Annotated[Path | None, typer.Option("--out", metavar="DIR", help="Run folder; default: runs/NAME-TIME.")]
 Nproc = Annotated[
-    int | None,
-    typer.Option("--nproc", min=1, metavar="N", help="Processes to start on this machine: one per node."),
+    int | None, typer.Option("--nproc", min=1, metavar="N", help="Processes to start on this machine: one per node.")
 ]
 Trace = Annotated[
-    bool,
-    typer.Option("--trace", help="Record a timeline of each rank in RUN/trace; `decentral trace` merges them."),
+    bool, typer.Option("--trace", help="Record a timeline of each rank in RUN/trace; `decentral trace` merges them.")
 ]
 TraceRounds = Annotated[
     int | None,
@@ -80,6 +78,9 @@ Rate = Annotated[
 Latency = Annotated[str | None, typer.Option("--latency", metavar="TIME", help="One-way latency in the lab: 10ms.")]
 Jitter = Annotated[str | None, typer.Option("--jitter", metavar="TIME", help="Variation of latency, plus or minus.")]
 Loss = Annotated[str | None, typer.Option("--loss", metavar="SHARE", help="Packet loss in the lab, such as 0.1%.")]
+LinkLatency = Annotated[
+    str | None, typer.Option("--latency", metavar="TIME", help="One-way latency of the links, such as 1ms.")
+]
 Stragglers = Annotated[
     list[str] | None,
     typer.Option(
@@ -90,8 +91,7 @@ Stragglers = Annotated[
     ),
 ]
 Tune = Annotated[
-    bool,
-    typer.Option("--tune", help="First choose each method's learning rate from the file's `tune:` grid."),
+    bool, typer.Option("--tune", help="First choose each method's learning rate from the file's `tune:` grid.")
 ]
 Resume = Annotated[
     Path | None,
@@ -104,8 +104,18 @@ Continue = Annotated[
     typer.Option("--continue", help="Go on with a run that has begun in --out, from its newest checkpoint if any."),
 ]
 From = Annotated[
-    str | None,
-    typer.Option("--from", metavar="round-N", help="Checkpoint of RUN to use instead of the newest."),
+    str | None, typer.Option("--from", metavar="round-N", help="Checkpoint of RUN to use instead of the newest.")
+]
+Picture = Annotated[
+    Path | None, typer.Option("-o", "--output", metavar="FILE", help="Picture file to write: .svg or .png.")
+]
+GraphName = Annotated[str, typer.Argument(help="Name from `topology list`, or a file.", show_default=False)]
+GraphOptions = Annotated[
+    list[str] | None,
+    typer.Option("-s", "--set", metavar="KEY=VALUE", help="Option of the graph, weights= or schedule=."),
+]
+Kernel = Annotated[
+    str, typer.Option("--kernel", help="simple, weighted, metropolis, non-backtracking, srrw or hdt.", metavar="KERNEL")
 ]
 
 

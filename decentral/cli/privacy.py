@@ -1,7 +1,6 @@
-"""Print the privacy of an experiment's methods, before a run and after it."""
+"""Print the privacy of an experiment's methods before a run."""
 
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from decentral.experiment.report.console import stdout
@@ -26,15 +25,3 @@ def print_statements(statements: dict[str, Any]) -> None:
 
     for line in describe_statements({label: Privacy(**document) for label, document in statements.items()}):
         stdout().print(line, soft_wrap=True)
-
-
-def print_run_privacy(folder: Path) -> None:
-    """Print the final score of a private run with its epsilon and delta; nothing for other runs."""
-    from decentral.experiment.report.privacy_texts import describe_run
-    from decentral.experiment.results.comparison import COMPARISON_FILE
-    from decentral.experiment.results.privacy_ledger import LEDGER_FILE
-    from decentral.experiment.results.reading import read_comparison
-
-    if (folder / LEDGER_FILE).exists():
-        for line in describe_run(read_comparison(folder / COMPARISON_FILE).methods[0]):
-            stdout().print(line, soft_wrap=True)

@@ -1,28 +1,19 @@
 """`decentral simulate FILE`: run the experiment's own method in the lockstep simulator, in this process."""
 
-from decentral.cli.console import print_json
 from decentral.cli.imports import import_without_collection
 from decentral.cli.options import AsJson, File, From, Out, Overrides, Resume
-from decentral.cli.privacy import print_run_privacy
+from decentral.cli.train import report_run
 from decentral.experiment.progress import show_progress
-from decentral.experiment.report.console import stdout
 from decentral.runtime.events import log_consensus_step
 
 
 def simulate(
-    file: File,
-    set_: Overrides = None,
-    out: Out = None,
-    resume: Resume = None,
-    from_: From = None,
-    json: AsJson = False,
+    file: File, set_: Overrides = None, out: Out = None, resume: Resume = None, from_: From = None, json: AsJson = False
 ) -> None:
     """Run the experiment's own method on simulated nodes; the models are bitwise equal to those of `train`."""
     with import_without_collection():
         from decentral.config.loading import load_experiment
         from decentral.experiment.jobs import ranks, resuming
-        from decentral.experiment.results.comparison import COMPARISON_FILE
-        from decentral.experiment.results.reading import read_comparison
         from decentral.experiment.simulation import Output, simulate_experiment
 
     overrides = set_ or []
@@ -31,8 +22,4 @@ def simulate(
     with show_progress(loaded.experiment.rounds) as progress:
         output = Output(out, ranks.format_command("simulate", file, overrides), progress, log_consensus_step)
         folder = simulate_experiment(loaded, output, resuming.parse_resume_point(resume, from_, out))
-    if json:
-        print_json(read_comparison(folder / COMPARISON_FILE).model_dump(mode="json"))
-    else:
-        print_run_privacy(folder)
-        stdout().print(f"recorded in {folder}; decentral report {folder} draws it")
+    report_run(folder, json)

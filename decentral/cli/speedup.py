@@ -42,8 +42,7 @@ def speedup(
         bool, typer.Option("--simulated", help="Simulate the nodes in this process: no DDP, and no wall-clock times.")
     ] = False,
     predict: Annotated[
-        bool,
-        typer.Option("--predict", help="Then simulate the runs by the file's `clock:`, and compare the times."),
+        bool, typer.Option("--predict", help="Then simulate the runs by the file's `clock:`, and compare the times.")
     ] = False,
     tune: Tune = False,
     straggler: Stragglers = None,

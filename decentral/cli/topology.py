@@ -2,13 +2,13 @@
 
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
 import typer
 
 from decentral.cli import topology_gallery
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson
+from decentral.cli.options import AsJson, GraphName, GraphOptions, Picture
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
 
@@ -37,13 +37,10 @@ def list_(json: AsJson = False) -> None:
 
 @app.command("show")
 def show(
-    name: Annotated[str, typer.Argument(help="Name from `topology list`, or a file.", show_default=False)],
+    name: GraphName,
     nodes: topology_gallery.Nodes = None,
-    options: Annotated[
-        list[str] | None,
-        typer.Option("-s", "--set", metavar="KEY=VALUE", help="Option of the graph, weights= or schedule=."),
-    ] = None,
-    output: topology_gallery.Output = None,
+    options: GraphOptions = None,
+    output: Picture = None,
     matrix: topology_gallery.Matrix = False,
     json: AsJson = False,
 ) -> None:

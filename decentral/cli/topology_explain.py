@@ -1,12 +1,13 @@
 """`decentral topology explain NAME`: analyze a graph, and list the methods that can run on it."""
 
+from math import ceil, log
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from decentral.cli.console import print_json
 from decentral.cli.explain import format_analysis
-from decentral.cli.options import AsJson
+from decentral.cli.options import AsJson, GraphName, GraphOptions
 from decentral.cli.topology import format_names, get_names, load_topology
 from decentral.cli.units import parse_parameters, parse_size
 from decentral.errors import ConfigError
@@ -30,14 +31,11 @@ Noise = Annotated[
 
 
 def explain(
-    name: Annotated[str, typer.Argument(help="Name from `topology list`, or a file.", show_default=False)],
+    name: GraphName,
     nodes: Annotated[
         int | None, typer.Option("--nodes", metavar="N", help="Number of nodes; default: the graph's own, else 8.")
     ] = None,
-    options: Annotated[
-        list[str] | None,
-        typer.Option("-s", "--set", metavar="KEY=VALUE", help="Option of the graph, weights= or schedule=."),
-    ] = None,
+    options: GraphOptions = None,
     parameters: Parameters = None,
     model_bytes: ModelBytes = None,
     noise: Noise = 50.0,
@@ -142,8 +140,6 @@ def _print_rates(explanation: "Explanation") -> None:
 
 
 def _rate_cells(rate: float | None) -> tuple[str, str]:
-    from math import ceil, log
-
     if rate is None:
         return "-", "-"
     return f"{rate:.4g}", f"{ceil(log(1e-3) / log(1 - rate))}" if 0 < rate < 1 else "never"

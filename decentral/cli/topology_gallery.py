@@ -17,10 +17,6 @@ if TYPE_CHECKING:
 PICTURE_SUFFIXES = (".svg", ".png")
 DOTS_PER_INCH = 160
 
-Output = Annotated[
-    Path | None,
-    typer.Option("-o", "--output", metavar="FILE", help="Picture file to write: .svg or .png.", show_default=False),
-]
 Nodes = Annotated[
     int | None,
     typer.Option("--nodes", min=1, max=100_000, metavar="N", help="Number of nodes; default: the graph's own, else 8."),

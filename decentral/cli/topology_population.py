@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson
+from decentral.cli.options import AsJson, GraphName, Kernel
 from decentral.cli.topology import load_topology
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
@@ -17,17 +17,14 @@ RECOVERED_SHARE = 0.8  # share of the initial tokens at which their number count
 
 
 def population(
-    name: Annotated[str, typer.Argument(help="Name from `topology list`, or a file.", show_default=False)],
+    name: GraphName,
     nodes: Annotated[
         int | None,
         typer.Option(
             "--nodes", min=1, max=10_000, metavar="N", help="Number of nodes; default: the graph's own, else 100."
         ),
     ] = None,
-    kernel: Annotated[
-        str,
-        typer.Option("--kernel", help="simple, weighted, metropolis, non-backtracking, srrw or hdt.", metavar="KERNEL"),
-    ] = "metropolis",
+    kernel: Kernel = "metropolis",
     alpha: Annotated[
         float, typer.Option("--alpha", metavar="A", help="Strength of repulsion by visits (srrw, hdt).")
     ] = 0.0,
@@ -118,10 +115,7 @@ def _print(documents: list[dict[str, Any]], graph: str, tokens: int) -> None:
     recovery, rows = f"steps until {_count_recovered(tokens)} live again after each loss", []
     for run, one in enumerate(documents):
         waited = ["never" if k["steps_until_enough"] is None else f"{k['steps_until_enough']:,}" for k in one["kills"]]
-        rows.append((str(run), str(one["least"]), str(one["most"]), _final(one["final"]), ", ".join(waited) or "-"))
+        final = str(one["final"] or "extinct")
+        rows.append((str(run), str(one["least"]), str(one["most"]), final, ", ".join(waited) or "-"))
     stdout().print(f"  {graph}; {tokens} tokens at the start")
     print_table(("run", "least", "most", "final", recovery), rows, ())
-
-
-def _final(living: int) -> str:
-    return str(living) if living else "extinct"

@@ -1,13 +1,12 @@
 """`decentral topology rank`: rank the gallery's graphs for a number of nodes, a degree and links."""
 
 from math import isfinite
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson
+from decentral.cli.options import AsJson, LinkLatency, Picture
 from decentral.cli.topology_explain import ModelBytes, Noise, Parameters, check_nodes, parse_model_bytes
 from decentral.cli.units import parse_duration, parse_rate
 from decentral.errors import ConfigError
@@ -20,8 +19,7 @@ if TYPE_CHECKING:
 def rank(
     nodes: Annotated[int, typer.Option("--nodes", metavar="N", help="Number of nodes.", show_default=False)],
     degree_max: Annotated[
-        int | None,
-        typer.Option("--degree-max", min=1, metavar="D", help="Largest number of neighbors in one round."),
+        int | None, typer.Option("--degree-max", min=1, metavar="D", help="Largest number of neighbors in one round.")
     ] = None,
     gamma: Annotated[
         float | None, typer.Option("--gamma", metavar="G", help="Gamma at which to rank by n_W, not by the rate.")
@@ -35,12 +33,8 @@ def rank(
     link: Annotated[
         str | None, typer.Option("--link", metavar="RATE", help="Link rate such as 1gbit, to rank by rate per second.")
     ] = None,
-    latency: Annotated[
-        str | None, typer.Option("--latency", metavar="TIME", help="One-way latency of the links, such as 1ms.")
-    ] = None,
-    output: Annotated[
-        Path | None, typer.Option("-o", "--output", metavar="FILE", help="Picture file to write: .svg or .png.")
-    ] = None,
+    latency: LinkLatency = None,
+    output: Picture = None,
     json: AsJson = False,
 ) -> None:
     """Rank the gallery's graphs by the predicted convergence rate of D-SGD."""
@@ -57,11 +51,7 @@ def rank(
     if not entries:
         bound = "" if degree_max is None else f" and at most {degree_max} neighbors in a round; raise --degree-max"
         raise ConfigError(f"no graph of the gallery has {nodes} nodes{bound}")
-    sentences = [
-        sentence
-        for sentence in (_describe_score(criterion), explain_ranking(entries, criterion))
-        if sentence is not None
-    ]
+    sentences = list(filter(None, [_describe_score(criterion), explain_ranking(entries, criterion)]))
     at_most = "" if degree_max is None else f", at most {degree_max} neighbors in a round"
     title = f"{nodes} nodes{at_most}"
     if output is not None:

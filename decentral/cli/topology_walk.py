@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson
+from decentral.cli.options import AsJson, GraphName, Kernel
 from decentral.cli.topology import load_topology
 from decentral.cli.topology_gallery import Nodes
 from decentral.errors import ConfigError
@@ -37,12 +37,9 @@ class WalkResult:
 
 
 def walk(
-    name: Annotated[str, typer.Argument(help="Name from `topology list`, or a file.", show_default=False)],
+    name: GraphName,
     nodes: Nodes = None,
-    kernel: Annotated[
-        str,
-        typer.Option("--kernel", help="simple, weighted, metropolis, non-backtracking, srrw or hdt.", metavar="KERNEL"),
-    ] = "srrw",
+    kernel: Kernel = "srrw",
     alpha: Annotated[
         float | None,
         typer.Option("--alpha", metavar="A", help="Strength of repulsion by visits (srrw, hdt); default: 10."),
@@ -59,8 +56,7 @@ def walk(
     ] = 100,
     seed: Annotated[int, typer.Option("--seed", min=0, metavar="S", help="Seed of the tokens' paths.")] = 0,
     options: Annotated[
-        list[str] | None,
-        typer.Option("-s", "--set", metavar="KEY=VALUE", help="Option of the graph, or weights=."),
+        list[str] | None, typer.Option("-s", "--set", metavar="KEY=VALUE", help="Option of the graph, or weights=.")
     ] = None,
     json: AsJson = False,
     out: Annotated[

@@ -1,5 +1,7 @@
 """`decentral train FILE`: run the experiment's own method on real processes."""
 
+from pathlib import Path
+
 from decentral.cli.console import print_json
 from decentral.cli.options import (
     AsJson,
@@ -19,7 +21,6 @@ from decentral.cli.options import (
     Trace,
     TraceRounds,
 )
-from decentral.cli.privacy import print_run_privacy
 from decentral.experiment.report.console import stdout
 
 
@@ -46,8 +47,6 @@ def train(
     from decentral.cli.trace import parse_trace_rounds
     from decentral.experiment.jobs.netlab import build_lab
     from decentral.experiment.jobs.train import train_experiment
-    from decentral.experiment.results.comparison import COMPARISON_FILE
-    from decentral.experiment.results.reading import read_comparison
 
     overrides, traced = add_straggler_override(set_ or [], straggler), parse_trace_rounds(trace, trace_rounds)
     folder = train_experiment(
@@ -63,10 +62,22 @@ def train(
     )
     if folder is None:
         return
+    if traced and not json:
+        stdout().print(f"traced; decentral trace merge {folder}, or trace summary {folder}")
+    report_run(folder, json)
+
+
+def report_run(folder: Path, json: bool) -> None:
+    """Print where a finished run is recorded, or its document; of a private run also the score, epsilon and delta."""
+    from decentral.experiment.report.privacy_texts import describe_run
+    from decentral.experiment.results.comparison import COMPARISON_FILE
+    from decentral.experiment.results.privacy_ledger import LEDGER_FILE
+    from decentral.experiment.results.reading import read_comparison
+
     if json:
         print_json(read_comparison(folder / COMPARISON_FILE).model_dump(mode="json"))
-    else:
-        if traced:
-            stdout().print(f"traced; decentral trace merge {folder}, or trace summary {folder}")
-        print_run_privacy(folder)
-        stdout().print(f"recorded in {folder}; decentral report {folder} draws it")
+        return
+    if (folder / LEDGER_FILE).exists():
+        for line in describe_run(read_comparison(folder / COMPARISON_FILE).methods[0]):
+            stdout().print(line, soft_wrap=True)
+    stdout().print(f"recorded in {folder}; decentral report {folder} draws it")
