@@ -27,6 +27,7 @@ class FlatModel:
 
     Attributes:
         x: `(d,)`, the vector that holds the parameters between rounds.
+        dtype: of the parameters.
         excluded_names: names of parameters that require gradients but are not in the optimizer.
 
     Raises:
@@ -50,7 +51,7 @@ class FlatModel:
             start += shard.numel()
         self.layout = tuple(blocks)
         self.x = torch.cat([get_shard(parameter).detach().reshape(-1) for parameter in self.parameters])
-        self._dtype = self.x.dtype
+        self.dtype = self.x.dtype
         self.is_sharded = is_sharded(self.parameters[0])
         self._steps_in_float32 = False
         self._views: ParameterHolder = (
@@ -73,11 +74,6 @@ class FlatModel:
         self._children = _list_children(module)
 
     @property
-    def dtype(self) -> torch.dtype:
-        """Dtype of the parameters."""
-        return self._dtype
-
-    @property
     def is_rounded(self) -> bool:
         """Whether the parameters hold the rounding of a wider vector."""
         return self.x.dtype != self.dtype
@@ -92,9 +88,7 @@ class FlatModel:
     @property
     def owners(self) -> list[nn.Module]:
         """The modules that have a trained parameter of their own, and the whole module."""
-        return list(
-            {id(owner): owner for owner in (self.module, *(entry[0] for entry in self._owned_parameters))}.values()
-        )
+        return list(dict.fromkeys([self.module, *(owner for owner, _, _ in self._owned_parameters)]))
 
     def count_trained(self, parameters: Iterable[Tensor]) -> int:
         """Return how many of these parameters are in the vector."""

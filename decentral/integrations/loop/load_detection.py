@@ -79,11 +79,8 @@ class LoadDetector:
     def classify(self) -> Load:
         """Return what was loaded since the last round."""
         if self.has_state:
-            return (
-                Load.SAME
-                if self.saved_checksums is None or self._read_checksum() in self.saved_checksums
-                else Load.OTHER
-            )
+            is_same = self.saved_checksums is None or self._read_checksum() in self.saved_checksums
+            return Load.SAME if is_same else Load.OTHER
         load = self._compare() if self._before_loads else Load.NOTHING
         self._has_loaded = load is not Load.NOTHING
         if self._follows_load and load is Load.OTHER and not self._has_warned:

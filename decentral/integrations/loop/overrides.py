@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import inf
@@ -13,6 +12,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from decentral.config.loading import validate_sections
+from decentral.config.notices import print_stderr
 from decentral.config.strict_yaml import RefusedError, one_line, parse_yaml
 from decentral.errors import ConfigError
 from decentral.integrations.loop.settings import prefix_errors_with_key, resolve_plain_method
@@ -70,7 +70,7 @@ class Overrides:
             return cls.parse(json.loads(world.broadcast_text("overrides", json.dumps(own))))
         except ConfigError as error:
             if world.rank == 0:
-                sys.stderr.write(f"decentral: {error}\n")
+                print_stderr(str(error))
             raise SystemExit(error.exit_code) from error
 
     def apply(self, arguments: dict[str, Any], optimizer: Optimizer) -> dict[str, Any]:
@@ -86,21 +86,16 @@ class Overrides:
 
     def describe(self, arguments: Mapping[str, Any]) -> str:
         """Describe what replaces which of a script's arguments, in one line; empty if nothing does."""
-        pairs = []
+        changes = {}  # by variable
         if self.algorithm is not None:
-            pairs.append(f"algorithm {_format(self.algorithm)} in place of {_format(arguments['algorithm'])}")
+            changes[ALGORITHM] = f"algorithm {_format(self.algorithm)} in place of {_format(arguments['algorithm'])}"
         if self.topology is not None:
-            pairs.append(f"topology {_format(self.topology)} in place of {_format(arguments['topology'])}")
+            changes[TOPOLOGY] = f"topology {_format(self.topology)} in place of {_format(arguments['topology'])}"
         if self.rate is not None:
-            pairs.append(f"learning rate {self.rate:g}")
-        if self.rate_factor != 1:
-            pairs.append(f"learning rates times {self.rate_factor:g}")
-        return f"{', '.join(pairs)} (by {', '.join(self._list_variables())})" if pairs else ""
-
-    def _list_variables(self) -> list[str]:
-        changes_rate = self.rate is not None or self.rate_factor != 1
-        given = {ALGORITHM: self.algorithm is not None, TOPOLOGY: self.topology is not None, RATE: changes_rate}
-        return [name for name, is_given in given.items() if is_given]
+            changes[RATE] = f"learning rate {self.rate:g}"
+        elif self.rate_factor != 1:
+            changes[RATE] = f"learning rates times {self.rate_factor:g}"
+        return f"{', '.join(changes.values())} (by {', '.join(changes)})" if changes else ""
 
     def _compute_factor(self, optimizer: Optimizer) -> float:
         if self.rate is None:

@@ -30,10 +30,11 @@ class PlainRounds(RoundProgress):
     """
 
     node: DDPNode
+    is_plain = True
 
     def __init__(self, node: DDPNode, model: FlatModel, local: UserOptimizer, counts: StepCounts) -> None:
-        super().__init__(node)
-        self._model, self._local, self._counts = model, local, counts
+        super().__init__(node, model, local)
+        self._counts = counts
         self._reducer: DDPReducer | None = None
         self.transports: frozenset[str] = frozenset()
 
@@ -52,31 +53,16 @@ class PlainRounds(RoundProgress):
             on_wait=lambda: watch.add_computation(self.round, "DDP", model.x.nbytes, str(communication.transport)),
         )
         self.transports = frozenset({str(communication.transport)})
-        self.needs_one_start = self.needs_equal_models = True
+        self.has_one_model = self.needs_one_start = self.needs_equal_models = True
+        self.accumulates = self.node.every > 1
 
     def _publish(self) -> None:
         if self._counts.is_asked:
             self._counts.publish()
 
     @property
-    def is_plain(self) -> bool:
-        return True
-
-    @property
-    def has_one_model(self) -> bool:
-        return self._reducer is not None
-
-    @property
-    def accumulates(self) -> bool:
-        return self.node.every > 1
-
-    @property
     def keeps_gradients(self) -> bool:
         return bool(self.node.state.gradients)
-
-    @property
-    def has_memory(self) -> bool:
-        return False
 
     @property
     def committed(self) -> int:
@@ -135,7 +121,7 @@ class PlainRounds(RoundProgress):
     def _end_round(self, step_optimizer: Callable[[], None]) -> None:
         self.node.answer(BackwardPass(NO_LOSS, step_optimizer))
         self.observer.after_round()
-        self.log_round(self.node.driver.bytes_sent[self.node.peer.node])
+        self.log_round()
 
     def finish_without_gradient(self) -> None:
         """Take the step of the others: under DDP all have one model, and this node's gradient counts as zero."""
@@ -149,12 +135,8 @@ class PlainRounds(RoundProgress):
                 parameter.grad = torch.zeros_like(parameter)
         self.answer_gradient(None, None, skip=False)
 
-    def averaging_weight(self) -> tuple[Tensor, float | None]:
-        return self._model.x, None
-
     def end(self, why: str) -> None:
         super().end(why)
-        self.node.withdraw()
         if self._reducer is not None:
             self._reducer.close()
             self._reducer = None

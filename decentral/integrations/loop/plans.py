@@ -37,107 +37,80 @@ from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
 from decentral.runtime.planning.consensus_step import ConsensusSteps
-from decentral.runtime.planning.method_loading import (
-    report_equal_weighting,
-)
+from decentral.runtime.planning.method_loading import report_equal_weighting
 from decentral.runtime.planning.node_plan import MethodKeys, NodePlan, plan_node
 
 
-@dataclass(frozen=True)
-class RoundContext:
-    """What the rounds of one model need of the job.
-
-    Args:
-        number: of the model among those that the job has wrapped.
-        samples: number of training samples by node, or 1 for each.
-    """
-
-    world: World
-    driver: RankDriver
-    counts: StepCounts
-    number: int
-    samples: Sequence[int]
-
-
+@dataclass
 class Plan(ABC):
-    """A method that fits the model, before the ranks are linked for it.
+    """A method that fits the model, before the ranks are linked for it."""
 
-    Attributes:
-        description: of the algorithm and its topology.
-        options: the algorithm or the section of `ddp` that is described; None for training without messages.
-        node_plan: the bound algorithm and its graph, which builds the peer and the driver.
-    """
-
-    description: str
-    options: object
-    node_plan: NodePlan
+    description: str  # of the algorithm and its topology
+    options: object  # the algorithm or the section of `ddp` that is described; None for training without messages
+    node_plan: NodePlan  # the bound algorithm and its graph, which builds the peer and the driver
+    flat: FlatModel
+    local: UserOptimizer
 
     def match_weights(self, matching: WeightMatching) -> None:
         """Match models before the rounds average them; raise ConfigError if the method cannot."""
         self.description += f", {matching}"
 
     @abstractmethod
-    def build_rounds(self, context: RoundContext) -> RoundProgress:
-        """Return the rounds, none of which has begun."""
+    def build_rounds(
+        self, world: World, driver: RankDriver, counts: StepCounts, number: int, samples: Sequence[int]
+    ) -> RoundProgress:
+        """Return the rounds, none of which has begun.
+
+        Args:
+            number: of the model among those that the job has wrapped.
+            samples: number of training samples by node, or 1 for each.
+        """
 
 
 class PlainPlan(Plan):
     """An ordinary PyTorch loop, with DDP or without messages."""
 
-    def __init__(self, method: PlainMethod, node_plan: NodePlan, flat: FlatModel, local: UserOptimizer) -> None:
-        self._method, self.node_plan, self._flat, self._local = method, node_plan, flat, local
-        self.description, self.options = str(method), method.options
-
-    def build_rounds(self, context: RoundContext) -> PlainRounds:
-        world, driver, flat = context.world, context.driver, self._flat
-        context.counts.follow(context.number, driver.watch, range(world.size))
-        peer = self.node_plan.build_peer(world.rank, flat.layout)
-        node = DDPNode(PlainStep(local=self._local), flat.x, peer, driver, flat.parameters)
-        rounds = PlainRounds(node, flat, self._local, context.counts)
+    def build_rounds(self, world: World, driver: RankDriver, counts: StepCounts, number: int, _: object) -> PlainRounds:
+        counts.follow(number, driver.watch, range(world.size))
+        peer = self.node_plan.build_peer(world.rank, self.flat.layout)
+        node = DDPNode(PlainStep(local=self.local), self.flat.x, peer, driver, self.flat.parameters)
+        rounds = PlainRounds(node, self.flat, self.local, counts)
         if self.options is not None:
-            rounds.connect(self.options, world, driver.watch, context.number)
+            rounds.connect(self.options, world, driver.watch, number)
         return rounds
 
 
 class GossipPlan(Plan):
-    """An algorithm over a graph.
-
-    Args:
-        method: as the user gave it, before it is bound to the graph; saved states describe it.
-    """
-
-    def __init__(self, method: Algorithm, node_plan: NodePlan, flat: FlatModel, local: UserOptimizer) -> None:
-        assert node_plan.algorithm is not None
-        assert node_plan.topology is not None
-        self._method, graph = node_plan.algorithm, node_plan.topology
-        self.description = f"{describe_algorithm(method)} on {graph.name} of {graph.nodes}, {len(graph.edges)} edges"
-        self.options, self.node_plan = method, node_plan
-        self._graph, self._flat, self._local = graph, flat, local
+    """An algorithm over a graph."""
 
     def match_weights(self, matching: WeightMatching) -> None:
         super().match_weights(matching)
-        remedy = "give weight_matching to decentral.evaluate_averaged alone"
-        self._method = add_matching(self._method, matching, type(self._method).__name__, remedy)
-        self.node_plan = replace(self.node_plan, algorithm=self._method)
+        method, remedy = self.node_plan.algorithm, "give weight_matching to decentral.evaluate_averaged alone"
+        assert method is not None
+        matched = add_matching(method, matching, type(method).__name__, remedy)
+        self.node_plan = replace(self.node_plan, algorithm=matched)
 
-    def build_rounds(self, context: RoundContext) -> RoundRunner:
-        world, samples = context.world, context.samples
+    def build_rounds(
+        self, world: World, driver: RankDriver, counts: StepCounts, number: int, samples: Sequence[int]
+    ) -> RoundRunner:
+        method, graph, flat = self.node_plan.algorithm, self.node_plan.topology, self.flat
+        assert method is not None
+        assert graph is not None
         if world.rank == 0:
-            report_equal_weighting(self._method, samples)
-        neighbors = self._graph.neighbors(world.rank)
+            report_equal_weighting(method, samples)
+        neighbors = graph.neighbors(world.rank)
         weight = samples[world.rank] * len(samples) / sum(samples)
-        peer = self.node_plan.build_peer(world.rank, self._flat.layout, weight)
+        peer = self.node_plan.build_peer(world.rank, flat.layout, weight)
         if (shared_by := world.ranks_per_node) > 1:
             first = world.rank * shared_by
             add_up = build_sum_over_ranks(range(first, first + shared_by))
-            peer.compute_norm = NormOverParts(self._flat.parameters, self._flat.layout, shared_by, add_up)
-        context.counts.follow(context.number, context.driver.watch, neighbors)
-        explain_loss = partial(context.counts.explain_loss, number=context.number, neighbors=neighbors)
-        first_gradient = FirstGradientCheck(world, context.number, neighbors)
-        flat, local, counts = self._flat, self._local, context.counts
+            peer.compute_norm = NormOverParts(flat.parameters, flat.layout, shared_by, add_up)
+        counts.follow(number, driver.watch, neighbors)
+        explain_loss = partial(counts.explain_loss, number=number, neighbors=neighbors)
+        first_gradient = FirstGradientCheck(world, number, neighbors)
         with prefix_errors_with_key():
-            node = Node(self._method, flat.x, peer, context.driver)
-        return RoundRunner(node, flat, local, first_gradient, counts, explain_loss)
+            node = Node(method, flat.x, peer, driver)
+        return RoundRunner(node, flat, self.local, first_gradient, counts, explain_loss)
 
 
 class Planner:
@@ -165,7 +138,8 @@ class Planner:
         if (plain := resolve_plain_method(algorithm, compression)) is not None:
             self._check_plain(plain, synchronize)
             with prefix_errors_with_key():
-                return PlainPlan(plain, plan_node(None, nodes, transport, MethodKeys(str(plain)), None), flat, local)
+                plan = plan_node(None, nodes, transport, MethodKeys(str(plain)), None)
+            return PlainPlan(str(plain), plain.options, plan, flat, local)
         flat.widen(nodes)
         method = resolve_algorithm(algorithm, local, compression)
         keys, space = MethodKeys(type(method).__name__), Space.of(flat.x, flat.layout)
@@ -183,7 +157,11 @@ class Planner:
             plan.check_transport(transport, flat.x.device.type)
             plan = replace(plan, algorithm=self._consensus_steps.resolve(plan.algorithm, plan.mixed_graph, space))
             run_trials(plan, flat, local)
-        return GossipPlan(self._consensus_steps.resolve(method, plan.mixed_graph, space), plan, flat, local)
+        # Saved states describe the method as the user gave it, before it is bound to the graph.
+        method, graph = self._consensus_steps.resolve(method, plan.mixed_graph, space), plan.topology
+        assert graph is not None
+        description = f"{describe_algorithm(method)} on {graph.name} of {graph.nodes}, {len(graph.edges)} edges"
+        return GossipPlan(description, method, plan, flat, local)
 
     def _check_loop(self, method: Algorithm, synchronize: bool) -> None:
         """Raise ConfigError if a method needs what an experiment has, and the user's loop has not."""

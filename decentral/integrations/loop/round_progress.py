@@ -1,7 +1,7 @@
 """What all kinds of rounds in a user's loop have in common: their number, waits, suspension and end."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from operator import attrgetter
 from typing import Any
@@ -9,10 +9,12 @@ from typing import Any
 from torch import Tensor
 
 from decentral.errors import ConfigError
+from decentral.integrations.loop.flat_model import FlatModel
 from decentral.integrations.loop.step_log import StepLog
-from decentral.integrations.loop.user_optimizer import Closure
+from decentral.integrations.loop.user_optimizer import Closure, UserOptimizer
 from decentral.interface.algorithm import State
-from decentral.runtime.node import Node
+from decentral.runtime.node import NO_END, Node
+from decentral.runtime.token_recovery import complete_state
 
 
 class RoundObserver:
@@ -67,11 +69,14 @@ class RoundProgress(ABC):
     waited_s: float = _forward("waited_s")
     waits_since: float | None = _forward("waits_since")
     replaces_optimizer = False  # whether the algorithm takes the local step itself
+    is_plain = False  # whether the loop is an ordinary one, with DDP or without messages, and not gossip
+    has_one_model = False  # whether all nodes have the same model after each round
+    accumulates = False  # whether a step may only add up gradients for a later one
     needs_one_start = False  # whether all nodes must start from the same model
     needs_equal_models = is_asynchronous = works_on_request = False  # see `Algorithm`
 
-    def __init__(self, node: Node) -> None:
-        self.node, self.shared = node, node.shared
+    def __init__(self, node: Node, model: FlatModel, local: UserOptimizer) -> None:
+        self.node, self.shared, self._model, self._local = node, node.shared, model, local
         self.step_count = self.answer_total = 0
         self.is_suspended = self.is_in_loop = self.has_just_returned = False
         self.observer, self._is_committed = RoundObserver(), False
@@ -84,29 +89,14 @@ class RoundProgress(ABC):
         return self.node.is_running
 
     @property
-    @abstractmethod
     def has_memory(self) -> bool:
         """True if the algorithm carries more than the model from round to round."""
+        return False
 
     @property
     @abstractmethod
     def committed(self) -> int:
         """Number of rounds that neighbors take part in, or will: those completed, and one with messages under way."""
-
-    @property
-    def is_plain(self) -> bool:
-        """True if the loop is an ordinary one, with DDP or without messages, and not gossip."""
-        return False
-
-    @property
-    def has_one_model(self) -> bool:
-        """True if all nodes have the same model after each round."""
-        return False
-
-    @property
-    def accumulates(self) -> bool:
-        """True if a step may only add up gradients for a later one."""
-        return False
 
     @property
     def keeps_gradients(self) -> bool:
@@ -125,7 +115,12 @@ class RoundProgress(ABC):
 
     @abstractmethod
     def begin(self) -> None:
-        """Begin a round, if none is under way."""
+        """Begin a round, if none is under way, and run it up to its gradient.
+
+        Raises:
+            ConfigError: the model or the optimizer changed since it was wrapped, or the run has ended or is suspended.
+            LostNeighborError: a neighbor failed or timed out.
+        """
 
     def begin_once(self) -> bool:
         """Begin a round, if none is under way; return False if it has ended without a gradient."""
@@ -135,18 +130,26 @@ class RoundProgress(ABC):
         """See `Node.prepare`."""
         return False
 
-    def admit_until(self, round: int) -> None:  # noqa: B027  only nodes that survive failures take others back
+    def admit_until(self, round: int) -> None:
         """Take no neighbor back for this round or a later one."""
+        self.node.last_round = round
+        self.node.needs_handover = round != NO_END  # only its neighbors know how they have moved this limit
 
-    def start_segment(self) -> None:  # noqa: B027  only asynchronous methods have segments
-        """Start a segment, unless one is under way."""
+    def start_segment(self) -> None:
+        """Start a segment of an asynchronous method, unless one is under way."""
+        if self.is_asynchronous and not self.node.is_in_segment:
+            self.node.start_segment()
 
-    def drain(self) -> None:  # noqa: B027
+    def drain(self) -> None:  # noqa: B027  only asynchronous methods have segments
         """End a segment that is under way; all ranks call it together."""
 
     @abstractmethod
     def begin_late(self, action: str = "step") -> None:
-        """Begin a round after its loss was computed; `action` names the user's current action, for the message."""
+        """Begin a round after its loss was computed; `action` names the user's current action, for the message.
+
+        Raises:
+            ConfigError: the algorithm changes the model before its gradient, or as for `begin`.
+        """
 
     def see_forward(self) -> None:  # noqa: B027  most methods have nothing to do
         """Prepare for the gradients of a further forward pass in a round that has begun."""
@@ -176,27 +179,20 @@ class RoundProgress(ABC):
         Args:
             loss: of the minibatch, `()`, if a closure returned it.
             closure: evaluates the loss again, if the user gave one.
-            skip: True if the gradients overflowed under GradScaler.
+            skip: True if the gradients overflowed under GradScaler: the node communicates, but ignores its gradient.
         """
 
     @abstractmethod
     def finish_without_gradient(self) -> None:
         """Run the begun round to its end as one in which this node communicates, but has no gradient of its own."""
 
-    @abstractmethod
     def averaging_weight(self) -> tuple[Tensor, float | None]:
         """Return the node's summand of the averaged model `(d,)` and its weight; None if all nodes weigh the same."""
-
-    def state_dict(self) -> dict[str, Any]:
-        """See `Node.state_dict`."""
-        return self.node.state_dict()
-
-    def load_state_dict(self, saved: Mapping[str, Any]) -> set[str]:
-        """See `Node.load_state_dict`."""
-        return self.node.load_state_dict(saved)
+        return self.node.algorithm.weighted_model(complete_state(self.node), self.node.peer) or (self._model.x, None)
 
     def end(self, why: str) -> None:
         """Refuse all further rounds, for the reason `why`."""
+        self.node.withdraw()
         self._end_reason = self._end_reason or why
 
     def check_can_begin(self) -> None:
@@ -209,10 +205,10 @@ class RoundProgress(ABC):
         if self._end_reason is not None:
             raise ConfigError(f"no further step can be taken: {self._end_reason}")
 
-    def log_round(self, bytes_sent: int) -> None:
+    def log_round(self) -> None:
         """Record the end of a round; raise SystemExit if the measurement ends with it."""
         if self.log is not None and not self.is_running:
-            self.log.end_step(self.waited_s, bytes_sent, self.state.x.device)
+            self.log.end_step(self.waited_s, self.node.driver.bytes_sent[self.node.peer.node], self.state.x.device)
 
     @contextmanager
     def commit(self) -> Iterator[None]:

@@ -27,9 +27,8 @@ from decentral.runtime.bitwise_equality import is_bitwise_equal
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.method_state import get_own_fields, list_tensors, observe_state
-from decentral.runtime.node import NO_END, Node
+from decentral.runtime.node import Node
 from decentral.runtime.statistics import measure_distances
-from decentral.runtime.token_recovery import complete_state
 
 T = TypeVar("T")
 MAX_ROUNDS_WITHOUT_GRADIENT = 1_000_000
@@ -47,8 +46,7 @@ class RoundRunner(RoundProgress):
         counts: StepCounts,
         explain_loss: Callable[[LostNeighborError], LostNeighborError],
     ) -> None:
-        super().__init__(node)
-        self._model, self._local = model, local
+        super().__init__(node, model, local)
         self._first_gradient, self._explain_loss = first_gradient, explain_loss
         algorithm, driver, number = node.algorithm, node.driver, node.peer.node
         self.replaces_optimizer = algorithm.stepping_method.replaces_optimizer
@@ -70,16 +68,9 @@ class RoundRunner(RoundProgress):
 
     @property
     def committed(self) -> int:
-        """Number of rounds that neighbors take part in, or will: those completed, and one with messages under way."""
         return self.node.round + (self.is_running and (self.node.effect_count > 0 or self._is_committed))
 
     def begin(self) -> None:
-        """Begin a round, if none is under way, and run it up to its gradient.
-
-        Raises:
-            ConfigError: the model or the optimizer changed since it was wrapped, or the run has ended or is suspended.
-            LostNeighborError: a neighbor failed or timed out.
-        """
         if self.is_suspended or not self.is_running:
             self._prepare()
             self._start()
@@ -105,14 +96,6 @@ class RoundRunner(RoundProgress):
         self.observer.after_return()
         return True
 
-    def admit_until(self, round: int) -> None:
-        self.node.last_round = round
-        self.node.needs_handover = round != NO_END  # only its neighbors know how they have moved this limit
-
-    def start_segment(self) -> None:
-        if self.is_asynchronous and not self.node.is_in_segment:
-            self.node.start_segment()
-
     def drain(self) -> None:
         if not self.node.is_in_segment or self.has_failed:
             return
@@ -128,11 +111,6 @@ class RoundRunner(RoundProgress):
         self.has_just_returned = False
 
     def begin_late(self, action: str = "step") -> None:
-        """Begin a round after its loss was computed; `action` names the user's current action, for the message.
-
-        Raises:
-            ConfigError: the algorithm changes the model before its gradient, or as for `begin`.
-        """
         if self.is_running and not self.is_suspended:
             return
         self._prepare()
@@ -174,10 +152,6 @@ class RoundRunner(RoundProgress):
         )
 
     def withdraw(self) -> bool:
-        """Return to the end of the last round if one has begun since; False if it has already changed or sent anything.
-
-        The next forward pass in training, or the next step, begins the round again.
-        """
         if self.is_running and not self.can_withdraw:
             return False
         self.node.withdraw()
@@ -222,13 +196,6 @@ class RoundRunner(RoundProgress):
             self.observer.before_gradient()
 
     def answer_gradient(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
-        """Answer the pending gradient with the parameters' `grad`, and run the round to its end.
-
-        Args:
-            loss: of the minibatch, `()`, if a closure returned it.
-            closure: evaluates the loss again, if the user gave one.
-            skip: True if the gradients overflowed under GradScaler: the node communicates, but ignores its gradient.
-        """
         skip |= self.observer.before_step()
         self.step_count += not self.works_on_request
         assert self.is_running
@@ -246,7 +213,7 @@ class RoundRunner(RoundProgress):
             self._advance(partial(self.node.answer, self._repeat_gradient(closure, skip)))
         self._local.answer = None
         self._first_gradient.compare()
-        self.log_round(self.node.driver.bytes_sent[self.node.peer.node])
+        self.log_round()
 
     def _repeat_gradient(self, closure: Closure | None, skip: bool) -> LossAndGradient:
         """Return the gradient of the last minibatch at the point that the model has now."""
@@ -263,23 +230,15 @@ class RoundRunner(RoundProgress):
         return LossAndGradient(repeat_closure(closure, self._model, gradient), gradient)
 
     def finish_without_gradient(self) -> None:
-        """Run the begun round to its end as one in which this node communicates, but takes no step of its own."""
         while self.is_running:
             self.answer_gradient(None, None, skip=True)
 
     @property
     def has_memory(self) -> bool:
-        """True if the algorithm carries more than the model from round to round."""
         return bool(get_own_fields(self.state)) and self.algorithm.has_memory
 
-    def averaging_weight(self) -> tuple[Tensor, float | None]:
-        """Return the node's summand of the averaged model `(d,)` and its weight; None if all nodes weigh the same."""
-        return self.algorithm.weighted_model(complete_state(self.node), self.node.peer) or (self._model.x, None)
-
     def end(self, why: str) -> None:
-        """Refuse all further rounds, for the reason `why`."""
         self._model.read_parameters()
-        self.node.withdraw()
         super().end(why)
         self._model.point_at(self._model.x)
 

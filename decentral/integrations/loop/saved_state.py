@@ -67,7 +67,7 @@ class StateSaver:
             "method": self.plan.description,
             "layout": self._compute_layout_checksum(),
             "weights": None if self.new_start is None else self.new_start.loads.list_checksums(),
-            **self.rounds.state_dict(),
+            **self.rounds.node.state_dict(),
             **({"unrounded": self.model.x.clone()} if self.model.is_rounded else {}),
         }
 
@@ -84,7 +84,7 @@ class StateSaver:
             packed = pack_fields(dict(saved["algorithm"]), self.rounds.state)
             tensors = {name: self._widen(t, current.get(name.split(".")[0])) for name, t in packed["algorithm"].items()}
             saved = {**saved, **packed, "algorithm": tensors}
-        loaded = self.rounds.load_state_dict(saved)
+        loaded = self.rounds.node.load_state_dict(saved)
         self.model.load_unrounded(saved.get("unrounded"))
         if self.new_start is not None:
             self.new_start.see_state(saved.get("weights"), loaded if len(loaded) < len(current) else None)

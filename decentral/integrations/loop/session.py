@@ -19,7 +19,7 @@ from decentral.integrations.loop.flat_model import FlatModel
 from decentral.integrations.loop.joining import Joined, join
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.plain_rounds import PlainRounds
-from decentral.integrations.loop.plans import Planner, RoundContext
+from decentral.integrations.loop.plans import Planner
 from decentral.integrations.loop.rank_agreement import check_own_device, compare_arguments, gather_sample_counts
 from decentral.integrations.loop.round_progress import RoundProgress
 from decentral.integrations.loop.settings import SectionSpec, prefix_errors_with_key
@@ -105,8 +105,7 @@ class Session:
             if synchronize and self.world.size > 1 and not world.returns:
                 self._copy_first_model(driver, flat, optimizer)
             counts = gather_sample_counts(world, driver, epoch, samples)
-            context = RoundContext(self.world, driver, self.counts, epoch, counts)
-            rounds = plan.build_rounds(context)
+            rounds = plan.build_rounds(self.world, driver, self.counts, epoch, counts)
             rounds.log, self._log = self._log, None
             if rounds.log is not None:
                 sender = rounds if isinstance(rounds, PlainRounds) else driver
@@ -158,9 +157,7 @@ class Session:
         return [wrapped for reference in self._wrapped if (wrapped := reference()) is not None]
 
     def _notify_of_excluded_parameters(self, flat: FlatModel) -> None:
-        if self.world.size == 1 or self.world.rank > 0:
-            return
-        if flat.excluded_names:
+        if self.world.size > 1 and self.world.rank == 0 and flat.excluded_names:
             names = ", ".join(flat.excluded_names[:3]) + (", ..." if len(flat.excluded_names) > 3 else "")
             warnings.warn(
                 f"nodes do not exchange {len(flat.excluded_names)} of the model's parameters, which require gradients "

@@ -276,10 +276,8 @@ class StepLoop:
         if budget.call < self._calls:
             return
         self._budget, self._began = budget, monotonic() - state_dict["spent_s"]
-        if budget.seconds is not None and not self._rounds.is_asynchronous:
-            self._rounds.admit_until(budget.end)
-        else:
-            self._rounds.admit_until(NO_END)
+        is_timed = budget.seconds is not None and not self._rounds.is_asynchronous
+        self._rounds.admit_until(budget.end if is_timed else NO_END)
         if self._total is not None:
             self._total.close(0.0)
             self._total = None

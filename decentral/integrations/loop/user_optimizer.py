@@ -49,6 +49,7 @@ class UserOptimizer:
 
     def __init__(self, optimizer: Optimizer, model: FlatModel, rate_factor: float = 1.0) -> None:
         self._optimizer, self._model, self._rate_factor = optimizer, model, rate_factor
+        self.example = optimizer
         closure = read_signature(type(unwrap_lookahead(optimizer)).step).parameters.get("closure")
         self.needs_closure = closure is not None and closure.default is inspect.Parameter.empty
         self.answer: GradientAnswer | None = None
@@ -74,10 +75,6 @@ class UserOptimizer:
     def lr(self) -> float:
         self.check_one_rate("this algorithm")
         return self.list_rates()[0]
-
-    @property
-    def example(self) -> Optimizer:
-        return self._optimizer
 
     @property
     def settings(self) -> Mapping[str, Any]:

@@ -274,8 +274,8 @@ class WrappedModel:
                 self.rounds.drain()
             except LostNeighborError as error:
                 log_event(logging.WARNING, "messages_lost", f"messages that were in flight are lost: {error}")
-        self._warn_if_alone()
         if not self.rounds.has_failed and not has_crashed:
+            self._warn_if_alone()
             self.counts.report_end(self.run_number, self.rounds.round)
         for handle in self._handles:
             handle.remove()
@@ -287,10 +287,7 @@ class WrappedModel:
     def _warn_if_alone(self) -> None:
         """Warn if nodes trained without ever exchanging anything, judging by node 0."""
         rounds, node = self.rounds, self.world.rank
-        has_crashed = getattr(sys, "last_value", None) is not None
-        if node > 0 or self.world.size == 1 or rounds.is_plain or self.world.returns:
-            return
-        if rounds.has_failed or has_crashed or self.driver.bytes_sent[node]:
+        if node > 0 or self.world.size == 1 or rounds.is_plain or self.world.returns or self.driver.bytes_sent[node]:
             return
         if rounds.round:
             warnings.warn(f"nodes exchanged nothing in {rounds.round} steps of {self.plan.description}", stacklevel=5)
