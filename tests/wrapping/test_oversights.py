@@ -165,6 +165,8 @@ def test_arguments_that_differ(arguments: dict[str, Any], told: str) -> None:
             session.wrap(model, sgd(model), **{name: value(world.rank) for name, value in arguments.items()})
         except (ConfigError, LostNeighborError) as error:
             return str(error)
+        finally:
+            session.close()
         return ""
 
     _, refused = on_ranks(2, work, timeout_s=1.0)

@@ -93,7 +93,8 @@ def run_script(world: World, name: str, is_back: Event, device: str, dies: bool)
         assert wrapped.driver.membership is not None
         wrapped.driver.membership.leave("it was killed")
         wrapped.driver.close(graceful=False)
-        session.counts.stop()
+        wrapped.rounds.end("it was killed")  # so that the session reports no end in peace
+        session.close()
         Liveness(world.store).declare_dead(world.rank)  # as its supervisor does
         raise
     session.close()
