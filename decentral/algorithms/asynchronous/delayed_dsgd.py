@@ -49,6 +49,7 @@ class DelayedState(State):
 class DelayedDSGD(Algorithm):
     """D-SGD in rounds, with neighbors' models or gradient points that are some rounds old."""
 
+    allows_robust_aggregation: ClassVar[bool] = True
     limits: ClassVar[Limits] = {Guarantee.EXTRA_GOSSIP: "keeps models of earlier rounds, which would be outdated"}
     survives: ClassVar[bool] = True
 
@@ -59,10 +60,6 @@ class DelayedDSGD(Algorithm):
     histogram: Annotated[list[Annotated[int, Field(ge=0)]], Field(max_length=1025)] = field(default_factory=list)
     """Counts of delays of 0, 1, ... rounds, such as a run's `staleness`, from which each link or node draws in every
     round."""
-
-    @property
-    def allows_robust_aggregation(self) -> bool:
-        return True
 
     def __post_init__(self) -> None:
         if self.histogram and self.delay is not None:

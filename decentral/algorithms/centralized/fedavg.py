@@ -38,16 +38,13 @@ CompressedFedAvgState = FedAvgState  # the name in checkpoints of earlier releas
 class FedAvg(AveragingMethod):
     """Centralized baseline: local SGD, or FedAvg: local steps, and regularly the mean of the present nodes' models."""
 
+    needs_equal_models: ClassVar[bool] = False  # it averages the models
     has_server_if_absent: ClassVar[bool] = True
     takes_common_steps: ClassVar[bool] = False
     weighs_samples: ClassVar[bool] = True
 
     every: Annotated[int, Field(ge=1)] = 10
     """tau: rounds between averages; each is an all-reduce of the models, or with participation a mean at node 0."""
-
-    @property
-    def needs_equal_models(self) -> bool:
-        return False  # it averages the models
 
     @property
     def needs_common_init(self) -> bool:

@@ -59,6 +59,7 @@ class BEERState(State):
 class BEER(Algorithm):
     """BEER (Zhao et al. 2022): gradient tracking over compressed differences, of models and of tracked gradients."""
 
+    needs_common_init: ClassVar[bool] = True
     limits: ClassVar[Limits] = COMPRESSED_LIMITS
     mixing: ClassVar[MatrixKind] = "symmetric"
     survives: ClassVar[bool] = True
@@ -67,10 +68,6 @@ class BEER(Algorithm):
     """Compressor of each of the two differences sent in a round; any contractive one."""
     consensus_step: ConsensusStep = "auto"
     """gamma: how far mixing moves to neighbors' copies; smaller if less is sent. auto: by a search, as in choco."""
-
-    @property
-    def needs_common_init(self) -> bool:
-        return True
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_static_mixing(graph, type(self).__name__)

@@ -43,19 +43,13 @@ class DCDState(State):
 class DCD(Algorithm):
     """DCD-PSGD (Tang et al. 2018): compressed differences without error feedback; diverges where CHOCO does not."""
 
+    needs_common_init: ClassVar[bool] = True
+    needs_equal_models: ClassVar[bool] = True  # the public copies are the models
     limits: ClassVar[Limits] = COMPRESSED_LIMITS
     survives: ClassVar[bool] = True
 
     compression: CompressorSpec
     """Compressor of a round's change of the model; the model itself takes the compressed change."""
-
-    @property
-    def needs_equal_models(self) -> bool:
-        return True  # the public copies are the models
-
-    @property
-    def needs_common_init(self) -> bool:
-        return True
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_static_mixing(graph, "DCD-PSGD")

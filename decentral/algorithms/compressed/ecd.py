@@ -58,19 +58,13 @@ class ECDState(State):
 class ECD(Algorithm):
     """ECD-PSGD (Tang et al. 2018): averaged compressed extrapolations, whose error does not tend to 0; a baseline."""
 
+    needs_common_init: ClassVar[bool] = True
+    needs_equal_models: ClassVar[bool] = True
     limits: ClassVar[Limits] = COMPRESSED_LIMITS
     survives: ClassVar[bool] = True
 
     compression: CompressorSpec
     """Compressor of an extrapolation of the model."""
-
-    @property
-    def needs_equal_models(self) -> bool:
-        return True
-
-    @property
-    def needs_common_init(self) -> bool:
-        return True
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_static_mixing(graph, "ECD-PSGD")

@@ -67,6 +67,7 @@ class LEAD(RescalingMethod):
     It uses the learning rate and the weight decay of the experiment's `optimizer:` section.
     """
 
+    needs_common_init: ClassVar[bool] = True
     limits: ClassVar[Limits] = {**COMPRESSED_LIMITS, Guarantee.OWN_RATES: "needs the same rate at all nodes"}
     mixing: ClassVar[MatrixKind] = "symmetric"
     replaces_optimizer: ClassVar[bool] = True
@@ -78,10 +79,6 @@ class LEAD(RescalingMethod):
     """gamma: how far the correction moves to neighbors' copies; use 0.2 with 2 bits a number."""
     copy_step: Annotated[float, Field(gt=0, le=1)] = 0.5
     """alpha: how far a public copy moves to what was sent; use 0.1 with 2 bits a number."""
-
-    @property
-    def needs_common_init(self) -> bool:
-        return True
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_static_mixing(graph, "LEAD")

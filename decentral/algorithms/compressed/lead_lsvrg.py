@@ -20,7 +20,7 @@ this is LEAD with exact gradients. Dropout, random transforms and batch normaliz
 """
 
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from pydantic import Field
 from torch import Tensor
@@ -45,12 +45,10 @@ class LEADLSVRG(LEAD):
     It uses the learning rate and the weight decay of the experiment's `optimizer:` section.
     """
 
+    needs_samples: ClassVar[bool] = True
+
     refresh: Annotated[float, Field(gt=0, le=1)] = 0.05
     """p: probability that a round computes the gradient of all samples; use about batch_size / samples of a node."""
-
-    @property
-    def needs_samples(self) -> bool:
-        return True
 
     def init(self, x: Tensor, peer: Peer) -> AnchoredState:
         lead = super().init(x, peer)

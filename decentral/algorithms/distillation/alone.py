@@ -22,13 +22,10 @@ from decentral.interface.peer import Peer
 class Alone(SeparateModelsMethod):
     """Baseline: every node trains its own model on its own samples, and sends nothing."""
 
+    needs_equal_models: ClassVar[bool] = False
     communicates: ClassVar[bool] = False
     limits: ClassVar[Limits] = {**SeparateModelsMethod.limits, Guarantee.SIZE_AGREEMENT: "sends no messages"}
     centralized: ClassVar[bool] = True  # it has no topology
-
-    @property
-    def needs_equal_models(self) -> bool:
-        return False
 
     async def step(self, state: State, peer: Peer) -> Tensor:
         loss, gradient = await peer.gradient(state.x)

@@ -2,7 +2,7 @@
 
 import warnings
 from dataclasses import dataclass, replace
-from typing import Annotated, Self
+from typing import Annotated, ClassVar, Self
 
 import torch
 from pydantic import Field
@@ -22,16 +22,14 @@ from decentral.seeding import build_turn_generator
 class DistillationMethod(SeparateModelsMethod):
     """A method whose nodes learn from each other's predictions for the experiment's `unlabeled` samples."""
 
+    needs_samples: ClassVar[bool] = True
+
     every: Annotated[int, Field(ge=1)] = 50
     """tau: rounds between exchanges of predictions."""
     batch_size: Annotated[int, Field(ge=1)] = 128
     """Unlabeled samples in a gradient; all of them if there are fewer."""
     shape: Internal[tuple[int, ...]] = ()  # (M, ..., classes), of a node's predictions
     groups: Internal[tuple[tuple[int, ...], ...]] = ()  # for each model, the nodes that have it
-
-    @property
-    def needs_samples(self) -> bool:
-        return True
 
     @property
     def first_teaching_round(self) -> int:

@@ -38,6 +38,7 @@ class TrustState(State):
 class TrustDistillation(DistillationMethod):
     """Neighbors exchange only predictions for unlabeled samples, and learn most from those that agree with them."""
 
+    uses_weights: ClassVar[bool] = False
     mixing: ClassVar[MatrixKind] = "column-stochastic"
 
     trust: Literal["dynamic", "static", "uniform"] = "dynamic"
@@ -50,10 +51,6 @@ class TrustDistillation(DistillationMethod):
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
         return [*super().label(options, graph), "" if options.trust == "dynamic" else options.trust]
-
-    @property
-    def uses_weights(self) -> bool:
-        return False
 
     @property
     def first_teaching_round(self) -> int:

@@ -40,6 +40,7 @@ class CurriculumState(ClientState):
 class Curriculum(ServerMethod):
     """FedAvg with a curriculum of samples, of clients, or both (Vahidian et al. 2023)."""
 
+    needs_samples: ClassVar[bool] = True
     weighs_samples: ClassVar[bool] = True
 
     sample_order: Order = "easy-first"
@@ -73,10 +74,6 @@ class Curriculum(ServerMethod):
     def list_limits(self) -> Limits:
         order = {} if self.sample_order == "all" else {Guarantee.SAMPLE_ORDER: "orders samples by its sample_order"}
         return {**super().list_limits(), **order, Guarantee.BATCH_GROWTH: "chooses the samples of its batches itself"}
-
-    @property
-    def needs_samples(self) -> bool:
-        return True
 
     def init(self, x: Tensor, peer: Peer) -> CurriculumState:
         y = x.clone()

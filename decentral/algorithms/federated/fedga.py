@@ -33,14 +33,11 @@ class FedGAState(ClientState):
 class FedGA(ServerMethod):
     """FedGA (Dandi et al. 2022): local steps from a model that is displaced by the client's own gradient."""
 
+    needs_samples: ClassVar[bool] = True
     limits: ClassVar[Limits] = {**ServerMethod.limits, Guarantee.OWN_RATES: "needs the same rate at all nodes"}
 
     displacement: Annotated[float, Field(ge=0)] = 0.05
     """beta: factor of the difference between a client's gradient and the mean; it follows the rate's schedule."""
-
-    @property
-    def needs_samples(self) -> bool:
-        return True
 
     def init(self, x: Tensor, peer: Peer) -> FedGAState:
         plain = super().init(x, peer)

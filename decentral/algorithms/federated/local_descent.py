@@ -18,10 +18,7 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.gossip.gossip import Gossip
-from decentral.interface.peer import (
-    LossAndGradient,
-    Peer,
-)
+from decentral.interface.peer import LossAndGradient, Peer
 
 
 @dataclass(frozen=True, kw_only=True)

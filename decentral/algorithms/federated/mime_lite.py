@@ -36,6 +36,7 @@ class MimeState(ClientState):
 class MimeLite(ServerMethod):
     """MimeLite (Karimireddy et al. 2020): local steps with the server's momentum, which only the server updates."""
 
+    needs_samples: ClassVar[bool] = True
     replaces_optimizer: ClassVar[bool] = True
     weighs_samples: ClassVar[bool] = True
 
@@ -51,10 +52,6 @@ class MimeLite(ServerMethod):
     def __post_init__(self) -> None:
         if self.base == "sgd" and (self.beta2, self.epsilon) != (MimeLite.beta2, MimeLite.epsilon):
             raise ConfigError("found beta2 or epsilon with base: sgd; set base: adam, or leave them out")
-
-    @property
-    def needs_samples(self) -> bool:
-        return True
 
     def init(self, x: Tensor, peer: Peer) -> MimeState:
         y = x.clone()

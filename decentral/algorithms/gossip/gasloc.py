@@ -36,9 +36,7 @@ from decentral.algorithms.updates.outer_step import OuterStep
 from decentral.algorithms.updates.update_rule import UpdateRule
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import buffer
-from decentral.interface.peer import (
-    Peer,
-)
+from decentral.interface.peer import Peer
 from decentral.topology.lazy_mixing import EIGENVALUE_TOLERANCE, least_eigenvalue
 from decentral.topology.topology import Topology
 

@@ -24,11 +24,7 @@ from decentral.compression import Compressor, Space, build_compressor, to_sectio
 from decentral.compression.sparse import Sparsifier
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
-from decentral.interface.peer import (
-    Payload,
-    Peer,
-    first_tensors,
-)
+from decentral.interface.peer import Payload, Peer, first_tensors
 from decentral.nn.dynamic_pruning import DynamicPruning
 
 

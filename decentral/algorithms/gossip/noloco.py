@@ -27,9 +27,7 @@ from decentral.algorithms.gossip.any_mixer import GossipWithAnyMixer
 from decentral.algorithms.updates.outer_step import OuterStep
 from decentral.algorithms.updates.update_rule import UpdateRule
 from decentral.interface.algorithm import buffer
-from decentral.interface.peer import (
-    Peer,
-)
+from decentral.interface.peer import Peer
 
 
 @dataclass(slots=True)

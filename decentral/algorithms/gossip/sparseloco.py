@@ -59,6 +59,7 @@ class SparseLoCoState(State):
 class SparseLoCo(Algorithm):
     """SparseLoCo (Sarfi et al. 2025) over gossip: many local steps, then compressed changes with error feedback."""
 
+    needs_equal_models: ClassVar[bool] = True  # every anchor has public copies, which start from the same model
     allows_absence: ClassVar[bool] = True
     limits: ClassVar[Limits] = {**COMPRESSED_LIMITS, **OUTER_LIMITS}
     mixing: ClassVar[MatrixKind] = "symmetric"
@@ -75,10 +76,6 @@ class SparseLoCo(Algorithm):
     """beta: share of the unsent part that is kept for the next outer step."""
     consensus_step: ConsensusStep = "auto"
     """gamma: how far a model moves to its neighbors' copies. auto: by a search, as in choco."""
-
-    @property
-    def needs_equal_models(self) -> bool:
-        return True  # every anchor has public copies, which start from the same model
 
     def init(self, x: Tensor, peer: Peer) -> SparseLoCoState:
         anchor = buffer(x).copy_(x)

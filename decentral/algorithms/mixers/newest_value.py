@@ -13,11 +13,7 @@ from decentral.algorithms.mixers.asynchronous_mixer import AsynchronousMixer
 from decentral.algorithms.mixers.mixer import LOCAL_STEP
 from decentral.config.options import Internal
 from decentral.errors import ConfigError
-from decentral.interface.peer import (
-    Arrival,
-    Peer,
-    weighted_sum,
-)
+from decentral.interface.peer import Arrival, Peer, weighted_sum
 from decentral.topology.influence_weights import compute_influence_weights
 from decentral.topology.lazy_mixing import check_static_mixing
 from decentral.topology.topology import Topology

@@ -25,6 +25,7 @@ from decentral.interface.peer import Peer
 class PrivateMethod(Algorithm):
     """A centralized method that learns of the samples only by one noisy mean of clipped vectors in each round."""
 
+    needs_samples: ClassVar[bool] = True
     is_private: ClassVar[bool] = True
     limits: ClassVar[Limits] = {
         Guarantee.BATCH_GROWTH: "would reveal its samples by the size, which no noise protects",
@@ -51,10 +52,6 @@ class PrivateMethod(Algorithm):
     samples: Internal[tuple[int, ...]] = ()  # by node
     batch_sizes: Internal[tuple[int, ...]] = ()  # by node, the mean number of samples in a round
     multiplier: Internal[float] = math.nan  # `noise`, given or found
-
-    @property
-    def needs_samples(self) -> bool:
-        return True
 
     @abstractmethod
     def describe_round(self, round: int) -> Release:

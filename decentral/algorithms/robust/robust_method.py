@@ -24,6 +24,7 @@ from decentral.topology.topology import Topology
 class RobustMethod(Algorithm):
     """A method whose gossip steps go through `protect(peer)`."""
 
+    needs_whole_model: ClassVar[bool] = True
     limits: ClassVar[Limits] = {
         Guarantee.EXTRA_GOSSIP: "must not take weighted means, which one liar decides",
         Guarantee.WHOLE_MODELS: "has a rule of its own",
@@ -53,10 +54,6 @@ class RobustMethod(Algorithm):
     @property
     def needs_samples(self) -> bool:
         return isinstance(self.attack, LabelFlip)
-
-    @property
-    def needs_whole_model(self) -> bool:
-        return True
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         warnings = [check_liars(self.attack, self.rule, graph)] if self.attack else []

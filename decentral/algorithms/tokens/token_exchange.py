@@ -58,6 +58,7 @@ class TokenExchange(TokenMethod):
     The learning rate is 1 / sigma: each loss, weight decay included, must have curvature of (1 + tokens / nodes) sigma.
     """
 
+    needs_common_init: ClassVar[bool] = True
     limits: ClassVar[Limits] = {**TokenMethod.limits, Guarantee.OWN_RATES: "needs the same rate at all nodes"}
     model_walks: ClassVar[bool] = False
 
@@ -69,10 +70,6 @@ class TokenExchange(TokenMethod):
     """p: share of exchanges among all events; the others are gradients, spread over nodes at random."""
     gap: Annotated[int, Field(ge=1)] = 1
     """Visits of a token per exchange; above 1, the walk mixes in between."""
-
-    @property
-    def needs_common_init(self) -> bool:
-        return True
 
     def for_topology(self, graph: Topology) -> Self:
         prepared = super().for_topology(graph)

@@ -48,6 +48,7 @@ class UpdateTrackingState(State):
 class GlobalUpdateTracking(RescalingMethod):
     """Global update tracking, GUT (Aketi, Hashemi and Roy 2023): tracks the mean update from the models alone."""
 
+    needs_equal_models: ClassVar[bool] = True  # the correction would repeat a jump of one model in the following rounds
     needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
     limits: ClassVar[Limits] = {
         Guarantee.EXTRA_GOSSIP: "would count extra gossip as a difference from its last round",
@@ -58,10 +59,6 @@ class GlobalUpdateTracking(RescalingMethod):
 
     mu: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """Factor of the correction; 0 is D-SGD, combine-then-adapt."""
-
-    @property
-    def needs_equal_models(self) -> bool:
-        return True  # the correction would repeat a jump of one model in the following rounds
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         return keep_eigenvalues_above(-1 / (1 + 2 * self.mu), graph, "GUT", f"mu {self.mu:g}")

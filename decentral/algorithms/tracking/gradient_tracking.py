@@ -50,6 +50,7 @@ class TrackingState(State):
 class GradientTracking(Algorithm):
     """Gradient tracking: each node steps along a running estimate of all nodes' mean gradient, which is mixed too."""
 
+    allows_extra_gossip: ClassVar[bool] = True
     needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
     allows_absence: ClassVar[bool] = True
     survives: ClassVar[bool] = True
@@ -61,10 +62,6 @@ class GradientTracking(Algorithm):
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
         return [options.name, graph]
-
-    @property
-    def allows_extra_gossip(self) -> bool:
-        return True
 
     def init(self, x: Tensor, peer: Peer) -> TrackingState:
         local = self.local.bind(x, peer.layout)

@@ -49,16 +49,13 @@ class MomentumTrackingState(State):
 class MomentumTracking(Algorithm):
     """Momentum Tracking (Takezawa et al. 2023): gradient tracking of local momenta. Each message has two vectors."""
 
+    allows_extra_gossip: ClassVar[bool] = True
     needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
     replaces_optimizer: ClassVar[bool] = True
     survives: ClassVar[bool] = True
 
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """beta: decay of the local momenta."""
-
-    @property
-    def allows_extra_gossip(self) -> bool:
-        return True
 
     def init(self, x: Tensor, peer: Peer) -> MomentumTrackingState:
         return MomentumTrackingState(

@@ -52,6 +52,7 @@ class QuasiGlobalTrackingState(State):
 class QuasiGlobalUpdateTracking(RescalingMethod):
     """QG-GUTm (Aketi, Hashemi and Roy 2023): global update tracking with quasi-global momentum."""
 
+    needs_equal_models: ClassVar[bool] = True  # the correction would repeat a jump of one model in the following rounds
     needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
     limits: ClassVar[Limits] = {
         Guarantee.EXTRA_GOSSIP: "would count extra gossip as a difference from its last round",
@@ -71,10 +72,6 @@ class QuasiGlobalUpdateTracking(RescalingMethod):
                 f"found momentum {self.momentum:g} and mu {self.mu:g}, with which the mean of all models diverges; "
                 "their sum must be below 1: lower mu"
             )
-
-    @property
-    def needs_equal_models(self) -> bool:
-        return True  # the correction would repeat a jump of one model in the following rounds
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         beta, mu = self.momentum, self.mu

@@ -8,9 +8,7 @@ from torch import Tensor
 
 from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
 from decentral.interface.guarantees import EVERYTHING, Guarantee, Limits
-from decentral.interface.peer import (
-    Peer,
-)
+from decentral.interface.peer import Peer
 
 OUTER_LIMITS: Limits = {Guarantee.EXTRA_GOSSIP: "starts its outer steps from a separate model, which would not change"}
 
