@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decentral.compiled import jit
+from decentral.interface.peer import Peer
 
 _MASK = (1 << 64) - 1
 _SHARED = 0xC0FFEE  # 24 bits
@@ -17,6 +18,11 @@ class RandomKey(NamedTuple):
     round: int
     node: int
     message: int = 0  # index among the node's messages in this round, which have separate streams
+
+    @classmethod
+    def of(cls, peer: Peer, message: int = 0) -> "RandomKey":
+        """Return the key of a node's message in its present round."""
+        return cls(peer.seed, peer.round, peer.node, message)
 
     @property
     def node_stream(self) -> int:

@@ -27,7 +27,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS, decode_messages
+from decentral.algorithms.compressed.compressed_method import CompressedMethod
 from decentral.algorithms.compressed.public_copy import (
     ConsensusStep,
     EdgeCopies,
@@ -38,13 +38,10 @@ from decentral.algorithms.compressed.public_copy import (
 from decentral.algorithms.compressed.public_laplacian import EdgeLaplacian, PublicLaplacian
 from decentral.algorithms.tracking.laplacian_update import correction_buffer
 from decentral.compression import Compressor, CompressorSpec, Space, build_compressor
-from decentral.interface.algorithm import Algorithm, State, buffer
+from decentral.interface.algorithm import State, buffer
 from decentral.interface.double_precision import find_widest_dtype
-from decentral.interface.guarantees import Limits
-from decentral.interface.peer import Payload, Peer, Ticket
-from decentral.topology.lazy_mixing import check_static_mixing
+from decentral.interface.peer import Peer, Ticket
 from decentral.topology.stochastic_matrices import MatrixKind
-from decentral.topology.topology import Topology
 
 
 @dataclass(slots=True)
@@ -56,22 +53,16 @@ class BEERState(State):
 
 
 @dataclass(frozen=True, kw_only=True)
-class BEER(Algorithm):
+class BEER(CompressedMethod):
     """BEER (Zhao et al. 2022): gradient tracking over compressed differences, of models and of tracked gradients."""
 
-    needs_common_init: ClassVar[bool] = True
-    limits: ClassVar[Limits] = COMPRESSED_LIMITS
     mixing: ClassVar[MatrixKind] = "symmetric"
-    survives: ClassVar[bool] = True
+    streams: ClassVar[tuple[int, ...]] = (0, 1)
 
     compression: CompressorSpec
     """Compressor of each of the two differences sent in a round; any contractive one."""
     consensus_step: ConsensusStep = "auto"
     """gamma: how far mixing moves to neighbors' copies; smaller if less is sent. auto: by a search, as in choco."""
-
-    def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
-        check_static_mixing(graph, type(self).__name__)
-        return graph, ""
 
     def init(self, x: Tensor, peer: Peer) -> BEERState:
         return BEERState(**self._build_state_fields(x, peer))
@@ -95,9 +86,6 @@ class BEER(Algorithm):
         if isinstance(state.models, EdgeCopies) and isinstance(state.directions, EdgeLaplacian):
             state.models.forget(neighbor)
             state.directions.forget(state.correction, neighbor)
-
-    def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
-        return decode_messages(self.compression, payload, x, peer, streams=(0, 1))
 
     async def step(self, state: BEERState, peer: Peer) -> Tensor:
         compressor = build_compressor(self.compression, Space.of(state.x, peer.layout))

@@ -23,14 +23,11 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS, decode_messages
+from decentral.algorithms.compressed.compressed_method import CompressedMethod
 from decentral.algorithms.compressed.public_copy import EdgeCopies, PublicCopy, build_compiled_compressor
 from decentral.compression import CompressorSpec, Space, build_compressor
-from decentral.interface.algorithm import Algorithm, State
-from decentral.interface.guarantees import Limits
-from decentral.interface.peer import Payload, Peer
-from decentral.topology.lazy_mixing import check_static_mixing
-from decentral.topology.topology import Topology
+from decentral.interface.algorithm import State
+from decentral.interface.peer import Peer
 
 
 @dataclass(slots=True)
@@ -40,20 +37,14 @@ class DCDState(State):
 
 
 @dataclass(frozen=True, kw_only=True)
-class DCD(Algorithm):
+class DCD(CompressedMethod):
     """DCD-PSGD (Tang et al. 2018): compressed differences without error feedback; diverges where CHOCO does not."""
 
-    needs_common_init: ClassVar[bool] = True
     needs_equal_models: ClassVar[bool] = True  # the public copies are the models
-    limits: ClassVar[Limits] = COMPRESSED_LIMITS
-    survives: ClassVar[bool] = True
+    published_as: ClassVar[str] = "DCD-PSGD"
 
     compression: CompressorSpec
     """Compressor of a round's change of the model; the model itself takes the compressed change."""
-
-    def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
-        check_static_mixing(graph, "DCD-PSGD")
-        return graph, ""
 
     def init(self, x: Tensor, peer: Peer) -> DCDState:
         compressor = build_compiled_compressor(self.compression, x, peer)
@@ -64,9 +55,6 @@ class DCD(Algorithm):
     def forget(self, state: DCDState, neighbor: int) -> None:
         if state.edges is not None:
             state.edges.forget(neighbor)
-
-    def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
-        return decode_messages(self.compression, payload, x, peer)
 
     async def step(self, state: DCDState, peer: Peer) -> Tensor:
         compressor = build_compressor(self.compression, Space.of(state.x, peer.layout))

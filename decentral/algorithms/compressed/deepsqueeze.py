@@ -23,7 +23,7 @@ from torch import Tensor
 from decentral.algorithms.compressed.public_copy import build_contractive_compressor
 from decentral.algorithms.gossip.gossip import Gossip
 from decentral.algorithms.mixers.mixer import Mixer
-from decentral.algorithms.mixers.rounded import Rounded, build_key
+from decentral.algorithms.mixers.rounded import Rounded
 from decentral.compression import CompressorSpec, RandomKey, Space
 from decentral.interface.guarantees import Guarantee
 from decentral.interface.peer import Payload, Peer, first_tensors
@@ -50,7 +50,7 @@ class Squeezed(Rounded):
 
     def encode(self, state: Any, x: Tensor, peer: Peer) -> Payload:
         compressor = self.build_compressor(Space.of(x, peer.layout))
-        compressor.encode_residual(state.error.add_(x), state.packed, build_key(peer), state.memory)
+        compressor.encode_residual(state.error.add_(x), state.packed, RandomKey.of(peer), state.memory)
         return (state.packed,)
 
     def add_(self, state: Any, x: Tensor, received: Mapping[int, Payload], peer: Peer, turn: int) -> None:

@@ -24,15 +24,12 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS, decode_messages
+from decentral.algorithms.compressed.compressed_method import CompressedMethod
 from decentral.algorithms.compressed.public_copy import build_compiled_compressor
 from decentral.compression import Compressor, CompressorSpec, RandomKey, Space, build_compressor
-from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.algorithm import State
 from decentral.interface.distance_meter import sum_neighbor_weights
-from decentral.interface.guarantees import Limits
-from decentral.interface.peer import Payload, Peer, weighted_sum
-from decentral.topology.lazy_mixing import check_static_mixing
-from decentral.topology.topology import Topology
+from decentral.interface.peer import Peer, weighted_sum
 
 
 @dataclass(slots=True)
@@ -55,20 +52,14 @@ class ECDState(State):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ECD(Algorithm):
+class ECD(CompressedMethod):
     """ECD-PSGD (Tang et al. 2018): averaged compressed extrapolations, whose error does not tend to 0; a baseline."""
 
-    needs_common_init: ClassVar[bool] = True
     needs_equal_models: ClassVar[bool] = True
-    limits: ClassVar[Limits] = COMPRESSED_LIMITS
-    survives: ClassVar[bool] = True
+    published_as: ClassVar[str] = "ECD-PSGD"
 
     compression: CompressorSpec
     """Compressor of an extrapolation of the model."""
-
-    def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
-        check_static_mixing(graph, "ECD-PSGD")
-        return graph, ""
 
     def init(self, x: Tensor, peer: Peer) -> ECDState:
         compressor = build_compiled_compressor(self.compression, x, peer)
@@ -84,14 +75,11 @@ class ECD(Algorithm):
     def forget(self, state: ECDState, neighbor: int) -> None:
         state.edges.pop(neighbor, None)
 
-    def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
-        return decode_messages(self.compression, payload, x, peer)
-
     async def step(self, state: ECDState, peer: Peer) -> Tensor:
         compressor = build_compressor(self.compression, Space.of(state.x, peer.layout))
         if peer.survives:
             return await self._step_by_edge(state, compressor, peer)
-        x, ahead, t, key = state.x, state.ahead, peer.round + 1, RandomKey(peer.seed, peer.round, peer.node)
+        x, ahead, t, key = state.x, state.ahead, peer.round + 1, RandomKey.of(peer)
         loss, gradient = await peer.gradient(x)
         ahead.copy_(x)
         state.local.step(gradient)
@@ -106,7 +94,7 @@ class ECD(Algorithm):
         return loss
 
     async def _step_by_edge(self, state: ECDState, compressor: Compressor, peer: Peer) -> Tensor:
-        x, edges, key = state.x, state.edges, RandomKey(peer.seed, peer.round, peer.node)
+        x, edges, key = state.x, state.edges, RandomKey.of(peer)
         loss, gradient = await peer.gradient(x)
         row, before = peer.row(), x.clone()
         for j in sorted(row.weights.keys() - edges.keys()):

@@ -33,10 +33,11 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS, decode_messages
+from decentral.algorithms.compressed.compressed_method import CompressedMethod
+from decentral.algorithms.compressed.payload_decoding import COMPRESSED_LIMITS
 from decentral.algorithms.compressed.public_copy import build_unbiased_compressor
 from decentral.algorithms.compressed.public_laplacian import EdgeLaplacian, PublicLaplacian
-from decentral.algorithms.rising_rate import RescalingMethod
+from decentral.algorithms.rising_rate import Rescaling
 from decentral.algorithms.tracking.laplacian_update import correction_buffer
 from decentral.compression import CompressorSpec, Space, build_compressor
 from decentral.config.compression import QSGD
@@ -44,10 +45,8 @@ from decentral.interface.algorithm import State, buffer
 from decentral.interface.distance_meter import sum_neighbor_weights
 from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.guarantees import Guarantee, Limits
-from decentral.interface.peer import LossAndGradient, Payload, Peer
-from decentral.topology.lazy_mixing import check_static_mixing
+from decentral.interface.peer import LossAndGradient, Peer
 from decentral.topology.stochastic_matrices import MatrixKind
-from decentral.topology.topology import Topology
 
 FOUR_BITS = QSGD(name="qsgd", bits=4, norm="inf", block=512)
 
@@ -61,17 +60,16 @@ class LEADState(State):
 
 
 @dataclass(frozen=True, kw_only=True)
-class LEAD(RescalingMethod):
+class LEAD(Rescaling, CompressedMethod):
     """LEAD (Liu et al. 2021): primal-dual, exact with unequal data, over unbiased compression such as 4 bits a number.
 
     It uses the learning rate and the weight decay of the experiment's `optimizer:` section.
     """
 
-    needs_common_init: ClassVar[bool] = True
     limits: ClassVar[Limits] = {**COMPRESSED_LIMITS, Guarantee.OWN_RATES: "needs the same rate at all nodes"}
     mixing: ClassVar[MatrixKind] = "symmetric"
     replaces_optimizer: ClassVar[bool] = True
-    survives: ClassVar[bool] = True
+    published_as: ClassVar[str] = "LEAD"
 
     compression: CompressorSpec = FOUR_BITS
     """Compressor of the difference between a model and its public copy; any unbiased one."""
@@ -79,10 +77,6 @@ class LEAD(RescalingMethod):
     """gamma: how far the correction moves to neighbors' copies; use 0.2 with 2 bits a number."""
     copy_step: Annotated[float, Field(gt=0, le=1)] = 0.5
     """alpha: how far a public copy moves to what was sent; use 0.1 with 2 bits a number."""
-
-    def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
-        check_static_mixing(graph, "LEAD")
-        return graph, ""
 
     def init(self, x: Tensor, peer: Peer) -> LEADState:
         kind = EdgeLaplacian if peer.survives else PublicLaplacian
@@ -93,9 +87,6 @@ class LEAD(RescalingMethod):
     def forget(self, state: LEADState, neighbor: int) -> None:
         if isinstance(state.copy, EdgeLaplacian):
             state.copy.forget(state.dual, neighbor)
-
-    def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
-        return decode_messages(self.compression, payload, x, peer)
 
     async def step(self, state: LEADState, peer: Peer) -> Tensor:
         compressor = build_compressor(self.compression, Space.of(state.x, peer.layout))

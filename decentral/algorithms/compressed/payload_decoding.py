@@ -35,7 +35,7 @@ def decode_messages(
     vectors = tuple(torch.empty(x.shape, dtype=x.dtype, device="cpu") for _ in payload)
     try:
         for message, vector, stream in zip(payload, vectors, streams, strict=True):
-            compressor.decode(message, vector, RandomKey(peer.seed, peer.round, peer.node, stream))
+            compressor.decode(message, vector, RandomKey.of(peer, stream))
     except MalformedMessageError as error:
         raise ValueError(str(error).partition(": ")[2]) from None  # the caller names nodes and round
     return vectors

@@ -54,7 +54,9 @@ class PublicCopy:
     @classmethod
     def of(cls, v: Tensor, compressor: Compressor, peer: Peer) -> "PublicCopy":
         """Return the initial copies from `v: (d,)`, which must be the same at every node, such as zeros."""
-        return cls(v.clone(), v.clone(), compressor.allocate_message(v.device), compressor.init_memory(_key(peer)))
+        memory = compressor.init_memory(RandomKey.of(peer))
+        memory = compressor.init_memory(RandomKey.of(peer))
+        return cls(v.clone(), v.clone(), compressor.allocate_message(v.device), memory)
 
     def encode_messages(
         self,
@@ -66,7 +68,7 @@ class PublicCopy:
         step: float = 1.0,
     ) -> Mapping[int, Payload]:
         """Move this node's copy towards `v: (d,)` by `step`; return the message of that change, by receiver."""
-        compressor.encode_difference(v, self.own, self.packed, _key(peer), step=step, memory=self.memory)
+        compressor.encode_difference(v, self.own, self.packed, RandomKey.of(peer), step=step, memory=self.memory)
         return dict.fromkeys(peer.row().to, (self.packed,))
 
     def receive(
@@ -75,7 +77,7 @@ class PublicCopy:
         """Add the neighbors' messages, at position `index` of each payload, and this node's to the sum of copies."""
         packed = {peer.node: self.packed} | {sender: payload[index] for sender, payload in received.items()}
         weights = {j: step * weight for j, weight in peer.row().weights.items()}
-        compressor.add(self.mixed, weights, packed, _key(peer))
+        compressor.add(self.mixed, weights, packed, RandomKey.of(peer))
 
     def pull_(self, x: Tensor, gamma: float, peer: Peer, turn: int | None = None) -> Tensor:  # noqa: ARG002  as above
         """Add `gamma sum_j w_ij (h_j - h_i)` to `x`, in place."""
@@ -123,7 +125,7 @@ class EdgeCopies:
             step: share of each message that its copy takes.
             index: position of the message in a payload; each has its own random numbers.
         """
-        to, key = peer.row(turn).to, _key(peer, index)
+        to, key = peer.row(turn).to, RandomKey.of(peer, index)
         for j in to:
             if j not in self.own:
                 self.own[j], self.theirs[j] = self.start.clone(), self.start.clone()
@@ -136,7 +138,7 @@ class EdgeCopies:
     ) -> None:
         """Add the neighbors' messages, at position `index` of each payload, to the copies of their vectors."""
         for j, payload in sorted(received.items()):
-            compressor.add(self.theirs[j], {j: step}, {j: payload[index]}, _key(peer, index))
+            compressor.add(self.theirs[j], {j: step}, {j: payload[index]}, RandomKey.of(peer, index))
 
     def pull_(self, x: Tensor, gamma: float, peer: Peer, turn: int | None = None) -> Tensor:
         """Add `gamma sum_j w_ij (h_ji - h_ij)` to `x`, in place."""
@@ -220,7 +222,3 @@ def check_consensus_step(consensus_step: float | Literal["auto"]) -> float:
     if consensus_step == "auto":
         raise ValueError("found consensus_step: auto; required: a number; call ConsensusSteps.resolve first")
     return consensus_step
-
-
-def _key(peer: Peer, index: int = 0) -> RandomKey:
-    return RandomKey(peer.seed, peer.round, peer.node, index)

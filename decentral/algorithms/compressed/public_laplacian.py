@@ -36,12 +36,12 @@ class PublicLaplacian:
     @classmethod
     def of(cls, v: Tensor, compressor: Compressor, peer: Peer, index: int = 0) -> "PublicLaplacian":
         """Return the initial copy from `v: (d,)`, which must be the same at every node, such as zeros."""
-        memory = compressor.init_memory(_key(peer, index))
+        memory = compressor.init_memory(RandomKey.of(peer, index))
         return cls(v.clone(), correction_buffer(v), compressor.allocate_message(v.device), memory, index)
 
     def encode_message(self, v: Tensor, compressor: Compressor, peer: Peer, step: float = 1.0) -> Tensor:
         """Move this node's copy towards `v: (d,)` by `step`; return the message of that change."""
-        key = _key(peer, self.place)
+        key = RandomKey.of(peer, self.place)
         return compressor.encode_difference(v, self.own, self.packed, key, step=step, memory=self.memory)
 
     def receive(self, received: Mapping[int, Payload], compressor: Compressor, peer: Peer, step: float = 1.0) -> None:
@@ -55,7 +55,7 @@ class PublicLaplacian:
         weights = {j: share * weight for j, weight in peer.row().weights.items() if j != peer.node}
         weights[peer.node] = -sum(weights.values())
         packed = {sender: payload[self.place] for sender, payload in received.items()} | {peer.node: self.packed}
-        compressor.add(total, weights, packed, _key(peer, self.place))
+        compressor.add(total, weights, packed, RandomKey.of(peer, self.place))
         return total
 
 
@@ -100,10 +100,6 @@ class EdgeLaplacian:
             change = add_difference_(torch.zeros_like(correction), weight, copies.theirs[j], copies.own[j])
             if rest := weight * (1 - step):  # of the messages, which the copies have not taken
                 packed = {j: payload[self.place], peer.node: copies.sent[j]}
-                compressor.add(change, {j: rest, peer.node: -rest}, packed, _key(peer, self.place))
+                compressor.add(change, {j: rest, peer.node: -rest}, packed, RandomKey.of(peer, self.place))
             correction.add_(change)
             self.flows[j] = self.flows[j].add_(change) if j in self.flows else change
-
-
-def _key(peer: Peer, index: int) -> RandomKey:
-    return RandomKey(peer.seed, peer.round, peer.node, index)

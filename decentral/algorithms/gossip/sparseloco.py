@@ -87,7 +87,7 @@ class SparseLoCo(Algorithm):
             anchor=anchor,
             rest=buffer(x),
             packed=compressor.allocate_message(x.device),
-            memory=compressor.init_memory(RandomKey(peer.seed, peer.round, peer.node)),
+            memory=compressor.init_memory(RandomKey.of(peer)),
             copies=kind.of(anchor, compressor, peer),
             is_new=peer.survives,
         )
@@ -110,7 +110,7 @@ class SparseLoCo(Algorithm):
         return loss
 
     async def _outer_step(self, state: SparseLoCoState, peer: Peer, turn: int) -> None:
-        z, key = state.anchor, RandomKey(peer.seed, peer.round, peer.node)
+        z, key = state.anchor, RandomKey.of(peer)
         compressor = build_compressor(self.compression, Space.of(z, peer.layout))
         state.rest.mul_(self.decay).add_(torch.sub(z, state.x))
         compressor.encode_residual(state.rest, state.packed, key, state.memory)

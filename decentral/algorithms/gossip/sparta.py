@@ -24,7 +24,7 @@ from torch import Tensor
 from decentral.algorithms.gossip.gossip import Gossip, OrderAfterGradient
 from decentral.algorithms.mixers.exact import Exact
 from decentral.algorithms.mixers.mixer import Mixer
-from decentral.algorithms.mixers.rounded import build_key
+from decentral.compression import RandomKey
 from decentral.compression.random_k import draw_indices
 from decentral.interface.guarantees import Guarantee
 from decentral.interface.peer import Peer, Ticket
@@ -60,7 +60,7 @@ class RandomPart(Mixer):
 
     def _select_part(self, state: PartState, x: Tensor, peer: Peer) -> Tensor:
         """Copy the numbers at S_k to `state.part`, and return S_k."""
-        drawn = draw_indices(x.numel(), state.part.numel(), build_key(peer).shared_stream)
+        drawn = draw_indices(x.numel(), state.part.numel(), RandomKey.of(peer).shared_stream)
         indices = torch.from_numpy(drawn.astype(np.int64)).to(x.device)
         torch.index_select(x, 0, indices, out=peer.meter.mark(state.part))
         return indices

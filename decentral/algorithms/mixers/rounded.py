@@ -47,7 +47,7 @@ class Rounded(MessageMixer):
         return RoundedState(self.build_compressor(Space.of(x, peer.layout)).allocate_message(x.device))
 
     def encode(self, state: RoundedState, x: Tensor, peer: Peer) -> Payload:
-        self.build_compressor(Space.of(x, peer.layout)).encode(x, state.message, build_key(peer))
+        self.build_compressor(Space.of(x, peer.layout)).encode(x, state.message, RandomKey.of(peer))
         return (state.message,)
 
     def add_(self, state: RoundedState, x: Tensor, received: Mapping[int, Payload], peer: Peer, turn: int) -> None:
@@ -58,12 +58,7 @@ class Rounded(MessageMixer):
         row = peer.row(turn)
         weights = {node: factor * weight for node, weight in row.weights.items()}
         with peer.meter.follow(x, factor * sum_neighbor_weights(row)):
-            self.build_compressor(Space.of(x, peer.layout)).add_differences(x, weights, messages, build_key(peer))
+            self.build_compressor(Space.of(x, peer.layout)).add_differences(x, weights, messages, RandomKey.of(peer))
 
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
         return decode_messages(self.build_compressor(Space.of(x, peer.layout)), payload, x, peer)
-
-
-def build_key(peer: Peer) -> RandomKey:
-    """Return the key of a compressor's random numbers in this round."""
-    return RandomKey(peer.seed, peer.round, peer.node)

@@ -29,6 +29,7 @@ from decentral.topology.stochastic_matrices import MatrixKind
 class RobustGossip(Wrapper, RobustMethod):
     """A gossip method with an aggregation rule that withstands lying neighbors in place of its weighted mean."""
 
+    needs_whole_model: ClassVar[bool] = True  # for the rule, whatever the method
     mixing: ClassVar[MatrixKind] = "column-stochastic"  # `adapt_topology` checks what the method needs
 
     of: Annotated[Algorithm, InFile(Protectable)]
@@ -49,10 +50,6 @@ class RobustGossip(Wrapper, RobustMethod):
     @property
     def needs_samples(self) -> bool:
         return super(Wrapper, self).needs_samples or self.of.needs_samples
-
-    @property
-    def needs_whole_model(self) -> bool:
-        return True
 
     @classmethod
     def describe_part(cls) -> Part:
