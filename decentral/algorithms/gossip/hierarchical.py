@@ -16,8 +16,10 @@ div k, as launchers number the ranks of hosts. Traffic between groups, for d num
               all-reduce, to which each adds zeros outside its part, joins the parts
 
 Spreading is exact whatever the order of the sum, since all but one of its terms are 0; if k is no power of two, the
-mean rounds once. With adapt-while-communicate, the drift is spread in place of the model. Any mixer with
-rounds may take the place of W.
+mean rounds once. With adapt-while-communicate, the drift is spread in place of the model. Any mixer may
+take the place of W. With an asynchronous one, members still wait for each other, but no group for another: only leaders
+mix, and the all-reduce of a step's gradients also spreads the leader's model. So the others' gradients are taken before
+the last change by mixing, and steps that they take after the leader's last one are lost.
 
 No all-reduce outlives a member. So in a run that survives failures, members are linked to each other and average the
 living ones' gradients over these links; groups exchange as `ranks`, and their members then average their models, which
@@ -35,10 +37,12 @@ from torch import Tensor
 
 from decentral.algorithms.gossip.any_mixer import GossipWithAnyMixer
 from decentral.algorithms.gossip.gossip import Order
+from decentral.algorithms.mixers.asynchronous_groups import AsynchronousGroups
 from decentral.algorithms.mixers.grouped import Grouped, GroupExchange
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.config.options import REQUIRED, Internal
-from decentral.interface.guarantees import Guarantee, Limits, Part, check_parts
+from decentral.errors import ConfigError
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import LossAndGradient, Peer
 from decentral.topology.groups import expand_groups
 from decentral.topology.topology import Topology
@@ -75,16 +79,22 @@ class Hierarchical(GossipWithAnyMixer):
         agreement = {Guarantee.SIZE_AGREEMENT: "has no all-reduce under survive"} if self.survive else {}
         return {**super().list_limits(), **agreement}
 
-    def build_mixer(self) -> Grouped:
+    def build_mixer(self) -> Mixer:
         inner = super().build_mixer()
-        groups = Part("hierarchical", needs=Guarantee.ROUNDS, remedy="its members step together: use another mixer")
-        check_parts(groups, Part(self.name_mixer(), inner.guarantees))
-        return Grouped(inner=inner, group=self.group, between="ranks" if self.survive else self.between)
+        if not inner.is_asynchronous:
+            return Grouped(inner=inner, group=self.group, between="ranks" if self.survive else self.between)
+        if self.between != "leaders":
+            raise ConfigError(
+                f"found `between: {self.between}` with {self.name_mixer()}; a member in an all-reduce cannot answer "
+                "another group, so only leaders mix asynchronously: leave `between` out"
+            )
+        return AsynchronousGroups(inner=inner, group=self.group)
 
     def for_survival(self) -> Self:
         return replace(self, survive=True)
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
+        graph, _ = super().adapt_topology(graph)
         linked = 1 if self.between == "leaders" and not self.survive else self.group
         is_changed = self.survive and self.between != "ranks" and self.group > 1
         warning = f"`between: {self.between}` needs every member, so under survive all ranks exchange" * is_changed
@@ -92,4 +102,5 @@ class Hierarchical(GossipWithAnyMixer):
 
     async def compute_gradient(self, x: Tensor, peer: Peer) -> LossAndGradient:
         loss, gradient = await peer.gradient(x)
-        return LossAndGradient(loss, await cast(Grouped, self.parts[1]).average(gradient, peer))
+        groups = cast(Grouped | AsynchronousGroups, self.parts[1])
+        return LossAndGradient(loss, await groups.average_gradient(gradient, x, peer))

@@ -87,6 +87,10 @@ class Grouped(Mixer):
         is_of_member = len(payload) == 1 and (payload[0].dtype, payload[0].shape) == (x.dtype, x.shape)
         return payload if is_of_member else self.inner.decode_payload(payload, x, peer)
 
+    async def average_gradient(self, gradient: Tensor, x: Tensor, peer: Peer) -> Tensor:  # noqa: ARG002
+        """Return the group's mean of `gradient: (d,)`."""
+        return await self.average(gradient, peer)
+
     async def average(self, x: Tensor, peer: Peer) -> Tensor:
         """Return the mean of `x: (d,)` over the group; over its living members, by their links, if the run survives."""
         first = peer.node - peer.node % self.group

@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from decentral.interface.peer import Computation, Effect, Message, Now, Poll, Push, Receive, Send
+from decentral.interface.peer import AllReduce, Computation, Effect, Message, Now, Poll, Push, Receive, Send
 from decentral.runtime.drivers.driver import (
     AsynchronousRun,
     FinishedStep,
@@ -15,6 +15,9 @@ from decentral.runtime.drivers.driver import (
     Simulator,
     Step,
     advance_step,
+    all_reduce_bytes,
+    mean_of,
+    resolve_members,
 )
 from decentral.runtime.drivers.lockstep import DeadlockError
 from decentral.runtime.drivers.simulated_messages import SimulatedMessages
@@ -168,11 +171,27 @@ class AsynchronousSimulator(Simulator):
                 self._check_one_way(node, self._pushes.is_used)
                 self._send(node, effect, at_s)
                 return None
+            case AllReduce():
+                self._all_reduce(node, effect, at_s)
             case Now():
                 return at_s
             case _:
                 raise TypeError(f"the simulator does not answer {type(effect).__name__} in an asynchronous run")
         return _PENDING
+
+    def _all_reduce(self, node: int, effect: AllReduce, at_s: float) -> None:
+        """Let a node wait until all members of its group have asked for the mean."""
+        self._waiting[node] = effect, at_s
+        members = resolve_members(effect, node, len(self.hosted_nodes))
+        awaited = [self._waiting[member][0] for member in members if member in self._waiting]
+        vectors = [request.x for request in awaited if isinstance(request, AllReduce)]
+        if len(vectors) < len(members):
+            return
+        mean, end_s = mean_of(vectors), at_s + self._time.all_reduce_s(members, effect.x.nbytes)
+        for member in members:
+            del self._waiting[member]
+            self.bytes_sent[member] += all_reduce_bytes(mean, len(members))
+            self._queue.schedule(end_s, Phase.RESUME, member, partial(self._resume, member, mean.clone()))
 
     def _check_one_way(self, node: int, other_way: bool) -> None:
         if other_way:

@@ -1,0 +1,78 @@
+"""An asynchronous mixer between groups whose members step together; `hierarchical` has the equations."""
+
+from dataclasses import dataclass, replace
+from typing import Any, Self
+
+import torch
+from torch import Tensor
+
+from decentral.algorithms.mixers.mixer import Mixer
+from decentral.interface.fused import discard_rounding
+from decentral.interface.guarantees import Guarantee
+from decentral.interface.peer import Peer
+from decentral.topology.topology import Topology
+
+
+@dataclass(frozen=True, kw_only=True)
+class AsynchronousGroups(Mixer):
+    """Runs `inner` at the first node of each `group`, whose model the others take when they average gradients."""
+
+    inner: Mixer
+    group: int
+
+    def __post_init__(self) -> None:
+        for trait in ("is_asynchronous", "staleness_counts", "mixing", "uses_weights"):
+            object.__setattr__(self, trait, getattr(self.inner, trait))
+        object.__setattr__(self, "guarantees", self.inner.guarantees & ~Guarantee.SURVIVAL)
+        object.__setattr__(self, "limits", {Guarantee.SURVIVAL: "needs an all-reduce in each asynchronous group"})
+
+    def init(self, x: Tensor, peer: Peer) -> Any:
+        return self.inner.init(x, peer)
+
+    async def start(self, state: Any, x: Tensor, peer: Peer, turn: int) -> Any:
+        return await self.inner.start(state, x, peer, turn) if self._leads(peer) else None
+
+    async def wait(self, state: Any, x: Tensor, pending: Any, peer: Peer, turn: int) -> Any:
+        return await self.inner.wait(state, x, pending, peer, turn) if self._leads(peer) else None
+
+    async def apply_(self, state: Any, x: Tensor, pending: Any, peer: Peer, turn: int) -> None:
+        if self._leads(peer):
+            await self.inner.apply_(state, x, pending, peer, turn)
+
+    async def serve(self, state: Any, x: Tensor, peer: Peer) -> None:
+        # Members may stop at different steps, so each stays in the all-reduces until none has a gradient.
+        while await self._share_(x, torch.zeros_like(x), 0, peer):
+            pass
+        if self._leads(peer):
+            await self.inner.serve(state, x, peer)
+
+    async def average_gradient(self, gradient: Tensor, x: Tensor, peer: Peer) -> Tensor:
+        """Overwrite `gradient: (d,)` with the mean of the members that still step, and x with the leader's model."""
+        return gradient.div_(await self._share_(x, gradient, 1, peer))
+
+    async def _share_(self, x: Tensor, gradient: Tensor, steps: int, peer: Peer) -> float:
+        """Average `gradient` and `steps` over the group, and spread x, in one all-reduce; return the second mean."""
+        first = peer.node - peer.node % self.group
+        term = torch.cat([x * (self.group * self._leads(peer)), gradient, x.new_full((1,), steps)])
+        mean = await peer.all_reduce(term, tuple(range(first, first + self.group)))
+        discard_rounding(mean[: len(x)], x, 0, out=x)
+        gradient.copy_(mean[len(x) : -1])
+        return steps if x.is_meta else float(mean[-1])
+
+    def _leads(self, peer: Peer) -> bool:
+        return peer.node % self.group == 0
+
+    def resume(self, state: Any, peer: Peer) -> None:
+        self.inner.resume(state, peer)
+
+    def staleness(self, state: Any) -> list[int]:
+        return self.inner.staleness(state)
+
+    def describe_traffic(self) -> str:
+        return "; a leader's replies to other groups, if the mixer has any, are not included"
+
+    def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
+        return self.inner.adapt_topology(graph)
+
+    def for_topology(self, graph: Topology) -> Self:
+        return replace(self, inner=self.inner.for_topology(graph))
