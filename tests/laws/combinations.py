@@ -30,6 +30,8 @@ CHOICES: dict[str, list[Any]] = {
     "average": ["exact", "none"],
 }
 """Values of the options that are drawn for each method that has them."""
+REQUIRED: dict[str, Section] = {"ringmaster": {"drop_after": 9}, "fedfix": {"every_s": 0.05}, "fedbuff": {"buffer": 2}}
+"""Options without which a hub would not run, or not update in so few steps."""
 
 
 def list_options(name: str) -> set[str]:
@@ -49,16 +51,23 @@ def draw(name: str, mixer: str | None, compression: Any, seed: int = 0) -> Secti
     """Return a method's section with these parts, and with a drawn timing."""
     random, options = Random(f"{name} {mixer} {compression} {seed}"), list_options(name)
     section = {"name": name, "compression": compression, **({"mixer": mixer} if mixer else {})}
+    section |= REQUIRED.get(name, {})
     section |= {key: random.choice(values) for key, values in CHOICES.items() if key in options}
     if section.get("order") == "combine-then-adapt" and "mixer" in options and random.random() < 0.5:
         del section["order"]  # which few methods take
     return section | ({"consensus_step": 0.4} if mixer == "public-copies" else {})
 
 
+def choose_topology(section: Section) -> str:
+    """Return a graph of three nodes in a row, with a hub in the middle."""
+    return "star" if class_of(section["name"]).has_idle_hub else "path"
+
+
 def build_combination(section: Section, **settings: Any) -> dict[str, Any]:
     """Return the keys of a short experiment with a section, on three nodes or on two groups."""
     keys = build_settings(section["name"], algorithm=section, clock={"gradient_s": 1.0})
-    keys |= {"nodes": 2 * section["group"], "topology": "complete"} if "group" in section else {"topology": "path"}
+    keys |= {"topology": choose_topology(section)}
+    keys |= {"nodes": 2 * section["group"], "topology": "complete"} if "group" in section else {}
     return keys | settings
 
 

@@ -20,7 +20,7 @@ from tests.laws import test_equal_models as equal_models
 from tests.laws import test_half_precision as half_precision
 from tests.laws import test_paused_node as paused_node
 from tests.laws import test_rising_rate as rising_rate
-from tests.laws.combinations import Section, build_combination, describe, draw_all, prepare_or_refuse
+from tests.laws.combinations import Section, build_combination, choose_topology, describe, draw_all, prepare_or_refuse
 from tests.laws.methods import prepare_run
 from tests.wrapping.every_method import in_sessions
 from tests.wrapping.test_saved_state import write_and_read
@@ -39,6 +39,12 @@ PROMISED: list[Section] = [
     {"name": "noloco", "every": 2, "mixer": "newest-value"},
     {"name": "ad-psgd", "every": 2, "compression": "fp16"},
     {"name": "mcgd", "every": 2, "compression": "bf16"},
+    {"name": "hierarchical", "group": 2, "mixer": "pairwise", "compression": "bf16"},
+    {"name": "hierarchical", "group": 3, "mixer": "newest-value", "every": 2},
+    {"name": "async-gradient-push", "every": 2, "compression": "bf16"},
+    {"name": "async-sgd", "compression": "fp16"},
+    {"name": "fedasync", "every": 2, "compression": "bf16"},
+    {"name": "fedbuff", "every": 2, "buffer": 2, "compression": "bf16"},
 ]
 """Combinations that must not be refused."""
 
@@ -78,7 +84,8 @@ def check_half_precision(section: Section, is_asynchronous: bool) -> None:
 
 
 def check_rising_rate(section: Section, folder: Path) -> None:
-    train = partial(rising_rate.train_in_experiment, folder=folder, topology="path", clock={"gradient_s": 1.0})
+    settings = {"topology": choose_topology(section), "clock": {"gradient_s": 1.0}}
+    train = partial(rising_rate.train_in_experiment, folder=folder, **settings)
     combined = partial(train, section["name"], algorithm=section)
     assert not rising_rate.is_harmed(combined, rising_rate.JUMPS, train("dsgd", rising_rate.JUMPS))
 
@@ -130,7 +137,8 @@ def check_real_links(section: Section, is_asynchronous: bool) -> None:
         assert 0.1 < ours.norm() / theirs.norm() < 5
     else:
         assert torch.equal(models, expected)
-    assert all(torch.equal(member, group[0]) for group in models.split(section.get("group", 1)) for member in group)
+        groups = models.split(section.get("group", 1))  # an asynchronous leader is one mixing ahead of its members
+        assert all(torch.equal(member, group[0]) for group in groups for member in group)
 
 
 def check_laws(section: Section, prepared: PreparedRun, folder: Path) -> None:

@@ -25,6 +25,10 @@ many steps as the other since j's last push:
 Meanwhile weights would reach 0. A weight below MIN_WEIGHT is raised to it, so that the others go on mixing; without
 `max_slowdown`, the node sends nothing until something arrives. Below 1 / `max_slowdown`, steps are always weighed.
 
+With 16 bits, pushes that are added up on the way would lose the small ones. So a push replaces earlier ones, and has
+the rounded z' and the sum of all w so far. W_j is the growth of that sum, and Y_j is W_j times the newest z': the
+sum of w is kept, that of u only nearly.
+
 A node that fails takes its u and w with it, and those under way to it; its neighbors then keep what they would have
 sent it. A node that comes back adds a neighbor's z with weight 1.
 
@@ -43,6 +47,8 @@ from torch import Tensor
 
 from decentral.algorithms.asynchronous.asynchronous_method import AsynchronousMethod, AsynchronousState
 from decentral.algorithms.directed.push_sum import divide_sums_, record_distance, weigh_step_
+from decentral.algorithms.sixteen_bits import SixteenBits, describe_rounded, round_vector, widen
+from decentral.errors import ConfigError
 from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.peer import FINAL_PUSH, Arrival, Payload, Peer
 from decentral.topology.lazy_mixing import check_static_mixing
@@ -58,6 +64,8 @@ class AsyncPushState(AsynchronousState):
     weight: Tensor  # () w, float64
     half: Tensor  # (d,) scratch: y
     leaders: list[int] = field(default_factory=list)  # that have left the node behind, until it has a recent model
+    pushed: Tensor | None = None  # () with 16 bits: the sum of w over all pushes
+    polled: dict[int, Tensor] = field(default_factory=dict)  # () that sum of each neighbor, at its last push here
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,12 +75,18 @@ class AsyncGradientPush(AsynchronousMethod):
     mixing: ClassVar[MatrixKind] = "column-stochastic"
     survives: ClassVar[bool] = True
     staleness_counts: ClassVar[str] = "a node's own steps without a push from the neighbor"
-    beyond_paper: ClassVar[tuple[str, ...]] = ("every",)
+    beyond_paper: ClassVar[tuple[str, ...]] = ("compression", "every")
 
     weigh: bool = True
     """Whether a step counts by the node's weight, so that fast nodes, which have less, pull no harder; if not, by 1."""
     every: Annotated[int, Field(ge=1)] = 1
     """tau: push and poll in every tau-th of a node's own steps only."""
+    compression: SixteenBits = "none"
+    """16 bits for each number of a model; weights keep all their bits."""
+
+    def __post_init__(self) -> None:
+        if self.compression != "none" and not self.weigh:
+            raise ConfigError("found weigh: false with compression, whose pushes are weighed models; leave one out")
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_static_mixing(graph, "an asynchronous method whose nodes push to all neighbors")
@@ -81,7 +95,8 @@ class AsyncGradientPush(AsynchronousMethod):
 
     def init(self, x: Tensor, peer: Peer) -> AsyncPushState:
         local, one = self.local.bind(x, peer.layout), x.new_ones((), dtype=find_widest_dtype(x.device))
-        return AsyncPushState(x=x, local=local, staleness=[], came={}, weight=one, half=torch.zeros_like(x))
+        pushed = None if self.compression == "none" else torch.zeros_like(one)
+        return AsyncPushState(x, local, [], {}, weight=one, half=torch.zeros_like(x), pushed=pushed)
 
     async def step(self, state: AsyncPushState, peer: Peer) -> Tensor:
         loss, gradient = await peer.gradient(state.x)
@@ -105,8 +120,8 @@ class AsyncGradientPush(AsynchronousMethod):
         sends = weight >= MIN_WEIGHT
         kept = peer.row().weights[peer.node] if sends else 1.0  # now, since a receiver may fail after the push
         if sends:
-            await peer.push(own, adds=True)
-        self._add_or_follow(state, peer, kept, own, await peer.poll(own))
+            await self._push(state, own, peer)
+        self._add_or_follow(state, peer, kept, own, await self._poll(state, own, peer))
         while self.has_stale_neighbor(state, peer):
             await self._wait_and_add(state, peer)
         return loss
@@ -114,23 +129,46 @@ class AsyncGradientPush(AsynchronousMethod):
     async def serve(self, state: AsyncPushState, peer: Peer) -> Tensor:
         if self.max_delay is not None:  # otherwise no neighbor waits for pushes
             nothing = torch.zeros_like(state.half), torch.zeros_like(state.weight)
-            await peer.push(nothing, adds=True, last=True)
+            await self._push(state, nothing, peer, last=True)
         while True:
             await self._wait_and_add(state, peer)
 
     def forget(self, state: AsyncPushState, neighbor: int) -> None:
         super().forget(state, neighbor)
         state.leaders = [leader for leader in state.leaders if leader != neighbor]
+        state.polled.pop(neighbor, None)
+
+    async def _push(self, state: AsyncPushState, own: Payload, peer: Peer, last: bool = False) -> None:
+        if state.pushed is None:
+            await peer.push(own, adds=True, last=last)
+        else:
+            state.pushed = state.pushed + own[1]
+            await peer.push((round_vector(state.x, self.compression), own[1], state.pushed), last=last)
+
+    async def _poll(self, state: AsyncPushState, own: Payload, peer: Peer, wait: bool = False) -> Mapping[int, Arrival]:
+        """Return (Y_j, W_j) of the neighbors that have pushed."""
+        if state.pushed is None:
+            return await peer.poll(own, wait=wait)
+        if peer.round < self.every:  # a node that is there from the start is owed all that has been pushed
+            state.polled = {j: torch.zeros_like(own[1]) for j in peer.row().sources} | state.polled
+        like, arrivals = (describe_rounded(state.x, self.compression), own[1], state.pushed), {}
+        for sender, arrival in (await peer.poll(like, wait=wait)).items():
+            model, newest, pushed = arrival.payload
+            # If either end has come back, only the newest push is known to be for this node.
+            weight = torch.maximum(pushed - state.polled.get(sender, pushed), newest)
+            state.polled[sender] = pushed.clone()
+            arrivals[sender] = arrival._replace(payload=(widen(model, state.x) * weight, weight))
+        return arrivals
 
     async def _wait_and_add(self, state: AsyncPushState, peer: Peer) -> None:
         """Wait for a push, and add it to the sums without a step."""
         own = torch.mul(state.x, state.weight, out=state.half), state.weight
-        self._add_up(state, peer, 1.0, own, await peer.poll(own, wait=True))
+        self._add_up(state, peer, 1.0, own, await self._poll(state, own, peer, wait=True))
 
     async def _catch_up(self, state: AsyncPushState, peer: Peer) -> bool:
         """Add what has arrived without a step; return whether a leader's push was among it."""
         own = torch.mul(state.x, state.weight, out=state.half), state.weight
-        arrivals = await peer.poll(own)
+        arrivals = await self._poll(state, own, peer)
         has_news = not arrivals.keys().isdisjoint(state.leaders)
         self._add_or_follow(state, peer, 1.0, own, arrivals)
         return has_news

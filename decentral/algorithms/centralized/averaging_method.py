@@ -5,15 +5,13 @@ has 8 significant bits, so a model sent whole would lose every change below 1/25
 """
 
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar
 
-import torch
 from torch import Tensor
 
+from decentral.algorithms.sixteen_bits import SixteenBits, round_vector
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Peer
-
-DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,14 +20,12 @@ class AveragingMethod(Algorithm):
 
     centralized: ClassVar[bool] = True
 
-    compression: Literal["none", "bf16", "fp16"] = "none"
+    compression: SixteenBits = "none"
     """16 bits for each number of the all-reduce."""
 
     async def average(self, x: Tensor, peer: Peer) -> Tensor:
         """Return the mean of `x: (d,)` over all nodes."""
-        if self.compression == "none":
-            return await peer.all_reduce(x)
-        return (await peer.all_reduce(x.to(DTYPES[self.compression]))).to(x.dtype)
+        return (await peer.all_reduce(round_vector(x, self.compression))).to(x.dtype)
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:

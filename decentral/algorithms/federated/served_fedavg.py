@@ -11,9 +11,9 @@ at all clients.
 from dataclasses import dataclass
 from typing import ClassVar
 
-from decentral.algorithms.centralized.averaging_method import DTYPES
 from decentral.algorithms.federated.cohort import Cohort
 from decentral.algorithms.federated.server_method import ClientState, ServerMethod
+from decentral.algorithms.sixteen_bits import round_vector
 from decentral.interface.peer import Peer
 
 
@@ -27,7 +27,6 @@ class ServedFedAvg(ServerMethod):
     """16 bits for the changes that clients send; x travels whole, since they hold no recent one."""
 
     async def end_job(self, state: ClientState, peer: Peer, cohort: Cohort) -> None:  # noqa: ARG002
-        dtype = state.x.dtype
-        if changes := await cohort.gather(((state.y - state.x).to(DTYPES.get(self.compression, dtype)),)):
-            (mean,) = cohort.average({client: (change.to(dtype),) for client, (change,) in changes.items()})
+        if changes := await cohort.gather((round_vector(state.y - state.x, self.compression),)):
+            (mean,) = cohort.average({client: (change.to(state.x.dtype),) for client, (change,) in changes.items()})
             state.x.add_(mean, alpha=self.server_lr)

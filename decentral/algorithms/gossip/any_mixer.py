@@ -7,8 +7,9 @@ from typing import Annotated, Any, ClassVar
 from pydantic import Field, TypeAdapter
 
 from decentral.algorithms.compressed.public_copy import ConsensusStep
-from decentral.algorithms.gossip.gossip import ROUNDING_COMPRESSORS, Gossip, OrderAfterGradient
+from decentral.algorithms.gossip.gossip import Gossip, OrderAfterGradient
 from decentral.algorithms.mixers.mixer import Mixer
+from decentral.algorithms.sixteen_bits import DTYPES
 from decentral.compression import CompressorSpec, to_section
 from decentral.config import algorithms as config
 from decentral.config.options import InFile
@@ -54,7 +55,7 @@ class GossipWithAnyMixer(Gossip):
         """Return the name of the mixer for a compressor's name, if the user gives none."""
         if compression == "none":
             return "exact"
-        return "rounded" if compression in ROUNDING_COMPRESSORS else "public-copies"
+        return "rounded" if compression in DTYPES else "public-copies"
 
     def build_mixer(self) -> Mixer:
         given: Any = self.mixer or self.choose_mixer(to_section(self.compression).name)

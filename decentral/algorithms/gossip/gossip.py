@@ -21,6 +21,7 @@ from torch import Tensor
 from decentral.algorithms.asynchronous.asynchronous_method import ASYNCHRONOUS_TRAFFIC
 from decentral.algorithms.mixers.exact import Exact
 from decentral.algorithms.mixers.mixer import LOCAL_STEP, Mixer
+from decentral.algorithms.sixteen_bits import DTYPES
 from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
 from decentral.compression import to_section
 from decentral.config.options import Internal
@@ -33,7 +34,6 @@ from decentral.topology.topology import Topology
 P = TypeVar("P", bound=Mixer | UpdateRule)
 Order = Literal["adapt-then-combine", "combine-then-adapt", "adapt-while-communicate"]
 OrderAfterGradient = Literal["adapt-then-combine", "adapt-while-communicate"]
-ROUNDING_COMPRESSORS = ("bf16", "fp16")
 
 
 class _OfParts:
@@ -84,13 +84,13 @@ class Gossip(Algorithm):
         rule, mixer = self.parts
         remedy = "use bf16 or fp16 where the mixer rounds, or a method with public copies, such as choco"
         section = to_section(getattr(self, "compression", "none"))
-        needs = Guarantee.ROUNDING if section.name in ROUNDING_COMPRESSORS else Guarantee.ERROR_FEEDBACK
+        needs = Guarantee.ROUNDING if section.name in DTYPES else Guarantee.ERROR_FEEDBACK
         check_parts(
             Part(
                 f"`compression: {section.name}`", EVERYTHING, NOTHING if section.name == "none" else needs, {}, remedy
             ),
             Part(f"`order: {self.order}`", needs=Guarantee.ROUNDS if self.order == "combine-then-adapt" else NOTHING),
-            Part(type(self).__name__, needs=rule.needs, remedy="use another mixer"),
+            Part(type(self).__name__, needs=rule.needs, remedy=rule.remedy),
             Part(self.name_mixer(), mixer.guarantees, limits=mixer.limits, at=section.path or None),
         )
 

@@ -28,7 +28,7 @@ from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import buffer
 from decentral.interface.fused import discard_rounding
-from decentral.interface.guarantees import EVERYTHING, NOTHING, Guarantee, Limits, Part, check_parts
+from decentral.interface.guarantees import EVERYTHING, NOTHING, Guarantee, Limits
 from decentral.interface.peer import Peer
 
 NEVER = 2**62
@@ -47,6 +47,7 @@ class SlowRule(UpdateRule):
     """The local optimizer, beside the buffers of slow steps."""
 
     guarantees: ClassVar[Guarantee] = EVERYTHING & ~(Guarantee.ABSENCE | Guarantee.SURVIVAL | Guarantee.WHOLE_MODELS)
+    remedy: ClassVar[str] = "use another mixer, or average: none"
 
     gossip: bool
     average: str
@@ -55,6 +56,8 @@ class SlowRule(UpdateRule):
         if self.average == "none":
             gained = Guarantee.SURVIVAL | (Guarantee.WHOLE_MODELS if self.gossip else NOTHING)
             object.__setattr__(self, "guarantees", (self.guarantees | gained) & ~Guarantee.EXTRA_GOSSIP)
+        else:
+            object.__setattr__(self, "needs", Guarantee.ROUNDS)
 
     def init(self, x: Tensor, peer: Peer) -> SlowBuffers:
         return SlowBuffers(buffer(x), buffer(x).copy_(x), is_new=peer.survives)
@@ -96,9 +99,6 @@ class SlowMo(Rescaling, GossipWithAnyMixer):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.average == "exact":
-            exact = Part("`average: exact`", needs=Guarantee.ROUNDS, remedy="use another mixer, or average: none")
-            check_parts(exact, self.to_part(self.name_mixer()))
         if not self.gossip and (unused := self.list_additions(self)):
             raise ConfigError(f"found {unused[0]}, which changes nothing with gossip: false; leave it out")
 

@@ -24,6 +24,7 @@ from torch import Tensor
 
 from decentral.algorithms.hub.federated_job import FederatedMethod
 from decentral.algorithms.hub.hub_method import HubState, Result
+from decentral.algorithms.hub.hub_state import Job
 from decentral.interface.peer import Peer
 
 
@@ -50,8 +51,15 @@ class FedAsync(FederatedMethod):
     def adjust_gradient(self, gradient: Tensor, state: HubState) -> Tensor:
         return gradient.add_(state.x - state.start, alpha=self.proximal) if self.proximal else gradient
 
+    @property
+    def keeps_start_models(self) -> bool:  # type: ignore[override]
+        return self.compression != "none"  # nodes then send y - x', since 16 bits of y would lose small steps
+
     def compute_result(self, state: HubState) -> Tensor:
-        return state.x
+        return super().compute_result(state) if self.keeps_start_models else state.x
+
+    def read_result(self, sent: Tensor, job: Job) -> Tensor:
+        return sent if job.start is None else job.start + sent
 
     def discount_result(self, state: HubState, vector: Tensor, discount: float) -> Tensor:
         return state.x.lerp(vector, discount)

@@ -34,6 +34,7 @@ from torch import Tensor
 
 from decentral.algorithms.asynchronous.asynchronous_method import AsynchronousMethod
 from decentral.algorithms.hub.hub_state import HubState, Job, Result
+from decentral.algorithms.sixteen_bits import SixteenBits, round_vector, widen
 from decentral.config.resolved_methods import given
 from decentral.errors import ConfigError
 from decentral.interface.peer import Message, Peer
@@ -55,6 +56,7 @@ Its mark is 1 if the node keeps the job instead, which it has begun and will con
 class HubMethod(AsynchronousMethod):
     """A method in which the hub hands out jobs to all other nodes."""
 
+    beyond_paper: ClassVar[tuple[str, ...]] = ("compression",)
     has_idle_hub: ClassVar[bool] = True
     mixing: ClassVar[MatrixKind] = "symmetric"
     works_on_request: ClassVar[bool] = True
@@ -74,6 +76,8 @@ class HubMethod(AsynchronousMethod):
     """Number of jobs that must return before as many are handed out; with random and C jobs, this is minibatch SGD."""
     max_delay: Annotated[int | None, Field(ge=0)] = None
     """Maximum age of a gradient's point, in updates of the model; the hub waits for older jobs. null for no bound."""
+    compression: SixteenBits = "none"
+    """16 bits for each number of jobs and results; the hub's model keeps all its bits."""
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
@@ -147,6 +151,7 @@ class HubMethod(AsynchronousMethod):
             start=torch.empty(0, device=x.device) if peer.node == HUB else torch.zeros_like(x),
             loss=x.new_zeros(1),
             mark=torch.zeros(1, dtype=torch.uint8, device=x.device),
+            compression=self.compression,
         )
 
     async def step(self, state: HubState, peer: Peer) -> Tensor:
@@ -158,7 +163,7 @@ class HubMethod(AsynchronousMethod):
         state.done += 1
         if result is not None:
             state.loss.fill_(loss)
-            await peer.send(HUB, (result, state.loss), state.kinds())
+            await peer.send(HUB, (round_vector(result, self.compression), state.loss), state.kinds())
             state.done = -1
         return loss
 
@@ -179,9 +184,9 @@ class HubMethod(AsynchronousMethod):
 
     async def _receive_job(self, state: HubState, peer: Peer) -> None:
         message = await peer.receive(state.kinds())
-        peer.meter.record([(1, message.payload[0]), (-1, state.x)])
-        state.x.copy_(message.payload[0])
-        state.start.copy_(message.payload[0])
+        model = widen(message.payload[0], state.x)
+        peer.meter.record([(1, model), (-1, state.x)])
+        state.start.copy_(state.x.copy_(model))
         state.done = 0
 
     async def _run_hub(self, state: HubState, peer: Peer) -> Tensor:
@@ -230,7 +235,7 @@ class HubMethod(AsynchronousMethod):
                 state.free.append(message.sender)
             return
         job = jobs.pop(0)
-        vector, loss = message.payload
+        vector, loss = self.read_result(message.payload[0].to(state.x.dtype), job), message.payload[1]
         discount = self.compute_discount(self._measure_slowdown(state, message.sender, peer))
         vector = self.discount_result(state, vector, discount) if discount < 1 else vector.clone()
         state.held.append(Result(message.sender, job, vector))
@@ -244,6 +249,10 @@ class HubMethod(AsynchronousMethod):
         if self.assign != "ready":
             return 1.0
         return (state.handed_out - state.handed_at.get(node, state.handed_out)) / max(peer.nodes - 2, 1)
+
+    def read_result(self, sent: Tensor, job: Job) -> Tensor:  # noqa: ARG002
+        """Return the result `(d,)` of a job, from what its node has sent."""
+        return sent
 
     def discount_result(self, state: HubState, vector: Tensor, discount: float) -> Tensor:  # noqa: ARG002
         """Return a new vector `(d,)` that changes the model `discount` times as much as a job's result."""
@@ -262,7 +271,7 @@ class HubMethod(AsynchronousMethod):
         state.jobs[to].append(Job(state.changes, state.x.clone() if self.keeps_start_models else None))
         state.handed_out += 1
         state.handed_at[to] = state.handed_out
-        await peer.send(to, (state.x, state.loss), state.kinds())
+        await peer.send(to, (round_vector(state.x, self.compression), state.loss), state.kinds())
 
     def _choose_node(self, state: HubState, peer: Peer, node: int) -> int | None:
         """Return the node that gets the next job after `node` has returned one; None for none."""

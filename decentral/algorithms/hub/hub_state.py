@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from torch import Tensor
 
 from decentral.algorithms.asynchronous.asynchronous_method import AsynchronousState
+from decentral.algorithms.sixteen_bits import describe_rounded
 from decentral.interface.peer import Payload
 
 
@@ -47,10 +48,11 @@ class HubState(AsynchronousState):
     loss: Tensor  # (1,) of the last minibatch; at the hub, of the last result
 
     mark: Tensor  # (1,) payload of a refusal
+    compression: str = field(default="none", kw_only=True)  # of jobs and results
 
     def kinds(self) -> tuple[Payload, ...]:
         """Return a payload of each kind, for its shapes: a vector with its loss (a job or a result), and a refusal."""
-        return (self.x, self.loss), (self.mark,)
+        return (describe_rounded(self.x, self.compression), self.loss), (self.mark,)
 
     def outstanding_versions(self) -> list[int]:
         """Return k' of all outstanding jobs."""

@@ -4,15 +4,15 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import ClassVar
 
-import torch
 from torch import Tensor
 
 from decentral.algorithms.asynchronous.asynchronous_method import StalenessLimits
-from decentral.algorithms.centralized.averaging_method import DTYPES
 from decentral.algorithms.mixers.mixer import Mixer
+from decentral.algorithms.sixteen_bits import describe_rounded, round_vector
 from decentral.compression import CompressorSpec, to_section
 from decentral.config.options import Internal
 from decentral.interface.guarantees import Guarantee
+from decentral.interface.peer import Payload
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,13 +24,13 @@ class AsynchronousMixer(StalenessLimits, Mixer):
     compression: Internal[CompressorSpec] = "none"
 
     @cached_property
-    def _dtype(self) -> torch.dtype | None:
-        return DTYPES.get(to_section(self.compression).name)
+    def _rounding(self) -> str:
+        return str(to_section(self.compression).name)
 
     def round(self, x: Tensor) -> Tensor:
-        """Return `x: (d,)` as it is sent: itself, or its rounding C(x)."""
-        return x.to(self._dtype or x.dtype)
+        """Return `x: (d,)` as it is sent."""
+        return round_vector(x, self._rounding)
 
-    def widen(self, sent: Tensor, x: Tensor) -> Tensor:
-        """Return a neighbor's model C(x_j) + x - C(x), which is x to the bit where both models are equal."""
-        return sent if sent.dtype == x.dtype else (x - self.round(x)).add_(sent)
+    def describe_payload(self, x: Tensor) -> Payload:
+        """Return a payload with the shape and dtype of a model that is sent."""
+        return (describe_rounded(x, self._rounding),)

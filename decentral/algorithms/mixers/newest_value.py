@@ -11,6 +11,7 @@ from torch import Tensor
 from decentral.algorithms.asynchronous.asynchronous_method import Arrivals
 from decentral.algorithms.mixers.asynchronous_mixer import AsynchronousMixer
 from decentral.algorithms.mixers.mixer import LOCAL_STEP
+from decentral.algorithms.sixteen_bits import widen
 from decentral.config.options import Internal
 from decentral.errors import ConfigError
 from decentral.interface.peer import Arrival, Peer, weighted_sum
@@ -89,7 +90,7 @@ class NewestValue(NewestValueOptions, AsynchronousMixer):
         if self.max_delay is not None:  # otherwise no neighbor waits for pushes
             await peer.push((self.round(x),), last=True)
         while True:  # keep the newest models for a next segment
-            self._record_models(state, x, await peer.poll((self.round(x),), wait=True), peer)
+            self._record_models(state, x, await peer.poll(self.describe_payload(x), wait=True), peer)
 
     def forget(self, state: NewestState, neighbor: int) -> None:
         super().forget(state, neighbor)
@@ -100,20 +101,20 @@ class NewestValue(NewestValueOptions, AsynchronousMixer):
         """Read the models that have arrived, and wait if one is older than allowed; return whether x is a leader's."""
         if not self.memory:
             state.known.clear()
-        arrivals = await peer.poll((self.round(x),))
+        arrivals = await peer.poll(self.describe_payload(x))
         leaders = self.find_leaders(state, arrivals, peer)
         self._record_models(state, x, arrivals, peer)
         if leaders:
             state.known = {leader: state.known[leader] for leader in leaders}
             x.copy_(state.known[leaders[0]])
         while self.has_stale_neighbor(state, peer):
-            self._record_models(state, x, await peer.poll((self.round(x),), wait=True), peer)
+            self._record_models(state, x, await peer.poll(self.describe_payload(x), wait=True), peer)
         return bool(leaders)
 
     def _record_models(self, state: NewestState, x: Tensor, arrivals: Mapping[int, Arrival], peer: Peer) -> None:
         for sender, arrival in arrivals.items():
             steps, sender_steps = state.count_steps(sender, arrival, peer)
-            state.known[sender] = self.widen(arrival.payload[0], x)
+            state.known[sender] = widen(arrival.payload[0], x)
             state.expires[sender] = peer.round + self.slowdown_limit * min(steps, sender_steps)
             if (discount := self.compute_discount(steps / sender_steps)) < 1:
                 state.known[sender] = torch.lerp(x, state.known[sender], discount)

@@ -9,6 +9,7 @@ from torch import Tensor
 from decentral.algorithms.asynchronous.asynchronous_method import Arrivals
 from decentral.algorithms.mixers.asynchronous_mixer import AsynchronousMixer
 from decentral.algorithms.mixers.mixer import LOCAL_STEP
+from decentral.algorithms.sixteen_bits import widen
 from decentral.interface.guarantees import Guarantee
 from decentral.interface.peer import SENDER_DIED, Message, Payload, Peer, weighted_sum
 from decentral.seeding import build_turn_generator
@@ -130,7 +131,7 @@ class Pairwise(AsynchronousMixer):
 
     def _take_late_answer(self, state: PairState, x: Tensor, message: Message, peer: Peer) -> None:
         if message.kind == REQUEST and message.sender in state.late:
-            x.lerp_(self.widen(message.payload[0], x), 0.5)
+            x.lerp_(widen(message.payload[0], x), 0.5)
         state.late[message.sender] = peer.round
         self._record_answer(state, peer.round - state.overdue.pop(message.sender))
 

@@ -84,9 +84,6 @@ class TokenExchange(TokenMethod):
             )
         return prepared
 
-    def weighted_model(self, state: TokenState, peer: Peer) -> None:  # noqa: ARG002  nodes' own models are what is trained
-        return None
-
     def init(self, x: Tensor, peer: Peer) -> ExchangeState:
         dual, gradient, loss = x.clone(), torch.zeros_like(x), torch.zeros(())
         return ExchangeState(**self.build_state_fields(x, peer), dual=dual, gradient=gradient, loss=loss)
@@ -126,6 +123,3 @@ class TokenExchange(TokenMethod):
             state.dual.sub_(drift)
             token.x.add_(drift)
         return torch.zeros(())
-
-    def update_node_model(self, state: TokenState) -> None:
-        """Do nothing: each node trains its own model."""

@@ -22,7 +22,6 @@ from torch import Tensor
 
 from decentral.algorithms.tokens.token import Token
 from decentral.algorithms.tokens.token_method import TokenMethod
-from decentral.algorithms.tokens.token_round import TokenState
 from decentral.interface.peer import Peer
 
 
@@ -39,9 +38,6 @@ class TokenGossip(TokenMethod):
     pull: Annotated[float, Field(gt=0, lt=1)] = 0.5
     """p: how far a visit moves the node's model and the token's towards each other; at 0.5 they meet."""
 
-    def weighted_model(self, state: TokenState, peer: Peer) -> None:  # noqa: ARG002  nodes' own models are what is trained
-        return None
-
     async def step(self, state: Any, peer: Peer) -> Tensor:
         loss, gradient = await peer.gradient(state.x)
         state.local.step(gradient)
@@ -56,6 +52,3 @@ class TokenGossip(TokenMethod):
         state.x.sub_(drift)
         token.x.add_(drift)
         return torch.zeros(())
-
-    def update_node_model(self, state: TokenState) -> None:
-        """Do nothing: each node trains its own model."""

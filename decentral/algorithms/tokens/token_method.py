@@ -33,7 +33,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.centralized.averaging_method import DTYPES
+from decentral.algorithms.sixteen_bits import SixteenBits, describe_rounded
 from decentral.algorithms.tokens.counting_round import COUNT_MESSAGE_KINDS, CountingRound
 from decentral.algorithms.tokens.fault_tolerant_round import FaultTolerantRound, build_fault_tolerant_message_kinds
 from decentral.algorithms.tokens.seeded_route_round import SeededRouteRound
@@ -93,7 +93,7 @@ class TokenMethod(Algorithm):
     route: Literal["letters", "seeded"] = "letters"
     """How a node knows that a token arrives. letters: it waits for a message of any neighbor. seeded: every node
     computes the routes of all tokens from the seed, so only tokens are sent, over any link, also NCCL's."""
-    compression: Literal["none", "bf16", "fp16"] = "none"
+    compression: SixteenBits = "none"
     """16 bits for each number of a token's model, which travels as its change since the start."""
     chain: Internal[Chain | None] = None
     """Walk on the run's graph, set by `for_topology`."""
@@ -249,6 +249,8 @@ class TokenMethod(Algorithm):
         return self.tokens * self.visits if self.model_walks else nodes
 
     def weighted_model(self, state: TokenState, peer: Peer) -> tuple[Tensor, float] | None:  # noqa: ARG002
+        if not self.model_walks:  # the nodes' own models are what is trained
+            return None
         # In float64, a sum of equal models of float32 is exact.
         total = torch.zeros_like(state.x, dtype=find_widest_dtype(state.x.device))
         for token in state.held.values():
@@ -271,7 +273,7 @@ class TokenMethod(Algorithm):
     def carried_tensors(self, x: Tensor) -> list[Tensor]:
         """Return tensors of the shapes and dtypes that a token carries, for models like `x: (d,)`."""
         counts = self.initial_counts() if self.carries_counts else None
-        model = x if self.compression == "none" else x.new_empty(x.shape, dtype=DTYPES[self.compression])
+        model = describe_rounded(x, self.compression)
         return [model] + [x] * (self.vector_count - 1) + ([] if counts is None else [counts])
 
     @abstractmethod
@@ -280,7 +282,7 @@ class TokenMethod(Algorithm):
 
     def update_node_model(self, state: TokenState) -> None:
         """Set the node's model after a round to that of the highest-numbered token here, whatever their order."""
-        if state.held:
+        if self.model_walks and state.held:
             state.x.copy_(state.held[max(state.held)].x)
 
     def count_visit(self, counts: Tensor, visit: int, node: int) -> None:  # noqa: ARG002

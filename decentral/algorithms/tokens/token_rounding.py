@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from decentral.algorithms.centralized.averaging_method import DTYPES
+from decentral.algorithms.sixteen_bits import DTYPES
 
 
 @dataclass(slots=True)
