@@ -87,3 +87,9 @@ def test_members_that_stop_at_different_steps_wait_for_nobody(mixer: str, monkey
 def test_only_leaders_mix_asynchronously() -> None:
     with pytest.raises(ConfigError, match="only leaders mix asynchronously"):
         Hierarchical(local=sgd(LR), group=2, mixer="pairwise", between="slices")
+
+
+def test_one_group_of_all_nodes_is_refused() -> None:
+    """On real processes its all-reduces met those by which ranks detect the end of the run."""
+    with pytest.raises(ConfigError, match="one group of all 2 nodes"):
+        Hierarchical(local=sgd(LR), group=2, mixer="pairwise").adapt_topology(shipped("ring", 1))

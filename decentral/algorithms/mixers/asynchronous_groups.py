@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.mixers.mixer import Mixer
+from decentral.errors import ConfigError
 from decentral.interface.fused import discard_rounding
 from decentral.interface.guarantees import Guarantee
 from decentral.interface.peer import Peer
@@ -72,6 +73,11 @@ class AsynchronousGroups(Mixer):
         return "; a leader's replies to other groups, if the mixer has any, are not included"
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
+        if graph.nodes == 1:  # its all-reduce would share the group of all ranks with the detection of the run's end
+            raise ConfigError(
+                f"found one group of all {self.group} nodes, which has no other to mix with asynchronously; use a "
+                "smaller `group`, or leave `mixer` out"
+            )
         return self.inner.adapt_topology(graph)
 
     def for_topology(self, graph: Topology) -> Self:
