@@ -166,6 +166,11 @@ class Mix(Effect[None]):
     x: Tensor  # (d,)
     row: Row
 
+    @property
+    def messages(self) -> ExchangeMessages:
+        """The exchange that brings the terms of the sum."""
+        return ExchangeMessages.broadcast((self.x,), self.row.to, self.row.sources)
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Send(Effect[None]):

@@ -17,6 +17,7 @@ from decentral.runtime.simulator import (
     ExchangeSimulator,
     Intervals,
     MessageSimulator,
+    Outages,
     SimulatedLink,
     Slowdowns,
     VirtualTime,
@@ -117,6 +118,18 @@ def test_a_deadlock_names_who_waits_and_since_when() -> None:
 
     with pytest.raises(DeadlockError, match=r"round 4: no node can go on without a message: node 0 waits since 0.5 s$"):
         advance(driver, step, 4)
+
+
+def test_a_letter_to_a_node_that_is_down_for_ever_never_comes() -> None:
+    """It once came at an infinite time, to which the node's clock and the run's were then set."""
+    driver = in_time(VirtualTime([1.0, 1.0], lambda i, j: SimulatedLink(), outages={1: [Outages(Intervals([0.0]))]}))
+
+    async def step(node: int) -> Tensor:
+        await (Receive(KINDS) if node else Send(1, KINDS[0], KINDS))
+        return LOSS
+
+    with pytest.raises(DeadlockError, match="node 1 waits since 0 s"):
+        advance(driver, step)
 
 
 def run(algorithm: Algorithm, on: str, rounds: int, time: VirtualTime) -> tuple[Run, Run]:

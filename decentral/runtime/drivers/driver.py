@@ -1,8 +1,9 @@
 """Drivers host nodes, advance their steps and answer the effects that they await."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Coroutine, Mapping
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
+from math import inf
 from time import perf_counter
 from types import MappingProxyType
 from typing import Any
@@ -77,17 +78,16 @@ class AsynchronousRun(ABC):
     def serve(self, node: int) -> Step:
         """Return the step that answers other nodes after this node's last one; it is closed once all nodes are done."""
 
-    @abstractmethod
     def next_snapshot_s(self) -> float:
         """Return the time of the next model snapshot; infinite if there is none."""
+        return inf
 
-    @abstractmethod
-    def snapshot_models(self, now_s: float) -> None:
+    def snapshot_models(self, now_s: float) -> None:  # noqa: B027  a run need not have snapshots
         """Take a snapshot of the hosted nodes' models."""
 
-    @abstractmethod
-    def rejoin(self, node: int, now_s: float) -> tuple[int, int] | None:
+    def rejoin(self, node: int, now_s: float) -> tuple[int, int] | None:  # noqa: ARG002
         """Copy a neighbor's model to a node that was down; return the neighbor and the bytes, or None without one."""
+        return None
 
     @property
     @abstractmethod
@@ -180,7 +180,15 @@ class Driver(ABC):
 
 
 class Simulator(Driver):
-    """Driver that hosts all nodes, and advances their steps itself; measurement needs no communication."""
+    """Driver that hosts all nodes, and advances their steps itself; measurement needs no communication.
+
+    Args:
+        gradients: for each node, the function that answers `Gradient`.
+    """
+
+    def __init__(self, gradients: Sequence[GradientFunction]) -> None:
+        self.hosted_nodes, self._gradients = tuple(range(len(gradients))), gradients
+        self.bytes_sent = dict.fromkeys(self.hosted_nodes, 0)
 
     @abstractmethod
     def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
@@ -217,11 +225,6 @@ def total_of(vectors: list[Tensor]) -> Tensor:
     for vector in vectors[1:]:
         total.add_(vector)
     return total
-
-
-def mean_of(vectors: list[Tensor]) -> Tensor:
-    """Return the mean of vectors, added in ascending order of nodes."""
-    return total_of(vectors).div_(len(vectors))
 
 
 def all_reduce_bytes(x: Tensor, nodes: int) -> int:

@@ -108,20 +108,20 @@ class DryRun:
                     answer = self._post(messages)
                 case Collect(ticket=ticket):
                     answer = self._collect(ticket)
-                case Mix(x=x, row=row):
-                    self._collect(self._post(ExchangeMessages.broadcast((x,), row.to, row.sources)))
+                case Mix(messages=messages):
+                    self._collect(self._post(messages))
                     answer = None
                 case AllReduce():
                     answer = self._all_reduce(effect)
                 case Gather(payload=payload):
                     answer = self._gather(payload)
                 case Push(to=to, like=like):
-                    self._count_sent(len(to), like)
+                    self._record(like, receivers=len(to), distinct=min(len(to), 1))
                     answer = None
                 case Poll():
                     answer = {}
                 case Send(to=to, payload=payload):
-                    self._count_sent(1, payload)
+                    self._record(payload, receivers=1, distinct=1)
                     self._echoes.append(Message(to, kind_of(payload, effect.kinds, to), payload))
                     answer = None
                 case Receive(wait=False) | Receive(kinds=(_, *_)):  # as if neighbors sent the same back
@@ -138,20 +138,18 @@ class DryRun:
             return None
         return Message(0, 0, effect.kinds[0])
 
-    def _count_sent(self, receivers: int, payload: Payload) -> None:
-        """Count messages that are sent without waiting for their arrival."""
-        size = HEADER_BYTES + payload_bytes(payload)
+    def _record(self, like: Payload, receivers: int, distinct: int, sources: int = 0) -> ExchangeRecord:
+        """Count messages as they are sent."""
+        size = HEADER_BYTES + payload_bytes(like)
         self.bytes_sent += receivers * size
         self.max_frame_bytes = max(self.max_frame_bytes, size)
-        self.rounds[-1].exchanges.append(ExchangeRecord(receivers, 0, size, min(receivers, 1)))
+        exchange = ExchangeRecord(receivers, sources, size, distinct)
+        self.rounds[-1].exchanges.append(exchange)
+        return exchange
 
     def _post(self, messages: ExchangeMessages) -> Ticket:
-        size = HEADER_BYTES + payload_bytes(messages.like)
-        exchange = ExchangeRecord(len(messages.to), len(messages.sources), size, len(messages.distinct_payloads))
-        self.bytes_sent += exchange.receivers * size
-        self.max_frame_bytes = max(self.max_frame_bytes, size)
+        exchange = self._record(messages.like, len(messages.to), len(messages.distinct_payloads), len(messages.sources))
         ticket = Ticket(len(self._posted))
-        self.rounds[-1].exchanges.append(exchange)
         self._posted[ticket] = messages, exchange, self._gradients
         return ticket
 

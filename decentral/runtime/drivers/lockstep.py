@@ -39,9 +39,9 @@ from decentral.runtime.drivers.driver import (
     advance_step,
     all_reduce_bytes,
     gather_bytes,
-    mean_of,
     mixed_communication_error,
     resolve_members,
+    total_of,
 )
 from decentral.runtime.drivers.simulated_messages import SimulatedMessages, changed_payload_error
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
@@ -72,14 +72,11 @@ class LockstepDriver(Simulator):
     """Simulator that advances all nodes round by round.
 
     Args:
-        gradients: for each node, the function that answers `Gradient`.
         poison: overwrite every answer with NaN once its step has ended, to catch a method that keeps an alias.
     """
 
     def __init__(self, gradients: Sequence[GradientFunction], poison: bool = False) -> None:
-        self.hosted_nodes = tuple(range(len(gradients)))
-        self.bytes_sent = dict.fromkeys(self.hosted_nodes, 0)
-        self._gradients = gradients
+        super().__init__(gradients)
         self._poison = poison
         self._answered: list[Tensor] = []
         self._given: list[tuple[int | None, Payload, tuple[int, ...]]] = []  # of this round, by receiver; None: all
@@ -129,22 +126,18 @@ class LockstepDriver(Simulator):
         if isinstance(effect, Exchange):
             return Collect(self._post(node, effect.messages))
         if isinstance(effect, Mix):
-            self._mixing[node] = self._post(
-                node, ExchangeMessages.broadcast((effect.x,), effect.row.to, effect.row.sources)
-            )
+            self._mixing[node] = self._post(node, effect.messages)
         return effect
 
     def _answers(self, waiting: Mapping[int, Effect[Any]]) -> dict[int, object]:
-        messages, effects = self._messages, waiting
-        answerable = (
-            node for node in sorted(effects) if not (_is_blocking_receive(effects[node]) and messages.is_empty(node))
-        )
-        answers = {node: self._answer(node, effects[node]) for node in answerable}
+        answers = {node: self._answer(node, waiting[node]) for node in sorted(waiting)}
         answered = {node: answer for node, answer in answers.items() if answer is not _PENDING}
         return answered | self._answer_all_reduces(waiting) | self._answer_gathers(waiting)
 
     def _answer(self, node: int, effect: Effect[Any]) -> object:
         match effect:
+            case Receive(wait=True):  # first, since most nodes of a token method wait most of the time
+                return self._messages.take(node, effect) or _PENDING
             case Computation():
                 answer = effect.ask(self._gradients[node])
                 if isinstance(answer, LossAndGradient):
@@ -161,8 +154,6 @@ class LockstepDriver(Simulator):
             case Send():
                 self._send(node, effect)
                 return None
-            case Receive(wait=True):
-                return self._messages.take(node, effect) or _PENDING
             case _:
                 raise TypeError(f"the lockstep driver does not answer {type(effect).__name__}")
 
@@ -243,7 +234,7 @@ class LockstepDriver(Simulator):
         return answers
 
     def _mean_among(self, vectors: Mapping[int, Tensor]) -> dict[int, Tensor]:
-        mean = mean_of([*vectors.values()])
+        mean = total_of([*vectors.values()]).div_(len(vectors))
         for node in vectors:
             self.bytes_sent[node] += all_reduce_bytes(mean, len(vectors))
         copies = {node: mean.clone() for node in vectors}
@@ -297,7 +288,3 @@ class LockstepDriver(Simulator):
         self._answered.clear()
         self._given.clear()
         self._messages.clear()
-
-
-def _is_blocking_receive(effect: Effect[Any]) -> bool:
-    return isinstance(effect, Receive) and effect.wait

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import torch
 
-from decentral.interface.peer import SENDER_DIED, Message, Payload, Receive, Send
+from decentral.interface.peer import Message, Payload, Receive, Send
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 from decentral.runtime.transport.payload_checks import kind_of, versions
 
@@ -42,18 +42,12 @@ class SimulatedMessages:
             raise RuntimeError(f"node {message.sender} sent a message to node {to}, which does not exist")
         self._boxes[to].append(message)
 
-    def is_empty(self, node: int) -> bool:
-        """Return True if no message has arrived for a node."""
-        return not self._boxes[node]
-
     def take(self, node: int, effect: Receive) -> Message | None:
         """Return a node's next message, or None if none has arrived; the previous one must not be read any more."""
         if not self._boxes[node]:
             return None
         self._close(node)
         message = self._boxes[node].popleft()
-        if message.kind == SENDER_DIED:
-            return message
         message = message._replace(kind=kind_of(message.payload, effect.kinds, message.sender))
         self._open[node] = message.payload, versions(message.payload)
         return message

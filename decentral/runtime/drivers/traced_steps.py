@@ -1,9 +1,9 @@
 """Steps of one node recorded on a timeline; in an asynchronous run each is a round, numbered by the node's count."""
 
 from collections import Counter
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Mapping
 from time import perf_counter_ns
-from typing import Any, cast
+from typing import Any
 
 from torch import Tensor
 
@@ -22,7 +22,7 @@ from decentral.interface.peer import (
     Send,
     Ticket,
 )
-from decentral.runtime.drivers.driver import Step
+from decentral.runtime.drivers.driver import FinishedStep, Step, advance_step
 from decentral.runtime.timeline import Category, Span, Timeline
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 
@@ -47,33 +47,27 @@ class StepTracer:
         self._timeline.begin_round(round)
         if not self._is_asynchronous:
             self._message_counts.clear()
-        return self._trace(step, "round")
+        return self._trace(step, "round", perf_counter_ns())
 
     def trace_serving(self, serve: Callable[[], Step]) -> Callable[[], Step]:
         """Return a function that returns the same step as `serve`, which is recorded too."""
-        return lambda: self._trace(serve(), "serve")
+        return lambda: self._trace(serve(), "serve", perf_counter_ns())
 
-    def _trace(self, step: Step, category: Category) -> Step:
-        traced_step = cast(Any, self._run_traced(step, category, perf_counter_ns()))
-        traced_step.__qualname__ = getattr(step, "__qualname__", "step")  # error messages name it
-        return cast(Step, traced_step)
-
-    def _run_traced(self, step: Step, category: Category, opened: int) -> Generator[Effect[Any], Any, Tensor]:
+    async def _trace(self, step: Step, category: Category, opened: int) -> Tensor:
         timeline, answer, has_received, exchanges = self._timeline, None, False, 0
         try:
             while True:
                 resumed, first = perf_counter_ns(), len(timeline.current_spans)
-                try:
-                    effect = step.send(answer)
-                except StopIteration as done:
-                    self._record_own_work(resumed, perf_counter_ns(), first, has_received, sends=False)
-                    return cast(Tensor, done.value)
+                effect = advance_step(step, answer)
                 began = perf_counter_ns()
+                if isinstance(effect, FinishedStep):
+                    self._record_own_work(resumed, began, first, has_received, sends=False)
+                    return effect.loss
                 sends = isinstance(effect, Exchange | Post | Mix)
                 self._record_own_work(resumed, began, first, has_received, sends or isinstance(effect, Gather | Push))
                 first = len(timeline.current_spans)
                 try:
-                    answer = yield effect
+                    answer = await effect
                 except GeneratorExit:
                     if isinstance(effect, Receive | Poll):  # the run ended during the wait
                         timeline.record("wait" if effect.wait else "poll", began, perf_counter_ns())

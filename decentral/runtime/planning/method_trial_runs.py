@@ -10,7 +10,6 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, redirect_stdout
 from dataclasses import dataclass, field, fields
-from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,7 @@ from decentral.config.user_code import describe_error
 from decentral.errors import ConfigError, DecentralError
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, LossAndGradient, Payload, Peer, Ticket
-from decentral.runtime.drivers.driver import AsynchronousRun, Driver, GradientFunction, Step
+from decentral.runtime.drivers.driver import AsynchronousRun, Driver, FinishedStep, GradientFunction, Step, advance_step
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.node import Node
 from decentral.runtime.simulator import AsynchronousSimulator, SimulatedLink, VirtualTime
@@ -96,9 +95,11 @@ class Trial:
         ):
             warnings.simplefilter("always")
             try:
-                run = self._run_asynchronously if algorithm.is_asynchronous else self._run_rounds
-                states = run(algorithm, overwrites, resumes)
-                outcome = self._outcome(algorithm, states)
+                if algorithm.is_asynchronous:
+                    nodes = self._run_asynchronously(algorithm)
+                else:
+                    nodes = self._run_rounds(algorithm, overwrites, resumes)
+                outcome = self._outcome(algorithm, {number: node.state for number, node in nodes.items()})
             except (DecentralError, EndlessStepError):
                 raise
             except Exception as error:
@@ -139,7 +140,7 @@ class Trial:
             _check_state(type(algorithm).__name__, node.state)
         return nodes
 
-    def _run_rounds(self, algorithm: Algorithm, overwrites: bool, resumes: bool) -> dict[int, State]:
+    def _run_rounds(self, algorithm: Algorithm, overwrites: bool, resumes: bool) -> dict[int, Node]:
         with closing(LockstepDriver([*map(self._build_gradient, range(self.nodes))], poison=overwrites)) as driver:
             nodes = self._build_nodes(algorithm, driver)
             for round in range(ROUNDS):
@@ -150,14 +151,14 @@ class Trial:
                     raise ConfigError(f"{type(algorithm).__name__}.step must be `async def`")
                 for number, loss in driver.advance(steps, round).items():
                     nodes[number].end_step(loss)
-        return {number: node.state for number, node in nodes.items()}
+        return nodes
 
-    def _run_asynchronously(self, algorithm: Algorithm, overwrites: bool, resumes: bool) -> dict[int, State]:  # noqa: ARG002
+    def _run_asynchronously(self, algorithm: Algorithm) -> dict[int, Node]:
         time = VirtualTime([0.01] * self.nodes, lambda _i, _j: SimulatedLink(latency_s=0.001))
         driver = AsynchronousSimulator([*map(self._build_gradient, range(self.nodes))], time)
         nodes = self._build_nodes(algorithm, driver)
         driver.run_asynchronous(_TrialRun(nodes))
-        return {number: node.state for number, node in nodes.items()}
+        return nodes
 
     def _outcome(self, algorithm: Algorithm, states: Mapping[int, State]) -> TrialResult:
         peers = self._peers()
@@ -197,37 +198,16 @@ class _TrialRun(AsynchronousRun):
     def serve(self, node: int) -> Step:
         return _limit_effects(self._nodes[node].serve())
 
-    def next_snapshot_s(self) -> float:
-        return inf
-
-    def snapshot_models(self, now_s: float) -> None:  # noqa: ARG002
-        raise AssertionError("nobody looks at the models of a trial")
-
-    def rejoin(self, node: int, now_s: float) -> None:  # noqa: ARG002
-        raise AssertionError("no node of a trial is ever down")
-
 
 async def _limit_effects(step: Step) -> Tensor:
     """Run a step that may await at most `MAX_EFFECTS` effects."""
-    loss: Tensor = await _LimitedStep(step)
-    return loss
-
-
-class _LimitedStep:
-    def __init__(self, step: Step) -> None:
-        self._step = step
-
-    def __await__(self) -> Any:
-        answer = None
-        try:
-            for _ in range(MAX_EFFECTS):
-                try:
-                    answer = yield self._step.send(answer)
-                except StopIteration as done:
-                    return done.value
-        finally:
-            self._step.close()
-        raise EndlessStepError
+    answer: object = None
+    with closing(step):
+        for _ in range(MAX_EFFECTS):
+            if isinstance(effect := advance_step(step, answer), FinishedStep):
+                return effect.loss
+            answer = await effect
+    raise EndlessStepError
 
 
 class _RecordingPeer(Peer):

@@ -21,11 +21,11 @@ from decentral.runtime.drivers.driver import (
 )
 from decentral.runtime.drivers.lockstep import DeadlockError
 from decentral.runtime.drivers.simulated_messages import SimulatedMessages
+from decentral.runtime.simulator.deliveries import Deliveries
 from decentral.runtime.simulator.durations import VirtualTime
-from decentral.runtime.simulator.event_queue import Event, EventQueue, Phase
+from decentral.runtime.simulator.event_queue import EventQueue, Phase
 from decentral.runtime.simulator.outages import Outages
 from decentral.runtime.simulator.pushes import SimulatedPushes
-from decentral.runtime.simulator.sequence_numbers import SequenceNumbers
 from decentral.runtime.simulator.watchdog import StarvationWatchdog, describe_waiting
 
 _PENDING = object()
@@ -39,12 +39,11 @@ class AsynchronousSimulator(Simulator):
     """
 
     def __init__(self, gradients: Sequence[GradientFunction], time: VirtualTime, starving: int = 1000) -> None:
-        self.hosted_nodes = tuple(range(len(gradients)))
-        self.bytes_sent = dict.fromkeys(self.hosted_nodes, 0)
-        self._gradients, self._time = gradients, time
-        self._queue = EventQueue(len(gradients))
-        self._messages, self._numbers = SimulatedMessages(self.hosted_nodes), SequenceNumbers()
-        self._pushes = SimulatedPushes(len(gradients), time, self._queue, self.bytes_sent, self._wake, self._duplicate)
+        super().__init__(gradients)
+        self._time, self._queue = time, EventQueue(len(gradients))
+        self._deliveries = Deliveries(time, self._queue, self.bytes_sent, self._duplicate)
+        self._messages = SimulatedMessages(self.hosted_nodes)
+        self._pushes = SimulatedPushes(len(gradients), self._deliveries, self._wake)
         self._starving = starving
         self._steps: dict[int, Step] = {}
         self._waiting: dict[int, tuple[Effect[Any], float]] = {}  # what for, and since when
@@ -73,8 +72,7 @@ class AsynchronousSimulator(Simulator):
                 self._process_next()
             self._check_all_through()
             run.elapsed_s = self._queue.now_s
-            numbers = self._pushes.numbers if self._pushes.is_used else self._numbers
-            run.simulator_state = self._time.capture_state(numbers, self._down)
+            run.simulator_state = self._time.capture_state(self._deliveries.numbers, self._down)
         finally:
             self.close()
 
@@ -86,10 +84,9 @@ class AsynchronousSimulator(Simulator):
         states = run.simulator_state or {}
         self._down = {node for node, state in states.items() if state.is_down}
         self._time.restore_state(states)
-        for numbers in (self._numbers, self._pushes.numbers):
-            for node, state in states.items():
-                for receiver, link in state.links.items():
-                    numbers.restore(node, receiver, link.numbers)
+        for node, state in states.items():
+            for receiver, link in state.links.items():
+                self._deliveries.numbers.restore(node, receiver, link.numbers)
         for node in self.hosted_nodes:
             if node not in self._down:
                 self._begin(node, at_s)
@@ -110,18 +107,11 @@ class AsynchronousSimulator(Simulator):
         )
 
     def _process_next(self) -> None:
-        event = self._queue.pop()
-        if event is None:
+        if (first := self._queue.pop()) is None:
             return
-        if event.phase is Phase.POLL:
-            self._process_polls(event)
-        else:
-            event.action(event.at_s)
-
-    def _process_polls(self, first: Event) -> None:
-        """Let all nodes that poll at this time take what has arrived before any of them goes on."""
-        polls = self._queue.pop_polls(first)
-        for event in polls:
+        # All nodes that poll at this time take what has arrived before any of them goes on.
+        events = self._queue.pop_polls(first) if first.phase is Phase.POLL else [first]
+        for event in events:
             event.action(event.at_s)
 
     def _begin(self, node: int, at_s: float) -> None:
@@ -169,7 +159,8 @@ class AsynchronousSimulator(Simulator):
                 return None
             case Send():
                 self._check_one_way(node, self._pushes.is_used)
-                self._send(node, effect, at_s)
+                message, nbytes = self._messages.build_message(node, effect)
+                self._deliveries.send(node, effect.to, nbytes, at_s, partial(self._deliver, effect.to, message))
                 return None
             case AllReduce():
                 self._all_reduce(node, effect, at_s)
@@ -221,27 +212,12 @@ class AsynchronousSimulator(Simulator):
         return taken
 
     def _wake(self, node: int) -> None:
-        if node not in self._waiting:
-            return
-        effect, since_s = self._waiting[node]
-        if not isinstance(effect, Poll | Receive):
-            return
-        del self._waiting[node]
-        self._queue.schedule(self._queue.now_s, Phase.POLL, node, partial(self._poll, node, effect, since_s))
+        effect, since_s = self._waiting.get(node, (None, 0.0))
+        if isinstance(effect, Poll | Receive):
+            del self._waiting[node]
+            self._queue.schedule(self._queue.now_s, Phase.POLL, node, partial(self._poll, node, effect, since_s))
 
-    def _send(self, node: int, effect: Send, at_s: float) -> None:
-        message, nbytes = self._messages.build_message(node, effect)
-        found = self._time.transfer(node, effect.to, nbytes, at_s)
-        self.bytes_sent[node] += nbytes * found.tries
-        number = self._numbers.next(node, effect.to)
-        for arrival_s in found.arrivals_s:
-            deliver = partial(self._deliver, effect.to, message, number)
-            self._queue.schedule(arrival_s, Phase.ARRIVE, effect.to, deliver, for_ever=True)
-
-    def _deliver(self, node: int, message: Message, number: int, _at_s: float) -> None:
-        if not self._numbers.is_new(message.sender, node, number):
-            self._duplicate(node, message.sender, number)
-            return
+    def _deliver(self, node: int, message: Message, _at_s: float) -> None:
         self._messages.deliver(node, message)
         self._wake(node)
 

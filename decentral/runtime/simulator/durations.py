@@ -3,7 +3,9 @@
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, Protocol
+from typing import Any
+
+from numpy.random import Generator
 
 from decentral.interface.effects import Computation
 from decentral.runtime.drivers.lockstep import DeadlockError
@@ -29,11 +31,6 @@ class SimulatedLink:
     retransmit_s: float = inf
 
 
-class Random(Protocol):
-    def random(self) -> float:
-        """Return a number from 0 to 1."""
-
-
 @dataclass
 class VirtualTime:
     """Virtual time of a run: how long everything takes, and how far each node is.
@@ -56,7 +53,7 @@ class VirtualTime:
     factors: Mapping[int, Iterator[float]] = field(default_factory=dict)
     slowdowns: Mapping[int, Sequence[Slowdowns]] = field(default_factory=dict)
     outages: Mapping[int, Sequence[Outages]] = field(default_factory=dict)
-    loss_generator: Callable[[int, int], Random] | None = None
+    loss_generator: Callable[[int, int], Generator] | None = None
     node_bytes_s: float = inf
     fastest_all_reduce: bool = False
     log: EventLog | None = None
@@ -66,7 +63,7 @@ class VirtualTime:
     _free_s: dict[tuple[int, int], float] = field(default_factory=dict)  # when each link is free
     _up_s: dict[int, float] = field(default_factory=dict)  # when a node's connection can send the next message
     _down_s: dict[int, float] = field(default_factory=dict)  # when it has received the last one
-    _random: dict[tuple[int, int], Random] = field(default_factory=dict)
+    _random: dict[tuple[int, int], Generator] = field(default_factory=dict)
     _drawn: dict[tuple[int, int], int] = field(default_factory=dict)  # random numbers, for each link
     _sent: dict[tuple[int, int], int] = field(default_factory=dict)  # messages over each link
     _gradients: list[int] = field(init=False)  # gradients begun by each node
@@ -133,18 +130,12 @@ class VirtualTime:
 
     def _transfer(self, edge: tuple[int, int], nbytes: int, at_s: float) -> Transfer:
         sender, receiver = edge
-        link, sender_outages, receiver_outages = (
-            self.link(sender, receiver),
-            self.outages.get(sender),
-            self.outages.get(receiver),
-        )
-        if sender_outages:
-            at_s = next_up_s(at_s, sender_outages)
+        link, at_s = self.link(sender, receiver), next_up_s(at_s, self.outages.get(sender, ()))
         if link.loss:
             return self._until_acknowledged(edge, link, nbytes, at_s)
         sent_s = self._sent_s(edge, link, nbytes, at_s)
         arrival_s = self._came_s(edge, link, nbytes, sent_s)
-        return Transfer((next_up_s(arrival_s, receiver_outages) if receiver_outages else arrival_s,), sent_s, 1)
+        return Transfer((next_up_s(arrival_s, self.outages.get(receiver, ())),), sent_s, 1)
 
     def _sent_s(self, edge: tuple[int, int], link: SimulatedLink, nbytes: int, at_s: float) -> float:
         """Return when the last byte of a message leaves its sender, which first sends all earlier messages."""

@@ -13,7 +13,7 @@ all else follows from them.
 """
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from math import inf
@@ -98,7 +98,7 @@ class RecordedRun:
     nodes: int
     gradients: dict[tuple[int, int], tuple[float, float]]
     messages: dict[tuple[int, int, int], Transfer]
-    outages: dict[int, Sequence[Outages]] = field(default_factory=dict)
+    outages: dict[int, list[Outages]] = field(default_factory=dict)
 
     @classmethod
     def read(cls, path: Path) -> "RecordedRun":
@@ -129,10 +129,8 @@ class RecordedRun:
         if run is None:
             raise ConfigError(f"{source} is empty; required: the events.jsonl of a run")
         for (node, rejoin), boundaries in ends.items():
-            run.outages[node] = [
-                *run.outages.get(node, ()),
-                Outages(Intervals(boundaries), "neighbor" if rejoin != "own" else "own"),
-            ]
+            outages = Outages(Intervals(boundaries), "neighbor" if rejoin != "own" else "own")
+            run.outages.setdefault(node, []).append(outages)
         return run
 
     def _add_event(self, event: dict[str, Any], ends: dict[tuple[int, str], list[float]]) -> None:

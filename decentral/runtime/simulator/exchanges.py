@@ -1,8 +1,9 @@
 """Exchanges and collectives in virtual time, computed beside the lockstep simulator, which computes the models."""
 
-from collections.abc import Generator, Mapping
+from collections.abc import Mapping
+from contextlib import closing
 from math import inf
-from typing import Any, cast
+from typing import Any
 
 from torch import Tensor
 
@@ -18,7 +19,7 @@ from decentral.interface.peer import (
     Post,
     Ticket,
 )
-from decentral.runtime.drivers.driver import Simulator, Step, resolve_members
+from decentral.runtime.drivers.driver import FinishedStep, Simulator, Step, advance_step, resolve_members
 from decentral.runtime.drivers.lockstep import DeadlockError, LockstepDriver
 from decentral.runtime.simulator.durations import VirtualTime
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
@@ -47,64 +48,63 @@ class ExchangeSimulator(Simulator):
         self._sums.clear()
         return self._driver.advance({node: self._time_step(step, node, round) for node, step in steps.items()}, round)
 
-    def _time_step(self, step: Step, node: int, round: int) -> Step:
-        timed_step = cast(Any, self._run_timed(step, node, round))
-        timed_step.__qualname__ = getattr(step, "__qualname__", "step")  # errors name it
-        return cast(Step, timed_step)
+    async def _time_step(self, step: Step, node: int, round: int) -> Tensor:
+        answer: object = None
+        with closing(step):
+            while not isinstance(effect := advance_step(step, answer), FinishedStep):
+                answer = await self._time_effect(node, effect, round)
+        return effect.loss
 
-    def _run_timed(self, step: Step, node: int, round: int) -> Generator[Effect[Any], Any, Tensor]:
-        answer: Any = None
-        try:
-            while True:
-                try:
-                    effect = step.send(answer)
-                except StopIteration as done:
-                    return cast(Tensor, done.value)
-                pending = self._begin_effect(node, effect, round)
-                answer = yield effect
-                self._end_effect(node, effect, answer, pending)
-        finally:
-            step.close()
+    async def _time_effect(self, node: int, effect: Effect[Any], round: int) -> object:
+        """Let the lockstep driver answer an effect, and move the node's clock to its end."""
+        now_s, nodes = self._time.now_s, self.hosted_nodes
+        answer: Any
+        match effect:
+            case Computation():
+                answer = await effect
+                now_s[node] = self._time.finite_gradient_end_s(node, now_s[node], effect)
+            case Exchange() | Mix():
+                exchange = self._send(node, effect.messages, round)
+                answer = await effect
+                self._wait(node, effect.messages, exchange)
+            case Post():
+                exchange = self._send(node, effect.messages, round)
+                answer = await effect
+                self._posted[answer] = effect.messages, exchange
+            case Collect():
+                answer = await effect
+                self._wait(node, *self._posted.pop(effect.ticket))
+            case AllReduce():
+                members = resolve_members(effect, node, len(nodes))
+                began_s = self._join(node, members)
+                answer = await effect
+                now_s[node] = max(began_s) + self._time.all_reduce_s(members, effect.x.nbytes)
+            case Gather():  # as the second half of an all-reduce, which spreads one part of each node
+                began_s = self._join(node, nodes)
+                answer = await effect
+                nbytes = len(nodes) * (HEADER_BYTES + payload_bytes(effect.payload))
+                now_s[node] = max(began_s) + self._time.all_reduce_s(nodes, nbytes) / 2
+            case _:
+                answer = await effect
+        return answer
 
-    def _begin_effect(self, node: int, effect: Effect[Any], round: int) -> Any:
-        """Record what a node sends and what it waits for."""
-        now_s = self._time.now_s[node]
-        if isinstance(effect, AllReduce | Gather):
-            nodes = len(self.hosted_nodes)
-            members = resolve_members(effect, node, nodes) if isinstance(effect, AllReduce) else tuple(range(nodes))
-            key = members, self._reduced[node]
-            self._reduced[node] += 1
-            self._sums.setdefault(key, []).append(now_s)
-            return key
-        messages = _messages_of(effect)
-        if messages is None:
-            return None
+    def _join(self, node: int, members: tuple[int, ...]) -> list[float]:
+        """Begin a collective; return the times at which its members began, to which the later ones add theirs."""
+        began_s = self._sums.setdefault((members, self._reduced[node]), [])
+        began_s.append(self._time.now_s[node])
+        self._reduced[node] += 1
+        return began_s
+
+    def _send(self, node: int, messages: ExchangeMessages, round: int) -> tuple[int, int]:
+        """Record when a node's messages arrive; return the round and the number of their exchange."""
         exchange = round, self._began[node]
         self._began[node] += 1
         nbytes = HEADER_BYTES + payload_bytes(messages.like)
         for receiver in messages.to:
-            found = self._time.transfer(node, receiver, nbytes, now_s)
+            found = self._time.transfer(node, receiver, nbytes, self._time.now_s[node])
             self._arrivals[node, receiver, exchange] = found.arrivals_s[0]
             self.bytes_sent[node] += (found.tries - 1) * nbytes  # the lockstep driver counts the first try
-        return messages, exchange
-
-    def _end_effect(self, node: int, effect: Effect[Any], answer: Any, pending: Any) -> None:
-        match effect:
-            case Computation():
-                self._time.now_s[node] = self._time.finite_gradient_end_s(node, self._time.now_s[node], effect)
-            case Post():
-                self._posted[answer] = pending
-            case Collect(ticket=ticket):
-                self._wait(node, *self._posted.pop(ticket))
-            case Exchange() | Mix():
-                self._wait(node, *pending)
-            case AllReduce(x=x):
-                members, _ = pending
-                self._time.now_s[node] = max(self._sums[pending]) + self._time.all_reduce_s(members, x.nbytes)
-            case Gather(payload=payload):  # as the second half of an all-reduce, which spreads one part of each node
-                members, _ = pending
-                nbytes = len(members) * (HEADER_BYTES + payload_bytes(payload))
-                self._time.now_s[node] = max(self._sums[pending]) + self._time.all_reduce_s(members, nbytes) / 2
+        return exchange
 
     def _wait(self, node: int, messages: ExchangeMessages, exchange: tuple[int, int]) -> None:
         arrivals_s = [self._arrivals.pop((sender, node, exchange)) for sender in messages.sources]
@@ -112,12 +112,3 @@ class ExchangeSimulator(Simulator):
             sender = messages.sources[arrivals_s.index(inf)]
             raise DeadlockError(f"node {node} waits for ever for node {sender}: one of the two is down")
         self._time.now_s[node] = max([self._time.now_s[node], *arrivals_s])
-
-
-def _messages_of(effect: Effect[Any]) -> ExchangeMessages | None:
-    """Return the messages that an effect sends; None if it sends none."""
-    if isinstance(effect, Exchange | Post):
-        return effect.messages
-    if isinstance(effect, Mix):
-        return ExchangeMessages.broadcast((effect.x,), effect.row.to, effect.row.sources)
-    return None

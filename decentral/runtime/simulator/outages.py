@@ -84,8 +84,6 @@ def compute_end_s(at_s: float, work_s: float, slowdowns: Sequence[Slowdowns]) ->
             if each.intervals.contains(at_s):
                 slowdown *= each.slowdown
         until_s = min((each.intervals.next_boundary_s(at_s) for each in slowdowns), default=inf)
-        if slowdown == 1.0 and at_s + work_s <= until_s:
-            return at_s + work_s
         if (done_s := at_s + work_s * slowdown) <= until_s:
             return done_s
         work_s -= (until_s - at_s) / slowdown

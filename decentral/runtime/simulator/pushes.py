@@ -6,9 +6,8 @@ from typing import NamedTuple
 
 from decentral.interface.peer import Arrival, Payload, Push
 from decentral.runtime.drivers.simulated_messages import changed_payload_error
-from decentral.runtime.simulator.durations import VirtualTime
-from decentral.runtime.simulator.event_queue import EventQueue, Phase
-from decentral.runtime.simulator.sequence_numbers import SequenceNumbers
+from decentral.runtime.simulator.deliveries import Deliveries
+from decentral.runtime.simulator.event_queue import Phase
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 from decentral.runtime.transport.payload_checks import check_alike, versions
 
@@ -33,24 +32,13 @@ class SimulatedPushes:
     """Pushes of all nodes.
 
     Args:
-        bytes_sent: the driver's count, by node.
         on_arrival: called with a node when a push has arrived that it can take.
-        on_duplicate: called with receiver, sender and number of a message that has arrived before.
     """
 
-    def __init__(
-        self,
-        nodes: int,
-        time: VirtualTime,
-        queue: EventQueue,
-        bytes_sent: dict[int, int],
-        on_arrival: Callable[[int], None],
-        on_duplicate: Callable[[int, int, int], None],
-    ) -> None:
-        self._time, self._queue, self._bytes_sent = time, queue, bytes_sent
-        self._on_arrival, self._on_duplicate = on_arrival, on_duplicate
+    def __init__(self, nodes: int, deliveries: Deliveries, on_arrival: Callable[[int], None]) -> None:
+        self._time, self._queue, self._deliveries = deliveries.time, deliveries.queue, deliveries
+        self._on_arrival = on_arrival
         self.is_used = False
-        self.numbers = SequenceNumbers()
         self._leaving: dict[tuple[int, int], PushedPayload] = {}  # by sender and receiver
         self._boxes: list[dict[int, tuple[PushedPayload, float]]] = [{} for _ in range(nodes)]  # by receiver and sender
         self._in_use: dict[tuple[int, int], tuple[Payload, tuple[int, ...]]] = {}  # by receiver and sender
@@ -84,19 +72,9 @@ class SimulatedPushes:
         self._leave(edge, self._leaving.pop(edge), at_s)
 
     def _leave(self, edge: tuple[int, int], pushed: PushedPayload, at_s: float) -> None:
-        sender, receiver = edge
-        found = self._time.transfer(sender, receiver, pushed.nbytes, at_s)
-        self._bytes_sent[sender] += pushed.nbytes * found.tries
-        number = self.numbers.next(sender, receiver)
-        for arrival_s in found.arrivals_s:
-            deliver = partial(self._deliver, edge, number, pushed)
-            self._queue.schedule(arrival_s, Phase.ARRIVE, receiver, deliver, for_ever=True)
+        self._deliveries.send(*edge, pushed.nbytes, at_s, partial(self._deliver, *edge, pushed))
 
-    def _deliver(self, edge: tuple[int, int], number: int, pushed: PushedPayload, at_s: float) -> None:
-        sender, receiver = edge
-        if not self.numbers.is_new(sender, receiver, number):
-            self._on_duplicate(receiver, sender, number)
-            return
+    def _deliver(self, sender: int, receiver: int, pushed: PushedPayload, at_s: float) -> None:
         box = self._boxes[receiver]
         box[sender] = (pushed.merge(box[sender][0]) if sender in box else pushed), at_s
         self._on_arrival(receiver)

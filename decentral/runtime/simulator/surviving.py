@@ -25,9 +25,8 @@ class SurvivingSimulator(Simulator):
     """Simulator of a run that survives failures; nodes crash at the outages of `time`."""
 
     def __init__(self, gradients: Sequence[GradientFunction], time: VirtualTime, scenario: Scenario) -> None:
-        self.hosted_nodes = tuple(range(len(gradients)))
-        self.bytes_sent = dict.fromkeys(self.hosted_nodes, 0)
-        self._gradients, self._observer = gradients, scenario.observer
+        super().__init__(gradients)
+        self._observer = scenario.observer
         self._steps: dict[int, Step] = {}  # that are running
         self._waiting: dict[int, tuple[Effect[Any], float]] = {}  # what for, and since when
         self.cluster = Cluster(scenario, time, self._wake, self._stop)

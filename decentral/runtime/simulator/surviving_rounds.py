@@ -129,7 +129,7 @@ class SurvivingRoundSimulator(SurvivingSimulator):
                 self._post(node, effect, messages, at_s)
                 received = self._collect(node, effect)
             case Mix(x=x, row=row):
-                self._post(node, effect, ExchangeMessages.broadcast((x,), row.to, row.sources), at_s)
+                self._post(node, effect, effect.messages, at_s)
                 if (received := self._collect(node, effect)) is not None:
                     row = row.without(lost) if (lost := self.lost_neighbors[node]) else row
                     weighted_sum(row.weights, first_tensors(node, x, received), out=x)
