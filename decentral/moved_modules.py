@@ -31,7 +31,12 @@ MOVED = {
 }
 """By today's package, the modules and packages that have moved into it and kept their last name."""
 
-RENAMED = {"own_script": "experiment.scripts", "wrapping": "integrations.loop", "training.data": "data.dataset"}
+RENAMED = {
+    "own_script": "experiment.scripts",
+    "wrapping": "integrations.loop",
+    "training.data": "data.dataset",
+    "simulator.surviving": "runtime.simulator.surviving_rounds",
+}
 
 OLD_NAMES = {
     "peer": {"GONE": "SENDER_DIED", "LAST": "FINAL_PUSH", "Letter": "Message", "Messages": "ExchangeMessages"},

@@ -10,15 +10,15 @@ from typing import Any
 from torch import Tensor
 
 from decentral.interface.peer import SENDER_DIED, Arrival, Effect, Message, Now, Poll, Push, Receive, Send
-from decentral.runtime.drivers.driver import AsynchronousRun, Step
+from decentral.runtime.drivers.driver import AsynchronousRun, Simulator, Step
 from decentral.runtime.simulator import SurvivingRoundSimulator
 from decentral.runtime.simulator.packets import Packet
-from decentral.runtime.simulator.surviving import PENDING, SurvivingSimulator
+from decentral.runtime.simulator.surviving_rounds import PENDING
 from decentral.runtime.transport.payload_checks import kind_of
 
 
-class AnswersMessages(SurvivingSimulator):
-    """Adds `Send` and `Receive` to a surviving simulator."""
+class SurvivingMessageSimulator(SurvivingRoundSimulator):
+    """Simulator of any method of rounds whose nodes fail, token methods included."""
 
     def _answer(self, node: int, effect: Effect[Any], at_s: float) -> object:
         match effect:
@@ -44,12 +44,10 @@ class AnswersMessages(SurvivingSimulator):
                 self.cluster.inboxes[node].append(Packet(neighbor, node, (SENDER_DIED,), ()))
 
 
-class SurvivingMessageSimulator(SurvivingRoundSimulator, AnswersMessages):
-    """Simulator of any method of rounds whose nodes fail, token methods included."""
-
-
-class SurvivingAsynchronousSimulator(AnswersMessages):
+class SurvivingAsynchronousSimulator(SurvivingMessageSimulator):
     """Simulator of an asynchronous method whose nodes fail and come back."""
+
+    living_nodes, gather = Simulator.living_nodes, Simulator.gather  # it measures all nodes
 
     def read_clock(self) -> float:
         return self._queue.now_s

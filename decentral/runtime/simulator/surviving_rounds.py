@@ -6,6 +6,7 @@ ended the last, and events at a node that has ended its round are put off until 
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from math import inf, nan
 from typing import Any, NamedTuple
 
@@ -14,6 +15,7 @@ from torch import Tensor
 from decentral.errors import LostNeighborError
 from decentral.interface.peer import (
     Collect,
+    Computation,
     Effect,
     Exchange,
     ExchangeMessages,
@@ -24,11 +26,17 @@ from decentral.interface.peer import (
     first_tensors,
     weighted_sum,
 )
-from decentral.runtime.drivers.driver import GradientFunction, Step
-from decentral.runtime.simulator.cluster import Scenario
+from decentral.runtime.drivers.driver import FinishedStep, GradientFunction, Simulator, Step, advance_step
+from decentral.runtime.drivers.lockstep import DeadlockError
+from decentral.runtime.simulator.cluster import Cluster, Scenario
 from decentral.runtime.simulator.durations import VirtualTime
-from decentral.runtime.simulator.surviving import PENDING, SurvivingSimulator
+from decentral.runtime.simulator.event_queue import Event, Phase
+from decentral.runtime.simulator.packets import Packet
+from decentral.runtime.simulator.watchdog import describe_waiting
 from decentral.runtime.transport.payload_checks import check_alike
+
+PENDING = object()
+"""In place of the answer to an effect that has to wait for a neighbor."""
 
 
 class _Posted(NamedTuple):
@@ -36,11 +44,17 @@ class _Posted(NamedTuple):
     exchange_id: tuple[int, int]  # round, and number of the exchange in it
 
 
-class SurvivingRoundSimulator(SurvivingSimulator):
-    """Simulator of a method of rounds whose nodes fail and come back; it measures the living."""
+class SurvivingRoundSimulator(Simulator):
+    """Simulator of a method of rounds whose nodes crash at the outages of `time` and return; it measures the living."""
 
     def __init__(self, gradients: Sequence[GradientFunction], time: VirtualTime, scenario: Scenario) -> None:
-        super().__init__(gradients, time, scenario)
+        super().__init__(gradients)
+        self._observer = scenario.observer
+        self._steps: dict[int, Step] = {}  # that are running
+        self._waiting: dict[int, tuple[Effect[Any], float]] = {}  # what for, and since when
+        self.cluster = Cluster(scenario, time, self._wake, self._stop)
+        self.lost_neighbors = self.cluster.lost
+        self._time, self._queue = self.cluster.time, self.cluster.queue
         self._round, self._tickets = -1, 0
         self._timeout_s = scenario.transport.timeout_s
         self._exchanges: Counter[int] = Counter()  # begun by each node in this round
@@ -50,6 +64,9 @@ class SurvivingRoundSimulator(SurvivingSimulator):
 
     def read_clock(self) -> float:
         return self._time.elapsed_s
+
+    def take_losses(self, node: int) -> list[int]:
+        return self.cluster.memberships[node].pop_lost_neighbors()
 
     @property
     def living_nodes(self) -> tuple[int, ...]:
@@ -110,14 +127,59 @@ class SurvivingRoundSimulator(SurvivingSimulator):
                 self._process(event)
         self._queue.put_back(later)
 
+    def _process(self, event: Event) -> None:
+        event.action(event.at_s)
+        self._observer.on_event(event.at_s)
+
+    def _start_step(self, node: int, step: Step, at_s: float) -> None:
+        self._steps[node] = step
+        self._queue.schedule(at_s, Phase.RESUME, node, partial(self._begin_step, node))
+
+    def _begin_step(self, node: int, at_s: float) -> None:
+        self.cluster.memberships[node].activity.set_stepping(True)
+        self._resume(node, None, at_s)
+
+    def _resume(self, node: int, answer: object, at_s: float) -> None:
+        while not isinstance(effect := advance_step(self._steps[node], answer), FinishedStep):
+            if isinstance(effect, Computation):
+                if (until_s := self._time.gradient_end_s(node, at_s, effect)) == inf:
+                    self._waiting[node] = effect, at_s
+                self._queue.schedule(until_s, Phase.RESUME, node, partial(self._end_gradient, node, effect))
+                return
+            if (answer := self._answer(node, effect, at_s)) is PENDING:
+                self._waiting[node] = effect, at_s
+                return
+        del self._steps[node]
+        self.cluster.memberships[node].activity.set_stepping(False)
+        self._time.now_s[node] = at_s
+        self._observer.on_step(node)
+        self._end_step(node, effect.loss, at_s)
+
+    def _end_gradient(self, node: int, effect: Computation[Any], at_s: float) -> None:
+        self._resume(node, effect.ask(self._gradients[node]), at_s)
+
     def _end_step(self, node: int, loss: Tensor, at_s: float) -> None:  # noqa: ARG002
         self._losses[node] = loss
 
+    def _wake(self, node: int) -> None:
+        if node in self._waiting and not isinstance(self._waiting[node][0], Computation):
+            ask = partial(self._ask_again, node, *self._waiting.pop(node))
+            self._queue.schedule(self._queue.now_s, Phase.POLL, node, ask)
+
+    def _ask_again(self, node: int, effect: Effect[Any], since_s: float, at_s: float) -> None:
+        if (answer := self._answer(node, effect, at_s)) is PENDING:
+            self._waiting[node] = effect, since_s
+        else:
+            self._resume(node, answer, at_s)
+
     def _stop(self, node: int) -> None:
-        super()._stop(node)
+        self._waiting.pop(node, None)
+        if node in self._steps:
+            self._steps.pop(node).close()
         self._posted[node].clear()
 
     def _answer(self, node: int, effect: Effect[Any], at_s: float) -> object:
+        """Answer an effect, or return PENDING: then this is called again when something has happened at the node."""
         match effect:
             case Post(messages=messages):
                 self._tickets += 1
@@ -135,7 +197,7 @@ class SurvivingRoundSimulator(SurvivingSimulator):
                     weighted_sum(row.weights, first_tensors(node, x, received), out=x)
                     return None
             case _:
-                return super()._answer(node, effect, at_s)
+                raise TypeError(f"{type(self).__name__} does not answer this {type(effect).__name__}")
         return PENDING if received is None else received
 
     def _post(self, node: int, key: Ticket | Effect[Any], messages: ExchangeMessages, at_s: float) -> None:
@@ -145,6 +207,11 @@ class SurvivingRoundSimulator(SurvivingSimulator):
             self._exchanges[node] += 1
             self.cluster.memberships[node].begin_exchange(posted.exchange_id)
             self._send(node, messages.to, posted.exchange_id, at_s)
+
+    def _send(self, node: int, payloads: Mapping[int, Payload], tag: tuple[int, ...], at_s: float) -> None:
+        for receiver, payload in payloads.items():
+            packet = Packet(node, receiver, tag, tuple([tensor.clone() for tensor in payload]))
+            self.bytes_sent[node] += self.cluster.network.send(packet, at_s)
 
     def _collect(self, node: int, key: Ticket | Effect[Any]) -> dict[int, Payload] | None:
         """End an exchange, or return None if it has to wait. As on ranks, only here does a node lose neighbors."""
@@ -172,3 +239,11 @@ class SurvivingRoundSimulator(SurvivingSimulator):
             if awaited is not None:
                 membership.begin_wait(awaited, exchange_id, self._timeout_s)
         return awaited is None
+
+    def _deadlock_error(self, nodes: Sequence[int]) -> DeadlockError:
+        return DeadlockError(f"no node can go on: {describe_waiting(nodes, self._waiting, ())}")
+
+    def close(self) -> None:
+        for node in self.hosted_nodes:
+            self._stop(node)
+        self._queue.clear()
