@@ -6,9 +6,8 @@ removed when the process has left; the empty group of a killed process is remove
 """
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -36,7 +35,8 @@ class CgroupLocation(NamedTuple):
             OSError: not on Linux.
             LookupError: no cgroups with the cpu controller are mounted.
         """
-        paths = {name: path for _, names, path in _read_fields(proc / "self/cgroup") for name in names.split(",")}
+        lines = (line.split(":", 2) for line in (proc / "self/cgroup").read_text().splitlines())  # a path may have ":"
+        paths = {name: path for _, names, path in lines for name in names.split(",")}
         for _, folder, kind, options, *_ in map(str.split, (proc / "self/mounts").read_text().splitlines()):
             mount = Path(folder)
             if kind == "cgroup" and "cpu" in options.split(","):
@@ -58,11 +58,6 @@ class CgroupLocation(NamedTuple):
             (group / "cpu.max").write_text(f"{quota_us} {period_us}")
 
 
-def _read_fields(file: Path) -> Iterator[list[str]]:
-    """Split lines at the first two colons; the last of the three fields may contain colons."""
-    return (line.split(":", 2) for line in file.read_text().splitlines())
-
-
 def _group_folder(mount: Path, path: str) -> Path:
     """Return a group's folder, or the mount point if the group lies outside of the mount, as in a container."""
     inside = mount / path.lstrip("/")
@@ -76,17 +71,16 @@ def create_cgroup(share: float, proc: Path = _PROC) -> Iterator[tuple[Path, Path
     Raises:
         MissingEnvironmentError: no group can be created.
     """
-    try:
+    with _explain_errors(share):
         location = CgroupLocation.detect(proc)
         _remove_stale_groups(location.parent, proc)
         group = location.parent / f"{_GROUP_PREFIX}{os.getpid()}"
         if location.version == 2:
             (location.parent / "cgroup.subtree_control").write_text("+cpu")
         group.mkdir(exist_ok=True)
-    except (OSError, LookupError) as error:
-        raise _cgroup_error(share, error) from error
     try:
-        _write(partial(location.set_quota, group, share), share)
+        with _explain_errors(share):
+            location.set_quota(group, share)
         yield group, location.own
     finally:
         with suppress(OSError):  # a child process may still be in the group
@@ -101,19 +95,16 @@ def limit_cpu(share: float, proc: Path = _PROC) -> Iterator[None]:
         MissingEnvironmentError: the limit cannot be set.
     """
     with create_cgroup(share, proc) as (group, own):
-        enter, leave = (partial((each / "cgroup.procs").write_text, str(os.getpid())) for each in (group, own))
-        _write(enter, share)
+        _join_group(group, share)
         try:
             yield
         finally:
-            _write(leave, share)
+            _join_group(own, share)
 
 
-def _write(write: Callable[[], object], share: float) -> None:
-    try:
-        write()
-    except OSError as error:
-        raise _cgroup_error(share, error) from error
+def _join_group(group: Path, share: float) -> None:
+    with _explain_errors(share):
+        (group / "cgroup.procs").write_text(str(os.getpid()))
 
 
 def _remove_stale_groups(parent: Path, proc: Path) -> None:
@@ -124,9 +115,13 @@ def _remove_stale_groups(parent: Path, proc: Path) -> None:
                 group.rmdir()
 
 
-def _cgroup_error(share: float, error: Exception) -> MissingEnvironmentError:
-    return MissingEnvironmentError(
-        f"cannot limit a process to {share:g} of a core: {error}; required: writable Linux control groups (cgroups) "
-        f"with the cpu controller, usually as root; use slowdown: {1 / share:g}, or run the process in a container of "
-        f"its own (docker run --cpus {share:g})"
-    )
+@contextmanager
+def _explain_errors(share: float) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, LookupError) as error:
+        raise MissingEnvironmentError(
+            f"cannot limit a process to {share:g} of a core: {error}; required: writable Linux control groups "
+            f"(cgroups) with the cpu controller, usually as root; use slowdown: {1 / share:g}, or run the process in a "
+            f"container of its own (docker run --cpus {share:g})"
+        ) from error

@@ -27,7 +27,7 @@ from decentral.runtime.drivers.driver import GradientFunction
 from decentral.runtime.transport.collectives import GlooGroup
 from decentral.runtime.transport.gloo import create_gloo_group
 from decentral.runtime.transport.process_group_links import Backend
-from decentral.runtime.transport.streams import CudaCommStream
+from decentral.runtime.transport.streams import CommStream
 
 Clock = dict[str, int]
 """By stream, the number of its last access that was waited for."""
@@ -197,7 +197,7 @@ def use_stream(stream: Stream) -> Iterator[None]:
         own.stream = before
 
 
-class WatchedCommStream(CudaCommStream):
+class WatchedCommStream(CommStream):
     """The product's stream, with memory of the host."""
 
     device_type = "cpu"

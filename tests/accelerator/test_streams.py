@@ -10,7 +10,7 @@ import torch
 
 from decentral.interface.peer import Gather
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.streams import CudaCommStream
+from decentral.runtime.transport.streams import CommStream
 from tests.accelerator.streams import WatchedGPU, build_backend, on_watched_gpu, pretend_gpu, use_stream, watch_gradient
 from tests.contract.problems import LAYOUTS, Quadratics
 from tests.contract.ranks import on_ranks
@@ -95,6 +95,6 @@ def _activate_without_waiting(stream: Any) -> AbstractContextManager[None]:
 def test_a_wait_that_is_left_out_is_found(
     method: str, without: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(CudaCommStream, method, without)
+    monkeypatch.setattr(CommStream, method, without)
     case = next(iter(CASES["dsgd"].values()))
     assert any(gpu.races for gpu in run_watched("dsgd", case))

@@ -18,7 +18,7 @@ from torch.distributed import HashStore
 from decentral.interface.peer import Collect, LossAndGradient, Post
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport import nccl
-from decentral.runtime.transport.streams import CudaCommStream
+from decentral.runtime.transport.streams import CommStream
 from decentral.topology.topology import Topology
 from tests.contract.ranks import on_ranks
 from tests.contract.stepped_rank import build_rank
@@ -86,7 +86,7 @@ class Happening:
         return True
 
 
-class StreamsAlone(CudaCommStream):
+class StreamsAlone(CommStream):
     """A GPU's side with streams of the test's, and memory of the host."""
 
     device_type = "cpu"

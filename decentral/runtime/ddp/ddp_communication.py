@@ -7,6 +7,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
@@ -101,10 +102,7 @@ def describe_torch_backend() -> str:
     return _BACKENDS.get(name, nccl.NAME if dist.is_nccl_available() and torch.cuda.is_available() else GlooGroup.name)
 
 
-def _average_in_bf16(
-    _: Any,
-    bucket: dist.GradBucket,  # type: ignore[name-defined]
-) -> torch.futures.Future[Tensor]:
+def _average_in_bf16(_: Any, bucket: GradBucket) -> torch.futures.Future[Tensor]:
     """Do what torch's bf16_compress_hook does, which refuses the CPU. DDP checks the annotations of a hook."""
     gradients = bucket.buffer()
     sent = gradients.to(torch.bfloat16).div_(dist.get_world_size())
@@ -113,10 +111,7 @@ def _average_in_bf16(
 
 
 def _delay(hook: Any, state: Any, straggler: Straggler) -> Any:
-    def delayed(
-        _: Any,
-        bucket: dist.GradBucket,  # type: ignore[name-defined]
-    ) -> torch.futures.Future[Tensor]:
+    def delayed(_: Any, bucket: GradBucket) -> torch.futures.Future[Tensor]:
         straggler.delay_bucket()
         return hook(state, bucket)  # type: ignore[no-any-return]
 

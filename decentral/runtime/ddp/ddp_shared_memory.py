@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
+from torch.distributed import GradBucket  # type: ignore[attr-defined]
 
 from decentral.runtime.transport.collectives import ProcessGroup
 from decentral.runtime.transport.links import BrokenLinkError
@@ -30,10 +30,7 @@ class GradientAverager:
     def build_hook(self, dtype: torch.dtype | None = None) -> Callable[..., torch.futures.Future[Tensor]]:
         """Return a hook that sends gradients in a dtype, by default their own."""
 
-        def average(
-            _: Any,
-            bucket: dist.GradBucket,  # type: ignore[name-defined]
-        ) -> torch.futures.Future[Tensor]:
+        def average(_: Any, bucket: GradBucket) -> torch.futures.Future[Tensor]:
             gradients, future = bucket.buffer(), torch.futures.Future[Tensor]()
             averaged = future.then(lambda done: self._return_or_raise(done.value()))
             self._thread.submit(self._average, gradients, dtype or gradients.dtype, future)

@@ -61,9 +61,9 @@ class TerminationDetector:
         counts: Callable[[], MessageCounts],
         patience_s: float,
         timeout_s: float,
-        wake: Callable[[], None] = lambda: None,
+        wake: Callable[[], None],
     ) -> None:
-        self._is_over = Event()
+        self.over = Event()  # set at the end of the run, or if the gather of counts failed
         self._error: BrokenLinkError | None = None
         self._gather, self._counts, self._wake = gather, counts, wake
         self._patience_s, self._timeout_s = patience_s, timeout_s
@@ -78,20 +78,12 @@ class TerminationDetector:
         except BrokenLinkError as error:
             self._error = error
         finally:
-            self._is_over.set()
+            self.over.set()
             self._wake()
 
     def _totals(self, timeout_s: float) -> MessageCounts:
         own = torch.tensor(self._counts(), dtype=torch.float64)
         return MessageCounts(*map(int, self._gather(own, timeout_s).nansum(0).tolist()))  # NaN: a failed node
-
-    def is_over(self) -> bool:
-        """Return True if the run is over, or the gather of counts failed."""
-        return self._is_over.is_set()
-
-    def wait(self, seconds: float) -> bool:
-        """Wait up to this many seconds for the end of the run; return `is_over()`."""
-        return self._is_over.wait(seconds)
 
     def check(self, _timeout_s: float) -> None:
         """Raise BrokenLinkError if another node is gone or took too long."""
@@ -142,18 +134,18 @@ class MessageReceiver:
 
     def wait_until_over(self, detector: TerminationDetector) -> None:
         """Let later waits last until the run is over, without a timeout."""
-        self.is_over, self._timeout_s = detector.is_over, inf
+        self.is_over, self._timeout_s = detector.over.is_set, inf
 
     def count_messages(self) -> MessageCounts:
         """Count the messages and pushes that the node has sent and read."""
         sent, read = self._channel.count_frames()
-        read += self._pushes.windows.fresh_count  # second, so that a frame that is taken meanwhile does not count twice
+        read += self._pushes.count_unread_windows()  # second, so that a frame taken meanwhile does not count twice
         busy = self._serves and not (self._messages.is_waiting or self._pushes.is_waiting)
         return MessageCounts(sent, read, int(busy))
 
     def discard_until_over(self, detector: TerminationDetector) -> None:
         """Discard messages until all nodes have finished; raises LostNeighborError."""
         self._serves = False
-        while not detector.wait(COUNT_INTERVAL_S):
+        while not detector.over.wait(COUNT_INTERVAL_S):
             self._messages.discard_all()
             self._pushes.check_neighbors("Poll")

@@ -28,13 +28,7 @@ from decentral.interface.peer import (
     Send,
 )
 from decentral.runtime.drivers.asynchronous import MAX_SLOWDOWN, MessageReceiver, TerminationDetector, TimeOverError
-from decentral.runtime.drivers.driver import (
-    Driver,
-    FinishedStep,
-    Step,
-    advance_step,
-    mixed_communication_error,
-)
+from decentral.runtime.drivers.driver import Driver, FinishedStep, Step, advance_step, mixed_communication_error
 from decentral.runtime.drivers.rank_collectives import BuildGroup, RankCollectives
 from decentral.runtime.transport.channel import Channel
 from decentral.runtime.transport.collectives import WorldGroup
@@ -117,7 +111,7 @@ class RankDriver(Driver):
         receiver.wait_until_over(detector)
         answer: object = None
         with closing(serve()) as step, suppress(TimeOverError):
-            while not isinstance(effect := advance_step(step, answer), FinishedStep) and not detector.is_over():
+            while not isinstance(effect := advance_step(step, answer), FinishedStep) and not detector.over.is_set():
                 answer = self.answer(effect)
         receiver.discard_until_over(detector)
         self._collectives.run("end", 0, detector.check)

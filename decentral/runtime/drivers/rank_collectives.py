@@ -52,7 +52,7 @@ class RankCollectives:
         self._bytes_sent, self._on_excluded, self._watch = bytes_sent, on_excluded, watch
         self._gathers = Gathers(run)
         self._groups: dict[tuple[int, ...], ProcessGroup] = {}
-        self._sums: list[Tensor] = []  # one for each AllReduce of a round
+        self._sums: dict[int, Tensor] = {}  # by AllReduce of a round
         self._round = self._reduced = 0  # and the AllReduces begun in it
         self.transports: set[str] = set()
         self.connecting_s = 0.0
@@ -84,10 +84,8 @@ class RankCollectives:
     def _next_sum(self, x: Tensor, group: ProcessGroup) -> Tensor:
         device, number = torch.device(_memory(x, group)), self._reduced
         self._reduced += 1
-        if number == len(self._sums):
-            self._sums.append(torch.empty_like(x, device=device))
-        buffer = self._sums[number]
-        if (buffer.shape, buffer.dtype, buffer.device) != (x.shape, x.dtype, device):
+        buffer = self._sums.get(number)
+        if buffer is None or (buffer.shape, buffer.dtype, buffer.device) != (x.shape, x.dtype, device):
             self._sums[number] = torch.empty_like(x, device=device)
         return self._sums[number]
 

@@ -78,13 +78,7 @@ OPEN_MPI = _Names(
 )
 PMI = _Names("PMI", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS", mpi=True)
 ADDRESS = ("MASTER_ADDR", "MASTER_PORT")
-DECISIVE_VARIABLES = (
-    "TORCHELASTIC_RUN_ID",
-    *TORCHRUN[1:3],
-    *OPEN_MPI[1:3],
-    *PMI[1:3],
-    "SLURM_STEP_ID",
-)
+DECISIVE_VARIABLES = ("TORCHELASTIC_RUN_ID", *TORCHRUN[1:3], *OPEN_MPI[1:3], *PMI[1:3], "SLURM_STEP_ID")
 """Without these, `detect_launcher` finds none."""
 
 

@@ -75,9 +75,10 @@ class Job:
         object.__setattr__(self, "hosts", self.nodes // self.ranks_per_host)
         if self.nodes % self.ranks_per_host:
             even = [r for r in range(1, min(self.nodes, 4096) + 1) if self.nodes % r == 0]
+            nearest = min(even, key=lambda ranks: abs(ranks - self.ranks_per_host))  # the smaller one of two
             raise ConfigError(
                 f"{self.nodes} nodes cannot be spread evenly at {self.ranks_per_host} ranks per host; "
-                f"use --ranks-per-host {nearest_number(self.ranks_per_host, even)}, or another --nodes"
+                f"use --ranks-per-host {nearest}, or another --nodes"
             )
         if self.host_names and len(self.host_names) != self.hosts:
             raise ConfigError(
@@ -120,11 +121,6 @@ def count_gpus(device: str, ranks_per_host: int) -> int:
     return int(number) + 1 if number else ranks_per_host
 
 
-def nearest_number(wanted: int, numbers: list[int]) -> int:
-    """Return the number closest to `wanted`, the smaller one of two."""
-    return min(numbers, key=lambda number: (abs(number - wanted), number))
-
-
 class Launcher(NamedTuple):
     """Templates with the suffix of each rendered file, and the command that submits the first file."""
 
@@ -152,10 +148,7 @@ LAUNCHERS: dict[str, Launcher] = {
     "slurm-torchrun": _launcher("slurm-torchrun.sh.j2", "sbatch {script}", SLURM_OPTIONS),
     "kubernetes": _launcher("kubernetes.yaml.j2", "kubectl apply -f {script}", KUBERNETES_OPTIONS, "image"),
     "kubernetes-mpi": _launcher(
-        "kubernetes-mpi.yaml.j2",
-        "kubectl apply -f {script}",
-        f"{KUBERNETES_OPTIONS} claim as_root",
-        "image",
+        "kubernetes-mpi.yaml.j2", "kubectl apply -f {script}", f"{KUBERNETES_OPTIONS} claim as_root", "image"
     ),
     "skypilot": _launcher("skypilot.yaml.j2", "sky launch -c {label} {script}", "image setup gpu cpus_per_rank"),
 }

@@ -85,15 +85,12 @@ def describe_separate_jobs(
     most = max(claims, key=lambda claim: claim.processes)
     found = f"{most.launcher} started several processes ({most.variable}={environment[most.variable]})"
     if launched is None:
-        return f"{found}, and each of them does the whole job alone; {remedy}; or {_advise_unset(most)}"
+        unset = f"`unset {most.variable}` if an earlier job left it in this shell"
+        return f"{found}, and each of them does the whole job alone; {remedy}; or {unset}"
     return (
         f"{found}, but {known} connected only {launched.size} ranks, so the same job runs several times; start "
         f"{known} once, or let it connect all of them"
     )
-
-
-def _advise_unset(claim: _Claim) -> str:
-    return f"`unset {claim.variable}` if an earlier job left it in this shell"
 
 
 def _claims(environment: Environment) -> Iterator[_Claim]:

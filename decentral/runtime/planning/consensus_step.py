@@ -3,6 +3,7 @@
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -91,30 +92,30 @@ class ConsensusSteps:
 
     def _find(self, graph: Topology, section: Any, space: Space) -> ConsensusStepResult:
         key = compute_search_key(graph, section, space)
+        search = partial(self._search, key, graph, section, space)
         if self._world is None or self._world.size == 1:
-            return self._search(key, graph, section, space)
+            return search()
         if key not in self._agreed:
-            self._agreed[key] = self._search_on_rank_0(self._world, key, graph, section, space)
+            self._agreed[key] = self._search_on_rank_0(self._world, key, search)
         return self._agreed[key]
 
     def _search(self, key: str, graph: Topology, section: Any, space: Space) -> ConsensusStepResult:
         if key not in self.known:
             from decentral.compression.consensus_step import find_consensus_step  # imports numba
 
-            self.known[key] = ConsensusStepResult.from_search(
-                find_consensus_step(graph, section, space), section, graph, space
-            )
+            result = find_consensus_step(graph, section, space)
+            self.known[key] = ConsensusStepResult.from_search(result, section, graph, space)
             if self._keep is not None:
                 self._keep(self.known)
         return self.known[key]
 
     def _search_on_rank_0(
-        self, world: World, key: str, graph: Topology, section: Any, space: Space
+        self, world: World, key: str, search: Callable[[], ConsensusStepResult]
     ) -> ConsensusStepResult:
         text = ""
         if world.rank == 0:
             try:
-                text = self._search(key, graph, section, space).model_dump_json()
+                text = search().model_dump_json()
             except ConfigError as error:
                 world.broadcast_text(f"consensus step/{key}", json.dumps(str(error)))
                 raise

@@ -193,7 +193,15 @@ def build_node_topology(algorithm: Algorithm | None, graph: Topology, at: KeyPat
             "else the mean of all models drifts; use undirected links, nodes that send and receive equally, or sgp",
             at,
         )
-    return _adapt_topology(algorithm, graph, at, warns)
+    if algorithm is None:
+        return graph
+    match result := _call_hook(algorithm.adapt_topology, graph, at):
+        case (Topology() as adapted, str() as warning):
+            if warning and warns:
+                warnings.warn(warning, stacklevel=3)
+            return adapted
+    name = f"{type(algorithm).__name__}.adapt_topology"
+    raise ConfigError(f"{name} returned a {type(result).__name__}; required: a topology, and a warning or ''", at)
 
 
 def bind_to_graph(algorithm: Algorithm | None, graph: Topology | None, at: KeyPath) -> Algorithm | None:
@@ -204,10 +212,7 @@ def bind_to_graph(algorithm: Algorithm | None, graph: Topology | None, at: KeyPa
     """
     if algorithm is None or graph is None:
         return algorithm
-    try:
-        bound: Algorithm = _call_hook(algorithm.for_topology, graph, at)
-    except ConfigError as error:
-        raise ConfigError(str(error), error.at or at) from error
+    bound = _call_hook(algorithm.for_topology, graph, at)
     if not isinstance(bound, Algorithm):
         raise ConfigError(f"{type(algorithm).__name__}.for_topology returned {bound!r}; it must return a method", at)
     return bound
@@ -215,26 +220,9 @@ def bind_to_graph(algorithm: Algorithm | None, graph: Topology | None, at: KeyPa
 
 def _call_hook(hook: Callable[[Topology], Any], graph: Topology, at: KeyPath) -> Any:
     """Call a function of a method with the topology; errors of a user's function get one line."""
-    if hook.__module__.startswith("decentral."):
-        return hook(graph)
-    return call_user_function(hook, graph, options={}, at=at)
-
-
-def _adapt_topology(algorithm: Algorithm | None, graph: Topology, at: KeyPath, warns: bool) -> Topology:
-    if algorithm is None:
-        return graph
     try:
-        found = _call_hook(algorithm.adapt_topology, graph, at)
+        if hook.__module__.startswith("decentral."):
+            return hook(graph)
+        return call_user_function(hook, graph, options={}, at=at)
     except ConfigError as error:
         raise ConfigError(str(error), error.at or at) from error
-    match found:
-        case (Topology() as adapted, str() as warning):
-            pass
-        case _:
-            name = f"{type(algorithm).__name__}.adapt_topology"
-            raise ConfigError(
-                f"{name} returned a {type(found).__name__}; required: a topology, and a warning or ''", at
-            )
-    if warning and warns:
-        warnings.warn(warning, stacklevel=4)
-    return adapted

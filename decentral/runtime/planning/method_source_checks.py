@@ -34,18 +34,20 @@ def check_declarations(method: type[Algorithm]) -> None:
         raise ConfigError(
             f"{method.__name__}.mixing is {method.mixing!r}; required: one of {', '.join(map(repr, MATRIX_KINDS))}"
         )
-    own = [
-        each for each in method.__mro__ if issubclass(each, Algorithm) and not each.__module__.startswith("decentral.")
-    ]
+    own = _list_own_classes(method)
     defined = {name for each in own for name in vars(each) if not name.startswith("_")}
     known = {name for each in method.__mro__ if each not in own for name in vars(each) if not name.startswith("_")}
     options = {each.name for each in fields(method)}
     for name in sorted(defined - known - options):
         for meant in get_close_matches(name, known - defined, n=1, cutoff=NAME_SIMILARITY):
             warnings.warn(
-                f"{method.__name__} defines {name}, which only its own code uses; did you mean {meant!r}?",
-                stacklevel=2,
+                f"{method.__name__} defines {name}, which only its own code uses; did you mean {meant!r}?", stacklevel=2
             )
+
+
+def _list_own_classes(method: type[Algorithm]) -> list[type[Algorithm]]:
+    methods = (each for each in method.__mro__ if issubclass(each, Algorithm))
+    return [each for each in methods if not each.__module__.startswith("decentral.")]
 
 
 def _check_functions(method: type[Algorithm]) -> None:
@@ -88,9 +90,7 @@ def _format_signature(name: str) -> str:
 def find_undeclared_options(method: type[Algorithm]) -> dict[str, str]:
     """Find attributes of a class that may be meant as options but are none, with how to declare each."""
     found = {}
-    for each in method.__mro__:
-        if each.__module__.startswith("decentral.") or not issubclass(each, Algorithm):
-            continue
+    for each in _list_own_classes(method):
         annotated = list_annotated_names(each)
         for name in [*annotated, *vars(each)]:
             value = vars(each).get(name)

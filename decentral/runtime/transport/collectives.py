@@ -11,8 +11,7 @@ from typing import Any
 from torch import Tensor
 from torch.distributed.distributed_c10d import AllgatherOptions, AllreduceOptions, BroadcastOptions  # type: ignore[attr-defined]
 
-from decentral.runtime.transport.gloo import describe_error
-from decentral.runtime.transport.links import BrokenLinkError
+from decentral.runtime.transport.gloo import LinkErrors
 from decentral.runtime.transport.transfer_watch import Transfer
 
 
@@ -74,14 +73,6 @@ class WorldGroup(ProcessGroup):
         """Announce the end of this rank's part; called before `close`, unless this rank has failed."""
 
 
-def create_group(make: Callable[[], Any]) -> Any:
-    """Return the process group that `make` connects; raises BrokenLinkError if another rank does not take part."""
-    try:
-        return make()
-    except RuntimeError as error:
-        raise BrokenLinkError(describe_error(error)) from error
-
-
 class GlooGroup(WorldGroup):
     """Gloo group of `size` ranks, made when it is first needed, since it connects every rank to every other."""
 
@@ -103,16 +94,15 @@ class GlooGroup(WorldGroup):
         self._perform(BroadcastOptions(), timeout_s, lambda group, options: group.broadcast([x], options))
 
     def connect(self) -> None:
-        self._group = self._group or create_group(self._make)
+        with LinkErrors():
+            self._group = self._group or self._make()
 
     def _perform(self, options: Any, timeout_s: float, begin: Callable[[Any, Any], Any]) -> None:
         # The operation itself needs the timeout, too: one that outlasts the wait would delay `close`.
         options.timeout = timeout = timedelta(seconds=timeout_s)
         self.connect()
-        try:
+        with LinkErrors():
             begin(self._group, options).wait(timeout)
-        except RuntimeError as error:
-            raise BrokenLinkError(describe_error(error)) from error
 
     def close(self) -> None:
         self._group = None

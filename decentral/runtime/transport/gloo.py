@@ -11,7 +11,7 @@ import re
 import socket
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from time import monotonic
@@ -22,9 +22,17 @@ from torch import Tensor
 from torch.distributed import ProcessGroupGloo, Store  # type: ignore[attr-defined]
 
 from decentral.errors import MissingEnvironmentError
-from decentral.runtime.transport.devices import allocate_frame
 from decentral.runtime.transport.frame_bound import FrameBound
-from decentral.runtime.transport.links import CLOSED, NO_ANSWER, BrokenLinkError, Finish, Link, Wait, WrongSizeError
+from decentral.runtime.transport.links import (
+    CLOSED,
+    NO_ANSWER,
+    BrokenLinkError,
+    Finish,
+    FramePool,
+    Link,
+    Wait,
+    WrongSizeError,
+)
 
 _FOR_EVER_S = 30 * 86_400.0
 _UNUSED_TAG = 2**31 - 1
@@ -48,13 +56,12 @@ class GlooLink(Link):
     def __init__(
         self, store: Store, end: int, device: Any, timeout_s: float, largest: int = 0, pinned: bool = False
     ) -> None:
-        self._pinned = pinned
         self._other = 1 - end
         self._group: Any = create_gloo_group(store, end, 2, device, timeout_s)
         self._incoming, self._outgoing, self._posts_ahead = FrameBound(largest), FrameBound(largest), largest > 0
         self._ahead: deque[tuple[Tensor, Any]] = deque()  # receives posted before their exchange
         self._outgrown: list[tuple[Tensor, Any]] = []  # posted for smaller frames; gloo cannot cancel them
-        self._free: dict[int, list[Tensor]] = {}  # by size
+        self._buffers = FramePool(pinned)
         self._in_use: dict[int, Tensor] = {}  # buffers of the frames in use, by address
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  gloo has threads of its own
@@ -62,7 +69,7 @@ class GlooLink(Link):
             self._outgrown += self._ahead
             self._ahead.clear()
         transfers, buffer = [], None
-        try:
+        with LinkErrors():
             if incoming:
                 buffer, receive = (
                     self._ahead.popleft() if self._ahead else self._receive(incoming, self._incoming.nbytes)
@@ -71,62 +78,44 @@ class GlooLink(Link):
             if outgoing is not None:
                 self._outgoing.fit(outgoing.numel())
                 transfers.append(self._group.send([outgoing], self._other, _choose_tag(self._outgoing.nbytes)))
-        except RuntimeError as error:
-            raise BrokenLinkError(describe_error(error)) from error
         return partial(self._finish, transfers, buffer, incoming)
 
     def _receive(self, size: int, bound: int = 0) -> tuple[Tensor, Any]:
         # A message longer than its buffer would end the process; a shorter one is received as it is.
-        buffer = self._allocate(max(size, bound))
+        buffer = self._buffers.acquire(max(size, bound))
         return buffer, self._group.recv([buffer], self._other, _choose_tag(bound))
 
-    def _allocate(self, size: int) -> Tensor:
-        free = self._free.get(size)
-        return free.pop() if free else allocate_frame(size, self._pinned)
-
     def send(self, frame: Tensor) -> Wait:
-        try:
+        with LinkErrors():
             return partial(self._wait, self._group.send([frame], self._other, 0))
-        except RuntimeError as error:
-            raise BrokenLinkError(describe_error(error)) from error
 
     def receive(self, size: int) -> Tensor:
         self._posts_ahead = False  # reader threads post each receive themselves
-        try:
+        with LinkErrors():
             buffer, receive = self._receive(size)
-        except RuntimeError as error:
-            raise BrokenLinkError(describe_error(error)) from error
         self._wait(receive, _FOR_EVER_S)
         self._in_use[buffer.data_ptr()] = buffer
         return buffer
 
     @staticmethod
     def _wait(transfer: Any, timeout_s: float) -> None:
-        try:
+        with LinkErrors():
             transfer.wait(timedelta(seconds=timeout_s))
-        except RuntimeError as error:
-            raise BrokenLinkError(describe_error(error)) from error
 
     def _finish(self, transfers: Sequence[Any], buffer: Tensor | None, size: int, timeout_s: float) -> Tensor | None:
         deadline = monotonic() + timeout_s
-        try:
-            for transfer in transfers:
-                transfer.wait(timedelta(seconds=max(deadline - monotonic(), 0.001)))
-        except RuntimeError as error:
-            raise BrokenLinkError(describe_error(error)) from error
+        for transfer in transfers:
+            self._wait(transfer, max(deadline - monotonic(), 0.001))
         if buffer is None:
             return None
         self._in_use[buffer.data_ptr()] = buffer
         return buffer[:size]
 
     def release(self, frame: Tensor) -> None:
-        buffer = self._in_use.pop(frame.data_ptr())
-        self._free.setdefault(buffer.numel(), []).append(buffer)
+        self._buffers.release(self._in_use.pop(frame.data_ptr()))
         if self._posts_ahead and self._group is not None:
-            try:
+            with suppress(RuntimeError):  # the neighbor is gone; the next transfer raises
                 self._ahead.append(self._receive(0, self._incoming.nbytes))
-            except RuntimeError:
-                return  # the neighbor is gone; the next transfer raises
 
     def close(self) -> None:
         self._group = None
@@ -145,7 +134,7 @@ class GuardedGlooLink(GlooLink):
         announced, transfers, buffer = None, [], None
         with self._use_group() as group:
             if incoming:
-                announced, buffer = self._receive_size(group), self._allocate(incoming)
+                announced, buffer = self._receive_size(group), self._buffers.acquire(incoming)
                 transfers.append(group.recv([buffer], self._other, _choose_tag(incoming)))
             if outgoing is not None:
                 transfers += self._send_with_size(group, outgoing)
@@ -172,7 +161,7 @@ class GuardedGlooLink(GlooLink):
         with self._use_group() as group:
             if not 0 < (found := self._receive_size(group)(_FOR_EVER_S)) <= size:
                 raise WrongSizeError(found, size)
-            buffer = self._allocate(found)
+            buffer = self._buffers.acquire(found)
             self._finish([group.recv([buffer], self._other, _choose_tag(found))], buffer, found, _FOR_EVER_S)
         return buffer
 
@@ -180,10 +169,8 @@ class GuardedGlooLink(GlooLink):
     def _use_group(self) -> Iterator[Any]:
         if (group := self._group) is None:
             raise BrokenLinkError(CLOSED)
-        try:
+        with LinkErrors():
             yield group
-        except RuntimeError as error:
-            raise BrokenLinkError(describe_error(error)) from error
 
     def _send_with_size(self, group: Any, frame: Tensor) -> list[Any]:
         size = frame.numel()
@@ -244,6 +231,14 @@ def create_gloo_device(interface: str | None, one_machine: bool) -> Any:
 def loopback_interface() -> str | None:
     """Return the name of this machine's loopback interface, or None."""
     return next((name for _, name in socket.if_nameindex() if name.startswith("lo")), None)
+
+
+class LinkErrors(AbstractContextManager[None]):
+    """Context in which torch's errors are raised as those of a link, in a few words."""
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, RuntimeError):
+            raise BrokenLinkError(describe_error(error)) from error
 
 
 def describe_error(error: Exception) -> str:

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from decentral.runtime.transport.collectives import WorldGroup
 from decentral.runtime.transport.frame_bound import FrameBound
-from decentral.runtime.transport.links import Finish, Link, Wait
+from decentral.runtime.transport.links import BrokenLinkError, Finish, Link, Wait
 from decentral.runtime.transport.mpi_context import MPIContext, load_mpi
 from decentral.runtime.transport.mpi_windows import Window
 
@@ -52,24 +52,20 @@ class MPILink(Link):
         requests, address = [], None
         if self._incoming.fit(incoming):
             self._ahead.clear()  # they stay active until the link is closed
-        try:
+        with self._context.translate_errors():
             if incoming:
                 address = self._ahead.popleft() if self._ahead else self._receive(incoming)
                 requests.append(self._receives[address][1])
             if outgoing is not None:
                 self._outgoing.fit(outgoing.numel())
                 requests.append(self._send(outgoing, self._choose_tag(self._outgoing)))
-        except self._context.exception_type() as error:
-            raise self._context.to_link_error(error) from error
         if overlapped:
             self._context.overlap(+1)
         return partial(self._finish, requests, address, incoming, overlapped)
 
     def send(self, frame: Tensor) -> Wait:
-        try:
+        with self._context.translate_errors():
             request = self._send(frame, self._tag)
-        except self._context.exception_type() as error:
-            raise self._context.to_link_error(error) from error
         self._context.overlap(+1)
         return partial(self._wait_until_sent, request)
 
@@ -86,30 +82,24 @@ class MPILink(Link):
 
     def start_send(self, frame: Tensor) -> None:
         address = frame.data_ptr()
-        try:
+        with self._context.translate_errors():
             if address not in self._puts:
                 # Synchronous, so that frames for a neighbor that accepts none do not pile up in MPI's own memory.
                 self._puts[address] = self._context.comm.Ssend_init(frame.numpy(), self._neighbor, self._tag)
             self._puts[address].Start()
-        except self._context.exception_type() as error:
-            raise self._context.to_link_error(error) from error
 
     def is_sent(self, frame: Tensor) -> bool:
-        try:
+        with self._context.translate_errors():
             return bool(self._puts[frame.data_ptr()].Test())
-        except self._context.exception_type() as error:
-            raise self._context.to_link_error(error) from error
 
     def poll(self, size: int) -> Tensor | None:
         self._incoming = FrameBound(0)  # messages are received one by one
-        try:
+        with self._context.translate_errors():
             if self._pending_receive is None:
                 self._pending_receive = self._receive(size)
             buffer, request = self._receives[self._pending_receive]
             if not request.Test():
                 return None
-        except self._context.exception_type() as error:
-            raise self._context.to_link_error(error) from error
         self._active.discard(self._pending_receive)
         self._pending_receive = None
         return buffer
@@ -156,7 +146,7 @@ class MPILink(Link):
             self._ahead.append(self._receive(self._incoming.nbytes))
 
     def close(self) -> None:
-        with suppress(self._context.exception_type()):  # the neighbor may be gone
+        with suppress(BrokenLinkError), self._context.translate_errors():  # the neighbor may be gone
             for address in self._active:
                 request = self._receives[address][1]
                 request.Cancel()
@@ -192,15 +182,13 @@ class MPIGroup(WorldGroup):
         self._perform(partial(self._comm.Ibcast, x.numpy()), timeout_s)
 
     def _perform(self, begin: Callable[[], Any], timeout_s: float) -> None:
-        try:
+        with self._context.translate_errors():
             request = begin()
-        except self._context.exception_type() as error:
-            raise self._context.to_link_error(error) from error
         self._context.wait([request], timeout_s)
 
     def close(self) -> None:
         """Free the communicator, if the group has its own."""
         if self._own is not None:
-            with suppress(self._context.exception_type()):
+            with suppress(BrokenLinkError), self._context.translate_errors():
                 self._own.Free()
             self._own = None

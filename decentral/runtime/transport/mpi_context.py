@@ -7,7 +7,8 @@ that spins would take the core on which another one computes.
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import cached_property
 from threading import Condition, Thread
 from time import monotonic, sleep
@@ -108,7 +109,7 @@ class MPIContext:
         """
         deadline, polls = monotonic() + timeout_s, 0
         statuses = [self._mpi.Status() for _ in requests]
-        try:
+        with self.translate_errors(statuses):
             while not self._mpi.Request.Testall(requests, statuses):
                 if monotonic() > deadline:
                     raise BrokenLinkError(NO_ANSWER)
@@ -117,18 +118,17 @@ class MPIContext:
                     os.sched_yield()
                 else:
                     sleep(_NAP_S)
+
+    @contextmanager
+    def translate_errors(self, statuses: Sequence[Any] = ()) -> Iterator[None]:
+        """Raise MPI's errors within the context as those of a link; `statuses` are of its requests, if several."""
+        try:
+            yield
         except self._mpi.Exception as error:
-            raise self.to_link_error(error, *(status.error for status in statuses)) from error
-
-    def to_link_error(self, error: Any, *codes: int) -> BrokenLinkError:
-        """Convert an MPI error to that of a link; `codes` are the error codes of its requests, if there are several."""
-        gone = {self._mpi.ERR_PROC_FAILED, self._mpi.ERR_PROC_FAILED_PENDING, self._mpi.ERR_REVOKED}
-        found = {self._mpi.Get_error_class(code) for code in (error.Get_error_code(), *codes)}
-        return BrokenLinkError(CLOSED if found & gone else str(error))
-
-    def exception_type(self) -> Any:
-        """Return the class of MPI's exceptions."""
-        return self._mpi.Exception
+            gone = {self._mpi.ERR_PROC_FAILED, self._mpi.ERR_PROC_FAILED_PENDING, self._mpi.ERR_REVOKED}
+            codes = error.Get_error_code(), *(status.error for status in statuses)
+            found = {self._mpi.Get_error_class(code) for code in codes}
+            raise BrokenLinkError(CLOSED if found & gone else str(error)) from error
 
     def create_communicator(self, ranks: Sequence[int]) -> Any:
         """Create a communicator of some ranks; only these ranks call this."""

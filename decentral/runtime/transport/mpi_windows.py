@@ -8,7 +8,7 @@ word contains the number of the third, and a flag that is set while its content 
 slot swaps it for the third one atomically (MPI_Compare_and_swap), so no half-written frame is read and no end waits.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from shutil import disk_usage
 from time import perf_counter_ns
@@ -174,33 +174,3 @@ class HostGroup:
                 ) from error
         self._windows[neighbor].reset()
         return self._windows[neighbor]
-
-
-class Windows:
-    """Windows of one node, by neighbor."""
-
-    def __init__(self, windows: Mapping[int, Window]) -> None:
-        self._windows = windows
-
-    def __bool__(self) -> bool:
-        return bool(self._windows)
-
-    def get(self, neighbor: int) -> Window | None:
-        """Return the window to a neighbor, or None."""
-        return self._windows.get(neighbor)
-
-    def take(self) -> Iterator[tuple[int, WindowFrame]]:
-        """Yield all unread pushes, by neighbor."""
-        for neighbor, window in self._windows.items():
-            if (found := window.take()) is not None:
-                yield neighbor, found
-
-    @property
-    def fresh_count(self) -> int:
-        """Number of neighbors with an unread push."""
-        return sum(window.is_fresh for window in self._windows.values())
-
-    @property
-    def sent_bytes(self) -> int:
-        """Bytes sent to all neighbors in this run, headers included."""
-        return sum(window.sent_bytes for window in self._windows.values())

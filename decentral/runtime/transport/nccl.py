@@ -3,9 +3,6 @@
 Not every build of torch has NCCL, so nothing of it is imported before a function here is called.
 """
 
-import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -13,16 +10,16 @@ import torch
 import torch.distributed as dist
 from torch.distributed import Store  # type: ignore[attr-defined]
 
+from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.transport.devices import gpu_uuid
 from decentral.runtime.transport.process_group_links import Backend
-from decentral.runtime.transport.streams import CudaCommStream
+from decentral.runtime.transport.streams import CommStream
 
 NAME = "NCCL"
 WATCHDOG_FACTOR = 4
 """Timeout of torch's own watchdog, as a multiple of ours."""
 MAX_BLOCKS = 8
 """Thread blocks of one transfer, which take the GPU's processors from the computation while they wait."""
-_ERROR_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 
 
 def is_available(device: torch.device) -> bool:
@@ -36,7 +33,7 @@ def build_backend(device: torch.device, timeout_s: float) -> Backend:
     def make(store: Store, rank: int, size: int, connect_s: float) -> Any:
         return create_nccl_group(store, rank, size, device, max(connect_s, WATCHDOG_FACTOR * timeout_s))
 
-    return Backend(NAME, make, CudaCommStream(device), gpu_uuid(device))
+    return Backend(NAME, make, CommStream(device), gpu_uuid(device))
 
 
 def create_nccl_group(store: Store, rank: int, size: int, device: torch.device, timeout_s: float) -> Any:
@@ -45,21 +42,8 @@ def create_nccl_group(store: Store, rank: int, size: int, device: torch.device, 
     options = backend.Options(is_high_priority_stream=True)
     options._timeout = timedelta(seconds=timeout_s)
     options.config.max_ctas = MAX_BLOCKS
-    with _report_errors_ourselves():
+    # Else torch's watchdog ends the process by SIGABRT after an error, and the message is lost.
+    with use_environment({"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}):  # read when the group is created
         group = backend(store, rank, size, options)
     group.eager_connect_single_device(device)
     return group
-
-
-@contextmanager
-def _report_errors_ourselves() -> Iterator[None]:
-    """Keep torch's watchdog from ending the process by SIGABRT after an error: the message would be lost."""
-    before = os.environ.get(_ERROR_HANDLING)
-    os.environ[_ERROR_HANDLING] = "0"  # read when the group is created
-    try:
-        yield
-    finally:
-        if before is None:
-            del os.environ[_ERROR_HANDLING]
-        else:
-            os.environ[_ERROR_HANDLING] = before

@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from decentral.interface.peer import Payload
+from decentral.runtime.bitwise_equality import is_bitwise_equal
 from decentral.runtime.transport.frames import FrameError
 
 
@@ -30,7 +31,7 @@ def check_untouched(payload: Payload, posted: tuple[int, ...], node: int, sent: 
             so views are compared by value.
     """
     for tensor, version, copy in zip(payload, posted, sent, strict=True):
-        if tensor._version != version and not (tensor._is_view() and _same_bits(tensor, copy)):
+        if tensor._version != version and not (tensor._is_view() and is_bitwise_equal(tensor, copy)):
             raise RuntimeError(
                 f"node {node} changed a payload between Post and Collect; post a clone, or change it later"
             )
@@ -59,11 +60,6 @@ def _find_largest(tensor: Tensor) -> float:
     return float(torch.maximum(-low, high))
 
 
-def _same_bits(tensor: Tensor, copy: Tensor) -> bool:
-    one, other = (each.detach().cpu().contiguous().reshape(-1).view(torch.uint8) for each in (tensor, copy))
-    return torch.equal(one, other)
-
-
 def check_alike(payload: Payload, like: Payload, sender: int, receiver: int) -> None:
     """Raise if two payloads of one exchange differ in shape or dtype, which would end a real process."""
     if payload is not like and (found := _kinds(payload)) != (expected := _kinds(like)):
@@ -83,11 +79,7 @@ def kind_of(payload: Payload, kinds: tuple[Payload, ...], node: int) -> int:
     Raises:
         RuntimeError: it is of no kind, so no node could receive it.
     """
-    for number, kind in enumerate(kinds):
-        if len(kind) == len(payload) and all(
-            one.shape == other.shape and one.dtype == other.dtype for one, other in zip(kind, payload, strict=True)
-        ):
-            return number
-    raise RuntimeError(
-        f"node {node} sent a message of {_kinds(payload)}; required: one of {[_kinds(kind) for kind in kinds]}"
-    )
+    found, known = _kinds(payload), [_kinds(kind) for kind in kinds]
+    if found not in known:
+        raise RuntimeError(f"node {node} sent a message of {found}; required: one of {known}")
+    return known.index(found)

@@ -26,9 +26,9 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 from torch.distributed.distributed_c10d import AllgatherOptions, AllreduceOptions  # type: ignore[attr-defined]
 
 from decentral.interface.peer import Payload
-from decentral.runtime.transport.collectives import ProcessGroup, create_group
+from decentral.runtime.transport.collectives import ProcessGroup
 from decentral.runtime.transport.frames import HEADER_BYTES, FrameError, Header, check_header, payload_views
-from decentral.runtime.transport.gloo import describe_error
+from decentral.runtime.transport.gloo import LinkErrors, describe_error
 from decentral.runtime.transport.links import NO_ANSWER, BrokenLinkError, Finish, FramePool, Link
 from decentral.runtime.transport.streams import CommStream
 from decentral.runtime.transport.transfer_watch import Transfer
@@ -91,7 +91,7 @@ class ProcessGroupLink(Link):
         self.name = backend.name
         self._stream, self._other, self._timeout_s = backend.stream, 1 - end, timeout_s
         self._group = backend.make_group(store, end, 2, connect_s)
-        self._free: dict[int, list[Tensor]] = {}  # by size
+        self._buffers = StreamFramePool(backend.stream)
         self._headers: dict[int, tuple[Transfer, Tensor]] = {}  # of received frames, by address
         self._unchecked: deque[_Unchecked] = deque()
         self._broken = False
@@ -105,8 +105,7 @@ class ProcessGroupLink(Link):
         self._limit_lead()
         if not incoming:
             return partial(self._finish, self._swap(outgoing, None, self._timeout_s), None)
-        free = self._free.get(incoming)
-        frame = free.pop() if free else self._stream.allocate(incoming)
+        frame = self._buffers.acquire(incoming)
         header = self._stream.allocate_host(min(HEADER_BYTES, incoming))
         transfer = self._swap(outgoing, frame, self._timeout_s, header)
         self._headers[frame.data_ptr()] = transfer, header
@@ -164,12 +163,12 @@ class ProcessGroupLink(Link):
             raise BrokenLinkError(NO_ANSWER)
 
     def release(self, frame: Tensor) -> None:
-        self._free.setdefault(frame.numel(), []).append(frame)
+        self._buffers.release(frame)
 
     def close(self) -> None:
         close_group(self._group, self._broken)
         self._group = None
-        self._free.clear()
+        self._buffers.close()
         self._headers.clear()
         self._unchecked.clear()
 
@@ -184,7 +183,8 @@ class StreamGroup(ProcessGroup):
         self._broken = False
 
     def connect(self) -> None:
-        self._group = self._group or create_group(self._make)
+        with LinkErrors():
+            self._group = self._group or self._make()
 
     def all_reduce(self, x: Tensor, timeout_s: float) -> None:
         self._perform(AllreduceOptions(), timeout_s, lambda options: self._group.allreduce([x], options))

@@ -19,7 +19,7 @@ from decentral.runtime.transport.frames import Header, signature
 from decentral.runtime.transport.latest_value_inbox import LatestValueInbox, ReceivedPush
 from decentral.runtime.transport.latest_value_outbox import LatestValueOutbox, PollingThread, RefCountedFrame
 from decentral.runtime.transport.links import CLOSED, NO_ANSWER
-from decentral.runtime.transport.mpi_windows import Windows
+from decentral.runtime.transport.mpi_windows import Window
 from decentral.runtime.transport.neighbors import Operation
 
 _ADDS = crc32(b"adds")
@@ -43,7 +43,8 @@ class Pushes:
         self._inbox = LatestValueInbox({*channel.connections, *channel.neighbors.lost}, channel.is_current)
         self._outboxes: dict[int, LatestValueOutbox] = {}
         self._polling_thread: PollingThread | None = None
-        self.windows, self.is_used = Windows({}), False
+        self.windows: dict[int, Window] = {}  # by neighbor
+        self.is_used = False
         self._signature = 0
         self._number = 0  # of pushes
         self._waits = False
@@ -51,7 +52,11 @@ class Pushes:
     @property
     def is_waiting(self) -> bool:
         """Whether the node waits for a push, with none there."""
-        return self._inbox.is_empty() and not self.windows.fresh_count and self._waits
+        return self._inbox.is_empty() and not self.count_unread_windows() and self._waits
+
+    def count_unread_windows(self) -> int:
+        """Return the number of neighbors with an unread push in their window."""
+        return sum(window.is_fresh for window in self.windows.values())
 
     def push(self, effect: Push) -> None:
         """Push a payload to each receiver, and return without waiting for the transfer.
@@ -137,7 +142,9 @@ class Pushes:
 
     def _read_windows(self) -> None:
         """Put pushes that have arrived through windows into the inbox."""
-        for neighbor, found in self.windows.take():
+        for neighbor, window in self.windows.items():
+            if (found := window.take()) is None:
+                continue
             if (delivery := self._channel.check_frame(self._channel.connections[neighbor], found.frame)) is not None:
                 self._deliver(delivery, found.age_s, needs_release=False)
 
@@ -184,7 +191,8 @@ class Pushes:
                 old.release_all()
                 self._counted -= old.sent_bytes
             self._outboxes[neighbor] = LatestValueOutbox(self._channel, connection)
-        sent_bytes = self.windows.sent_bytes + sum(outbox.sent_bytes for outbox in self._outboxes.values())
+        sent_bytes = sum(window.sent_bytes for window in self.windows.values())
+        sent_bytes += sum(outbox.sent_bytes for outbox in self._outboxes.values())
         self._bytes_sent[self._node] += sent_bytes - self._counted
         self._counted = sent_bytes
 
@@ -202,11 +210,10 @@ class Pushes:
         self.is_used, self._signature = True, signature(like)
         kinds = {self._signature: like, self._signature ^ _ADDS: like}
         channel.open(Receiver("pushes", kinds, True, self._deliver, lambda _: self._inbox.wake()))
-        windows = {j: window for j, link in links.items() if (window := link.window(channel.size)) is not None}
-        self.windows = Windows(windows)
+        self.windows = {j: window for j, link in links.items() if (window := link.window(channel.size)) is not None}
         self._update_outboxes()
         if polled := {j: self._outboxes[j] for j, link in links.items() if link.needs_polling}:
-            max_pause_s = POLL_INTERVALS_S[1] if polled.keys() - windows.keys() else RECHECK_INTERVAL_S
+            max_pause_s = POLL_INTERVALS_S[1] if polled.keys() - self.windows.keys() else RECHECK_INTERVAL_S
             self._polling_thread = PollingThread(channel, polled.values(), max_pause_s)
 
     def close(self, graceful: bool) -> None:

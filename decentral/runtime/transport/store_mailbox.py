@@ -52,12 +52,7 @@ class StoreMailbox:
     """
 
     def __init__(
-        self,
-        name: str,
-        store: Store,
-        rank: int,
-        handle: Callable[[str], None],
-        on_failure: Callable[[Exception], None],
+        self, name: str, store: Store, rank: int, handle: Callable[[str], None], on_failure: Callable[[Exception], None]
     ) -> None:
         self._main, self._rank = store, rank
         self.store = store.clone()  # type: ignore[attr-defined]

@@ -1,7 +1,7 @@
 """Streams for transfers that overlap with the computation."""
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from typing import Any, Protocol
 
 import torch
@@ -15,34 +15,13 @@ class StreamEvent(Protocol):
         """Return True if all work before it is done."""
 
 
-class CommStream(Protocol):
-    """Stream on which one node's transfers run. It delays the computation only if the computation waits for it."""
+class CommStream:
+    """Stream of one GPU on which a node's transfers run, with priority over the computation's.
 
-    device_type: str  # of the memory that transfers read and write
+    It delays the computation only if the computation waits for it.
+    """
 
-    def activate(self) -> AbstractContextManager[None]:
-        """Return a context whose work goes to this stream, after all work that the computation has begun before."""
-
-    def wait_for_work(self, work: Any, timeout_s: float) -> None:
-        """Let later work of this stream wait for a process group's work; called within `activate`."""
-
-    def record_event(self) -> StreamEvent:
-        """Return an event at the current end of this stream."""
-
-    def make_compute_wait(self, event: StreamEvent) -> None:
-        """Let later work of the computation wait for an event; the host does not wait."""
-
-    def allocate(self, size: int) -> Tensor:
-        """Return `(size,)` uint8 zeros in the memory that transfers read and write."""
-
-    def allocate_host(self, size: int) -> Tensor:
-        """Return `(size,)` uint8 in host memory for asynchronous copies. Torch reuses it after these have ended."""
-
-
-class CudaCommStream:
-    """Stream of one GPU, with priority over the computation's."""
-
-    device_type = "cuda"
+    device_type = "cuda"  # of the memory that transfers read and write
 
     def __init__(self, gpu: torch.device) -> None:
         self._gpu = gpu
@@ -50,23 +29,29 @@ class CudaCommStream:
 
     @contextmanager
     def activate(self) -> Iterator[None]:
+        """Send the work within the context to this stream, after all work that the computation has begun before."""
         self._stream.wait_stream(torch.cuda.current_stream(self._gpu))
         with torch.cuda.stream(self._stream):
             yield
 
     def wait_for_work(self, work: Any, timeout_s: float) -> None:  # noqa: ARG002  a wait with a timeout would block this thread
+        """Let later work of this stream wait for a process group's work; called within `activate`."""
         work.wait()
 
     def record_event(self) -> StreamEvent:
+        """Return an event at the current end of this stream."""
         event = torch.cuda.Event()  # type: ignore[no-untyped-call]
         event.record(self._stream)
         return event
 
     def make_compute_wait(self, event: StreamEvent) -> None:
+        """Let later work of the computation wait for an event; the host does not wait."""
         torch.cuda.current_stream(self._gpu).wait_event(event)  # type: ignore[arg-type]
 
     def allocate(self, size: int) -> Tensor:
+        """Return `(size,)` uint8 zeros in the memory that transfers read and write."""
         return torch.zeros(size, dtype=torch.uint8, device=self._gpu)
 
     def allocate_host(self, size: int) -> Tensor:
+        """Return `(size,)` uint8 in host memory for asynchronous copies. Torch reuses it after these have ended."""
         return torch.zeros(size, dtype=torch.uint8, pin_memory=True)
