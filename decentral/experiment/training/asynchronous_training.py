@@ -177,7 +177,7 @@ class AsynchronousTraining(AsynchronousRun):
 
     def state_dict(self) -> dict[str, Any]:
         """Return what a node that comes back in the middle of a segment takes from the hosted one beside the model."""
-        row = min(self._evaluation.last_rows.values())
+        row = min(self._evaluation.last_rows.values(), default=0)  # a new process has none
         return {"round": self.round, "row": row, "last_step": self._segment_steps, "end_s": self._segment_end_s}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
