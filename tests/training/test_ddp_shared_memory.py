@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
-from decentral.runtime.drivers.driver import total_of
+from decentral.runtime.drivers.driver import mean_of
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.links import BrokenLinkError
 from tests.contract.ranks import on_ranks
@@ -48,7 +48,7 @@ def test_each_bucket_becomes_the_mean_of_all_ranks(dtype: torch.dtype | None, to
         averager.close()
         return found
 
-    means = [total_of([*buckets]) / 3 for buckets in zip(*map(draw, range(3)), strict=True)]
+    means = [mean_of([*buckets]) for buckets in zip(*map(draw, range(3)), strict=True)]
     for found in on_ranks(3, work, wire="shared-memory"):
         for bucket, mean in zip(found, means, strict=True):
             torch.testing.assert_close(bucket, mean, rtol=0, atol=tolerance)

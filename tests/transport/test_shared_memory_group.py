@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from decentral.errors import MissingEnvironmentError
-from decentral.runtime.drivers.driver import total_of
+from decentral.runtime.drivers.driver import mean_of, total_of
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport import shared_memory_group
 from decentral.runtime.transport.collectives import WorldGroup
@@ -65,7 +65,7 @@ def test_sums_have_the_bits_of_the_simulator(size: int) -> None:
         for found in ranks:
             own, total, mean = found[index]
             assert torch.equal(total, total_of(vectors))
-            assert torch.equal(mean, total_of(vectors) / len(vectors))
+            assert torch.equal(mean, mean_of(vectors))
             assert any(torch.equal(own, vector) for vector in vectors)
 
 

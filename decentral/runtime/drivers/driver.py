@@ -227,6 +227,11 @@ def total_of(vectors: list[Tensor]) -> Tensor:
     return total
 
 
+def mean_of(vectors: list[Tensor]) -> Tensor:
+    """Return the mean of vectors, added in ascending order of nodes."""
+    return total_of(vectors).div_(len(vectors))
+
+
 def all_reduce_bytes(x: Tensor, nodes: int) -> int:
     """Return the bytes that each node sends in a ring all-reduce of `x`: 2 (n-1)/n of its size (backends may vary)."""
     return round(2 * (nodes - 1) / nodes * x.nbytes)

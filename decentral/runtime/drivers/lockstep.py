@@ -39,9 +39,9 @@ from decentral.runtime.drivers.driver import (
     advance_step,
     all_reduce_bytes,
     gather_bytes,
+    mean_of,
     mixed_communication_error,
     resolve_members,
-    total_of,
 )
 from decentral.runtime.drivers.simulated_messages import SimulatedMessages, changed_payload_error
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
@@ -234,7 +234,7 @@ class LockstepDriver(Simulator):
         return answers
 
     def _mean_among(self, vectors: Mapping[int, Tensor]) -> dict[int, Tensor]:
-        mean = total_of([*vectors.values()]).div_(len(vectors))
+        mean = mean_of([*vectors.values()])
         for node in vectors:
             self.bytes_sent[node] += all_reduce_bytes(mean, len(vectors))
         copies = {node: mean.clone() for node in vectors}
