@@ -17,7 +17,7 @@ class Penalty(nn.Module, ABC):
     Call it with the model, and add the result to the loss. Its `state_dict` holds the values at the start.
     """
 
-    def __init__(self, model: nn.Module, strength: float) -> None:
+    def __init__(self, model: nn.Module, strength: float = 1e-3) -> None:
         super().__init__()
         if not strength >= 0:
             raise ValueError(f"found strength {strength}; required: at least 0")
@@ -85,9 +85,6 @@ class SpectralPenalty(Penalty):
 
 class WassersteinPenalty(Penalty):
     """Keeps the distribution of each parameter's numbers: `strength * sum (sort(w) - sort(w at the start))^2`."""
-
-    def __init__(self, model: nn.Module, strength: float = 1e-3) -> None:
-        super().__init__(model, strength)
 
     def _measure(self, name: str, parameter: Tensor) -> Tensor:  # noqa: ARG002  all parameters are treated alike
         return parameter.flatten().sort(stable=True).values

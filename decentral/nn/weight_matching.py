@@ -123,9 +123,8 @@ class WeightMatching:
         """Return flat parameters `(d,)` with permuted units; `x` itself if none moves."""
         if not count_moved(permutation):
             return x
-        return torch.cat(
-            [tensor.reshape(-1) for tensor in permute_tensors(split_vector(x, layout), permutation).values()]
-        )
+        permuted = permute_tensors(split_vector(x, layout), permutation)
+        return torch.cat([tensor.reshape(-1) for tensor in permuted.values()])
 
     def _read_parameters(self, model: Weights) -> dict[str, Tensor]:
         tensors = _read_tensors(model)

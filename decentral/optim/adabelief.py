@@ -14,11 +14,8 @@ from math import sqrt
 from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
-from decentral.optim.adam_variant import AdamVariant, scale_
+from decentral.optim.adam_variant import AdamVariant, compute_rectification
 from decentral.optim.base import Group
-
-_MIN_AVERAGE_LENGTH = 5
-"""With `rectify`, steps are those of SGD with momentum while s averages fewer gradients than this."""
 
 
 class AdaBelief(AdamVariant):
@@ -31,6 +28,7 @@ class AdaBelief(AdamVariant):
     """
 
     _moments = ("exp_avg_var",)
+    _unbatched = ("rectify", "ams_bound")
 
     def __init__(
         self,
@@ -47,22 +45,13 @@ class AdaBelief(AdamVariant):
 
     def _move(self, x: Tensor, gradient: Tensor, moments: dict[str, Tensor], group: Group) -> None:
         (beta1, beta2), step, eps = group["betas"], group["step"], group["eps"]
-        mean, variance = moments["exp_avg"], moments["exp_avg_var"]
-        residual = gradient - mean
-        scale_(variance, beta2, group).addcmul_(residual, residual, value=1 - beta2).add_(eps)
+        residual = gradient - moments["exp_avg"]
+        self._scale_(moments["exp_avg_var"], beta2, group).addcmul_(residual, residual, value=1 - beta2).add_(eps)
+        mean, variance = moments["exp_avg"], self._bound(moments, group)
         lr, correction = group["lr"], 1 - beta1**step
         if not group["rectify"]:
             x.addcdiv_(mean, variance.sqrt().div_(sqrt(1 - beta2**step)).add_(eps), value=-lr / correction)
-        elif (factor := _compute_rectification(beta2, step)) is not None:
+        elif (factor := compute_rectification(beta2, step)) is not None:
             x.addcdiv_(mean, variance.sqrt().add_(eps), value=-lr * factor / correction)
         else:
             x.add_(mean, alpha=-lr / correction)
-
-
-def _compute_rectification(beta2: float, step: int) -> float | None:
-    """Return RAdam's factor of the step, with the bias correction of s; None in the first steps, which have none."""
-    limit, decay = 2 / (1 - beta2) - 1, beta2**step
-    length = limit - 2 * step * decay / (1 - decay)
-    if length < _MIN_AVERAGE_LENGTH:
-        return None
-    return sqrt((1 - decay) * (length - 4) / (limit - 4) * (length - 2) / length * limit / (limit - 2))

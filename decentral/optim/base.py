@@ -12,9 +12,12 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decentral.optim.options import NOT_NEGATIVE, check_options
+from decentral.optim.options import BETAS, DECAY, NOT_NEGATIVE, POSITIVE, check_options
 
 Group = dict[str, Any]
+
+_USUAL_OPTIONS = {"betas": BETAS, "eps": POSITIVE, "momentum": DECAY}
+"""Ranges of the options that several optimizers have, besides lr and weight_decay."""
 
 
 class DenseOptimizer(Optimizer, ABC):
@@ -25,7 +28,8 @@ class DenseOptimizer(Optimizer, ABC):
     def add_param_group(self, param_group: Group) -> None:
         """Add a group of parameters; raise ValueError if one of its options is invalid."""
         options = self.defaults | param_group
-        check_options(options, lr=NOT_NEGATIVE, weight_decay=NOT_NEGATIVE)
+        usual = {name: valid for name, valid in _USUAL_OPTIONS.items() if name in self.defaults}
+        check_options(options, lr=NOT_NEGATIVE, weight_decay=NOT_NEGATIVE, **usual)
         self._check(options)
         super().add_param_group(param_group)
 
@@ -56,7 +60,7 @@ class DenseOptimizer(Optimizer, ABC):
         return state
 
     def _check(self, options: Group) -> None:
-        """Raise OptionError if a group's options, other than lr and weight_decay, are invalid."""
+        """Raise OptionError if an option that only this optimizer has is invalid in a group."""
 
     @abstractmethod
     def _update(self) -> None:

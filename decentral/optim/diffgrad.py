@@ -13,9 +13,8 @@ from math import sqrt
 from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
-from decentral.optim.adam_variant import AdamVariant, scale_
+from decentral.optim.adam_variant import AdamVariant, compute_rectification
 from decentral.optim.base import Group
-from decentral.optim.options import OFF, check_options
 
 
 class DiffGrad(AdamVariant):
@@ -39,15 +38,15 @@ class DiffGrad(AdamVariant):
         defaults = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay}
         super().__init__(params, defaults | {"weight_decouple": weight_decouple, "rectify": False})
 
-    def _check(self, options: Group) -> None:
-        super()._check(options)
-        check_options(options, rectify=OFF)
-
     def _move(self, x: Tensor, gradient: Tensor, moments: dict[str, Tensor], group: Group) -> None:
         (beta1, beta2), step, eps = group["betas"], group["step"], group["eps"]
-        square, previous = moments["exp_avg_sq"], moments["previous_grad"]
-        scale_(square, beta2, group).addcmul_(gradient, gradient, value=1 - beta2)
-        slowed_mean = previous.sub_(gradient).abs_().sigmoid_().mul_(moments["exp_avg"])
-        step_size = group["lr"] * sqrt(1 - beta2**step) / (1 - beta1**step)
-        x.addcdiv_(slowed_mean, square.add(1e-15).sqrt_().add_(eps), value=-step_size)
+        self._scale_(moments["exp_avg_sq"], beta2, group).addcmul_(gradient, gradient, value=1 - beta2)
+        mean, square, previous = moments["exp_avg"], self._bound(moments, group), moments["previous_grad"]
+        lr, correction = group["lr"], 1 - beta1**step
+        factor = compute_rectification(beta2, step) if group["rectify"] else sqrt(1 - beta2**step)
+        if factor is None:
+            x.add_(mean, alpha=-lr / correction)
+        else:
+            slowed_mean = previous.sub_(gradient).abs_().sigmoid_().mul_(mean)
+            x.addcdiv_(slowed_mean, square.add(1e-15).sqrt_().add_(eps), value=-lr * factor / correction)
         previous.copy_(gradient)

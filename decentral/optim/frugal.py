@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
 from decentral.optim.base import DenseOptimizer, Group, compute_adam_direction
-from decentral.optim.options import BETAS, COUNT, FRACTION, NOT_NEGATIVE, PERIOD, POSITIVE, allow, check_options
+from decentral.optim.options import COUNT, FRACTION, NOT_NEGATIVE, PERIOD, allow, check_options
 from decentral.seeding import build_turn_generator
 
 Subspace = Literal["columns", "rows", "coordinates", "blocks", "svd"]
@@ -51,7 +51,7 @@ class FRUGAL(DenseOptimizer):
         super().__init__(params, {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay, **own})
 
     def _check(self, options: Group) -> None:
-        check_options(options, betas=BETAS, eps=POSITIVE, density=FRACTION, sign_scale=NOT_NEGATIVE)
+        check_options(options, density=FRACTION, sign_scale=NOT_NEGATIVE)
         check_options(options, subspace=allow(*get_args(Subspace)), every=PERIOD, seed=COUNT)
 
     def _update(self) -> None:

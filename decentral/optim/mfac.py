@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
 from decentral.optim.base import DenseOptimizer, Group, add_weight_decay
-from decentral.optim.options import COUNT, DECAY, POSITIVE, OptionError, check_options
+from decentral.optim.options import COUNT, POSITIVE, OptionError, check_options
 
 
 class MFAC(DenseOptimizer):
@@ -42,7 +42,7 @@ class MFAC(DenseOptimizer):
         super().__init__(params, {"lr": lr, "momentum": momentum, "weight_decay": weight_decay, **own})
 
     def _check(self, options: Group) -> None:
-        check_options(options, history=COUNT, damping=POSITIVE, momentum=DECAY)
+        check_options(options, history=COUNT, damping=POSITIVE)
         first = self.param_groups[0] if self.param_groups else options
         for name in ("history", "damping"):
             if options[name] != first[name]:

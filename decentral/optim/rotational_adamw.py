@@ -11,7 +11,6 @@ from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
 from decentral.optim.base import Group, compute_adam_direction
-from decentral.optim.options import BETAS, POSITIVE, check_options
 from decentral.optim.rotational import RotationalOptimizer
 
 
@@ -34,13 +33,8 @@ class RotationalAdamW(RotationalOptimizer):
         angle_beta: float = 0.9,
         center: bool = True,
     ) -> None:
-        super().__init__(
-            params, {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay}, angle_beta, center
-        )
-
-    def _check(self, options: Group) -> None:
-        super()._check(options)
-        check_options(options, betas=BETAS, eps=POSITIVE)
+        defaults = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay}
+        super().__init__(params, defaults, angle_beta, center)
 
     def compute_angle(self, group: Group) -> float:
         beta1, _ = group["betas"]

@@ -12,7 +12,6 @@ from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
 from decentral.optim.base import Group
-from decentral.optim.options import BETAS, check_options
 from decentral.optim.rotational import RotationalOptimizer
 
 
@@ -35,10 +34,6 @@ class RotationalLion(RotationalOptimizer):
         center: bool = True,
     ) -> None:
         super().__init__(params, {"lr": lr, "betas": betas, "weight_decay": weight_decay}, angle_beta, center)
-
-    def _check(self, options: Group) -> None:
-        super()._check(options)
-        check_options(options, betas=BETAS)
 
     def compute_angle(self, group: Group) -> float:
         beta1, beta2 = group["betas"]

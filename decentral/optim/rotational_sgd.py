@@ -11,7 +11,6 @@ from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
 from decentral.optim.base import Group, add_weight_decay
-from decentral.optim.options import DECAY, check_options
 from decentral.optim.rotational import RotationalOptimizer
 
 
@@ -34,10 +33,6 @@ class RotationalSGD(RotationalOptimizer):
         center: bool = True,
     ) -> None:
         super().__init__(params, {"lr": lr, "momentum": momentum, "weight_decay": weight_decay}, angle_beta, center)
-
-    def _check(self, options: Group) -> None:
-        super()._check(options)
-        check_options(options, momentum=DECAY)
 
     def compute_angle(self, group: Group) -> float:
         return sqrt(2 * group["lr"] * group["weight_decay"] / (1 + group["momentum"]))

@@ -63,6 +63,26 @@ def test_steps_are_those_of_the_equations(name: str, oracle: Any, options: dict[
     assert_close(descend(getattr(optim, name), **options)[-1], oracle(START, noisy, **options))
 
 
+@pytest.mark.parametrize(
+    ("name", "option", "total"),
+    [
+        ("AdaBelief", "ams_bound", -4.098789940282144),
+        ("AdaBelief", "fixed_decay", -2.3931123415300135),
+        ("AdaBelief", "rectify", -4.283676777612651),
+        ("DiffGrad", "ams_bound", -4.370308194687889),
+        ("DiffGrad", "fixed_decay", -2.614340072539707),
+        ("DiffGrad", "rectify", -4.458055017569418),
+    ],
+)
+def test_options_of_a_group_work_as_in_pytorch_optimizer(name: str, option: str, total: float) -> None:
+    """Earlier releases took their steps by that package; `total` is the sum of the weights with its version 4.1.0."""
+
+    def build(groups: list[dict[str, Any]], **options: Any) -> Optimizer:
+        return getattr(optim, name)([group | {option: True} for group in groups], **options)
+
+    assert_close(descend(build, lr=0.01, betas=(0.9, 0.9), weight_decay=0.02, weight_decouple=True)[-1].sum(), total)
+
+
 def test_adabelief_takes_a_huge_but_finite_step_if_the_gradient_is_its_mean() -> None:
     path = descend(optim.AdaBelief, constant, lr=1.0, betas=(0.0, 0.999))
     assert np.allclose(np.diff(path, axis=0), -NOISE[0] / np.sqrt(1e-16 / 0.001))

@@ -69,7 +69,8 @@ def test_a_mistake_is_named(section: dict[str, Any], message: str) -> None:
 def test_a_missing_package_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """A package of optimizers may import each on first use, and only then find that it lacks another."""
     monkeypatch.setitem(sys.modules, "absent_package", None)
-    monkeypatch.setattr(optim, "__getattr__", lambda _: import_module("absent_package"))
+    monkeypatch.delattr(optim, "DiffGrad")
+    monkeypatch.setattr(optim, "__getattr__", lambda _: import_module("absent_package"), raising=False)
     with pytest.raises(MissingEnvironmentError, match="pip install absent_package"):
         load("diffgrad")
 

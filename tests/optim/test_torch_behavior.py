@@ -127,9 +127,7 @@ def test_gradients_of_zero_do_no_harm_and_those_of_nan_show_in_the_model(case: s
     ("name", "option", "value"),
     [
         ("AdaBelief", "eps", 0),
-        ("AdaBelief", "ams_bound", True),
         ("DiffGrad", "betas", 0.9),
-        ("DiffGrad", "rectify", True),
         ("AdaGradNorm", "lr", float("nan")),
         ("AdaGradNorm", "initial_accumulator_value", 0),
         ("MFAC", "history", 2.5),
