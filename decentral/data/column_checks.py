@@ -12,8 +12,8 @@ import numpy as np
 from decentral import config
 from decentral.config.text_encoding import remove_invisible
 from decentral.data.column_choice import ColumnChoice
-from decentral.data.readers.text_numbers import PROBES, is_number
-from decentral.data.table import MISSING, Array, Table, convert_to_text, find_missing, is_text, list_names
+from decentral.data.readers.text_numbers import PROBES, is_number, is_word
+from decentral.data.table import Array, Table, convert_to_text, find_missing, is_text, list_names
 from decentral.errors import ConfigError
 
 MAX_CATEGORIES = 64
@@ -104,7 +104,7 @@ def _find_slips(tables: Sequence[Table], name: str, remedy: str) -> Iterator[_Fa
         return
     for table in tables:
         texts = dict.fromkeys(values.tolist()) if is_text(values := table.columns[name]) else {}
-        if word := next((text for text in texts if text.lower() not in MISSING and not is_number(text)), None):
+        if word := next(filter(is_word, texts), None):
             yield _Fault(name, f"has {word[:40]!r}", remedy, table, int((values == word).argmax()), ", not a number")
 
 

@@ -8,12 +8,13 @@ from typing import Any, cast
 
 import torch
 from torch import Tensor
+from torch.nn.functional import cross_entropy
 
 from decentral.data.encoding import Encoding
 from decentral.data.outputs import IGNORED, PredictionFormat, get_original_loss
-from decentral.data.stored_samples import Column, StoredColumn
+from decentral.data.stored_samples import Column, StoredColumn, select_samples
 from decentral.data.streams import SampleStream
-from decentral.data.targets import TargetReading
+from decentral.data.targets import TargetReading, Targets
 from decentral.errors import ConfigError
 
 
@@ -97,6 +98,12 @@ class Data:
         inputs, targets = self.test_inputs.to(device), self.test_targets.to(device)
         return replace(self, test_inputs=inputs, test_targets=targets, optimum=optimum)
 
+    def select_training(self, kept: Tensor) -> "Data":
+        """Return a copy with the training samples at some indices; `shards` are left as they are."""
+        inputs, targets = select_samples(self.train_inputs, kept), select_samples(self.train_targets, kept)
+        origins = None if self.origins is None else self.origins[kept]
+        return replace(self, train_inputs=inputs, train_targets=targets, origins=origins)
+
     @property
     def tensors(self) -> tuple[Tensor, Tensor, Tensor, Tensor]:
         """Training inputs and targets, and test inputs and targets, of data in memory."""
@@ -116,6 +123,13 @@ class Data:
     def sample_shape(self) -> tuple[int, ...]:
         """Shape of one input."""
         return tuple(self.train_inputs.shape[1:])
+
+
+def build_data(train_inputs: Column, test_inputs: Column, targets: Targets, class_names: Sequence[str] | None) -> Data:
+    """Build a Data with the usual loss for its kind of targets."""
+    loss = half_mean_squared_error if targets.classes is None else cross_entropy
+    data = Data(train_inputs, targets.train, test_inputs, targets.test, loss, targets.classes)
+    return replace(data, class_names=class_names, read_as=targets.reading, ignored=targets.ignored)
 
 
 def half_mean_squared_error(outputs: Tensor, targets: Tensor) -> Tensor:

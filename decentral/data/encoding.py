@@ -192,14 +192,11 @@ class Encoding(_Document):
     def _merge_groups(self, groups: dict[str, list[str]]) -> Iterator[tuple[str, list[str]]]:
         """Yield the groups; if there are many, all inputs of one kind are one."""
         if len(groups) > MAX_LINES:
-            for kind, text in (
-                ("numbers", "numbers, standardized"),
-                ("categories", "categories"),
-                ("pixels", "pixels"),
-            ):
+            for kind in ("numbers", "categories", "pixels"):
                 if columns := [column for column in self.columns if column.kind == kind]:
                     for column in columns:
                         groups.pop(column.describe(), None)
+                    text = "numbers, standardized" if kind == "numbers" else kind
                     text += f", {sum(column.shape[0] for column in columns):,} inputs in all"
                     filled = sum(column.filled for column in columns)
                     yield text + f"; {filled:,} missing filled" * bool(filled), [column.name for column in columns]

@@ -34,12 +34,7 @@ READ_FOLDERS = (
     "save_to_disk wrote"
 )
 
-SIGNS = {
-    "-images": "mnist",
-    "data_batch_1": "cifar10",
-    "cifar-10-": "cifar10",
-    "cifar-100-": "cifar100",
-}
+SIGNS = {"-images": "mnist", "data_batch_1": "cifar10", "cifar-10-": "cifar10", "cifar-100-": "cifar100"}
 """Parts of the names of files that other sections read."""
 
 

@@ -32,8 +32,6 @@ from decentral.data.user_data import load_user_data
 from decentral.errors import ConfigError
 from decentral.seeding import build_generator
 
-__all__ = ["LOADERS", "Data", "half_mean_squared_error", "load_data"]
-
 LARGEST_QUADRATICS = 1 << 31
 """Maximum number of elements in all A_i together: 16 GiB in float64."""
 
@@ -83,9 +81,8 @@ def _mnist_5k(section: config.MNIST5k, *, dtype: torch.dtype, **_: Any) -> Data:
 
 
 def _mnist(section: config.MNIST, *, folder: Path, dtype: torch.dtype, **_: Any) -> Data:
-    return standardize_images(
-        read_mnist(resolve_path(folder, section.root), section.split), dtype, section.standardize_by
-    )
+    raw = read_mnist(resolve_path(folder, section.root), section.split)
+    return standardize_images(raw, dtype, section.standardize_by)
 
 
 def _cifar10(section: config.CIFAR10, *, folder: Path, dtype: torch.dtype, **_: Any) -> Data:
@@ -93,9 +90,8 @@ def _cifar10(section: config.CIFAR10, *, folder: Path, dtype: torch.dtype, **_: 
 
 
 def _cifar100(section: config.CIFAR100, *, folder: Path, dtype: torch.dtype, **_: Any) -> Data:
-    return standardize_images(
-        read_cifar(resolve_path(folder, section.root), CIFAR100[section.labels]), dtype, section.standardize_by
-    )
+    raw = read_cifar(resolve_path(folder, section.root), CIFAR100[section.labels])
+    return standardize_images(raw, dtype, section.standardize_by)
 
 
 def _quadratics(section: config.Quadratics, *, nodes: int, seed: int, dtype: torch.dtype, **_: Any) -> Data:
@@ -177,24 +173,7 @@ def _load_path(section: config.TableFile | config.DataFolder, **options: Any) ->
     return load_folder(section, **options)
 
 
-def _load_user_data(
-    section: config.OwnCode,
-    *,
-    nodes: int,
-    seed: int,
-    folder: Path,
-    dtype: torch.dtype,
-    targets: TargetKind | None,
-    workers: int,
-) -> Data:
-    return load_user_data(section, nodes, folder, dtype, targets, seed, workers)
-
-
-_UNNAMED = {
-    config.OwnCode: config.OWN_CODE,
-    config.TableFile: config.TABLE_FILE,
-    config.DataFolder: config.DATA_FOLDER,
-}
+_UNNAMED = {config.OwnCode: config.OWN_CODE, config.TableFile: config.TABLE_FILE, config.DataFolder: config.DATA_FOLDER}
 """Keys of LOADERS for sections that have no fixed name."""
 
 LOADERS: dict[str, Callable[..., Data]] = {
@@ -207,5 +186,5 @@ LOADERS: dict[str, Callable[..., Data]] = {
     "pydoc-topics": _pydoc_topics,
     config.TABLE_FILE: _load_path,
     config.DATA_FOLDER: _load_path,
-    config.OWN_CODE: _load_user_data,
+    config.OWN_CODE: load_user_data,
 }

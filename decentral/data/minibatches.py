@@ -91,11 +91,6 @@ class Batches:
         self._seed, self._node = seed, node
         self.taken = 0
 
-    @property
-    def per_epoch(self) -> int:
-        """Batches in one epoch."""
-        return self._order.per_epoch
-
     def integer_seed(self, purpose: str) -> int:
         return derive_seed(self._seed, self._node, purpose)
 

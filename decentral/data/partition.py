@@ -37,9 +37,6 @@ class Samples(NamedTuple):
     targets: Column  # (N, ...)
     origins: Tensor | None  # (N,) int64
 
-    def __len__(self) -> int:
-        return len(self.targets)
-
 
 def split_samples(
     section: config.Partition | None, targets: Column, nodes: int, seed: int, origins: Tensor | None = None
@@ -72,7 +69,6 @@ def _iid(_section: config.IID, samples: Samples, nodes: int, rng: np.random.Gene
 
 def _dirichlet(section: config.Dirichlet, samples: Samples, nodes: int, rng: np.random.Generator) -> list[Indices]:
     labels = _labels(section, samples)
-    _check_minimum(section, len(labels), nodes)
     classes, sizes = np.unique(labels, return_counts=True)
     cuts = _dirichlet_cuts(section, sizes, nodes, rng)
     members = [rng.permutation(np.flatnonzero(labels == label)) for label in classes]
@@ -80,16 +76,22 @@ def _dirichlet(section: config.Dirichlet, samples: Samples, nodes: int, rng: np.
     return [np.concatenate(parts) for parts in zip(*by_class, strict=True)]
 
 
-def _dirichlet_cuts(section: config.Dirichlet, sizes: Indices, nodes: int, rng: np.random.Generator) -> Indices:
+def _dirichlet_cuts(
+    section: config.Dirichlet | config.Quantity, sizes: Indices, nodes: int, rng: np.random.Generator
+) -> Indices:
     """Draw cuts `(C, nodes - 1)` of classes of `sizes: (C,)` until every node has `min_samples`."""
+    if nodes * section.min_samples > sizes.sum():
+        raise ConfigError(
+            f"{nodes} nodes with at least {section.min_samples} samples each need {nodes * section.min_samples}, "
+            f"found {sizes.sum()}; lower min_samples or nodes",
+            (*section.path, "min_samples"),
+        )
     for _ in range(MAX_DRAWS):
         cuts = _cuts(rng.dirichlet(np.full(nodes, section.alpha), size=len(sizes)), sizes[:, None])
         counts = np.diff(cuts, axis=1, prepend=0, append=sizes[:, None]).sum(axis=0)
         if counts.min() >= section.min_samples:
             return cuts
-    raise _too_few_samples_error(
-        section, nodes, f"{section.min_samples} samples", "raise alpha, or lower min_samples or nodes"
-    )
+    raise _too_few_samples_error(section, nodes, section.min_samples, "min_samples")
 
 
 def _cuts(shares: Floats, sizes: Any) -> Indices:
@@ -136,7 +138,7 @@ def _split_group(
             counts += [len(piece) for piece in pieces]
         if counts.sum() == len(chunk) and counts.min() >= least:
             return [np.concatenate(part) for part in parts]
-    raise _too_few_samples_error(section, size, f"{least} samples", "raise alpha, or lower min_share or nodes")
+    raise _too_few_samples_error(section, size, least, "min_share")
 
 
 def _shards(section: config.Shards, samples: Samples, nodes: int, rng: np.random.Generator) -> list[Indices]:
@@ -155,14 +157,8 @@ def _shards(section: config.Shards, samples: Samples, nodes: int, rng: np.random
 
 def _quantity(section: config.Quantity, samples: Samples, nodes: int, rng: np.random.Generator) -> list[Indices]:
     count = len(samples.targets)
-    _check_minimum(section, count, nodes)
-    for _ in range(MAX_DRAWS):
-        cuts = _cuts(rng.dirichlet(np.full(nodes, section.alpha)), count)
-        if np.diff(cuts, prepend=0, append=count).min() >= section.min_samples:
-            return np.split(rng.permutation(count), cuts)
-    raise _too_few_samples_error(
-        section, nodes, f"{section.min_samples} samples", "raise alpha, or lower min_samples or nodes"
-    )
+    (cuts,) = _dirichlet_cuts(section, np.array([count]), nodes, rng)  # as if all samples had one class
+    return np.split(rng.permutation(count), cuts)
 
 
 def _power_law(section: config.PowerLaw, samples: Samples, nodes: int, rng: np.random.Generator) -> list[Indices]:
@@ -218,21 +214,12 @@ def _labels(section: config.Dirichlet | config.GroupedDirichlet | config.Shards,
     return labels
 
 
-def _check_minimum(section: config.Dirichlet | config.Quantity, count: int, nodes: int) -> None:
-    if nodes * section.min_samples > count:
-        raise ConfigError(
-            f"{nodes} nodes with at least {section.min_samples} samples each need {nodes * section.min_samples}, "
-            f"found {count}; lower min_samples or nodes",
-            (*section.path, "min_samples"),
-        )
-
-
 def _too_few_samples_error(
-    section: config.Dirichlet | config.GroupedDirichlet | config.Quantity, nodes: int, least: str, remedy: str
+    section: config.Dirichlet | config.GroupedDirichlet | config.Quantity, nodes: int, least: int, key: str
 ) -> ConfigError:
     return ConfigError(
-        f"{section.name}(alpha={section.alpha:g}) left one of {nodes} nodes with fewer than {least} "
-        f"in each of {MAX_DRAWS} draws; {remedy}",
+        f"{section.name}(alpha={section.alpha:g}) left one of {nodes} nodes with fewer than {least} samples "
+        f"in each of {MAX_DRAWS} draws; raise alpha, or lower {key} or nodes",
         (*section.path, "alpha"),
     )
 

@@ -17,10 +17,9 @@ from decentral.data.column_choice import list_columns, simplify
 from decentral.data.encoding import ColumnEncoding, Encoding, arrange_images
 from decentral.data.file_data import find_table_file, read_table_file
 from decentral.data.readers.arrow_tables import convert_column
-from decentral.data.readers.text_numbers import TextColumn, is_number
+from decentral.data.readers.text_numbers import TextColumn, is_word
 from decentral.data.readers.text_tables import Expected
 from decentral.data.table import (
-    MISSING,
     MISSING_TEXT,
     Array,
     LazyColumns,
@@ -167,9 +166,7 @@ def _read_numbers(values: Array, column: ColumnEncoding, table: Table, encoding:
         shown = set() if encoding.is_earlier or not cells.may_be_numbers else cells.find_decimal_signs()
         decimal = min(shown) if len(shown) == 1 else (encoding.dialect and encoding.dialect.decimal) or "."
         if (numbers := cells.parse_numbers(decimal, groups_zero=encoding.is_earlier)) is None:
-            row = next(
-                (row for row, text in enumerate(texts) if text.lower() not in MISSING and not is_number(text)), 0
-            )
+            row = next((row for row, text in enumerate(texts) if is_word(text)), 0)
             problem = f"column {column.name!r} has {texts[row][:40]!r} in {table.describe_row(row)}, not a number"
             raise ConfigError(f"{problem}; correct it, or leave it empty")
         values = numbers

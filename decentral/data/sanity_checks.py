@@ -33,21 +33,16 @@ def warn_of_split(data: Data, name: str) -> None:
     def name_class(number: Tensor) -> str:
         return repr(data.encoding.classes[int(number)] if data.encoding and data.encoding.classes else int(number))
 
+    remedy = "shuffle before you split off the test set"
     if len(train) == 1 < len(train_targets):
-        _warn(
-            f"all training samples of {name} have class {name_class(train[0])}; shuffle before you split off the "
-            "test set"
-        )
+        _warn(f"all training samples of {name} have class {name_class(train[0])}; {remedy}")
     elif unseen.double().mean() > 0.01:
         _warn(
             f"{int(unseen.sum())} of {len(unseen)} test samples of {name} have a class that no training sample has, "
-            f"such as {name_class(test_targets[unseen][0])}; shuffle before you split off the test set"
+            f"such as {name_class(test_targets[unseen][0])}; {remedy}"
         )
     elif 2 * len(test) <= len(train) and len(test_targets) >= 5 * len(train):
-        _warn(
-            f"the test samples of {name} have {len(test)} of {len(train)} classes; shuffle before you split off the "
-            "test set"
-        )
+        _warn(f"the test samples of {name} have {len(test)} of {len(train)} classes; {remedy}")
 
 
 def _repeated_share(train: Tensor, test: Tensor) -> float:

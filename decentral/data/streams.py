@@ -1,12 +1,11 @@
 """Data sets that can only be read in their order, such as streams larger than a disk.
 
-All nodes read the same order, and node i of n keeps the samples i, i + n, i + 2n, ... for its
-minibatches.
+All nodes read the same order, and node i of n keeps the samples i, i + n, i + 2n, ... for its minibatches.
 """
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import islice
+from itertools import count, islice
 from typing import Any
 
 import torch
@@ -77,13 +76,7 @@ class StreamBatches:
     """
 
     def __init__(
-        self,
-        stream: SampleStream,
-        share: tuple[int, int],
-        batch_size: int,
-        seed: int,
-        node: int,
-        device: torch.device,
+        self, stream: SampleStream, share: tuple[int, int], batch_size: int, seed: int, node: int, device: torch.device
     ) -> None:
         self._stream, self._share, self._batch_size, self._device = stream, share, batch_size, device
         self._seed, self._node = seed, node
@@ -104,16 +97,11 @@ class StreamBatches:
 
     def _cut_batches(self) -> Iterator[list[Sample]]:
         """Yield the batches of all epochs."""
-        epoch = 0
-        while True:
-            is_first, batch = True, []
-            for sample in islice(self._stream.read(self._seed, epoch), self._share[0], None, self._share[1]):
-                batch.append(sample)
-                if len(batch) == self._batch_size:
-                    yield batch
-                    is_first, batch = False, []
-            if is_first and not batch:
-                raise ConfigError(f"{self._stream.name}: an epoch has no sample for each of {self._share[1]} nodes")
-            if is_first:
+        position, nodes = self._share
+        for epoch in count():
+            samples = islice(self._stream.read(self._seed, epoch), position, None, nodes)
+            if not (first := list(islice(samples, self._batch_size))):
+                raise ConfigError(f"{self._stream.name}: an epoch has no sample for each of {nodes} nodes")
+            yield first
+            while len(batch := list(islice(samples, self._batch_size))) == self._batch_size:
                 yield batch
-            epoch += 1

@@ -6,13 +6,12 @@ from dataclasses import replace
 
 import numpy as np
 import torch
-from torch.nn.functional import cross_entropy
 
 from decentral import config
 from decentral.data.column_checks import check_columns, check_test_classes, warn_of_spellings
 from decentral.data.column_choice import ColumnChoice, choose_columns
 from decentral.data.column_targets import describe_quantities, read_column_targets
-from decentral.data.dataset import Data, half_mean_squared_error
+from decentral.data.dataset import Data, build_data
 from decentral.data.encoding import ColumnEncoding, ColumnNotice, Encoding
 from decentral.data.encoding_fit import fit_inputs, fit_target_scale
 from decentral.data.raw_images import draw_test_samples
@@ -54,18 +53,8 @@ def build_table_data(
     if (encoding.target_mean, encoding.target_deviation) != (0, 1):
         first, second = (_scale_targets(table.columns[choice.label], encoding) for table in (train, test))
         targets = targets._replace(train=first.to(dtype), test=second.to(dtype))
-    data = Data(
-        encoding.encode_table(train),
-        targets.train,
-        encoding.encode_table(test),
-        targets.test,
-        half_mean_squared_error if targets.classes is None else cross_entropy,
-        targets.classes,
-        class_names=classes,
-        read_as=targets.reading,
-        ignored=targets.ignored,
-        encoding=encoding,
-    )
+    data = build_data(encoding.encode_table(train), encoding.encode_table(test), targets, classes)
+    data = replace(data, encoding=encoding)
     _report(data, encoding, choice.label)
     return data
 
@@ -124,9 +113,8 @@ def _read_targets(
 def _hold_out(table: Table, targets: Targets, section: Section) -> tuple[Table, Table, Targets]:
     """Split the rows and their targets into those for training and for testing."""
     has_class = targets.classes is not None and targets.train.ndim == 1
-    held_out = draw_test_samples(
-        targets.train.numpy() if has_class else np.zeros(len(table), np.int64), section.test_fraction
-    )
+    labels = targets.train.numpy() if has_class else np.zeros(len(table), np.int64)
+    held_out = draw_test_samples(labels, section.test_fraction)
     if not held_out.any() and len(table) > 1 and targets.classes == len(table):
         raise ConfigError(
             f"{section.name}: each of its {len(table)} rows has a class of its own; set targets: numbers if they "

@@ -11,10 +11,9 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn.functional import cross_entropy
 from torch.utils.data import ConcatDataset, DataLoader, IterableDataset, Subset, TensorDataset
 
-from decentral.data.dataset import Data, half_mean_squared_error
+from decentral.data.dataset import Data, build_data
 from decentral.data.outputs import IGNORED
 from decentral.data.sample_loader import Pair, SampleLoader, collate_pairs
 from decentral.data.sample_types import SampleTypes
@@ -53,13 +52,7 @@ def find_tensors(dataset: Any) -> tuple[Tensor, Tensor] | None:
 
 
 def build_dataset_data(
-    found: Sequence[Any],
-    name: str,
-    nodes: int,
-    seed: int,
-    dtype: torch.dtype,
-    kind: TargetKind | None,
-    workers: int,
+    found: Sequence[Any], name: str, nodes: int, seed: int, dtype: torch.dtype, kind: TargetKind | None, workers: int
 ) -> Data:
     """Build a Data from data sets for training and testing.
 
@@ -97,17 +90,8 @@ def build_dataset_data(
         if first.shape[1:] != second.shape[1:]:
             shapes = f"{tuple(first.shape[1:])} and those for testing {tuple(second.shape[1:])}"
             raise ConfigError(f"{name}: {part} for training have shape {shapes}; both must be alike")
-    data = Data(
-        inputs,
-        targets,
-        test_inputs,
-        test_targets,
-        half_mean_squared_error if reading.classes is None else cross_entropy,
-        reading.classes,
-        class_names=_find_class_names(found[0], reading.classes),
-        read_as=reading.reading,
-        ignored=_choose_ignored(reading, targets),
-    )
+    data = build_data(inputs, test_inputs, reading, _find_class_names(found[0], reading.classes))
+    data = replace(data, train_targets=targets, test_targets=test_targets, ignored=_choose_ignored(reading, targets))
     if is_stream:
         shards = tuple(torch.arange(node, len(inputs), nodes) for node in range(nodes))
         return replace(data, shards=shards, stream=SampleStream(found[0], name, types))
@@ -139,10 +123,8 @@ def _probe(dataset: Any, loader: SampleLoader, name: str) -> tuple[Pair, Tensor 
     indices = torch.linspace(0, len(dataset) - 1, min(PROBES, len(dataset))).long()
     pair, known = loader.request(0, indices, 0)(), find_targets(dataset)
     # A transform may change targets, which the attribute does not show.
-    if known is not None and (
-        known.shape[1:] != pair[1].shape[1:] or not torch.equal(known[indices], pair[1].to(known))
-    ):
-        known = None
+    if known is None or known.shape[1:] != pair[1].shape[1:] or not torch.equal(known[indices], pair[1].to(known)):
+        return pair, None
     return pair, known
 
 
@@ -186,9 +168,8 @@ def _read_kind(
             "with the targets of all samples, or `classes` with the list of classes"
         )
     classes = max(declared or 0, reading.classes if known is not None else 0)
-    described = replace(
-        reading.reading, description=f"{classes} classes", doubt=None if declared else reading.reading.doubt
-    )
+    doubt = None if declared else reading.reading.doubt
+    described = replace(reading.reading, description=f"{classes} classes", doubt=doubt)
     return reading._replace(classes=classes, reading=described)
 
 

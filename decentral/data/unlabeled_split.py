@@ -6,7 +6,6 @@ import torch
 from torch import Tensor
 
 from decentral.data.dataset import Data
-from decentral.data.stored_samples import select_samples
 from decentral.errors import ConfigError
 from decentral.seeding import build_generator
 
@@ -29,14 +28,8 @@ def hold_out_unlabeled(data: Data, count: int, nodes: int, seed: int) -> tuple[D
         raise ConfigError(f"{found}; each of {nodes} nodes must keep at least one: set fewer aside", _AT)
     is_kept = torch.from_numpy(build_generator(seed, -1, "unlabeled").permutation(samples)) >= count
     kept, chosen = torch.arange(samples)[is_kept], torch.arange(samples)[~is_kept]
-    labeled = replace(
-        data,
-        train_inputs=select_samples(data.train_inputs, kept),
-        train_targets=select_samples(data.train_targets, kept),
-        origins=None if data.origins is None else data.origins[kept],
-        shards=None if data.shards is None else _renumber(data.shards, is_kept),
-    )
-    return labeled, data.train_inputs[chosen]
+    shards = None if data.shards is None else _renumber(data.shards, is_kept)
+    return replace(data.select_training(kept), shards=shards), data.train_inputs[chosen]
 
 
 def _renumber(shards: tuple[Tensor, ...], is_kept: Tensor) -> tuple[Tensor, ...]:

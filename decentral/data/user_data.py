@@ -9,11 +9,10 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn.functional import cross_entropy
 
 from decentral import config
 from decentral.config.user_code import call_user_function, import_function, validate_options
-from decentral.data.dataset import Data, half_mean_squared_error
+from decentral.data.dataset import Data, build_data
 from decentral.data.outputs import IGNORED
 from decentral.data.sanity_checks import warn_of_split
 from decentral.data.targets import VOID, TargetKind, find_ignored, read_targets
@@ -21,36 +20,28 @@ from decentral.data.torch_datasets import are_datasets, build_dataset_data, find
 from decentral.errors import ConfigError, Notice
 
 PARTS = ("train_inputs", "train_targets", "test_inputs", "test_targets")
-ALIKE = "both must be of one kind"
 
 
 def load_user_data(
     section: config.OwnCode,
+    *,
     nodes: int,
+    seed: int,
     folder: Path,
     dtype: torch.dtype,
-    targets: TargetKind | None = None,
-    seed: int = 0,
-    workers: int = 0,
+    targets: TargetKind | None,
+    workers: int,
 ) -> Data:
-    """Call the user's function and convert its result to a Data.
+    """Call the user's function, which `section` names, and convert its result to a Data.
 
-    Args:
-        section: name and options of the function.
-        nodes: number of nodes, which must match the number of shards.
-        folder: folder with the user's module.
-        dtype: type of floating inputs and targets.
-        targets: kind of the targets; inferred if None.
-        seed: the run's seed, which determines the order of iterable data sets.
-        workers: number of processes that load samples of data sets.
+    The other arguments are those of `load_data`; `nodes` must match the number of shards.
 
     Raises:
         ConfigError: the function fails, or does not return samples that match each other.
     """
     function = import_function(section.name, folder, section.path)
-    found = call_user_function(
-        function, options=validate_options(function, section.options, section.path), at=section.path
-    )
+    options = validate_options(function, section.options, section.path)
+    found = call_user_function(function, options=options, at=section.path)
     if are_datasets(found):
         tensors = [find_tensors(part) for part in found]
         if None in tensors or workers:
@@ -101,26 +92,12 @@ def _build_data(section: config.OwnCode, parts: Sequence[Any], dtype: torch.dtyp
         _to_tensor(section, part, value, dtype) for part, value in zip(PARTS, (x, y, test_x, test_y), strict=True)
     )
     if y.shape[1:] != test_y.shape[1:] and min(y.ndim, test_y.ndim) > 1:  # one-hot rows of different lengths
-        raise _data_error(
-            section,
-            f"returned train_targets {_describe_tensor(y)} and test_targets {_describe_tensor(test_y)}; {ALIKE}",
-        )
+        raise _data_error(section, _describe_difference("targets", y, test_y))
     try:
         targets = read_targets(y, test_y, kind, dtype)
     except ValueError as error:
         raise ConfigError(f"found classes, but {section.name} returned {error}", ("targets",)) from error
-    loss = half_mean_squared_error if targets.classes is None else cross_entropy
-    return Data(
-        x,
-        targets.train,
-        test_x,
-        targets.test,
-        loss,
-        targets.classes,
-        class_names=names,
-        read_as=targets.reading,
-        ignored=targets.ignored,
-    )
+    return build_data(x, test_x, targets, names)
 
 
 def _is_text(value: Any) -> bool:
@@ -155,7 +132,7 @@ def _find_faults(data: Data, nodes: int) -> Iterator[str]:
             yield f"returned {len(inputs)} {part}_inputs and {len(targets)} {part}_targets; they must be equally many"
     for part, first, second in (("inputs", train[0], test[0]), ("targets", train[1], test[1])):
         if (first.dtype, first.shape[1:]) != (second.dtype, second.shape[1:]):
-            yield f"returned train_{part} {_describe_tensor(first)} and test_{part} {_describe_tensor(second)}; {ALIKE}"
+            yield _describe_difference(part, first, second)
     if data.classes is None and data.ignored != IGNORED:
         yield f"returned ignored={data.ignored} without classes; numbers to predict cannot be ignored: leave it out"
     if data.classes is not None:
@@ -191,6 +168,11 @@ def _shard_faults(shards: tuple[Tensor, ...], samples: int, nodes: int) -> Itera
             yield f"returned shard {node} {_describe_tensor(shard)}; it must be a list of int64 indices, not empty"
         if shard.min() < 0 or shard.max() >= samples:
             yield f"returned shard {node} with indices from {shard.min()} to {shard.max()} of {samples} samples"
+
+
+def _describe_difference(part: str, train: Tensor, test: Tensor) -> str:
+    found = f"train_{part} {_describe_tensor(train)} and test_{part} {_describe_tensor(test)}"
+    return f"returned {found}; both must be of one kind"
 
 
 def _describe_tensor(tensor: Tensor) -> str:

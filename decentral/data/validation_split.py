@@ -5,7 +5,7 @@ from dataclasses import replace
 import torch
 
 from decentral.config import KeyPath
-from decentral.data.loading import Data
+from decentral.data.dataset import Data
 from decentral.data.stored_samples import select_samples
 from decentral.errors import ConfigError
 from decentral.seeding import build_generator
@@ -33,11 +33,5 @@ def hold_out_validation(data: Data, share: float, seed: int, at: KeyPath) -> Dat
         raise ConfigError(f"validation would take {count} of {samples} training samples; lower tune.validation", at)
     order = torch.from_numpy(build_generator(seed, -1, "validation").permutation(samples))
     chosen, left = order[:count].sort().values, order[count:].sort().values
-    return replace(
-        data,
-        train_inputs=select_samples(data.train_inputs, left),
-        train_targets=select_samples(data.train_targets, left),
-        test_inputs=select_samples(data.train_inputs, chosen),
-        test_targets=select_samples(data.train_targets, chosen),
-        origins=None if data.origins is None else data.origins[left],
-    )
+    inputs, targets = select_samples(data.train_inputs, chosen), select_samples(data.train_targets, chosen)
+    return replace(data.select_training(left), test_inputs=inputs, test_targets=targets)

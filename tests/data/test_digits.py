@@ -1,6 +1,7 @@
 """scikit-learn's digits are read from its file, and split in the same way for every seed."""
 
 from importlib import import_module
+from importlib.resources import files
 from pathlib import Path
 
 import numpy as np
@@ -38,7 +39,8 @@ def test_without_scikit_learn_digits_say_what_to_install(monkeypatch):
 
 def test_digits_are_those_that_scikit_learn_loads():
     """The file is read without it: a change of its place or form must not pass unseen."""
-    bundle, rows = load_digits(), np.loadtxt(digits.find_digits_file(), delimiter=",", dtype=np.uint8)
+    path = files("sklearn.datasets.data") / "digits.csv.gz"
+    bundle, rows = load_digits(), np.loadtxt(str(path), delimiter=",", dtype=np.uint8)
     np.testing.assert_array_equal(rows[:, :-1].reshape(-1, 8, 8), bundle.images)
     np.testing.assert_array_equal(rows[:, -1], bundle.target)
 

@@ -21,11 +21,11 @@ def test_an_epoch_takes_each_sample_at_most_once(samples, size, seed):
     batches = batches_of(samples, size, seed)
     expected = min(size, samples)
     for _ in range(3):
-        epoch = taken(batches, batches.per_epoch)
+        epoch = taken(batches, samples // expected)
         flat = [sample for batch in epoch for sample in batch]
         assert {len(batch) for batch in epoch} == {expected}
         assert len(set(flat)) == len(flat) > samples - expected
-    assert batches.taken == 3 * batches.per_epoch
+    assert batches.taken == 3 * (samples // expected)
 
 
 def test_inputs_and_targets_stay_together():

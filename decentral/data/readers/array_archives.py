@@ -6,7 +6,6 @@ import zlib
 from collections.abc import Mapping
 from math import prod
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
 from numpy.lib import format as npy
@@ -20,16 +19,8 @@ TARGETS = ("y", "labels", "label", "targets", "target", "classes", "class")
 PARTS = {"train": ("train", "training"), "test": ("test", "testing"), "val": ("val", "valid", "validation")}
 
 
-class ArrayTables(NamedTuple):
-    """Samples of an archive, each table with the inputs and the targets."""
-
-    train: Table
-    test: Table | None
-    label: str
-
-
-def read_array_archive(path: Path, label: str | int | None = None) -> ArrayTables:
-    """Read the arrays with inputs and targets, and those for testing if there are any.
+def read_array_archive(path: Path, label: str | int | None = None) -> tuple[Table, Table | None, str]:
+    """Return tables of inputs and targets for training and, if there are any, for testing, and the targets' name.
 
     Args:
         path: a file that numpy.savez wrote.
@@ -51,7 +42,7 @@ def read_array_archive(path: Path, label: str | int | None = None) -> ArrayTable
     tested = None if test is None else _read_pair(path, *test)
     if tested is not None:  # under the names of the training samples
         tested = Table(dict(zip(train, tested.columns.values(), strict=True)), len(tested))
-    return ArrayTables(_read_pair(path, *train, notes), tested, train[1])
+    return _read_pair(path, *train, notes), tested, train[1]
 
 
 def _list_arrays(path: Path) -> list[str]:

@@ -50,6 +50,10 @@ class CifarSet:
     names_key: str
     binary_names_file: str
 
+    @property
+    def parts(self) -> tuple[str, ...]:
+        return (*self.train, self.test)
+
 
 CIFAR10 = CifarSet(
     "CIFAR-10",
@@ -88,6 +92,9 @@ class _Version:
     is_binary: bool
     read: Callable[[str], bytes | None]  # content of a file by name; None if there is none
 
+    def name(self, part: str) -> str:
+        return f"{part}.bin" if self.is_binary else part
+
 
 def read_cifar(root: Path, kind: CifarSet) -> RawImages:
     """Read a data set from the folder with its files, a folder above it, or its archive.
@@ -99,24 +106,9 @@ def read_cifar(root: Path, kind: CifarSet) -> RawImages:
     train = [_read_batch(version, name, kind) for name in kind.train]
     images, labels = (torch.cat(tensors) for tensors in zip(*train, strict=True))
     test_images, test_labels = _read_batch(version, kind.test, kind)
-    files = [version.where] if version.where.is_file() else [version.where / _name(version, n) for n in _parts(kind)]
-    return RawImages(
-        images,
-        labels,
-        test_images,
-        test_labels,
-        kind.classes,
-        _read_class_names(version, kind),
-        {version.where.name: digest_files(files)},
-    )
-
-
-def _parts(kind: CifarSet) -> tuple[str, ...]:
-    return (*kind.train, kind.test)
-
-
-def _name(version: _Version, part: str) -> str:
-    return f"{part}.bin" if version.is_binary else part
+    files = [version.where] if version.where.is_file() else [version.where / version.name(n) for n in kind.parts]
+    names, versions = _read_class_names(version, kind), {version.where.name: digest_files(files)}
+    return RawImages(images, labels, test_images, test_labels, kind.classes, names, versions)
 
 
 def _choose_version(root: Path, kind: CifarSet) -> _Version:
@@ -154,10 +146,7 @@ def _reader(folder: Path) -> Callable[[str], bytes | None]:
 
 def _open_archive(path: Path, kind: CifarSet) -> _Version:
     """Read the data set's files from a tar archive into memory; nothing is written to the disk."""
-    wanted = {name for part in _parts(kind) for name in (part, f"{part}.bin")} | {
-        kind.names_file,
-        kind.binary_names_file,
-    }
+    wanted = {*kind.parts, *(f"{part}.bin" for part in kind.parts), kind.names_file, kind.binary_names_file}
     files: dict[str, bytes] = {}
     try:
         with tarfile.open(path) as archive:
@@ -176,11 +165,11 @@ def _open_archive(path: Path, kind: CifarSet) -> _Version:
 
 def _read_batch(version: _Version, part: str, kind: CifarSet) -> tuple[Tensor, Tensor]:
     """Read images `(N, 3, 32, 32)` uint8 and labels `(N,)` int64 from one file."""
-    name = _name(version, part)
+    name = version.name(part)
     path = version.where / name
     content = version.read(name)
     if content is None:
-        raise ConfigError(f"{path}: no such file; expected all of {', '.join(_parts(kind))}: fetch the data set again")
+        raise ConfigError(f"{path}: no such file; expected all of {', '.join(kind.parts)}: fetch the data set again")
     pixels, labels = (_split_records if version.is_binary else _unpickle_batch)(content, path, kind)
     if len(labels) != len(pixels):
         raise ConfigError(f"{path}: found {len(labels):,} labels for {len(pixels):,} images; fetch it again")

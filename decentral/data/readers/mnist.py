@@ -78,7 +78,7 @@ def read_mnist(root: Path, split: str | None = None) -> RawImages:
             f"{root}: train images are {_format_shape(train_images)} and test images {_format_shape(test_images)}; "
             "expected the same size"
         )
-    names = EMNIST_CLASSES.get(found.split or "")
+    names = list(EMNIST_CLASSES[found.split]) if found.split else None
     if found.split == "letters" and int(train_labels.min()) == 1:
         train_labels, test_labels = train_labels - 1, test_labels - 1
     classes = len(names) if names else max(10, int(train_labels.max()) + 1)
@@ -88,15 +88,7 @@ def read_mnist(root: Path, split: str | None = None) -> RawImages:
     if found.split:  # EMNIST's images lie on their side
         train_images, test_images = train_images.mT.contiguous(), test_images.mT.contiguous()
     version = {_describe(found, root): digest_files(found.files.values())}
-    return RawImages(
-        train_images.unsqueeze(1),
-        train_labels,
-        test_images.unsqueeze(1),
-        test_labels,
-        classes,
-        list(names) if names else None,
-        version,
-    )
+    return RawImages(train_images[:, None], train_labels, test_images[:, None], test_labels, classes, names, version)
 
 
 def _choose_set(root: Path, split: str | None) -> _ImageSet:

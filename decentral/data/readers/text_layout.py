@@ -11,7 +11,7 @@ from io import BytesIO, TextIOWrapper
 from itertools import islice
 from typing import NamedTuple
 
-from decentral.data.readers.text_numbers import is_number
+from decentral.data.readers.text_numbers import is_number, is_word
 from decentral.data.table import MISSING
 
 SEPARATORS = ("\t", ";", "|", ",")
@@ -155,7 +155,7 @@ def _is_header(first: Sequence[str], body: Sequence[Sequence[str]], known: Colle
     columns = list(zip(*body, strict=True))
     numeric = [index for index, column in enumerate(columns) if _is_mostly_numeric(column)]
     if numeric:
-        return any(first[index].lower() not in MISSING and not is_number(first[index]) for index in numeric)
+        return any(is_word(first[index]) for index in numeric)
     is_expected = known is None or bool(known and body)
     return is_expected and all(name not in column for name, column in zip(first, columns, strict=False) if name)
 

@@ -40,6 +40,11 @@ def is_number(cell: str) -> bool:
     return True
 
 
+def is_word(cell: str) -> bool:
+    """Return whether a text is neither a number nor the sign of a missing one."""
+    return cell.lower() not in MISSING and not is_number(cell)
+
+
 class TextColumn:
     """The cells of a column, as an Arrow array of text without nulls."""
 
@@ -50,7 +55,7 @@ class TextColumn:
     def may_be_numbers(self) -> bool:
         """Whether the first cells are numbers or missing."""
         first = {cell.strip() for cell in self.cells[:PROBES].to_pylist()}
-        return all(cell.lower() in MISSING or is_number(cell) for cell in first)
+        return not any(map(is_word, first))
 
     def contains(self, signs: str) -> bool:
         """Return whether any cell has one of some characters."""

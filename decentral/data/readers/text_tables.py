@@ -164,9 +164,8 @@ def _convert_columns(
     """Convert and empty `columns`; return also the decimal sign of the table."""
     texts = expected.texts if expected else ()
     numeric = [name for name, column in columns.items() if name not in texts and column.may_be_numbers]
-    known = (
-        expected.dialect.decimal if expected and expected.dialect and expected.dialect.separator == separator else None
-    )
+    dialect = expected.dialect if expected else None
+    known = dialect.decimal if dialect and dialect.separator == separator else None
     if is_earlier:
         decimal: str | None = known or earlier_tables.find_decimal([columns[name] for name in numeric], separator)
         decimals = dict.fromkeys(numeric, decimal or ".")

@@ -6,7 +6,7 @@ from dataclasses import replace
 import torch
 from torch import nn
 
-from decentral.data.loading import Data
+from decentral.data.dataset import Data
 from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import TorchOptimizerFactory

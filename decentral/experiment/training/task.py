@@ -13,6 +13,7 @@ from decentral.config import Experiment, OwnCode
 from decentral.config.local_training import LocalTraining
 from decentral.config.order import PacedOrder
 from decentral.data import loading, partition
+from decentral.data.dataset import Data
 from decentral.data.feature_shift import FeatureShift, build_shift
 from decentral.data.minibatches import Batches, Minibatches, StoredBatches
 from decentral.data.orders import NamedOrder
@@ -42,7 +43,7 @@ from decentral.seeding import derive_seed
 class Task:
     """What all methods of an experiment have in common for one seed, and the local training of one of them."""
 
-    data: loading.Data
+    data: Data
     shards: tuple[Tensor, ...]  # by node, indices of its training samples
     initial_model: nn.Module  # never trained; nodes get copies. Of different models the largest: see `for_node`
     batch_sizes: tuple[int, ...]  # by node
@@ -307,7 +308,7 @@ def _choose_precision(experiment: Experiment) -> Precision:
     return Precision(experiment.precision)
 
 
-def _report_targets(loaded: loading.Data, experiment: Experiment) -> None:
+def _report_targets(loaded: Data, experiment: Experiment) -> None:
     """Report how the targets of the user's data were interpreted, and what `target` means for them."""
     name, target, has_classes = experiment.data.name, experiment.target, loaded.classes is not None
     if loaded.read_as is not None:
