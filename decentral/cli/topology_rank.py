@@ -152,6 +152,8 @@ def _number(value: float | None) -> str:
 
 
 def _row(position: int, entry: "RankedTopology") -> dict[str, Any]:
+    from decentral.topology.analysis.summary import replace_nonfinite
+
     numbers = {
         "messages": entry.messages,
         "spectral_gap": entry.gap,
@@ -163,7 +165,4 @@ def _row(position: int, entry: "RankedTopology") -> dict[str, Any]:
         "round_s": entry.round_s,
         "score": entry.score,
     }
-    finite = {
-        key: None if isinstance(value, float) and not isfinite(value) else value for key, value in numbers.items()
-    }
-    return {"place": position, "name": entry.name, **finite}
+    return {"place": position, "name": entry.name, **replace_nonfinite(numbers)}

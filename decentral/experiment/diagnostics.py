@@ -28,7 +28,8 @@ from decentral.interface.double_precision import squared_norm
 from decentral.interface.local_problem import LossFunction, use_evaluation_mode
 from decentral.interface.sample_weights import MAX_PASS_SIZE, split_batch
 from decentral.seeding import build_generator
-from decentral.topology.analysis.summary import mean_matrix_and_gap, spectrum
+from decentral.topology.analysis.spectrum import spectrum
+from decentral.topology.analysis.summary import mean_matrix_and_gap
 from decentral.topology.topology import Topology
 
 SAMPLE = 256

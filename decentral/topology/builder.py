@@ -16,7 +16,7 @@ from decentral.topology.files.file_graph import merge_parallel_edges
 from decentral.topology.graph_validation import validate_graph, validate_turn
 from decentral.topology.mixing import MixingMatrix, build_mixing_matrix
 from decentral.topology.scaling import scale_matrix
-from decentral.topology.schedule import AperiodicSchedule, TopologySchedule, build_cyclic_schedule, weakest_kind
+from decentral.topology.schedule import AperiodicSchedule, CyclicSchedule, TopologySchedule, weakest_kind
 from decentral.topology.topology import Topology
 from decentral.topology.user_weights import collect_weight_warnings
 
@@ -59,11 +59,16 @@ def build_topology(raw: RawTopology, section: config.Topology, nodes: int, *, mi
         ConfigError: the graphs are not valid, or do not permit what the section requires.
     """
     weights = section.weights or raw.weights or "metropolis"
-    weigh = _build_weight_function(weights, section.scaling)
     raw = _simplify_graphs(raw, weights)
+
+    def weigh(graph: nx.Graph) -> MixingMatrix:
+        return scale_matrix(build_mixing_matrix(graph, weights), section.scaling)
+
     if raw.turn_graph is None and len(raw.graphs) == 1:
         turns: Sequence[nx.Graph] = [validate_graph(raw.graphs[0], nodes, raw.source)]
-        topology = _build_from_one_graph(turns[0], raw, section, weigh)
+        _check_schedule(section, turns[0], raw)
+        schedule = SCHEDULES[section.schedule.name](turns[0], weigh, section)
+        topology = Topology(section.name, merge_links(turns), schedule)
     elif section.schedule.name != "static":
         raise ConfigError(
             f"{raw.source} has a schedule of its own, found schedule: {section.schedule.name}; leave it out"
@@ -117,14 +122,6 @@ def _collect_position_warnings(raw: RawTopology, links: nx.Graph) -> list[Warnin
     return [Notice(f"{raw.source}: the nodes' `pos` are not used; pictures need two finite numbers at every node")]
 
 
-def _build_from_one_graph(
-    graph: nx.Graph, raw: RawTopology, section: config.Topology, weigh: WeightFunction
-) -> Topology:
-    """Build the topology of one graph with the section's schedule."""
-    _check_schedule(section, graph, raw)
-    return Topology(section.name, merge_links([graph]), SCHEDULES[section.schedule.name](graph, weigh, section))
-
-
 def _build_cyclic(
     raw: RawTopology, section: config.Topology, nodes: int, weigh: WeightFunction
 ) -> tuple[Sequence[nx.Graph], Topology]:
@@ -133,7 +130,7 @@ def _build_cyclic(
     links = merge_links(turns)
     directed = any(turn.is_directed() for turn in turns)
     validate_graph(nx.compose_all([turn.to_directed() for turn in turns]) if directed else links, nodes, raw.source)
-    return turns, Topology(section.name, links, build_cyclic_schedule(tuple(weigh(turn) for turn in turns)))
+    return turns, Topology(section.name, links, CyclicSchedule(tuple(weigh(turn) for turn in turns)))
 
 
 def merge_links(graphs: Iterable[nx.Graph]) -> nx.Graph:
@@ -163,10 +160,6 @@ def _check_schedule(section: config.Topology, graph: nx.Graph, raw: RawTopology)
             f"schedule: matcha has a weight of its own, and {raw.source} has weights: {raw.weights}; use "
             "schedule: random-matchings"
         )
-
-
-def _build_weight_function(weights: str, scaling: str | float) -> WeightFunction:
-    return lambda graph: scale_matrix(build_mixing_matrix(graph, weights), scaling)
 
 
 def _build_with_user_schedule(
@@ -200,14 +193,10 @@ def _build_with_user_schedule(
     return checked, Topology(section.name, links, AperiodicSchedule(lambda number: weigh(graph_of(number)), kind))
 
 
-def _build_static_schedule(graph: nx.Graph, weigh: WeightFunction, section: Any) -> TopologySchedule:  # noqa: ARG001  as the others
-    return build_cyclic_schedule((weigh(graph),))
-
-
 def _build_matchings_schedule(graph: nx.Graph, weigh: WeightFunction, section: Any) -> TopologySchedule:  # noqa: ARG001  as the others
     """Build the schedule of all matchings of the graph in turn: in each, a node mixes with at most one neighbor.
 
-    With `metropolis_matrix` weights both nodes take their mean.
+    With metropolis weights both nodes take their mean.
 
     Raises:
         ConfigError: the matrices of so many turns and nodes would fill the memory.
@@ -218,9 +207,7 @@ def _build_matchings_schedule(graph: nx.Graph, weigh: WeightFunction, section: A
             f"schedule: matchings takes {busiest:,} turns or more, one for each neighbor of the busiest node, of "
             f"{len(graph):,} nodes each; at most {MAX_ROWS:,} rows are kept: use schedule: random-matchings"
         )
-    return build_cyclic_schedule(
-        tuple(weigh(_select_edges(graph, edges)) for edges in split_into_matchings(graph) or [()])
-    )
+    return CyclicSchedule(tuple(weigh(_select_edges(graph, edges)) for edges in split_into_matchings(graph) or [()]))
 
 
 def _build_random_matchings_schedule(
@@ -248,7 +235,7 @@ def _build_matcha_schedule(graph: nx.Graph, weigh: WeightFunction, section: conf
     assert isinstance(schedule, config.Matcha)
     matchings = split_into_matchings(graph)
     if not matchings:
-        return build_cyclic_schedule((weigh(graph),))
+        return CyclicSchedule((weigh(graph),))
     is_published = schedule.weight == "published"
     matcha = build_matcha(matchings, len(graph), schedule.budget, schedule.seed, allows_negative_own=is_published)
     return AperiodicSchedule(matcha.draw_matrix, "symmetric")
@@ -262,7 +249,7 @@ def _select_edges(graph: nx.Graph, edges: Iterable[tuple[int, int]]) -> nx.Graph
 
 
 SCHEDULES: dict[str, Callable[[nx.Graph, WeightFunction, config.Topology], TopologySchedule]] = {
-    "static": _build_static_schedule,
+    "static": lambda graph, weigh, _: CyclicSchedule((weigh(graph),)),
     "matchings": _build_matchings_schedule,
     "random-matchings": _build_random_matchings_schedule,
     "matcha": _build_matcha_schedule,

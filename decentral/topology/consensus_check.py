@@ -23,9 +23,8 @@ def check_consensus(schedule: TopologySchedule) -> None:
     if any((matrix.sum(axis=1) == 0).any() for matrix in matrices):
         return  # a node keeps and receives nothing: push-sum names it in an error, other methods reject the matrix
     unrolled = _unroll_turns(matrices)
-    if connected_components(unrolled, connection="strong", return_labels=False) > 1 or _compute_cycle_gcd(
-        unrolled
-    ) > len(matrices):
+    components = connected_components(unrolled, connection="strong", return_labels=False)
+    if components > 1 or _compute_cycle_gcd(unrolled) > len(matrices):
         raise ConfigError(
             "nodes that keep no weight for themselves only pass models on, so that no number of rounds makes all nodes "
             "agree; give the edges less weight"

@@ -5,7 +5,7 @@ swap two colors along a path), any other at most Delta + 1 (Vizing 1964), by the
 1992 (Information Processing Letters 41).
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from itertools import pairwise
 
@@ -37,24 +37,18 @@ class _Coloring:
 
     def __init__(self, colors: int) -> None:
         self._colors = range(colors)
-        self._along: dict[int, dict[int, int]] = {}
+        self._along: dict[int, dict[int, int]] = defaultdict(dict)
 
     def edges(self) -> Iterable[tuple[Edge, int]]:
         return (((u, v), color) for u, along in self._along.items() for color, v in along.items() if u < v)
 
     def add_at_once(self, u: int, v: int) -> bool:
         """Color the edge u-v with the first color that is free at both ends; return False if there is none."""
-        color = next(
-            (
-                color
-                for color in self._colors
-                if color not in self._neighbors_by_color(u) and color not in self._neighbors_by_color(v)
-            ),
-            None,
-        )
-        if color is not None:
-            self._set(u, v, color)
-        return color is not None
+        for color in self._colors:
+            if color not in self._along[u] and color not in self._along[v]:
+                self._set(u, v, color)
+                return True
+        return False
 
     def add_by_path(self, u: int, v: int) -> None:
         """Color the edge u-v of a bipartite graph: the path from v cannot end at u, so u's free color stays free."""
@@ -76,22 +70,22 @@ class _Coloring:
 
     def _maximal_fan(self, u: int, v: int) -> list[int]:
         """Return neighbors of u, from v on, such that the color of each one's edge to u is free at the one before."""
-        fan, rest = [v], dict(self._neighbors_by_color(u))
-        while free := sorted(rest.keys() - self._neighbors_by_color(fan[-1]).keys()):
+        fan, rest = [v], dict(self._along[u])
+        while free := sorted(rest.keys() - self._along[fan[-1]].keys()):
             fan.append(rest.pop(free[0]))
         return fan
 
     def _prefix_with_free(self, u: int, fan: list[int], d: int) -> list[int]:
         """Return the fan up to its first node at which d is free; after the inversion the rest may not be a fan."""
         for length, node in enumerate(fan, start=1):
-            if d not in self._neighbors_by_color(node):
+            if d not in self._along[node]:
                 return fan[:length]
         raise AssertionError(f"no node of the fan of {u} has color {d} free")
 
     def _invert(self, u: int, c: int, d: int) -> None:
         """Swap c and d along the path that begins at u with d, so that d becomes free at u."""
         path, color = [u], d
-        while (following := self._neighbors_by_color(path[-1]).get(color)) is not None:
+        while (following := self._along[path[-1]].get(color)) is not None:
             path.append(following)
             color = c if color == d else d
         edges = list(pairwise(path))
@@ -102,17 +96,14 @@ class _Coloring:
             self._set(a, b, c if color == d else d)
 
     def _free(self, node: int) -> int:
-        return next(color for color in self._colors if color not in self._neighbors_by_color(node))
+        return next(color for color in self._colors if color not in self._along[node])
 
     def _color(self, u: int, v: int) -> int:
-        return next(color for color, neighbor in self._neighbors_by_color(u).items() if neighbor == v)
-
-    def _neighbors_by_color(self, node: int) -> dict[int, int]:
-        return self._along.setdefault(node, {})
+        return next(color for color, neighbor in self._along[u].items() if neighbor == v)
 
     def _set(self, u: int, v: int, color: int) -> None:
-        self._neighbors_by_color(u)[color] = v
-        self._neighbors_by_color(v)[color] = u
+        self._along[u][color] = v
+        self._along[v][color] = u
 
     def _unset(self, u: int, v: int, color: int) -> None:
-        del self._neighbors_by_color(u)[color], self._neighbors_by_color(v)[color]
+        del self._along[u][color], self._along[v][color]

@@ -39,12 +39,10 @@ def optimize_weights(edges: Integers, nodes: int) -> Floats:
         return np.zeros(0)
     degrees = np.bincount(edges.ravel(), minlength=nodes)
     metropolis = 1 / (1 + degrees[edges].max(axis=1))
-    solved = minimize(
-        np.append(np.zeros(len(edges)), 1.0), _barrier(edges, nodes), np.append(metropolis, 1.0), GAP / 2
-    )[:-1]
-    return min(
-        (solved, metropolis, _compute_constant_weights(edges, nodes)), key=lambda weights: _rho(edges, weights, nodes)
-    )
+    cost, start = np.append(np.zeros(len(edges)), 1.0), np.append(metropolis, 1.0)
+    solved = minimize(cost, _barrier(edges, nodes), start, GAP / 2)[:-1]
+    candidates = solved, metropolis, _compute_constant_weights(edges, nodes)
+    return min(candidates, key=lambda weights: _rho(edges, weights, nodes))
 
 
 def _rho(edges: Integers, weights: Floats, nodes: int) -> float:

@@ -15,7 +15,7 @@ An option that is annotated as a Path is relative to the experiment. If each nod
 import ast
 import inspect
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from difflib import get_close_matches
 from importlib.util import module_from_spec, spec_from_file_location
@@ -33,7 +33,7 @@ from decentral.config.user_code import allow_imports, call_user_function, descri
 from decentral.errors import ConfigError, suggest_name
 from decentral.topology.builder import RawTopology, build_topology
 from decentral.topology.files.file_graph import FileGraph
-from decentral.topology.files.graph_files import PARSERS, PARSERS_WITH_DIRECTED, find_parser, read_file, read_graph
+from decentral.topology.files.graph_files import PARSERS, PARSERS_WITH_DIRECTED, find_parser, read_file
 from decentral.topology.topology import Topology
 
 SUFFIXES = (".py", *PARSERS)
@@ -81,7 +81,7 @@ def find(name: str, folder: Path) -> Path:
         return known[name]
     if Path(name).suffix != ".py" and find_parser(Path(name)) is None:
         raise ConfigError(
-            f"{name} has the suffix {Path(name).suffix!r}; a topology file is one of {_format_suffixes()}"
+            f"{name} has the suffix {Path(name).suffix!r}; a topology file is one of {', '.join(SUFFIXES)}"
         )
     if (path := _locate_file(name, folder)) is None:
         folders = " or ".join(dict.fromkeys((str(folder.resolve()), str(Path.cwd()))))
@@ -97,7 +97,7 @@ def count_nodes(name: str, folder: Path) -> int | None:
     """
     path = find(name, folder)
     if path.suffix != ".py":
-        return len(read_graph(path))
+        return len(read_file(path).graph)
     default = next((parameter.default for parameter in _read_parameters(path).values()), None)
     return default if isinstance(default, int) else None
 
@@ -106,7 +106,7 @@ def read_names(name: str, folder: Path) -> dict[int, str]:
     """Return the names that a data file gives its nodes; empty for others, and if the file cannot be read."""
     try:
         path = find(name, folder)
-        graph = nx.Graph() if path.suffix == ".py" else read_graph(path)
+        graph = nx.Graph() if path.suffix == ".py" else read_file(path).graph
     except ConfigError:
         return {}
     return {node: str(given) for node, given in graph.nodes(data="name") if given}
@@ -156,34 +156,28 @@ def _is_path(name: str) -> bool:
     return "/" in name or "\\" in name or Path(name).suffix == ".py" or find_parser(Path(name)) is not None
 
 
-def _format_suffixes() -> str:
-    return ", ".join(SUFFIXES)
-
-
 def _load_raw_topology(section: config.Topology, nodes: int, folder: Path) -> RawTopology:
     path = find(section.name, folder)
     source = section.name if _is_path(section.name) else f"topologies/{path.name}"
-    other_file_warnings = _collect_other_file_warnings(section.name, path, folder)
+    remarks = _collect_other_file_warnings(section.name, path, folder)
     if path.suffix != ".py":
         file_graph = _read_data_file(path, section.options, section.path)
-        return RawTopology(
-            [file_graph.graph], source, warnings=[*other_file_warnings, *filter(None, [file_graph.to_warning(source)])]
-        )
+        remarks += filter(None, [file_graph.to_warning(source)])
+        return RawTopology([file_graph.graph], source, warnings=remarks)
     module = _execute_file(path, section.path)
-    raw = _build_from_module(module, source, section.options, nodes, section.path, folder)
-    remarks = [*other_file_warnings, *_collect_misspelling_warnings(module, source), *raw.warnings]
+    raw = _build_from_module(module, source, section, nodes, folder)
+    remarks += [*_collect_misspelling_warnings(module, source), *raw.warnings]
     if _is_path(section.name):  # run again as another process would, with the seeds that the file sets
-        again = _build_from_module(
-            _execute_file(path, section.path), source, section.options, nodes, section.path, folder
-        )
+        again = _build_from_module(_execute_file(path, section.path), source, section, nodes, folder)
         remarks += _collect_randomness_warnings(raw, again)
     return replace(raw, warnings=remarks)
 
 
 def _build_from_module(
-    module: ModuleType, source: str, options: Mapping[str, Any], nodes: int, at: KeyPath, folder: Path
+    module: ModuleType, source: str, section: config.Topology, nodes: int, folder: Path
 ) -> RawTopology:
     """Call `build` for the graph, or those of a cycle, and let `schedule`, if defined, return each turn's edges."""
+    options, at = section.options, section.path
     build, weights = get_function(module, "build", at), getattr(module, "WEIGHTS", None)
     if not isinstance(weights, str | None):
         raise ConfigError(
@@ -203,19 +197,15 @@ def _build_from_module(
     remarks = []
     if len(graphs) > 1:
         remarks.append(
-            UserWarning(
-                f"{source}: build returned {len(graphs)} graphs, and the first alone is used, since schedule gives "
-                "each turn's edges; return one graph with all edges, or remove schedule"
-            )
+            f"{source}: build returned {len(graphs)} graphs, and the first alone is used, since schedule gives "
+            "each turn's edges; return one graph with all edges, or remove schedule"
         )
     if isinstance(graphs[0], nx.DiGraph) and not isinstance(turn(0), nx.Graph):
         remarks.append(
-            UserWarning(
-                f"{source}: build returned a directed graph, but schedule returns pairs, which are undirected edges; "
-                "return a networkx.DiGraph there too"
-            )
+            f"{source}: build returned a directed graph, but schedule returns pairs, which are undirected edges; "
+            "return a networkx.DiGraph there too"
         )
-    return RawTopology(graphs, source, turn, weights, remarks)
+    return RawTopology(graphs, source, turn, weights, [UserWarning(remark) for remark in remarks])
 
 
 def _collect_other_file_warnings(name: str, path: Path, folder: Path) -> list[Warning]:
@@ -223,29 +213,23 @@ def _collect_other_file_warnings(name: str, path: Path, folder: Path) -> list[Wa
     other = Path.cwd() / name if _is_path(name) else folder / f"{name}.py"
     if not other.is_file() or other.read_bytes() == path.read_bytes():
         return []
-    if _is_path(name):
-        return [UserWarning(f"topology {name}: {path} is used, not {other}; to use the latter, give its full path")]
-    if b"def build(" not in other.read_bytes():
+    if not _is_path(name) and b"def build(" not in other.read_bytes():
         return []
-    return [
-        UserWarning(f"topology {name}: the gallery's own is used, not {other}; to use the latter, write ./{name}.py")
-    ]
+    used, remedy = (path, "give its full path") if _is_path(name) else ("the gallery's own", f"write ./{name}.py")
+    return [UserWarning(f"topology {name}: {used} is used, not {other}; to use the latter, {remedy}")]
 
 
-def _collect_randomness_warnings(raw: RawTopology, again: RawTopology) -> list[Warning]:
-    """Return a warning if a file returns other edges when it is run again."""
+def _collect_randomness_warnings(raw: RawTopology, again: RawTopology) -> Iterator[Warning]:
+    """Yield a warning if a file returns other edges when it is run again."""
     edges = [
         [{frozenset(edge) for edge in graph.edges} for graph in found.graphs if isinstance(graph, nx.Graph)]
         for found in (raw, again)
     ]
-    if edges[0] == edges[1]:
-        return []
-    return [
-        UserWarning(
+    if edges[0] != edges[1]:
+        yield UserWarning(
             f"{raw.source}: build returns other edges each time, so ranks and resumed runs have different graphs; "
             "draw from a seeded generator"
         )
-    ]
 
 
 def _collect_misspelling_warnings(module: ModuleType, source: str) -> list[Warning]:

@@ -6,6 +6,7 @@ A directed edge i -> j lets i send to j.
 from collections.abc import Iterable, Sequence
 from math import isfinite
 from numbers import Integral, Real
+from operator import itemgetter
 from typing import Any
 
 import networkx as nx
@@ -122,7 +123,8 @@ def _normalize_graph(graph: nx.Graph) -> nx.Graph:
     directed = graph.is_directed()
     plain = nx.empty_graph(len(graph), create_using=nx.DiGraph if directed else nx.Graph)
     edges = ((int(i), int(j), weight) for i, j, weight in graph.edges(data="weight"))
-    for i, j, weight in sorted((edge if directed else (*sorted(edge[:2]), edge[2]) for edge in edges), key=_ends):
+    oriented = (edge if directed else (*sorted(edge[:2]), edge[2]) for edge in edges)
+    for i, j, weight in sorted(oriented, key=itemgetter(0, 1)):
         plain.add_edge(i, j, **({} if weight is None else {"weight": float(weight)}))
     nx.set_node_attributes(plain, _positions(graph), "pos")
     nx.set_node_attributes(plain, {int(i): str(name) for i, name in graph.nodes(data="name") if name}, "name")
@@ -140,10 +142,6 @@ def _positions(graph: nx.Graph) -> dict[int, tuple[float, float]]:
             return {}
         found[int(node)] = (x, y)
     return found
-
-
-def _ends(edge: tuple[int, int, object]) -> tuple[int, int]:
-    return edge[:2]
 
 
 def _verb(source: str) -> str:

@@ -7,7 +7,7 @@ import numpy as np
 from scipy.sparse import coo_array, csr_array
 
 from decentral.topology.mixing import MixingMatrix
-from decentral.topology.schedule import AperiodicSchedule, TopologySchedule, build_cyclic_schedule
+from decentral.topology.schedule import AperiodicSchedule, CyclicSchedule, TopologySchedule
 from decentral.topology.topology import Topology
 
 
@@ -37,7 +37,7 @@ def _expand_schedule(group_schedule: TopologySchedule, size: int, linked: int) -
 
     if group_schedule.period is None:
         return AperiodicSchedule(matrix, group_schedule.kind)
-    return build_cyclic_schedule(tuple(matrix(turn) for turn in range(group_schedule.period)))
+    return CyclicSchedule(tuple(matrix(turn) for turn in range(group_schedule.period)))
 
 
 def _expand_matrix(group_matrix: MixingMatrix, size: int, linked: int) -> MixingMatrix:

@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 from decentral.errors import ConfigError
-from decentral.topology.analysis.summary import spectrum
+from decentral.topology.analysis.spectrum import spectrum
 from decentral.topology.scaling import scale_matrix
-from decentral.topology.schedule import StaticSchedule
+from decentral.topology.schedule import CyclicSchedule
 from decentral.topology.topology import Topology
 
 EIGENVALUE_TOLERANCE = 1e-4
@@ -14,7 +14,7 @@ EIGENVALUE_TOLERANCE = 1e-4
 
 def make_lazy(graph: Topology) -> Topology:
     """Return a static topology with (I+W)/2 in place of its mixing matrix W."""
-    return replace(graph, schedule=StaticSchedule(scale_matrix(graph.schedule.matrix(0), "lazy")))
+    return replace(graph, schedule=CyclicSchedule((scale_matrix(graph.schedule.matrix(0), "lazy"),)))
 
 
 def least_eigenvalue(graph: Topology) -> float:

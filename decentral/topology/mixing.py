@@ -45,12 +45,8 @@ class Row(NamedTuple):
         returned = {j: self.weights[j] for j in self.sources} if self.given is None else self.given
         kept = sum(weight for j, weight in returned.items() if j in lost)
         weights = {j: weight + (kept if j == self.node else 0) for j, weight in self.weights.items() if j not in lost}
-        return Row(
-            self.node,
-            weights,
-            tuple(j for j in self.to if j not in lost),
-            None if self.given is None else {j: weight for j, weight in self.given.items() if j not in lost},
-        )
+        given = None if self.given is None else {j: weight for j, weight in self.given.items() if j not in lost}
+        return Row(self.node, weights, tuple(j for j in self.to if j not in lost), given)
 
 
 @dataclass(frozen=True, eq=False)

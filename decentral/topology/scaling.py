@@ -9,7 +9,7 @@ import numpy as np
 from scipy.sparse.csgraph import connected_components
 
 from decentral.errors import ConfigError
-from decentral.topology.analysis.summary import spectrum
+from decentral.topology.analysis.spectrum import spectrum
 from decentral.topology.mixing import MixingMatrix
 from decentral.topology.stochastic_matrices import Floats
 

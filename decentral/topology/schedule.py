@@ -35,26 +35,8 @@ class TopologySchedule(ABC):
 
 
 @dataclass(frozen=True, eq=False)
-class StaticSchedule(TopologySchedule):
-    """The same matrix in every turn."""
-
-    mixing: MixingMatrix
-
-    @property
-    def period(self) -> int:
-        return 1
-
-    @property
-    def kind(self) -> MatrixKind:
-        return self.mixing.kind
-
-    def matrix(self, turn: int) -> MixingMatrix:  # noqa: ARG002  every turn is alike
-        return self.mixing
-
-
-@dataclass(frozen=True, eq=False)
 class CyclicSchedule(TopologySchedule):
-    """Several matrices that apply in turn, over and over."""
+    """Matrices that apply in turn, over and over; a static graph has one."""
 
     matrices: tuple[MixingMatrix, ...]
 
@@ -102,11 +84,6 @@ class AperiodicSchedule(TopologySchedule):
         if weakest_kind(drawn.kind, self.kind) != self.kind:
             raise ConfigError(f"the mixing matrix of turn {turn} is {drawn.kind}; those before it were {self.kind}")
         return drawn
-
-
-def build_cyclic_schedule(matrices: tuple[MixingMatrix, ...]) -> StaticSchedule | CyclicSchedule:
-    """Return the schedule in which some matrices apply in turn; for a single one, the static schedule."""
-    return StaticSchedule(matrices[0]) if len(matrices) == 1 else CyclicSchedule(matrices)
 
 
 def weakest_kind(*kinds: MatrixKind) -> MatrixKind:

@@ -4,7 +4,6 @@ This preserves the sum of all nodes, which push-sum requires. If the rows sum to
 and consensus on the mean is a fixed point, which plain gossip requires. Real spectra require a symmetric matrix.
 """
 
-from collections.abc import Callable
 from typing import Literal, get_args
 
 import numpy as np
@@ -37,21 +36,20 @@ def classify_matrix(W: csr_array, allows_negative_own: bool = False) -> MatrixKi
     """
     entries = W.tocoo()
     may_be_negative = allows_negative_own & (entries.row == entries.col)
-    _raise_if_any(
-        ~(np.isfinite(entries.data) & ((entries.data >= 0) | may_be_negative)),
-        lambda at: (
+    is_valid = np.isfinite(entries.data) & ((entries.data >= 0) | may_be_negative)
+    if not is_valid.all():
+        at = is_valid.argmin()
+        raise ConfigError(
             f"edge {entries.col[at]}-{entries.row[at]} has mixing weight {entries.data[at]:.6g}; "
             "required: finite and not negative"
-        ),
-    )
+        )
     columns = row_sums(W.T.tocsr())
-    _raise_if_any(
-        np.abs(columns - 1) > TOLERANCE,
-        lambda at: (
+    if (is_wrong := np.abs(columns - 1) > TOLERANCE).any():
+        at = is_wrong.argmax()
+        raise ConfigError(
             f"column {at} of the mixing matrix sums to {columns[at]:.15g}; required: 1 within {TOLERANCE:g}; "
             "without a weight on its self-loop a node keeps exactly what remains"
-        ),
-    )
+        )
     if (np.abs(row_sums(W) - 1) > TOLERANCE).any():
         return "column-stochastic"
     return "doubly-stochastic" if (abs(W - W.T).data > TOLERANCE).any() else "symmetric"
@@ -64,8 +62,3 @@ def row_sums(W: csr_array) -> Floats:
     if len(filled):
         sums[filled] = np.add.reduceat(W.data, W.indptr[filled])
     return sums
-
-
-def _raise_if_any(bad: NDArray[np.bool_], message: Callable[[int], str]) -> None:
-    if bad.any():
-        raise ConfigError(message(int(bad.argmax())))

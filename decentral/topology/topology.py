@@ -9,7 +9,7 @@ import numpy as np
 
 from decentral.topology.mixing import Row, build_mixing_matrix
 from decentral.topology.participation import ParticipationSchedule
-from decentral.topology.schedule import StaticSchedule, TopologySchedule
+from decentral.topology.schedule import CyclicSchedule, TopologySchedule
 
 FINGERPRINT_TURNS = 64
 """Number of turns of a cyclic schedule that the fingerprint covers."""
@@ -40,7 +40,7 @@ class Topology:
         Raises:
             ConfigError: unknown weights, or weights that this graph does not permit.
         """
-        return cls(name, graph.to_undirected(), StaticSchedule(build_mixing_matrix(graph, weights)))
+        return cls(name, graph.to_undirected(), CyclicSchedule((build_mixing_matrix(graph, weights),)))
 
     @property
     def nodes(self) -> int:

@@ -19,7 +19,7 @@ from decentral.runtime.drivers.driver import GradientFunction
 from decentral.topology import gallery
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.mixing import MixingMatrix
-from decentral.topology.schedule import StaticSchedule
+from decentral.topology.schedule import CyclicSchedule
 from decentral.topology.topology import Topology
 from tests.contract.oracle import Gradients, Matrix
 
@@ -81,7 +81,7 @@ def spanning(topology: Topology) -> tuple[Topology, str]:
 def alone(nodes: int) -> Topology:
     """Nodes that do not know each other: W = I."""
     identity = MixingMatrix(csr_array(np.eye(nodes)))
-    return Topology("alone", nx.empty_graph(nodes), StaticSchedule(identity))
+    return Topology("alone", nx.empty_graph(nodes), CyclicSchedule((identity,)))
 
 
 def dense(topology: Topology) -> Matrix:

@@ -29,7 +29,7 @@ from decentral.runtime.simulator import (
 from decentral.seeding import build_generator
 from decentral.topology.influence_weights import compute_influence_weights, normalize_influence
 from decentral.topology.mixing import MixingMatrix
-from decentral.topology.schedule import StaticSchedule
+from decentral.topology.schedule import CyclicSchedule
 from decentral.topology.topology import Topology
 from tests.contract.free_runs import Steps, even, logged, play_freely
 from tests.contract.oracle import Matrix
@@ -59,7 +59,7 @@ def by_influence(topology: Topology) -> Topology:
     rows = np.zeros((topology.nodes, topology.nodes))
     for node, weights in enumerate(compute_influence_weights(topology, ())):
         rows[node, list(weights)] = list(weights.values())
-    return replace(topology, schedule=StaticSchedule(MixingMatrix(csr_array(rows))))
+    return replace(topology, schedule=CyclicSchedule((MixingMatrix(csr_array(rows)),)))
 
 
 SIBLINGS: dict[str, tuple[str, dict[str, Any], str, dict[str, Any], Callable[[], Topology]]] = {

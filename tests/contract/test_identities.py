@@ -17,7 +17,7 @@ from decentral.algorithms.gossip.dsgd import DSGD, Order
 from decentral.interface.fused_loops import CHUNK
 from decentral.interface.peer import Peer, weighted_sum
 from decentral.runtime.drivers.lockstep import LockstepDriver
-from decentral.topology.analysis.summary import spectrum
+from decentral.topology.analysis.spectrum import spectrum
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.topology import Topology
 from tests.contract.problems import DIMENSION, GRAPHS, Quadratics, alone, dense, flat, graph

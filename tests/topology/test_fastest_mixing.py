@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentral.errors import ConfigError
-from decentral.topology.analysis.summary import spectrum
+from decentral.topology.analysis.spectrum import spectrum
 from decentral.topology.fastest_mixing import GAP, optimize_weights
 from decentral.topology.mixing import MixingMatrix, fastest_matrix, matrix_from_edges, metropolis_matrix
 from decentral.topology.scaling import scale_matrix

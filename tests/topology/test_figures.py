@@ -13,7 +13,7 @@ from decentral.topology import gallery
 from decentral.topology.drawing.figures import MAX_FRAMES, draw_topology
 from decentral.topology.drawing.picture import INK, RC_PARAMS, render_svg
 from decentral.topology.mixing import build_mixing_matrix
-from decentral.topology.schedule import AperiodicSchedule, build_cyclic_schedule
+from decentral.topology.schedule import AperiodicSchedule, CyclicSchedule
 from decentral.topology.topology import Topology
 
 COMPLETE = nx.complete_graph(6)
@@ -27,7 +27,7 @@ def one_peer(turns):
     """Node i sends to i + 1, then to i + 2, ...: directed, with the weight 1/2."""
     graphs = [nx.DiGraph([(i, (i + hop) % 6) for i in range(6)]) for hop in range(1, turns + 1)]
     return Topology(
-        "one-peer", COMPLETE, build_cyclic_schedule(tuple(build_mixing_matrix(graph, "uniform") for graph in graphs))
+        "one-peer", COMPLETE, CyclicSchedule(tuple(build_mixing_matrix(graph, "uniform") for graph in graphs))
     )
 
 

@@ -8,7 +8,7 @@ import pytest
 import decentral.topology.files.graph_files as graph_files
 import decentral.topology.files.matrix_graph as matrix_graph
 from decentral.errors import ConfigError
-from decentral.topology.files.graph_files import read_graph
+from decentral.topology.files.graph_files import read_file
 
 RING = nx.cycle_graph(6)
 
@@ -24,6 +24,10 @@ BILLION_LAUGHS = (
 EXTERNAL_ENTITY = '<!DOCTYPE g [<!ENTITY secret SYSTEM "file:///secret.txt">]>' + GRAPHML.format(
     '<graph edgedefault="undirected"><node id="&secret;"/></graph>'
 )
+
+
+def read_graph(path):
+    return read_file(path).graph
 
 
 def written(folder, name, content):

@@ -60,7 +60,7 @@ def test_the_bridge_of_two_cliques_is_short():
 
 @pytest.mark.parametrize("name", ["ring", "exponential", "hypercube", "complete", "fat_tree"])
 def test_without_groups_there_is_one_circle(name):
-    assert compute_layout(load(name, 16).graph).circular
+    assert np.allclose(np.linalg.norm(compute_layout(load(name, 16).graph).points, axis=1), 1)
 
 
 def test_a_path_does_not_close():

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
 from decentral.topology import gallery
-from decentral.topology.analysis.summary import spectrum
+from decentral.topology.analysis.spectrum import spectrum
 from decentral.topology.mixing import column_stochastic_matrix, metropolis_matrix, uniform_matrix
 from decentral.topology.scaling import scale_matrix
 

@@ -9,7 +9,10 @@ import pytest
 import decentral.topology.analysis.summary as summary
 from decentral.config.loading import validate_sections
 from decentral.topology import gallery
-from decentral.topology.analysis.summary import analyze_topology, diameter, rounds_to, spectrum
+from decentral.topology.analysis.contraction import rounds_to
+from decentral.topology.analysis.distances import diameter
+from decentral.topology.analysis.spectrum import spectrum
+from decentral.topology.analysis.summary import analyze_topology
 from decentral.topology.topology import Topology
 
 

@@ -40,12 +40,10 @@ def sizes(name):
 @pytest.mark.long_except(every=2)
 def test_pictures_fit_and_number_the_nodes(name):
     for nodes in sizes(name):
-        ascii = nodes in (2, 16, 100)
-        picture = draw(load(name, nodes), ascii=ascii)
+        picture = draw(load(name, nodes))
         lines = picture.splitlines()
         assert len(lines) <= 36
         assert max(map(len, lines)) <= 72
-        assert picture.isascii() or not ascii
         words = {word for line in lines for word in "".join(c if c.isdigit() else " " for c in line).split()}
         assert {"0", str(nodes - 1)} <= words
 
@@ -71,7 +69,7 @@ def test_dense_graphs_are_drawn_as_their_adjacency_matrix():
 
 
 def test_a_large_ring_is_a_diagonal():
-    *lines, caption = draw(load("ring", 1000), ascii=True).splitlines()
+    *lines, caption = draw(load("ring", 1000)).splitlines()
     assert caption.strip() == "a mark in row i, column j: some of 8 x 8 nodes are neighbors"
     marked = np.array([[c != " " for c in line[4:].ljust(63)] for line in lines])
     line, column = np.nonzero(marked)
@@ -88,8 +86,11 @@ def test_trees_are_drawn_without_crossings():
 
 
 def test_a_long_path_keeps_apart_on_a_circle():
-    assert compute_layout(nx.path_graph(32)).circular
-    assert not compute_layout(nx.star_graph(31)).circular
+    path, star = (
+        np.linalg.norm(compute_layout(graph).points, axis=1) for graph in (nx.path_graph(32), nx.star_graph(31))
+    )
+    assert np.allclose(path, 1)
+    assert not np.allclose(star, 1)
 
 
 def test_crossings_of_complete_graphs_on_a_circle():

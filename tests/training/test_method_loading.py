@@ -24,7 +24,8 @@ from decentral.experiment.training.objective import flat_parameters
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.method_loading import build_node_topology
 from decentral.topology.analysis.compatibility import assess_methods
-from decentral.topology.analysis.summary import analyze_topology, spectrum
+from decentral.topology.analysis.spectrum import spectrum
+from decentral.topology.analysis.summary import analyze_topology
 from decentral.topology.topology import Topology
 from tests.contract.directed import directed
 from tests.contract.problems import graph, shipped

@@ -55,13 +55,9 @@ def _assess_d2(analysis: TopologyAnalysis) -> tuple[bool, str]:
     assert analysis.ln is not None
     if analysis.ln <= D2_BOUND + EIGENVALUE_TOLERANCE:
         where = "is" if analysis.ln >= D2_BOUND - EIGENVALUE_TOLERANCE else "is below"
-        return (
-            False,
-            f"the last eigenvalue {analysis.ln:.4f} {where} -1/3 and must be above; use scaling: lazy, (I + W)/2",
-        )
-    return True, f"the mixing matrix is symmetric, its last eigenvalue {analysis.ln:.4f} above -1/3".replace(
-        "-0.0000", "0.0000"
-    )
+        remedy = "use scaling: lazy, (I + W)/2"
+        return False, f"the last eigenvalue {analysis.ln:.4f} {where} -1/3 and must be above; {remedy}"
+    return True, f"the mixing matrix is symmetric, its last eigenvalue {analysis.ln:z.4f} above -1/3"
 
 
 def _assess_choco(analysis: TopologyAnalysis) -> tuple[bool, str]:

@@ -76,9 +76,8 @@ def compute_contraction(
         return _contraction_from_rho(1 - spectrum(turns[0]).gap, True, "the largest modulus of an eigenvalue except 1")
     singular, converged = largest_singular_value(centered_product(turns), sum(turn.sparse.nnz for turn in turns))
     rho = _root(singular, len(turns))
-    meaning = "the second singular value" + (
-        f" of the product of {len(turns)} turns, per turn" if len(turns) > 1 else ""
-    )
+    meaning = "the second singular value"
+    meaning += f" of the product of {len(turns)} turns, per turn" if len(turns) > 1 else ""
     if turns[0].n > MAX_MULTIPLIED_NODES or not count_rounds:
         return _contraction_from_rho(rho, False, meaning + ("" if converged else SLOW_CONVERGENCE_NOTE))
     return Contraction(1 - rho, _count_rounds(turns), True, meaning)

@@ -16,7 +16,6 @@ mean over nodes. The variance is computed by case:
     other                            random vectors propagated through the turns (random_probes.py)
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple
@@ -48,7 +47,7 @@ class EffectiveNeighbors:
         largest_gamma: the largest gamma at which the result is reliable.
     """
 
-    variance: Callable[[float], tuple[float, float | None]]
+    variance: quadrature.Variance
     method: str
     largest_gamma: float = inf
 
@@ -77,10 +76,8 @@ def compute_effective_neighbors(topology: Topology) -> EffectiveNeighbors:
             "n_W is defined for doubly stochastic matrices, found column-stochastic ones, which weight nodes unequally"
         )
     if schedule.period == 1 and schedule.kind == "symmetric":
-        exact = topology.nodes <= EXACT_NODES
-        return EffectiveNeighbors(
-            *(quadrature.compute_exact_variance if exact else quadrature.estimate_variance)(turns[0].sparse)
-        )
+        compute = quadrature.compute_exact_variance if topology.nodes <= EXACT_NODES else quadrature.estimate_variance
+        return EffectiveNeighbors(*compute(turns[0].sparse))
     matrices = [turn.sparse for turn in turns]
     if topology.nodes > MAX_COVARIANCE_NODES:
         return EffectiveNeighbors(*random_probes.estimate_variance(matrices, drawn=schedule.period is None))

@@ -2,20 +2,15 @@
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from math import isfinite
 from typing import Any
 
 import numpy as np
 
 from decentral.errors import ConfigError
 from decentral.topology.analysis.compatibility import Compatibility, assess_methods
-from decentral.topology.analysis.effective_neighbors import (
-    EffectiveNeighbors,
-    NeighborCount,
-    compute_effective_neighbors,
-)
+from decentral.topology.analysis.effective_neighbors import NeighborCount, compute_effective_neighbors
 from decentral.topology.analysis.quadratic_rates import DEFAULT_NOISE, BestRate, QuadraticRates, check_noise
-from decentral.topology.analysis.summary import TopologyAnalysis, analyze_topology
+from decentral.topology.analysis.summary import TopologyAnalysis, analyze_topology, replace_nonfinite
 from decentral.topology.analysis.traffic import Traffic, compute_traffic
 from decentral.topology.topology import Topology
 
@@ -50,7 +45,7 @@ class Explanation:
 
     def as_dict(self, model_bytes: float | None = None) -> dict[str, Any]:
         """Return the fields for JSON, with None for infinite and unknown values."""
-        best = self.best and {key: value if isfinite(value) else None for key, value in asdict(self.best).items()}
+        best = self.best and replace_nonfinite(asdict(self.best))
         traffic = {
             "messages_per_node_and_round": self.traffic.messages_mean,
             "messages_busiest": self.traffic.messages_busiest,
@@ -82,9 +77,10 @@ def explain_topology(topology: Topology, noise: float = DEFAULT_NOISE) -> Explan
     check_noise(noise)
     analysis = analyze_topology(topology)
     common = analysis, compute_traffic(topology), assess_methods(topology, analysis), noise
-    neighbors = _neighbors(topology)
-    if isinstance(neighbors, str):
-        return Explanation(*common, neighbors)
+    try:
+        neighbors = compute_effective_neighbors(topology)
+    except ConfigError as error:
+        return Explanation(*common, str(error))
     rates = QuadraticRates(neighbors, noise)
     return Explanation(
         *common,
@@ -94,10 +90,3 @@ def explain_topology(topology: Topology, noise: float = DEFAULT_NOISE) -> Explan
         rates.find_best(),
         rates,
     )
-
-
-def _neighbors(topology: Topology) -> EffectiveNeighbors | str:
-    try:
-        return compute_effective_neighbors(topology)
-    except ConfigError as error:
-        return str(error)

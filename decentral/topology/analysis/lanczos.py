@@ -64,14 +64,11 @@ def run_lanczos(
         following -= (off[step - 1] if step else 0) * previous
         off[step] = np.linalg.norm(following, axis=0)
         off[step, off[step] < NEGLIGIBLE] = 0
-        previous, current = (
-            current,
-            following * np.divide(1, off[step], out=np.zeros_like(off[step]), where=off[step] > 0),
-        )
+        inverse = np.divide(1, off[step], out=np.zeros_like(off[step]), where=off[step] > 0)
+        previous, current = current, following * inverse
         so_far = Tridiagonal(diagonal[: step + 1], off[: step + 1])
-        if not off[step].any() or (
-            has_converged is not None and (step + 1) % CHECK_EVERY == 0 and has_converged(so_far)
-        ):
+        is_checked = (step + 1) % CHECK_EVERY == 0
+        if not off[step].any() or (is_checked and has_converged is not None and has_converged(so_far)):
             return so_far
     return Tridiagonal(diagonal, off)
 

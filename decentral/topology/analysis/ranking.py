@@ -83,7 +83,8 @@ def rank_topologies(
             entries.append(_evaluate_topology(name, topology, _check_traffic(topology, degree_max), criterion))
         except ConfigError as error:
             omitted.append(OmittedTopology(name, gallery.extract_reason(error, nodes)))
-    return sorted(entries, key=lambda entry: (-_sort_key(entry), entry.messages, entry.name)), omitted
+    entries.sort(key=lambda entry: (inf if entry.score is None else -entry.score, entry.messages, entry.name))
+    return entries, omitted
 
 
 def explain_ranking(entries: Sequence[RankedTopology], criterion: Criterion) -> str:
@@ -152,7 +153,3 @@ def _score(rate: float | None, round_s: float | None) -> float | None:
         return rate
     per_round = -log(1 - rate) if rate < 1 else inf
     return per_round / round_s if round_s > 0 else inf
-
-
-def _sort_key(entry: RankedTopology) -> float:
-    return -inf if entry.score is None else entry.score

@@ -5,7 +5,7 @@ factor rho = max(|l_2|, |l_n|); gap = 1 - rho is the quantity of convergence the
 directed and time-varying W.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from math import isfinite
 from typing import Any
@@ -15,15 +15,12 @@ from decentral.topology.analysis.contraction import (
     centered_product,
     collect_matrices,
     compute_contraction,
-    rounds_to,
 )
 from decentral.topology.analysis.distances import diameter
 from decentral.topology.analysis.spectrum import EXACT_NODES, largest_singular_value, second_modulus, spectrum
 from decentral.topology.mixing import MixingMatrix
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.topology import Topology
-
-__all__ = ["TopologyAnalysis", "analyze_topology", "diameter", "mean_matrix_and_gap", "rounds_to", "spectrum"]
 
 
 @dataclass(frozen=True)
@@ -58,10 +55,12 @@ class TopologyAnalysis:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the fields for JSON, with None for infinity."""
-        document = asdict(self)
-        return {
-            key: None if isinstance(value, float) and not isfinite(value) else value for key, value in document.items()
-        }
+        return replace_nonfinite(asdict(self))
+
+
+def replace_nonfinite(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return fields with None for numbers that are not finite, which JSON does not have."""
+    return {key: None if isinstance(value, float) and not isfinite(value) else value for key, value in fields.items()}
 
 
 def analyze_topology(topology: Topology) -> TopologyAnalysis:

@@ -17,9 +17,8 @@ from matplotlib.collections import EllipseCollection, LineCollection, PolyCollec
 from matplotlib.colors import ListedColormap, Normalize
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
-from scipy.sparse import coo_array
 
-from decentral.topology.drawing.layout import Layout, compute_layout
+from decentral.topology.drawing.layout import Layout, compute_layout, measure_spacing
 from decentral.topology.drawing.picture import ACCENT, INK, RC_PARAMS, Picture
 from decentral.topology.mixing import MixingMatrix
 from decentral.topology.stochastic_matrices import Floats
@@ -48,6 +47,8 @@ MARGIN = 1.18
 """Half the side of a graph's frame, in which the nodes lie between -1 and 1."""
 
 _COLORS = ListedColormap(matplotlib.colormaps["YlGnBu"](np.linspace(0.2, 1, 256)), "weights").with_extremes(bad="white")
+_NAME_BOX = {"facecolor": "white", "alpha": 0.8, "linewidth": 0, "pad": 1}
+_NAME_STYLE: Any = {"ha": "center", "va": "top", "color": INK, "bbox": _NAME_BOX}
 
 
 @dataclass(frozen=True)
@@ -150,24 +151,18 @@ def _draw_graphs(frames: Sequence[Axes], topology: Topology, matrices: Sequence[
 
 def _arcs(matrix: MixingMatrix) -> tuple[list[tuple[int, int, bool]], Floats]:
     """Return (sender, receiver, whether one-way) and the weight of each arc; equal weights both ways give one arc."""
-    weights = {(int(j), int(i)): float(w) for i, j, w in zip(*_entries(matrix), strict=True) if i != j}
+    W = matrix.sparse.tocoo()
+    weights = {(int(j), int(i)): float(w) for i, j, w in zip(W.row, W.col, W.data, strict=True) if i != j}
     kept = {pair: w for pair, w in weights.items() if pair[0] < pair[1] or weights.get(pair[::-1]) != w}
     arcs = [(i, j, weights.get((j, i)) != w) for (i, j), w in kept.items()]
     return arcs, np.array(list(kept.values()))
-
-
-def _entries(matrix: MixingMatrix) -> tuple[Any, Any, Floats]:
-    stored: coo_array = matrix.sparse.tocoo()
-    return stored.row, stored.col, stored.data
 
 
 def _radius(points: Floats) -> float:
     """Return the radius of the nodes, at which no two of them touch."""
     if len(points) == 1:
         return 0.12
-    distances = np.linalg.norm(points[:, None] - points, axis=2)
-    np.fill_diagonal(distances, np.inf)
-    nearest = distances.min(axis=1)
+    nearest = measure_spacing(points)
     return float(np.clip(min(0.34 * np.median(nearest), max(0.6 * nearest.min(), 0.052)), 0.026, 0.115))
 
 
@@ -202,20 +197,12 @@ def _arrow_head(curve: Floats, radius: float, size: float) -> Floats:
     return np.array([tip, tip - size * along + size / 2 * across, tip - size * along - size / 2 * across])
 
 
-LABEL = {"facecolor": "white", "alpha": 0.8, "linewidth": 0, "pad": 1}
-
-
 def _draw_nodes(
     axes: Axes, points: Floats, radius: float, side: float, names: Iterable[tuple[int, str | None]]
 ) -> None:
-    style: Any = {
-        "units": "xy",
-        "offsets": points,
-        "transOffset": axes.transData,
-        "facecolors": ACCENT,
-        "linewidths": 0,
-    }
-    axes.add_collection(EllipseCollection([2 * radius], [2 * radius], [0], zorder=2, **style))
+    places: Any = {"units": "xy", "offsets": points, "transOffset": axes.transData}
+    discs = EllipseCollection([2 * radius], [2 * radius], [0], facecolors=ACCENT, linewidths=0, zorder=2, **places)
+    axes.add_collection(discs)
     digits = len(str(len(points) - 1))
     size = 2 * radius * side * 72 / (2 * MARGIN) * (0.58 if digits == 1 else 0.46 if digits == 2 else 0.36)
     if size >= 4:
@@ -224,16 +211,7 @@ def _draw_nodes(
         for node, name in names:
             if name is not None:
                 x, y = points[node]
-                axes.text(
-                    x,
-                    y + 1.2 * radius,
-                    name[:24],
-                    ha="center",
-                    va="top",
-                    size=max(6, 0.6 * size),
-                    color=INK,
-                    bbox=LABEL,
-                )
+                axes.text(x, y + 1.2 * radius, name[:24], size=max(6, 0.6 * size), **_NAME_STYLE)
 
 
 def _draw_matrices(figure: Figure, frames: Sequence[Axes], matrices: Sequence[MixingMatrix], grid: FrameGrid) -> None:
@@ -274,8 +252,8 @@ def _to_image(matrix: MixingMatrix) -> Floats:
     """Return W with NaN in place of 0; in a large matrix, a cell holds the largest of several entries."""
     block = ceil(matrix.n / MAX_CELLS)
     side = ceil(matrix.n / block)
-    rows, columns, values = _entries(matrix)
+    W = matrix.sparse.tocoo()
     image = np.full((side, side), -1.0)
-    np.maximum.at(image, (rows // block, columns // block), values)
+    np.maximum.at(image, (W.row // block, W.col // block), W.data)
     image[image <= 0] = np.nan
     return image

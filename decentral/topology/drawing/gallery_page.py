@@ -5,7 +5,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from importlib import resources
 from pathlib import Path
-from typing import Any
 
 import matplotlib
 from jinja2 import Environment, StrictUndefined
@@ -53,15 +52,16 @@ def render_page(cards: list[Card], nodes: int) -> str:
 
 def _card(name: str, nodes: int) -> Card:
     path = gallery.find(name, Path())
-    summary, options, reason = gallery.read_summary(path), gallery.read_options(path), None
+    summary, reason = gallery.read_summary(path), None
+    options = {option: _format_default(parameter) for option, parameter in gallery.read_options(path).items()}
     for size in _sizes(nodes):
         try:
             topology = gallery.load(config.Topology(name=name), size, Path())
         except ConfigError as error:
             reason = reason or gallery.extract_reason(error, nodes)
             continue
-        return Card(name, summary, _format_options(options), size, reason, topology, analyze_topology(topology))
-    return Card(name, summary, _format_options(options), nodes, reason, None, None)
+        return Card(name, summary, options, size, reason, topology, analyze_topology(topology))
+    return Card(name, summary, options, nodes, reason, None, None)
 
 
 def _sizes(nodes: int) -> Iterator[int]:
@@ -74,15 +74,10 @@ def _sizes(nodes: int) -> Iterator[int]:
             yield nodes - distance
 
 
-def _format_options(options: Mapping[str, inspect.Parameter]) -> dict[str, str]:
-    return {
-        name: "required" if parameter.default is parameter.empty else _format_default(parameter.default)
-        for name, parameter in options.items()
-    }
-
-
-def _format_default(value: Any) -> str:
-    return "unset" if value is None else str(value)
+def _format_default(parameter: inspect.Parameter) -> str:
+    if parameter.default is parameter.empty:
+        return "required"
+    return "unset" if parameter.default is None else str(parameter.default)
 
 
 def _svg(card: Card) -> str:
@@ -99,17 +94,13 @@ def _facts(card: Card) -> dict[str, str]:
     analysis = card.analysis
     if analysis is None or card.topology is None:
         return {}
-    degree = (
-        str(analysis.degree_min)
-        if analysis.degree_min == analysis.degree_max
-        else f"{analysis.degree_min} to {analysis.degree_max}"
-    )
+    least, most = analysis.degree_min, analysis.degree_max
     period = card.topology.schedule.period
     turns = {} if period == 1 else {"Turns": "drawn" if period is None else str(period)}
     return {
         "Nodes": f"{card.nodes:,}",
         "Edges": f"{len(card.topology.edges):,}",
-        "Degree": degree,
+        "Degree": str(least) if least == most else f"{least} to {most}",
         "Diameter": f"{analysis.diameter:,}",
         "Spectral gap": f"{analysis.gap:.3g}",
         "Rounds": f"{analysis.rounds_to_thousandth:,.0f}".replace("inf", "never"),

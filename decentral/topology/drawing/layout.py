@@ -33,7 +33,6 @@ class Layout:
     """A drawing in the square from -1 to 1."""
 
     points: Floats  # (n, 2) positions x, y; y points down
-    circular: bool  # whether the nodes lie on one circle
     bends: Bends  # of each bent edge (i, j), i < j: the offset (2,) of its control point from its middle
 
     def curve(self, i: int, j: int, steps: int) -> Floats:
@@ -57,26 +56,26 @@ def compute_layout(
         clear: smallest distance between a node and an edge that is not its own.
         sparse_degree: largest mean degree at which forces are tried.
     """
-    circle = _circular_layout(graph)
+    points = _circle(len(graph))
+    circle = Layout(points, dict(_bend_inwards(graph, range(len(graph)), points, np.zeros(2))))
     if len(graph) < 4:
         return circle
     if max(degree for _, degree in graph.degree) <= 2:
-        return Layout(_arc(graph), True, {}) if nx.is_tree(graph) else circle
-    if len(placed := _given_positions(graph)) and _smallest_distance(placed) > apart:
-        return Layout(placed, False, _bend_around_nodes(graph, placed, clear))
+        return Layout(_arc(graph), {}) if nx.is_tree(graph) else circle
+    if len(placed := _given_positions(graph)) and measure_spacing(placed).min() > apart:
+        return Layout(placed, _bend_around_nodes(graph, placed, clear))
     if nx.is_tree(graph):
-        rings = _radial_positions(graph)
-        return Layout(rings, False, {}) if _is_clear(graph, Layout(rings, False, {}), apart, clear) else circle
+        rings = Layout(_radial_positions(graph), {})
+        return rings if _is_clear(graph, rings, apart, clear) else circle
     if groups := _find_groups(graph):
         grouped = _grouped_layout(graph, groups)
-        if _smallest_distance(grouped.points) > apart:
+        if measure_spacing(grouped.points).min() > apart:
             return grouped
     if 2 * graph.number_of_edges() <= sparse_degree * len(graph):
         points = _spring_positions(graph)
-        forces = Layout(points, False, _bend_around_nodes(graph, points, clear))
-        if _is_clear(graph, forces, apart, clear) and 2 * count_crossings(graph, points) < count_crossings(
-            graph, circle.points
-        ):
+        forces = Layout(points, _bend_around_nodes(graph, points, clear))
+        is_untangled = 2 * count_crossings(graph, points) < count_crossings(graph, circle.points)
+        if is_untangled and _is_clear(graph, forces, apart, clear):
             return forces
     return circle
 
@@ -88,11 +87,6 @@ def count_crossings(graph: nx.Graph, points: Floats) -> int:
     disjoint = (i[:, None] != i) & (i[:, None] != j) & (j[:, None] != i) & (j[:, None] != j)
     divided = _sides(start, end, start) * _sides(start, end, end) < 0  # line a separates the ends of edge b
     return int((disjoint & divided & divided.T).sum()) // 2
-
-
-def _circular_layout(graph: nx.Graph) -> Layout:
-    points = _circle(len(graph))
-    return Layout(points, True, dict(_bend_inwards(graph, range(len(graph)), points, np.zeros(2))))
 
 
 def _arc(path: nx.Graph) -> Floats:
@@ -137,7 +131,7 @@ def _bend_around_nodes(graph: nx.Graph, points: Floats, clear: float) -> Bends:
         across = (points[j] - points[i])[::-1] * np.array([-1.0, 1.0])
         best = -np.inf
         for share in (0.0, *BENDS):
-            bent = Layout(points, False, {(min(i, j), max(i, j)): share * across})
+            bent = Layout(points, {(min(i, j), max(i, j)): share * across})
             distance = _distance(bent.curve(i, j, 48), others)
             if distance > best:
                 best, bends[min(i, j), max(i, j)] = distance, share * across
@@ -176,7 +170,7 @@ def _grouped_layout(graph: nx.Graph, groups: Sequence[Sequence[int]]) -> Layout:
         turns = [np.roll(ring, turn, axis=0) for turn in range(len(members))]
         points[list(members)] = min(turns, key=lambda turn: _sum_link_lengths(turn, linked_centers))
         bends |= dict(_bend_inwards(graph, members, points, centers[group]))
-    return Layout(points, False, bends)
+    return Layout(points, bends)
 
 
 def _sum_link_lengths(points: Floats, linked_centers: Sequence[Sequence[Floats]]) -> float:
@@ -185,11 +179,11 @@ def _sum_link_lengths(points: Floats, linked_centers: Sequence[Sequence[Floats]]
     )
 
 
-def _smallest_distance(points: Floats) -> float:
-    """Return the distance between the two closest nodes."""
+def measure_spacing(points: Floats) -> Floats:
+    """Return the distance `(n,)` from each node to the closest other one."""
     distances = np.linalg.norm(points[:, None] - points, axis=2)
     np.fill_diagonal(distances, np.inf)
-    return float(distances.min())
+    return np.asarray(distances.min(axis=1))
 
 
 def _circle(n: int) -> Floats:
@@ -242,7 +236,7 @@ def _stretch_to_square(points: Floats) -> Floats:
 
 def _is_clear(graph: nx.Graph, layout: Layout, apart: float, clear: float) -> bool:
     """Return whether all nodes keep their distance from other nodes and from foreign edges."""
-    return _smallest_distance(layout.points) > apart and all(
+    return measure_spacing(layout.points).min() > apart and all(
         _distance(layout.curve(i, j, 48), np.delete(layout.points, (i, j), axis=0)) > clear
         for i, j in _edges(graph).tolist()
     )

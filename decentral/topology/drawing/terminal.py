@@ -1,6 +1,5 @@
-"""Drawing of a topology for a terminal: braille dots, 2 x 4 to a character, or plain ASCII."""
+"""Drawing of a topology for a terminal: braille dots, 2 x 4 to a character."""
 
-from collections.abc import Callable
 from math import ceil
 
 import numpy as np
@@ -21,30 +20,25 @@ MAX_CELL_SIZE = 4
 Dots = NDArray[np.bool_]
 
 _BRAILLE = np.array([[0x01, 0x08], [0x02, 0x10], [0x04, 0x20], [0x40, 0x80]])
-_HALVES = np.array([" ", "'", ".", ":"])
 
 
-def draw(topology: Topology, width: int = 72, height: int = 36, ascii: bool = False) -> str:
+def draw(topology: Topology, width: int = 72, height: int = 36) -> str:
     """Draw the graph as lines of text: numbered nodes and the edges between them, or its adjacency matrix.
 
     Args:
         width: largest number of characters per line.
         height: largest number of lines.
-        ascii: use plain ASCII in place of braille dots.
 
     Raises:
         ValueError: less than 16 characters or 8 lines.
     """
     if width < 16 or height < 8:
         raise ValueError(f"width={width}, height={height}; a picture needs 16 characters by 8 lines or more")
-    characters = _to_ascii if ascii else _to_braille
-    lines = _draw_graph(topology, width, height, characters) or _draw_adjacency(topology, width, height, characters)
+    lines = _draw_graph(topology, width, height) or _draw_adjacency(topology, width, height)
     return "\n".join(line.rstrip() for line in lines)
 
 
-def _draw_graph(
-    topology: Topology, width: int, height: int, characters: Callable[[Dots], list[list[str]]]
-) -> list[str]:
+def _draw_graph(topology: Topology, width: int, height: int) -> list[str]:
     """Return the lines of the drawing; empty if it would not be readable."""
     if topology.nodes > MAX_DRAWN_NODES:
         return []
@@ -58,7 +52,7 @@ def _draw_graph(
         dots[y[is_inside], x[is_inside]] = True
     if dots.mean() > MAX_FILLED_SHARE:
         return []
-    lines = characters(dots)
+    lines = _to_braille(dots)
     for node, (x, y) in enumerate(np.rint(middle + reach * layout.points).astype(int).tolist()):
         label = str(node)
         begin = (x - len(label) + 1) // 2
@@ -66,9 +60,7 @@ def _draw_graph(
     return ["".join(line) for line in lines]
 
 
-def _draw_adjacency(
-    topology: Topology, width: int, height: int, characters: Callable[[Dots], list[list[str]]]
-) -> list[str]:
+def _draw_adjacency(topology: Topology, width: int, height: int) -> list[str]:
     """Draw the adjacency matrix; if there is not enough room, several nodes share a dot."""
     n, digits = topology.nodes, len(str(topology.nodes - 1))
     room = min(2 * (width - digits - 1), 4 * (height - 1))  # dots
@@ -76,7 +68,7 @@ def _draw_adjacency(
     entries = np.zeros((ceil(n / block), ceil(n / block)), dtype=bool)
     i, j = np.array(topology.edges).T // block
     entries[i, j] = entries[j, i] = True
-    body = characters(_enlarge_entries(entries, cell))
+    body = _to_braille(_enlarge_entries(entries, cell))
     margins = [""] * len(body)
     margins[0], margins[-1] = "0", str(n - 1)
     if cell == MAX_CELL_SIZE:
@@ -95,16 +87,7 @@ def _enlarge_entries(entries: Dots, cell: int) -> Dots:
     return np.pad(dots, [(0, -len(dots) % 4), (0, -len(dots) % 2)])
 
 
-def _blocks(dots: Dots) -> Dots:
-    """Split dots into characters, `(lines, characters, 4, 2)`."""
-    return dots.reshape(dots.shape[0] // 4, 4, dots.shape[1] // 2, 2).transpose(0, 2, 1, 3)
-
-
 def _to_braille(dots: Dots) -> list[list[str]]:
-    codes = (_blocks(dots) * _BRAILLE).sum(axis=(2, 3))
+    blocks = dots.reshape(dots.shape[0] // 4, 4, dots.shape[1] // 2, 2).transpose(0, 2, 1, 3)  # (lines, columns, 4, 2)
+    codes = (blocks * _BRAILLE).sum(axis=(2, 3))
     return [[chr(0x2800 + code) if code else " " for code in line] for line in codes.tolist()]
-
-
-def _to_ascii(dots: Dots) -> list[list[str]]:
-    upper, lower = _blocks(dots)[:, :, :2].any(axis=(2, 3)), _blocks(dots)[:, :, 2:].any(axis=(2, 3))
-    return [list(line) for line in _HALVES[upper + 2 * lower].tolist()]

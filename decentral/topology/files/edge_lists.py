@@ -3,7 +3,7 @@
 import re
 from ast import literal_eval
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -185,11 +185,8 @@ def _parse_weight(text: str, where: str) -> float:
 
 def parse_adjacency_list(content: bytes, directed: bool | None = None) -> FileGraph:
     """Parse lines of a node and its neighbors, `i j k ...`."""
-    return build_graph(_list_neighbors(read_rows(decode(content))), directed)
-
-
-def _list_neighbors(rows: Sequence[Row]) -> Iterator[ListedEdge]:
-    for row in rows:
-        first = _parse_end(row.fields[0], row.where)
-        for field in row.fields[1:]:
-            yield first, _parse_end(field, row.where), {}, row.where
+    edges: list[ListedEdge] = []
+    for row in read_rows(decode(content)):
+        node, *neighbors = (_parse_end(field, row.where) for field in row.fields)
+        edges += [(node, neighbor, {}, row.where) for neighbor in neighbors]
+    return build_graph(edges, directed)

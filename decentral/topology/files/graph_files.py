@@ -8,7 +8,7 @@ i -> j lets i send to j. Text labels that denote a number become that number.
 import gzip
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from io import BytesIO
 from math import prod
@@ -90,12 +90,28 @@ def parse_pajek(content: bytes) -> FileGraph:
 def _simplify(graph: nx.Graph, unused: tuple[str, ...] = ()) -> FileGraph:
     """Return a graph without parallel edges, with notes on the attributes that are not used."""
     simple = merge_parallel_edges(graph)
-    return replace(simple, unused=(*unused, *simple.unused, *_describe_unused(graph)))
+    attributes = _describe_unused(graph.nodes.values(), graph.edges.values())
+    return replace(simple, unused=(*unused, *simple.unused, *attributes))
 
 
 def parse_npy(content: bytes) -> FileGraph:
-    """Parse an `(n, n)` array in NumPy's format."""
-    return build_matrix_graph(_parse_square_array(content))
+    """Parse an `(n, n)` array in NumPy's format; the number of its bytes is checked before an array is allocated."""
+    file = BytesIO(content)
+    version = npy.read_magic(file)
+    if version not in ((1, 0), (2, 0)):
+        raise ValueError(f"it is of format version {version[0]}.{version[1]}")
+    shape, by_columns, dtype = (npy.read_array_header_1_0 if version == (1, 0) else npy.read_array_header_2_0)(file)
+    if dtype.hasobject:
+        raise ValueError("it holds Python objects, which are pickled")
+    if dtype.kind not in "biuf":
+        raise ValueError(f"it holds {dtype}")
+    if len(shape) != 2 or shape[0] != shape[1] or not shape[0]:
+        raise ValueError(f"its shape is {shape}")
+    entries = content[file.tell() :]
+    if len(entries) != prod(shape) * dtype.itemsize:
+        raise ValueError(f"shape {shape} of {dtype} takes {prod(shape) * dtype.itemsize} bytes, found {len(entries)}")
+    flat = np.frombuffer(entries, dtype).astype(np.float64)
+    return build_matrix_graph(flat.reshape(shape, order="F" if by_columns else "C"))
 
 
 def parse_npz(content: bytes) -> FileGraph:
@@ -154,10 +170,7 @@ def parse_node_link(content: bytes, directed: bool | None = None) -> FileGraph:
     edges = (_json_edge(edge, nodes, f"edge {number}") for number, edge in enumerate(document[edges_key]))
     found = build_graph(edges, directed if declared is None else resolve_directed(bool(declared), directed), nodes)
     unused_keys = document.keys() - {"nodes", edges_key, "directed", "multigraph", "graph"}
-    attributes = (
-        *describe_unused_attributes(document["nodes"], "nodes"),
-        *describe_unused_attributes(document[edges_key], "edges"),
-    )
+    attributes = _describe_unused(document["nodes"], document[edges_key])
     unused = (*found.unused, *attributes, *format_names("key", sorted(unused_keys)))
     return replace(found, direction_note=found.direction_note if declared is None else "", unused=unused)
 
@@ -206,23 +219,14 @@ _EXPECTED: dict[Callable[..., FileGraph], str] = {
 }
 
 
-def read_graph(path: Path) -> nx.Graph:
-    """Read the graph in a data file, by its suffix; it is not yet validated.
-
-    Raises:
-        ConfigError: the file cannot be read, is too large or is malformed.
-    """
-    return read_file(path).graph
-
-
 def read_file(path: Path, *, directed: bool | None = None) -> FileGraph:
-    """Read the graph in a data file, with notes on how it was read.
+    """Read the graph in a data file by its suffix, with notes on how it was read; it is not yet validated.
 
     Args:
         directed: for `PARSERS_WITH_DIRECTED`, if the file does not specify it.
 
     Raises:
-        ConfigError: as in `read_graph`, or the file contradicts `directed`.
+        ConfigError: the file cannot be read, is too large, is malformed, or contradicts `directed`.
     """
     reader = find_parser(path)
     assert reader is not None
@@ -265,26 +269,6 @@ def _check_size(nbytes: int) -> None:
         raise ValueError(f"it is larger than {MAX_BYTES // 2**20} MB")
 
 
-def _parse_square_array(content: bytes) -> np.ndarray[Any, np.dtype[np.float64]]:
-    """Parse the array, and check the number of its bytes before allocating an array of its size."""
-    file = BytesIO(content)
-    version = npy.read_magic(file)
-    if version not in ((1, 0), (2, 0)):
-        raise ValueError(f"it is of format version {version[0]}.{version[1]}")
-    shape, by_columns, dtype = (npy.read_array_header_1_0 if version == (1, 0) else npy.read_array_header_2_0)(file)
-    if dtype.hasobject:
-        raise ValueError("it holds Python objects, which are pickled")
-    if dtype.kind not in "biuf":
-        raise ValueError(f"it holds {dtype}")
-    if len(shape) != 2 or shape[0] != shape[1] or not shape[0]:
-        raise ValueError(f"its shape is {shape}")
-    entries = content[file.tell() :]
-    if len(entries) != prod(shape) * dtype.itemsize:
-        raise ValueError(f"shape {shape} of {dtype} takes {prod(shape) * dtype.itemsize} bytes, found {len(entries)}")
-    flat = np.frombuffer(entries, dtype).astype(np.float64)
-    return flat.reshape(shape, order="F" if by_columns else "C")
-
-
 def _parse_json(text: str) -> Any:
     try:
         return json.loads(text)
@@ -309,8 +293,7 @@ def _json_label(label: Any) -> Any:
     return parse_label(label) if isinstance(label, str) else label
 
 
-def _describe_unused(graph: nx.Graph) -> tuple[str, ...]:
-    nodes, edges = (data for _, data in graph.nodes(data=True)), (data for _, _, data in graph.edges(data=True))
+def _describe_unused(nodes: Iterable[Mapping[str, Any]], edges: Iterable[Mapping[str, Any]]) -> tuple[str, ...]:
     return *describe_unused_attributes(nodes, "nodes"), *describe_unused_attributes(edges, "edges")
 
 

@@ -48,15 +48,8 @@ class Chain:
 
     def find_components(self, among: Collection[int]) -> list[list[int]]:
         """Return the connected components of the subgraph of some nodes, each ascending."""
-        remaining, components = set(among), list[list[int]]()
-        while remaining:
-            component = [remaining.pop()]
-            for reached in component:  # the loop reaches the nodes that it appends
-                new = remaining.intersection(self.neighbors_of(reached))
-                remaining -= new
-                component += new
-            components.append(sorted(component))
-        return sorted(components)
+        subgraph = nx.from_dict_of_lists({i: [j for j in self.neighbors_of(i) if j in among] for i in among})
+        return sorted(sorted(component) for component in nx.connected_components(subgraph))
 
     def initial_counts(self) -> Floats:
         """Return x before the first visit, `(n,)`: fake visits in the proportions of the target, so that K[x] = P."""

@@ -164,10 +164,8 @@ class Population:
     ) -> None:
         self.chain, self.regulation, self.loss = chain, regulation, loss
         self._neighborhood = cache(chain.neighborhood)
-        self._walk_key, self._decision_key = (
-            cache(partial(derive_path_key, seed)),
-            cache(partial(derive_decision_key, seed)),
-        )
+        self._walk_key = cache(partial(derive_path_key, seed))
+        self._decision_key = cache(partial(derive_decision_key, seed))
         self._sightings = [Sightings(dict.fromkeys(range(tokens), 0)) for _ in range(chain.n)]
         self._created, self._time = tokens, 0
         self.living: list[_LivingToken] = []
@@ -179,7 +177,7 @@ class Population:
         """Simulate some steps and return the number of tokens after each, `(steps,)`.
 
         Args:
-            kills: number of tokens to remove before each step named.
+            removals: number of tokens to remove before each step named.
 
         Raises:
             ConfigError: there are more than `MAX_TOKENS` tokens.
@@ -202,10 +200,8 @@ class Population:
         if time > 0:
             neighborhood = self._neighborhood(token.node)
             counts = None if token.counts is None else token.counts[neighborhood.members]
-            to = neighborhood.next_node(
-                float(walk_steps.draw_uniform(self._walk_key(number), time)), counts, token.previous
-            )
-            token.previous, token.node = token.node, to
+            u = float(walk_steps.draw_uniform(self._walk_key(number), time))
+            token.previous, token.node = token.node, neighborhood.next_node(u, counts, token.previous)
         if token.counts is not None:
             token.counts[token.node] += 1
         u = float(walk_steps.draw_uniform(self._decision_key(number), time))
