@@ -53,7 +53,7 @@ def check(file: File, set_: Overrides = None, json: AsJson = False) -> None:
         stdout().print(f"  {label}")
     for line in [*(encoding.describe() if encoding else ()), *messages]:
         stdout().print(line)
-    privacy.print_statements(privacy.predict_statements(prepared, experiment))
+    privacy.print_statements(privacy.predict_statements(prepared))
 
 
 def _prepare_for_train(experiment: "Experiment", steps: "ConsensusSteps") -> "PreparedRun":
@@ -67,7 +67,7 @@ def _prepare_for_train(experiment: "Experiment", steps: "ConsensusSteps") -> "Pr
         check_transport_device(experiment.transport, CPU)
     prepared = prepare_main_method(experiment, steps)
     check_transport_support(prepared, experiment.transport)
-    is_checkpointed(experiment, prepared, "wall")
+    is_checkpointed(prepared, "wall")
     return prepared
 
 

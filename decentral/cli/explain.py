@@ -95,7 +95,7 @@ def explain(
         "prediction": prediction,
         "noise": noise_estimate,
         "refinement": refinement,
-        "privacy": privacy.predict_statements(prepared, experiment),
+        "privacy": privacy.predict_statements(prepared),
     }
     if json:
         print_json(document)

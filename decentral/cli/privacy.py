@@ -6,15 +6,14 @@ from typing import TYPE_CHECKING, Any
 from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
-    from decentral.config import Experiment
     from decentral.experiment.preparation import PreparedRun
 
 
-def predict_statements(prepared: "Sequence[PreparedRun]", experiment: "Experiment") -> dict[str, Any]:
+def predict_statements(prepared: "Sequence[PreparedRun]") -> dict[str, Any]:
     """Return the privacy that runs would have, as a document for each private method by label."""
     from decentral.experiment.privacy_claims import predict_privacy
 
-    found = {method.label: predict_privacy(method, experiment) for method in prepared}
+    found = {method.label: predict_privacy(method) for method in prepared}
     return {label: privacy.model_dump(mode="json") for label, privacy in found.items() if privacy is not None}
 
 

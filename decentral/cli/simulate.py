@@ -4,7 +4,6 @@ from decentral.cli.imports import import_without_collection
 from decentral.cli.options import AsJson, File, From, Out, Overrides, Resume
 from decentral.cli.train import report_run
 from decentral.experiment.progress import show_progress
-from decentral.runtime.events import log_consensus_step
 
 
 def simulate(
@@ -14,12 +13,12 @@ def simulate(
     with import_without_collection():
         from decentral.config.loading import load_experiment
         from decentral.experiment.jobs import ranks, resuming
-        from decentral.experiment.simulation import Output, simulate_experiment
+        from decentral.experiment.simulation import simulate_experiment
 
     overrides = set_ or []
     loaded = load_experiment(file, overrides)
     ranks.warn_of_separate(None, ranks.ONE_SIMULATOR_REMEDY)
     with show_progress(loaded.experiment.rounds) as progress:
-        output = Output(out, ranks.format_command("simulate", file, overrides), progress, log_consensus_step)
-        folder = simulate_experiment(loaded, output, resuming.parse_resume_point(resume, from_, out))
+        command = ranks.format_command("simulate", file, overrides)
+        folder = simulate_experiment(loaded, out, command, progress, resuming.parse_resume_point(resume, from_, out))
     report_run(folder, json)

@@ -26,7 +26,6 @@ from decentral.cli.options import (
 from decentral.errors import ConfigError
 from decentral.experiment.progress import show_progress
 from decentral.experiment.report.console import print_captioned, stdout
-from decentral.runtime.events import log_consensus_step
 
 if TYPE_CHECKING:
     from decentral.config.loading import LoadedExperiment
@@ -113,12 +112,12 @@ def _refuse_when_simulated(options: dict[str, object]) -> None:
 
 def _simulate(file: Path, loaded: "LoadedExperiment", overrides: list[str], out: Path | None, tune: bool) -> Path:
     from decentral.experiment.jobs import ranks
-    from decentral.experiment.simulation import Output, compare_experiment
+    from decentral.experiment.simulation import compare_experiment
 
     ranks.warn_of_separate(None, ranks.ONE_SIMULATOR_REMEDY)
     command = ranks.format_command("speedup", file, overrides, ["--simulated", *(["--tune"] if tune else [])])
     with show_progress(loaded.experiment.rounds) as progress:
-        return compare_experiment(loaded, Output(out, command, progress, log_consensus_step), tune)
+        return compare_experiment(loaded, out, command, progress, tune)
 
 
 def report_comparison(folder: Path, json: bool) -> None:

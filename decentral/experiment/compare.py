@@ -39,13 +39,7 @@ from decentral.experiment.results.run_folder import (
     write_run_description,
 )
 from decentral.experiment.results.speedups import add_speedups, compare_with_best_baseline
-from decentral.experiment.results.summary import (
-    describe_metric,
-    find_target,
-    summarize_method,
-    summarize_run,
-    topology_key,
-)
+from decentral.experiment.results.summary import describe_metric, find_target, summarize_method, topology_key
 from decentral.experiment.results.throughput import has_unequal_speeds, remove_throughputs
 from decentral.experiment.run import experiment_digest, run_rank, simulate
 from decentral.experiment.simulator_setup import clock_kind
@@ -58,6 +52,7 @@ from decentral.runtime.planning.consensus_step import ConsensusSteps
 Runner = Callable[[EvaluationCallback], TrainedModules]
 """Performs one run, reporting its evaluations; returns the trained modules of the nodes of this process."""
 
+RunnerFactory = Callable[[PreparedRun, Path], Runner]
 LogCallback = Callable[[str], None] | None
 
 
@@ -72,7 +67,6 @@ class Recording:
     """
 
     folder: Path
-    experiment: Experiment
     command: str
     progress: Progress
     clock: ClockKind = "wall"
@@ -81,7 +75,7 @@ class Recording:
     def follow(self, prepared: PreparedRun, name: str = ".") -> PreparedRun:
         """Return the run, with its rounds reported to `progress`, and if private to the ledger of the folder `name`."""
         followed = prepared.report_rounds(partial(self.progress, prepared.run_name))
-        return keep_ledger(followed, self.experiment, self.folder / name) if self.writes else followed
+        return keep_ledger(followed, self.folder / name) if self.writes else followed
 
 
 def compare_on_ranks(
@@ -119,17 +113,10 @@ def compare_on_ranks(
 
     steps, chosen = load_consensus_steps(folder, world, log), TunedMethods(resolve_methods(experiment))
     if tuning:
-        chosen = tune(
-            experiment,
-            resolve_methods(with_common_learning_rate(experiment)),
-            folder,
-            trial,
-            steps,
-            progress,
-            world.broadcast_text,
-        )
-    recording = Recording(folder, experiment, command, progress, writes=world.rank == 0)
-    return _compare_methods(recording, chosen, perform, steps)
+        untuned = resolve_methods(with_common_learning_rate(experiment))
+        chosen = tune(experiment, untuned, folder, trial, steps, progress, world.broadcast_text)
+    recording = Recording(folder, command, progress, writes=world.rank == 0)
+    return _compare_methods(experiment, recording, chosen, perform, steps)
 
 
 def compare_simulated(
@@ -149,25 +136,17 @@ def compare_simulated(
     Raises:
         ConfigError: bad input, found before the first run of its seed.
     """
-    steps, clock, chosen = (
-        load_consensus_steps(folder),
-        clock_kind(experiment),
-        TunedMethods(candidates or select_simulatable(resolve_methods(experiment))),
-    )
+    steps = load_consensus_steps(folder)
+    chosen = TunedMethods(candidates or select_simulatable(resolve_methods(experiment)))
     if tuning:
-        chosen = tune(
-            experiment,
-            select_simulatable(resolve_methods(with_common_learning_rate(experiment))),
-            folder,
-            simulate,
-            steps,
-            progress,
-        )
+        untuned = select_simulatable(resolve_methods(with_common_learning_rate(experiment)))
+        chosen = tune(experiment, untuned, folder, simulate, steps, progress)
 
     def perform(method: PreparedRun, run_folder: Path) -> Runner:
         return partial(simulate, method, folder=run_folder)
 
-    return _compare_methods(Recording(folder, experiment, command, progress, clock), chosen, perform, steps)
+    recording = Recording(folder, command, progress, clock_kind(experiment))
+    return _compare_methods(experiment, recording, chosen, perform, steps)
 
 
 def select_simulatable(candidates: Sequence[ResolvedMethod]) -> list[ResolvedMethod]:
@@ -176,12 +155,8 @@ def select_simulatable(candidates: Sequence[ResolvedMethod]) -> list[ResolvedMet
 
 
 def _compare_methods(
-    recording: Recording,
-    chosen: TunedMethods,
-    perform: Callable[[PreparedRun, Path], Runner],
-    steps: ConsensusSteps,
+    experiment: Experiment, recording: Recording, chosen: TunedMethods, perform: RunnerFactory, steps: ConsensusSteps
 ) -> Comparison:
-    experiment = recording.experiment
     results: dict[str, list[SeedResult]] = {method.label: [] for method in chosen.methods}
     for turn, seed in enumerate(experiment.seeds):
         prepared = prepare_all(experiment, chosen.methods, seed, steps)
@@ -202,7 +177,7 @@ def run_and_record(
 
     The process of the first living node writes the description and the metrics, and each process its nodes' models.
     """
-    experiment, folder, diverged = recording.experiment, recording.folder / name, None
+    experiment, folder, diverged = prepared.experiment, recording.folder / name, None
     folder.mkdir(parents=True, exist_ok=True)
     metrics = metrics or MetricsWriter(folder)
 
@@ -227,9 +202,7 @@ def run_and_record(
             save_averaged_model(folder, trained.averaged_model)
     except DivergedError as error:
         diverged = error
-    failure = str(diverged) if diverged else None
-    rows, steps = metrics.evaluations, prepared.steps_per_round
-    result = summarize_run(prepared.task.seed, name, rows, experiment.target, failure, steps, experiment.metric)
+    result = prepared.summarize(name, metrics.evaluations, diverged)
     return result.model_copy(update={"transport": transport}), diverged
 
 
@@ -240,7 +213,7 @@ def write_comparison(
     chosen: TunedMethods | None = None,
 ) -> Comparison:
     """Build the comparison of some runs, and write it into the folder if the recording `writes`."""
-    experiment, clock = recording.experiment, recording.clock
+    experiment, clock = prepared[0].experiment, recording.clock
     metric = describe_metric(experiment.metric)
 
     def runs_of(name: str) -> list[SeedResult]:
@@ -254,7 +227,7 @@ def write_comparison(
         counts = one.algorithm.staleness_counts if one.algorithm else None
         steps, tuning = one.steps_per_round, tunings.get(one.label)
         summary = summarize_method(one.method, runs, one.consensus_step, tuning, steps, counts, metric)
-        privacy = account_privacy(one, experiment, recording.folder, runs, is_tuned=tuning is not None)
+        privacy = account_privacy(one, recording.folder, runs, is_tuned=tuning is not None)
         return summary.model_copy(update={"privacy": privacy})
 
     graphs = {

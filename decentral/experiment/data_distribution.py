@@ -114,10 +114,7 @@ def _node(task: Task, node: int, counts: NDArray[np.int64] | None) -> NodeDataSu
     if counts is not None:
         found["counts"] = counts[node].tolist()
     if counts is not None and counts[node].any():
-        found |= {
-            "label_distance": label_distance(counts)[node],
-            "effective_classes": effective_classes(counts)[node],
-        }
+        found |= {"label_distance": label_distance(counts)[node], "effective_classes": effective_classes(counts)[node]}
     view = None if task.shift is None else task.shift.describe(node)
     return NodeDataSummary(samples=len(task.shards[node]), origins=_origins(task, node), view=view, **found)
 

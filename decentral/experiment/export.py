@@ -67,7 +67,7 @@ def load_run_models(run: Path, wanted: str | None) -> RunModels:
         return _load_finished_run(run)
     checkpoints = CheckpointStore(run)
     manifest = checkpoints.read_manifest(checkpoints.select_round(wanted))
-    rows = [Evaluation.model_validate_json(line) for line in checkpoints.read_metrics(manifest).splitlines()]
+    rows = checkpoints.read_metrics(manifest)
     name = str(manifest.experiment.get("name", run.name))
 
     def model(node: int) -> StateDict:

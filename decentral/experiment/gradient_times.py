@@ -55,9 +55,7 @@ def _factors(draw: Callable[[np.random.Generator], float], random: np.random.Gen
     return (draw(random) for _ in repeat(None))
 
 
-def _build_sampler(
-    varies: LogNormalTime | ExponentialTime | TwoSpeedTime,
-) -> Callable[[np.random.Generator], float]:
+def _build_sampler(varies: LogNormalTime | ExponentialTime | TwoSpeedTime) -> Callable[[np.random.Generator], float]:
     match varies:
         case LogNormalTime(sigma=sigma):
             return lambda random: exp(sigma * random.standard_normal() - sigma**2 / 2)

@@ -3,36 +3,31 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from pathlib import Path
 
 import torch
 from torch import Tensor
 
 from decentral.algorithms.hub.hub_method import HUB
 from decentral.compression import Space
-from decentral.config import Clock, Experiment, OwnCode, Transport
-from decentral.config.clock import SlowTime
+from decentral.config import Experiment, OwnCode, Transport
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
-from decentral.config.user_code import describe_error
-from decentral.errors import ConfigError
-from decentral.experiment.gradient_times import read_gradient_seconds
+from decentral.errors import ConfigError, DivergedError
 from decentral.experiment.local_training.schedule_file import read_schedule_file
 from decentral.experiment.local_training.setup import build_local_optimizer, set_up_local_training
 from decentral.experiment.participation import adapt_method, add_participation, build_server_graph
 from decentral.experiment.private_setup import select_diagnostics, set_up_privacy
+from decentral.experiment.results.comparison import Evaluation, SeedResult
+from decentral.experiment.results.summary import summarize_run
 from decentral.experiment.separate_models import check_models, has_averaged_model
 from decentral.experiment.simulator_setup import build_virtual_time
 from decentral.experiment.stragglers import add_stragglers, build_straggler
 from decentral.experiment.training.loop import TrainingSchedule
 from decentral.experiment.training.objective import flat_parameters
 from decentral.experiment.training.task import Task, build_task
-from decentral.interface.absence import begin_step
-from decentral.interface.algorithm import Algorithm, RunData, State
+from decentral.interface.algorithm import Algorithm, RunData
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Peer
-from decentral.runtime.cpu_share import create_cgroup
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
-from decentral.runtime.drivers.dry_run import DryRun
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.planning.method_loading import (
     build_algorithm,
@@ -47,27 +42,29 @@ from decentral.runtime.stragglers import Straggler
 from decentral.topology import gallery
 from decentral.topology.topology import Topology
 
-DRY_ROUNDS = 2000
-
 
 @dataclass(frozen=True, eq=False)
 class PreparedRun:
     """Method that is ready to run; all errors in its input have been found."""
 
+    experiment: Experiment
     method: ResolvedMethod
     task: Task
     optimizer_factory: TorchOptimizerFactory
     topology: Topology | None  # of the nodes; None for a centralized method without a server
     algorithm: Algorithm | None  # None for DDP, which brings its own loop
     training_schedule: TrainingSchedule
-    nodes: int
     original_topology: Topology | None = None  # the experiment's graph, if it is of groups or D2 uses its (I+W)/2
     diagnostics: frozenset[str] = frozenset()  # additional measurements of evaluations
-    clock: Clock | None = None  # of simulated runs
-    folder: Path = Path()  # where the experiment's relative paths start
-    stragglers: tuple[SlowTime, ...] = ()  # of real processes; the clock has them too
-    least_gradient_s: float | None = None
-    survives: bool = False  # whether the run goes on when nodes fail
+
+    @property
+    def nodes(self) -> int:
+        return self.experiment.nodes
+
+    @property
+    def survives(self) -> bool:
+        """Whether the run goes on when nodes fail."""
+        return self.experiment.transport.survive
 
     @property
     def experiment_topology(self) -> Topology | None:
@@ -110,8 +107,13 @@ class PreparedRun:
         return f"{self.label} seed {self.task.seed}"
 
     def report_rounds(self, on_round: Callable[[int], None]) -> "PreparedRun":
-        """Return the run, with `on_round` called before each round with the number of completed ones."""
-        return replace(self, training_schedule=replace(self.training_schedule, on_round=on_round))
+        """Return the run, with `on_round` called first before each round, with the number of completed ones."""
+
+        def begin(round: int) -> None:
+            on_round(round)
+            self.training_schedule.on_round(round)
+
+        return replace(self, training_schedule=replace(self.training_schedule, on_round=begin))
 
     @property
     def consensus_step(self) -> float | None:
@@ -125,9 +127,14 @@ class PreparedRun:
             return max(1, round(self.topology.participation.mean_count))
         return None if self.algorithm is None else self.algorithm.steps_per_round(self.nodes)
 
+    def summarize(self, folder: str, rows: Sequence[Evaluation], failure: DivergedError | None = None) -> SeedResult:
+        """Summarize the run by its evaluations; `folder` is its own, relative to that of the comparison."""
+        target, metric, reason = self.experiment.target, self.experiment.metric, str(failure) if failure else None
+        return summarize_run(self.task.seed, folder, rows, target, reason, self.steps_per_round, metric)
+
     def build_straggler(self, node: int) -> Straggler | None:
         """Build the straggler that slows down a real process's node; None if the node is not slowed down."""
-        return build_straggler(self.stragglers, self.least_gradient_s, node, self.nodes, self.task.seed)
+        return build_straggler(self.experiment, node, self.task.seed)
 
     def build_peer(self, node: int) -> Peer:
         """Build the peer through which the algorithm accesses a node's data and neighbors."""
@@ -153,30 +160,6 @@ class PreparedRun:
         """For each distinct model, the node with the most neighbors."""
         topology, groups = self.topology, [group.nodes for group in self.task.groups] or [(self.busiest_node,)]
         return [max(nodes, key=lambda node: len(topology.neighbors(node)) if topology else 0) for nodes in groups]
-
-    def dry_run(self, node: int) -> DryRun:
-        """Count what a node sends in up to DRY_ROUNDS rounds, without data and neighbors."""
-        return self.dry_run_with_state(node)[0]
-
-    def dry_run_with_state(self, node: int) -> tuple[DryRun, State]:
-        """Do a dry run; return also the State after it, whose tensors store no numbers.
-
-        Raises:
-            ConfigError: the user's own method fails, or needs numbers.
-        """
-        assert self.algorithm is not None
-        peer, dry = self.build_peer(node), DryRun(self.nodes)
-        begin = self.task.batch_policy.imitate_step if self.task.batch_policy else begin_step
-        try:
-            state = self.algorithm.init(self.meta_vector(node), peer)
-            for peer.round in range(min(self.training_schedule.rounds, DRY_ROUNDS)):
-                dry.advance(begin(self.algorithm, state, peer))
-        except Exception as error:
-            if not is_user_method(self.method):
-                raise
-            name = self.method.algorithm.name
-            raise ConfigError(f"{name} failed in a dry run, without numbers: {describe_error(error)}") from error
-        return dry, state
 
 
 def prepare(
@@ -209,24 +192,10 @@ def prepare(
     space = Space(shared.parameter_count, shared.dtype, shared.layout)
     algorithm = _bind_to_task(algorithm, shared, experiment, method, diagnostics)
     algorithm = (steps or ConsensusSteps()).resolve(algorithm, plan.mixed_graph, space)
-    if (clock := add_stragglers(experiment.clock, experiment.stragglers)) is not None:
+    if (clock := add_stragglers(experiment)) is not None:
         build_virtual_time(clock, experiment.nodes, seed, experiment.folder)
-    prepared = PreparedRun(
-        method,
-        shared,
-        local,
-        topology,
-        algorithm,
-        schedule,
-        experiment.nodes,
-        plan.original_topology,
-        diagnostics,
-        clock,
-        experiment.folder,
-        tuple(experiment.stragglers),
-        experiment.least_gradient_s,
-        experiment.transport.survive,
-    )
+    original = plan.original_topology
+    prepared = PreparedRun(experiment, method, shared, local, topology, algorithm, schedule, original, diagnostics)
     _check_stragglers_and_parameters(prepared)
     return prepared
 
@@ -306,35 +275,9 @@ def prepare_main_method(experiment: Experiment, steps: ConsensusSteps | None = N
     return prepare(experiment, resolve_methods(experiment)[0], experiment.seeds[0], steps=steps)
 
 
-def check_simulatable(prepared: PreparedRun) -> None:
-    """Raise ConfigError for DDP, which has no simulated nodes, and for asynchronous methods without virtual time."""
-    section, clock = prepared.method.algorithm, prepared.clock
-    if prepared.algorithm is None:
-        raise ConfigError("DDP runs on real processes only; use `decentral train`", section.path)
-    if not prepared.algorithm.is_asynchronous:
-        return
-    if clock is None:
-        raise ConfigError(
-            f"{section.name} is asynchronous and needs virtual time; give it, such as clock: {{gradient_s: 0.01}}",
-            section.path,
-        )
-    if clock.replay is None and min(read_gradient_seconds(clock, prepared.nodes)) == 0:
-        raise ConfigError(
-            f"found a gradient that takes 0 s; {section.name} would make endless steps at one time; give a longer one",
-            (*clock.path, "gradient_s"),
-        )
-
-
 def check_transport_support(prepared: PreparedRun, transport: Transport) -> None:
     """Raise ConfigError if a method's nodes cannot use a transport on their device."""
     prepared.plan.check_transport(transport, prepared.task.device_name)
-
-
-def check_cpu_limits(prepared: PreparedRun) -> None:
-    """Raise MissingEnvironmentError if this machine cannot limit a process to the requested share of a core."""
-    for share in {each.cpu for each in prepared.stragglers if each.cpu is not None}:
-        with create_cgroup(share):
-            pass
 
 
 def is_user_method(method: ResolvedMethod) -> bool:

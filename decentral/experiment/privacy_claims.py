@@ -12,7 +12,6 @@ from torch import Tensor
 from decentral import config
 from decentral.algorithms.private.accountant import Release, round_up
 from decentral.algorithms.private.private_method import PrivateMethod
-from decentral.config import Experiment
 from decentral.errors import Notice
 from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.private_setup import get_private_method
@@ -30,50 +29,49 @@ def is_private(prepared: PreparedRun) -> bool:
     return get_private_method(prepared.algorithm) is not None
 
 
-def predict_privacy(prepared: PreparedRun, experiment: Experiment) -> Privacy | None:
+def predict_privacy(prepared: PreparedRun) -> Privacy | None:
     """State the privacy of runs that are neither tuned nor resumed; None if the method is not private."""
     if (method := get_private_method(prepared.algorithm)) is None:
         return None
-    runs = [method.count_releases(experiment.rounds)] * len(experiment.seeds)
-    return _build_statement(method, runs, _list_reasons(method, prepared, experiment))
+    runs = [method.count_releases(prepared.experiment.rounds)] * len(prepared.experiment.seeds)
+    return _build_statement(method, runs, _list_reasons(method, prepared))
 
 
 def account_privacy(
-    prepared: PreparedRun, experiment: Experiment, folder: Path, runs: Sequence[SeedResult], *, is_tuned: bool
+    prepared: PreparedRun, folder: Path, runs: Sequence[SeedResult], *, is_tuned: bool
 ) -> Privacy | None:
     """State the privacy of ended runs, from their ledgers below `folder`; None if the method is not private."""
     if (method := get_private_method(prepared.algorithm)) is None:
         return None
-    reasons, spent = [*_list_reasons(method, prepared, experiment), *([TUNED] if is_tuned else [])], []
+    reasons, spent = [*_list_reasons(method, prepared), *([TUNED] if is_tuned else [])], []
     for run in runs:
         entries = read_ledger(folder / run.folder)
         begun = {entry.round for entry in entries}
-        end = max(begun, default=0) + 1 if run.failure else experiment.rounds
+        end = max(begun, default=0) + 1 if run.failure else prepared.experiment.rounds
         if not begun.issuperset(range(end)):
             reasons.append(INCOMPLETE)
         reasons += [reason for entry in entries for reason in entry.voided_by]
         # When a run diverges depends on its samples, so it is charged for the rounds that it did not reach.
-        spent.append(_count_whole_run(method, entries, end, experiment.rounds))
+        spent.append(_count_whole_run(method, entries, end, prepared.experiment.rounds))
     return _build_statement(method, spent, reasons)
 
 
-def keep_ledger(prepared: PreparedRun, experiment: Experiment, folder: Path) -> PreparedRun:
+def keep_ledger(prepared: PreparedRun, folder: Path) -> PreparedRun:
     """Return the run, with each round entered into the folder's ledger before it begins, if the method is private."""
     if (method := get_private_method(prepared.algorithm)) is None:
         return prepared
-    reasons = list(_list_reasons(method, prepared, experiment))
+    reasons = list(_list_reasons(method, prepared))
     for reason in reasons:
         warnings.warn(f"no epsilon will be claimed: {reason}", Notice, stacklevel=2)
-    on_round, is_first = prepared.training_schedule.on_round, True
+    is_first = True
 
     def begin(round: int) -> None:
         nonlocal is_first
         if is_first:
-            _warn_of_excess(method, _count_whole_run(method, read_ledger(folder), round, experiment.rounds))
+            _warn_of_excess(method, _count_whole_run(method, read_ledger(folder), round, prepared.experiment.rounds))
         rate, noise = method.describe_round(round)
         append_entry(folder, LedgerEntry(round=round, rate=rate, noise=noise, voided_by=reasons if is_first else []))
         is_first = False
-        on_round(round)
 
     return prepared.report_rounds(begin)
 
@@ -106,11 +104,11 @@ def _build_statement(method: PrivateMethod, runs: Sequence[Counter[Release]], re
     )
 
 
-def _list_reasons(method: PrivateMethod, prepared: PreparedRun, experiment: Experiment) -> Iterator[str]:
+def _list_reasons(method: PrivateMethod, prepared: PreparedRun) -> Iterator[str]:
     """List what in an experiment voids the guarantee, each with its remedy."""
     if method.clip is None:
         yield "gradients are not clipped (give algorithm.clip)"
-    if math.isinf(method.account(method.count_releases(experiment.rounds))):
+    if math.isinf(method.account(method.count_releases(prepared.experiment.rounds))):
         yield "no noise is added (give algorithm.epsilon in place of noise)"
     elif method.randomness == "seed":
         yield "the noise follows from the recorded seed, so it can be subtracted (set algorithm.randomness: secret)"
@@ -123,7 +121,7 @@ def _list_reasons(method: PrivateMethod, prepared: PreparedRun, experiment: Expe
     train, test = prepared.task.data.train_inputs, prepared.task.data.test_inputs
     if isinstance(train, Tensor) and isinstance(test, Tensor) and torch.equal(train, test):
         yield "the test samples, whose exact scores are recorded, are the training samples (use other data)"
-    yield from _list_preprocessing(experiment.data)
+    yield from _list_preprocessing(prepared.experiment.data)
 
 
 def _list_preprocessing(section: config.Data) -> Iterator[str]:

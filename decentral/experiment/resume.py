@@ -3,8 +3,8 @@
 import json
 import shlex
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -16,9 +16,13 @@ from decentral.errors import ConfigError, Notice
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, RestoredCheckpoint
 from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore, Manifest
 from decentral.experiment.preparation import PreparedRun
-from decentral.experiment.results.atomic_write import write_atomically
 from decentral.experiment.results.comparison import COMPARISON_FILE, ClockKind, Evaluation
-from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE, collect_versions, write_run_description
+from decentral.experiment.results.run_folder import (
+    AVERAGED_MODEL_FILE,
+    collect_versions,
+    write_metrics,
+    write_run_description,
+)
 from decentral.synonyms import MOVED_OPTIMIZERS
 from decentral.topology import gallery
 
@@ -63,23 +67,20 @@ def select_checkpoint(origin: ResumePoint) -> ResumePoint:
     return ResumePoint(origin.run_folder, f"round-{CheckpointStore(origin.run_folder).select_round(origin.checkpoint)}")
 
 
-def validate_checkpoint(
-    origin: ResumePoint, experiment: Experiment, prepared: PreparedRun, nodes: Iterable[int]
-) -> Manifest:
-    """Check the checkpoint that a run resumes from, with the files of some nodes, and return its manifest.
+def validate_checkpoint(origin: ResumePoint, prepared: PreparedRun, nodes: Iterable[int]) -> None:
+    """Check the checkpoint that a run resumes from, with the files of some nodes.
 
     Raises:
         ConfigError: a file is missing, truncated or changed, or the experiment differs; the message names the key.
     """
     checkpoints = CheckpointStore(origin.run_folder)
     manifest = checkpoints.read_manifest(checkpoints.select_round(origin.checkpoint))
-    _check_same(manifest, experiment, prepared)
+    _check_same(manifest, prepared)
     checkpoints.verify(manifest, {manifest.find_source(node) for node in nodes})
-    _warn_of_changes(manifest, experiment, prepared)
-    return manifest
+    _warn_of_changes(manifest, prepared)
 
 
-def _warn_of_changes(manifest: Manifest, experiment: Experiment, prepared: PreparedRun) -> None:
+def _warn_of_changes(manifest: Manifest, prepared: PreparedRun) -> None:
     """Warn about what the experiment does not contain, but its results depend on: packages, device and own code."""
     consequence = "the run may differ in its last bits from one that was never stopped"
     now = collect_versions()
@@ -88,35 +89,31 @@ def _warn_of_changes(manifest: Manifest, experiment: Experiment, prepared: Prepa
             found = f"{package} {now.get(package)} here, {before} in the checkpoint"
             warnings.warn(f"{found}: {consequence}", stacklevel=3)
     if manifest.device not in (None, device := prepared.task.device.type):
-        found = f"device: {experiment.device} is {device} here, {manifest.device} in the checkpoint"
+        found = f"device: {prepared.task.device_name} is {device} here, {manifest.device} in the checkpoint"
         warnings.warn(f"{found}: {consequence}", Notice, stacklevel=3)
-    code = _digest_user_code(experiment, prepared)
+    code = _digest_user_code(prepared)
     if changed := [name for name, digest in code.items() if manifest.code.get(name, digest) != digest]:
         found = ", ".join(sorted(changed)[:5]) + (f" and {len(changed) - 5} more files" if len(changed) > 5 else "")
         warnings.warn(f"changed since the checkpoint: {found}; the run goes on with the new code", Notice, stacklevel=3)
 
 
-def _digest_user_code(experiment: Experiment, prepared: PreparedRun) -> dict[str, str]:
-    graph = prepared.method.topology.name
-    files = [gallery.find(graph, experiment.folder)] if graph.endswith(".py") and prepared.topology else []
-    return digest_user_files(experiment.folder, files)
+def _digest_user_code(prepared: PreparedRun) -> dict[str, str]:
+    graph, folder = prepared.method.topology.name, prepared.experiment.folder
+    files = [gallery.find(graph, folder)] if graph.endswith(".py") and prepared.topology else []
+    return digest_user_files(folder, files)
 
 
 def build_checkpoint_policy(
-    run: Path,
-    experiment: Experiment,
-    prepared: PreparedRun,
-    clock: ClockKind,
-    command: str,
-    origin: ResumePoint | None = None,
+    run: Path, prepared: PreparedRun, clock: ClockKind, command: str, origin: ResumePoint | None = None
 ) -> CheckpointPolicy | None:
     """Build the checkpoint policy of a run; None for runs that write no checkpoints.
 
     Raises:
         ConfigError: as in `is_checkpointed`.
     """
-    if not is_checkpointed(experiment, prepared, clock, resumes=origin is not None):
+    if not is_checkpointed(prepared, clock, resumes=origin is not None):
         return None
+    experiment = prepared.experiment
     manifest = Manifest(
         round=0,
         nodes=experiment.nodes,
@@ -127,7 +124,7 @@ def build_checkpoint_policy(
         schedule=prepared.method.optimizer.schedule.fingerprint,
         versions=collect_versions(),
         device=prepared.task.device.type,
-        code=_digest_user_code(experiment, prepared),
+        code=_digest_user_code(prepared),
         experiment=experiment.model_dump(mode="json"),
     )
     resume = shlex.join(["--resume", str(run)])
@@ -137,16 +134,16 @@ def build_checkpoint_policy(
     return CheckpointPolicy(run, section, manifest, experiment.rounds, f"{command} {resume}", interval_s)
 
 
-def is_checkpointed(experiment: Experiment, prepared: PreparedRun, clock: ClockKind, *, resumes: bool = False) -> bool:
+def is_checkpointed(prepared: PreparedRun, clock: ClockKind, *, resumes: bool = False) -> bool:
     """Return whether a run writes checkpoints: not DDP, and with `transport.survive` only after given rounds.
 
     Raises:
         ConfigError: one of these is to be checkpointed or resumed, or the interval has the wrong unit.
     """
-    section = experiment.checkpoint
+    section = prepared.experiment.checkpoint
     if not prepared.is_ddp:
         _check_interval_unit(section, prepared)
-    if clock == "wall" and experiment.transport.survive and not (resumes or section.every or section.every_s):
+    if clock == "wall" and prepared.survives and not (resumes or section.every or section.every_s):
         return False
     if prepared.is_ddp:
         if section.every is not None or section.every_s is not None or resumes:
@@ -172,54 +169,38 @@ def _check_interval_unit(section: Checkpoint, prepared: PreparedRun) -> None:
 
 
 def restore_run_folder(
-    policy: CheckpointPolicy,
-    origin: ResumePoint,
-    experiment: Experiment,
-    prepared: PreparedRun,
-    hosted: Iterable[int],
-    command: str,
+    policy: CheckpointPolicy, origin: ResumePoint, prepared: PreparedRun, hosted: Sequence[int], command: str
 ) -> CheckpointPolicy:
     """Cut a run folder back to a checkpoint, each process what it wrote, and return the policy that resumes it.
 
     Raises:
         ConfigError: a file has changed since it was checked.
     """
-    checkpoints = CheckpointStore(policy.run_folder)
+    run, experiment = policy.run_folder, prepared.experiment
+    checkpoints = CheckpointStore(run)
     manifest = checkpoints.read_manifest(checkpoints.select_round(origin.checkpoint))
-    hosted = list(hosted)
     snapshots = {node: checkpoints.read_snapshot(manifest, manifest.find_source(node)) for node in hosted}
     if (change := _describe_changed_edges(manifest, prepared)) is not None:
         # At all nodes, since what the two ends of an edge hold of each other must agree.
         snapshots = {node: snapshot.for_another_node() for node, snapshot in snapshots.items()}
         if 0 in hosted:
             warnings.warn(f"{change}, so nodes resume with models and optimizers alone", Notice, stacklevel=2)
-    rows: list[Evaluation] = []
-    text = checkpoints.read_metrics(manifest).decode() if 0 in hosted else ""
+    rows = checkpoints.read_metrics(manifest) if 0 in hosted else []
+    rows = [row for row in rows if prepared.is_timed or _is_evaluated(row, experiment)]
     if 0 in hosted:
-        _warn_of_consequences(checkpoints, manifest.round, experiment, prepared)
+        _warn_of_consequences(checkpoints, manifest.round, prepared)
     checkpoints.discard_after(manifest.round)
     for node in hosted:
-        (policy.run_folder / "models" / f"node-{node}.safetensors").unlink(missing_ok=True)  # of a shorter run
+        (run / "models" / f"node-{node}.safetensors").unlink(missing_ok=True)  # of a shorter run
     if 0 in hosted:
-        (policy.run_folder / AVERAGED_MODEL_FILE).unlink(missing_ok=True)
-        rows = [Evaluation.model_validate_json(line) for line in text.splitlines()]
-        rows = [row for row in rows if prepared.is_timed or _is_evaluated(row, experiment)]
-        write_atomically(
-            policy.run_folder / METRICS_FILE, "".join(row.model_dump_json() + "\n" for row in rows).encode()
-        )
-        (policy.run_folder / COMPARISON_FILE).unlink(missing_ok=True)
-        write_run_description(policy.run_folder, experiment, prepared.method, prepared.task.seed, prepared.topology)
-        _log_resume(policy.run_folder, manifest.round, command)
+        (run / AVERAGED_MODEL_FILE).unlink(missing_ok=True)
+        write_metrics(run / METRICS_FILE, rows)
+        (run / COMPARISON_FILE).unlink(missing_ok=True)
+        write_run_description(run, experiment, prepared.method, prepared.task.seed, prepared.topology)
+        _log_resume(run, manifest.round, command)
     clock: ClockKind = manifest.clock if manifest.clock == policy.manifest.clock else "none"
-    return CheckpointPolicy(
-        policy.run_folder,
-        policy.section,
-        policy.manifest.model_copy(update={"clock": clock}),
-        policy.rounds,
-        policy.command,
-        policy.interval_s,
-        RestoredCheckpoint(manifest, snapshots, rows),
-    )
+    restored = RestoredCheckpoint(manifest, snapshots, rows)
+    return replace(policy, manifest=policy.manifest.model_copy(update={"clock": clock}), restored=restored)
 
 
 def _describe_changed_edges(manifest: Manifest, prepared: PreparedRun) -> str | None:
@@ -231,15 +212,13 @@ def _describe_changed_edges(manifest: Manifest, prepared: PreparedRun) -> str | 
     return "transport.survive has changed since the checkpoint" if is_switched else None
 
 
-def _warn_of_consequences(
-    checkpoints: CheckpointStore, round: int, experiment: Experiment, prepared: PreparedRun
-) -> None:
+def _warn_of_consequences(checkpoints: CheckpointStore, round: int, prepared: PreparedRun) -> None:
     """Warn about later checkpoints that will be removed, and about a run with no rounds left."""
     if later := [str(other) for other in checkpoints.list_rounds() if other > round]:
         removed = f"going on from round {round} removes the checkpoints of rounds {', '.join(later)}"
         warnings.warn(removed, Notice, stacklevel=3)
-    if round >= experiment.rounds and not prepared.is_timed:
-        done = f"all {experiment.rounds} rounds are trained already; to go on give more, such as -s rounds={2 * round}"
+    if round >= (rounds := prepared.experiment.rounds) and not prepared.is_timed:
+        done = f"all {rounds} rounds are trained already; to go on give more, such as -s rounds={2 * round}"
         warnings.warn(done, Notice, stacklevel=3)
 
 
@@ -259,9 +238,9 @@ def _log_resume(run: Path, round: int, command: str) -> None:
         file.write(json.dumps(line) + "\n")
 
 
-def _check_same(manifest: Manifest, experiment: Experiment, prepared: PreparedRun) -> None:
+def _check_same(manifest: Manifest, prepared: PreparedRun) -> None:
+    experiment, algorithm = prepared.experiment, prepared.algorithm
     own, resizes = experiment.model_dump(mode="json"), manifest.nodes != experiment.nodes
-    algorithm = prepared.algorithm
     assert algorithm is not None
     may_resize = algorithm.survives and algorithm.can_rejoin
     changeable = (*CHANGEABLE_KEYS, *(["nodes"] if may_resize else []))

@@ -1,10 +1,11 @@
 """Run one prepared method at one seed: on real processes, or in the lockstep simulator."""
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from hashlib import sha256
+from logging import WARNING
 from pathlib import Path
 from typing import Any
 
@@ -22,19 +23,20 @@ from decentral.errors import (
     LostNeighborError,
     PreemptedError,
 )
-from decentral.experiment.checkpoint.asynchronous_policy import open_segment_checkpointer
+from decentral.experiment.checkpoint.asynchronous_policy import SegmentCheckpointer
 from decentral.experiment.checkpoint.checkpointers import open_checkpointer
 from decentral.experiment.checkpoint.policy import CheckpointPolicy
 from decentral.experiment.evaluation import EvaluationCallback, Evaluator
+from decentral.experiment.gradient_times import read_gradient_seconds
 from decentral.experiment.local_training.batch_meter import BatchMeter
 from decentral.experiment.node_evaluation import NodeEvaluator
-from decentral.experiment.preparation import PreparedRun, check_simulatable, check_transport_support, is_user_method
+from decentral.experiment.preparation import PreparedRun, check_transport_support, is_user_method
 from decentral.experiment.private_setup import omit_withheld_loss
 from decentral.experiment.results.round_log import log_link
 from decentral.experiment.same_inputs import check_same_inputs
 from decentral.experiment.separate_models import has_averaged_model
-from decentral.experiment.simulator_setup import build_simulator, build_virtual_time, open_event_log
-from decentral.experiment.stragglers import find_cpu_share
+from decentral.experiment.simulator_setup import build_virtual_time, open_event_log
+from decentral.experiment.stragglers import add_stragglers, find_cpu_share
 from decentral.experiment.token_recovery import build_token_recovery
 from decentral.experiment.tracing.recording import TraceSettings, record_timeline
 from decentral.experiment.training.asynchronous_loop import train_asynchronously
@@ -51,10 +53,20 @@ from decentral.runtime.averaged_model import TrainedModules, load_buffers
 from decentral.runtime.cpu_share import limit_cpu
 from decentral.runtime.ddp.ddp_node import PlainStep
 from decentral.runtime.drivers.driver import Driver
+from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
+from decentral.runtime.events import log_event
 from decentral.runtime.initial_model import broadcast_initial_model
 from decentral.runtime.launch.world import World
+from decentral.runtime.simulator import (
+    AsynchronousSimulator,
+    EventLog,
+    ExchangeSimulator,
+    MessageSimulator,
+    Scenario,
+    SurvivingRoundSimulator,
+)
 from decentral.runtime.timeline import Timeline
 
 
@@ -78,21 +90,50 @@ def simulate(
     check_simulatable(prepared)
     objectives = {node: prepared.training_task.build_objective(node) for node in range(prepared.nodes)}
     assert prepared.algorithm is not None
-    gradients, clock = [each.gradient for each in objectives.values()], prepared.clock
-    saved = policy.snapshots if policy and prepared.algorithm.is_asynchronous else None
+    saved = policy.snapshots if policy and prepared.is_asynchronous else None
     resumed = saved is not None and read_progress(saved[0]).clock is not None
-    with open_event_log(clock, folder, prepared.nodes, resumed=resumed) as log:
-        if clock is None:
-            driver = build_simulator(gradients, prepared.algorithm, None)
-        else:
-            time = build_virtual_time(clock, prepared.nodes, prepared.task.seed, prepared.folder, log)
-            time.work = {n: own.adaptive_batches.count_work for n, own in objectives.items() if own.adaptive_batches}
-            surviving = prepared.topology if prepared.survives else None
-            driver = build_simulator(gradients, prepared.algorithm, time, clock.starving, surviving)
+    with open_event_log(prepared.experiment.clock, folder, prepared.nodes, resumed=resumed) as log:
+        driver = _build_simulator(prepared, objectives, log)
         with wrap_user_errors(prepared):
             peers = {node: prepared.build_peer(node) for node in objectives}
             hosted = HostedNodes(prepared.algorithm, driver, peers, objectives)
             return _train_and_evaluate(prepared, hosted, observe, policy)
+
+
+def check_simulatable(prepared: PreparedRun) -> None:
+    """Raise ConfigError for DDP, which has no simulated nodes, and for asynchronous methods without virtual time."""
+    section, clock = prepared.method.algorithm, prepared.experiment.clock
+    if prepared.algorithm is None:
+        raise ConfigError("DDP runs on real processes only; use `decentral train`", section.path)
+    if not prepared.algorithm.is_asynchronous:
+        return
+    if clock is None:
+        raise ConfigError(
+            f"{section.name} is asynchronous and needs virtual time; give it, such as clock: {{gradient_s: 0.01}}",
+            section.path,
+        )
+    if clock.replay is None and min(read_gradient_seconds(clock, prepared.nodes)) == 0:
+        raise ConfigError(
+            f"found a gradient that takes 0 s; {section.name} would make endless steps at one time; give a longer one",
+            (*clock.path, "gradient_s"),
+        )
+
+
+def _build_simulator(prepared: PreparedRun, objectives: Mapping[int, Objective], log: EventLog | None) -> Driver:
+    """Build the driver of a simulated run; if it survives failures, gossip in rounds goes on without crashed nodes."""
+    gradients, topology = [each.gradient for each in objectives.values()], prepared.topology
+    if (clock := add_stragglers(prepared.experiment)) is None:
+        return LockstepDriver(gradients)
+    time = build_virtual_time(clock, prepared.nodes, prepared.task.seed, prepared.experiment.folder, log)
+    time.work = {n: own.adaptive_batches.count_work for n, own in objectives.items() if own.adaptive_batches}
+    if prepared.is_asynchronous:
+        return AsynchronousSimulator(gradients, time, clock.starving)
+    if prepared.algorithm and prepared.algorithm.sends_messages:
+        return MessageSimulator(gradients, time)
+    if prepared.survives and topology is not None and time.outages:
+        neighbors = [topology.neighbors(node) for node in range(topology.nodes)]
+        return SurvivingRoundSimulator(gradients, time, Scenario(neighbors))
+    return ExchangeSimulator(LockstepDriver(gradients), time)
 
 
 def run_rank(
@@ -103,7 +144,6 @@ def run_rank(
     observe: EvaluationCallback,
     policy: CheckpointPolicy | None = None,
     tracing: TraceSettings | None = None,
-    on_store_lost: Callable[[str], None] | None = None,
 ) -> TrainedModules:
     """Run this process's node of a method on real processes; return its trained module, by node.
 
@@ -112,7 +152,6 @@ def run_rank(
         run: 64-bit digest of the experiment.
         policy: checkpoint policy, with the checkpoint to resume from; None for no checkpoints.
         tracing: where to write the run's timeline; None for no timeline. The models are the same.
-        on_store_lost: called with a message if the run goes on without evaluations because it lost the store.
 
     Raises:
         DivergedError: a loss is not finite, here or at another node.
@@ -122,36 +161,26 @@ def run_rank(
     check_transport_support(prepared, world.transport)
     task = prepared.task
     with record_timeline(world, epoch, tracing, prepared.label, task.seed) if tracing else nullcontext() as timeline:
-        return _run_on(_RankRun(world, epoch, timeline, on_store_lost), prepared, run, observe, policy)
+        check_same_inputs(world, prepared, epoch)
+        objective = prepared.training_task.build_objective(world.rank)
+        driver = build_driver(world, prepared, run, epoch, timeline)
+        with closing(driver), _share_faults(world, epoch, driver):
+            for model in task.initial_models:
+                copies = [objective.module] if model is task.for_node(world.rank).initial_model else []
+                broadcast_initial_model(driver, model, *copies, patience_s=world.transport.connect_timeout_s)
+            hosting = _host_node(world, epoch, prepared, driver, objective, timeline)
+            with limit_node_cpu(prepared, world.rank), hosting as hosted:
+                trained = _train_and_evaluate(prepared, hosted, observe, policy, world, epoch, timeline)
+            if not world.transport.survive:
+                trained.transport = gather_transports(driver, hosted.transports)
+            return trained
 
 
-@dataclass(frozen=True)
-class _RankRun:
-    """What a run on ranks has, and a simulated one has not."""
-
-    world: World
-    epoch: int
-    timeline: Timeline | None
-    on_store_lost: Callable[[str], None] | None
-
-
-def _run_on(
-    rank_run: _RankRun, prepared: PreparedRun, run: int, observe: EvaluationCallback, policy: CheckpointPolicy | None
-) -> TrainedModules:
-    world, epoch, timeline = rank_run.world, rank_run.epoch, rank_run.timeline
-    check_same_inputs(world, prepared, epoch)
-    objective = prepared.training_task.build_objective(world.rank)
-    driver = build_driver(world, prepared, run, epoch, timeline)
+@contextmanager
+def _share_faults(world: World, epoch: int, driver: RankDriver) -> Iterator[None]:
+    """Report an error within the context to the other ranks, and raise it with the first fault of any of them."""
     try:
-        patience_s = world.transport.connect_timeout_s
-        for model in prepared.task.initial_models:
-            copies = [objective.module] if model is prepared.task.for_node(world.rank).initial_model else []
-            broadcast_initial_model(driver, model, *copies, patience_s=patience_s)
-        with limit_node_cpu(prepared, world.rank), _host_node(rank_run, prepared, driver, objective) as hosted:
-            trained = _train_and_evaluate(prepared, hosted, observe, policy, rank_run)
-        if not world.transport.survive:
-            trained.transport = gather_transports(driver, hosted.transports)
-        return trained
+        yield
     except PreemptedError:
         raise
     except DecentralError as error:
@@ -162,8 +191,6 @@ def _run_on(
     except Exception as error:
         world.report(epoch, DecentralError(f"node {world.rank} failed: {describe_error(error)}"))
         raise
-    finally:
-        driver.close()
 
 
 @contextmanager
@@ -181,21 +208,18 @@ def wrap_user_errors(prepared: PreparedRun) -> Iterator[None]:
 
 @contextmanager
 def _host_node(
-    rank_run: _RankRun, prepared: PreparedRun, driver: RankDriver, objective: Objective
+    world: World, epoch: int, prepared: PreparedRun, driver: RankDriver, objective: Objective, timeline: Timeline | None
 ) -> Iterator[HostedNodes]:
     """Host this process's node within the context: traced, and slowed down if it is a straggler."""
-    node, timeline, tracer = rank_run.world.rank, rank_run.timeline, None
-    algorithm, straggler = (
-        prepared.algorithm or PlainStep(local=prepared.optimizer_factory),
-        prepared.build_straggler(node),
-    )
+    node, tracer, straggler = world.rank, None, prepared.build_straggler(world.rank)
+    algorithm = prepared.algorithm or PlainStep(local=prepared.optimizer_factory)
     if timeline is not None:
         algorithm = replace(algorithm, local=trace_optimizer(prepared.optimizer_factory, timeline))
         tracer = StepTracer(timeline)
     parts = algorithm, driver, {node: prepared.build_peer(node)}, {node: objective}
     if prepared.is_ddp:
         communication = prepared.build_ddp_communication()
-        with ddp_group(rank_run.world, rank_run.epoch) as averager:
+        with ddp_group(world, epoch) as averager:
             communication.averager, communication.straggler = averager, straggler
             yield HostedDDP(*parts, tracer=tracer, communication=communication, timeline=timeline)
         return
@@ -206,7 +230,7 @@ def _host_node(
 
 def limit_node_cpu(prepared: PreparedRun, node: int) -> AbstractContextManager[None]:
     """Limit this process to the share of a core that the experiment gives the node."""
-    share = find_cpu_share(prepared.stragglers, node)
+    share = find_cpu_share(prepared.experiment.stragglers, node)
     if share is None:
         return nullcontext()
     for dtype in {prepared.task.dtype, torch.float64}:  # compile before the limit applies
@@ -215,11 +239,7 @@ def limit_node_cpu(prepared: PreparedRun, node: int) -> AbstractContextManager[N
 
 
 def build_driver(
-    world: World,
-    prepared: PreparedRun,
-    run: int,
-    epoch: int,
-    timeline: Timeline | None = None,
+    world: World, prepared: PreparedRun, run: int, epoch: int, timeline: Timeline | None = None
 ) -> RankDriver:
     """Build the driver of this process's node for one run."""
     x, layout = prepared.meta_vector(), prepared.task.for_node(world.rank).layout
@@ -234,9 +254,10 @@ def _train_and_evaluate(
     hosted: HostedNodes,
     observe: EvaluationCallback,
     policy: CheckpointPolicy | None,
-    rank_run: _RankRun | None = None,
+    world: World | None = None,
+    epoch: int = 0,
+    timeline: Timeline | None = None,
 ) -> TrainedModules:
-    world, epoch = (rank_run.world, rank_run.epoch) if rank_run else (None, 0)
     driver, peers, objectives = hosted.driver, hosted.peers, hosted.objectives
     modules = {node: objective.module for node, objective in objectives.items()}
     algorithm, schedule = hosted.algorithm, prepared.training_schedule
@@ -254,17 +275,16 @@ def _train_and_evaluate(
     else:
         evaluate = NodeEvaluator(prepared.task, driver, objectives, observe, prepared.diagnostics)
     evaluate = meter.gather_before(evaluate)
-    if rank_run and rank_run.timeline is not None:
-        evaluate = rank_run.timeline.time_calls("evaluate", evaluate)
-    if rank_run and rank_run.world.transport.survive:
-        evaluate = _evaluate_until_store_lost(evaluate, driver, rank_run.on_store_lost)
+    if timeline is not None:
+        evaluate = timeline.time_calls("evaluate", evaluate)
+    if world and world.transport.survive:
+        evaluate = _evaluate_until_store_lost(evaluate, driver)
     start, saved = prepared.task.initial_vector(), policy.snapshots if policy else None
-    if algorithm.is_asynchronous:
-        with open_segment_checkpointer(policy, driver.hosted_nodes, world, epoch) as segments:
-            report = partial(_report_lost_store, driver, rank_run.on_store_lost if rank_run else None)
+    with open_checkpointer(policy, driver.hosted_nodes, world, epoch) as checkpointer:
+        if algorithm.is_asynchronous:
+            segments, report = checkpointer and SegmentCheckpointer(checkpointer), partial(_report_lost_store, driver)
             models = train_asynchronously(hosted, start, schedule, evaluate, segments, saved, report)
-    else:
-        with open_checkpointer(policy, driver.hosted_nodes, world, epoch) as checkpointer:
+        else:
             token_recovery = build_token_recovery(algorithm, driver, peers)
             starts = {n: prepared.task.for_node(n).initial_vector() for n in peers} if prepared.task.groups else None
             models = train(hosted, start, schedule, evaluate, checkpointer, saved, token_recovery, starts)
@@ -276,9 +296,7 @@ def _train_and_evaluate(
     return trained
 
 
-def _evaluate_until_store_lost(
-    evaluate: EvaluateFunction, driver: Driver, on_store_lost: Callable[[str], None] | None
-) -> EvaluateFunction:
+def _evaluate_until_store_lost(evaluate: EvaluateFunction, driver: Driver) -> EvaluateFunction:
     """Let training go on without evaluations while the store is lost, and without one that leaves out this node."""
     is_reported = False
 
@@ -290,16 +308,16 @@ def _evaluate_until_store_lost(
             return  # this node comes back before its next round
         except LostMeetingError as error:
             if not is_reported:
-                _report_lost_store(driver, on_store_lost, str(error))
+                _report_lost_store(driver, str(error))
             is_reported = True
 
     return measure
 
 
-def _report_lost_store(driver: Driver, on_store_lost: Callable[[str], None] | None, text: str) -> None:
+def _report_lost_store(driver: Driver, text: str) -> None:
     # Node 0 kept the store, so the first of the other nodes reports the loss.
-    if on_store_lost and driver.hosted_nodes[0] == next((node for node in driver.living_nodes if node), None):
-        on_store_lost(text)
+    if driver.hosted_nodes[0] == next((node for node in driver.living_nodes if node), None):
+        log_event(WARNING, "store_lost", text)
 
 
 def _add_first_cause(error: DecentralError, first: tuple[int, str] | None) -> DecentralError:

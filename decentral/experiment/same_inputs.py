@@ -7,7 +7,6 @@ may be another version on another host.
 import json
 from zlib import crc32
 
-from decentral.config import Experiment
 from decentral.errors import ConfigError
 from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.resume import ResumePoint, validate_checkpoint
@@ -56,10 +55,10 @@ def compute_fingerprints(prepared: PreparedRun) -> dict[str, int]:
     }
 
 
-def check_all_can_resume(world: World, origin: ResumePoint, experiment: Experiment, prepared: PreparedRun) -> None:
+def check_all_can_resume(world: World, origin: ResumePoint, prepared: PreparedRun) -> None:
     """Check each node's files on its rank, and raise the first rank's error on all of them."""
     try:
-        validate_checkpoint(origin, experiment, prepared, [world.rank])
+        validate_checkpoint(origin, prepared, [world.rank])
     except ConfigError as error:
         world.broadcast_first_text("resume", str(error))
         raise

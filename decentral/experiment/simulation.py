@@ -1,8 +1,7 @@
 """Simulate an experiment in this process, and record it in a run folder: its own method, or all that it compares."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
 import torch
@@ -13,37 +12,27 @@ from decentral.config.resolved_methods import resolve_methods
 from decentral.experiment.compare import compare_simulated, select_simulatable
 from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
 from decentral.experiment.main_method import simulate_main_method
-from decentral.experiment.preparation import check_simulatable, prepare_all, prepare_main_method
+from decentral.experiment.preparation import prepare_all, prepare_main_method
 from decentral.experiment.recorded_experiment import keep_table_rules
 from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
 from decentral.experiment.resume import ResumePoint, select_checkpoint
+from decentral.experiment.run import check_simulatable
 from decentral.experiment.training.precision import Precision
 from decentral.experiment.tuning import Progress, build_trial_task
 from decentral.experiment.unused_settings import warn_unused_grid, warn_unused_settings
+from decentral.runtime.events import log_consensus_step
 from decentral.runtime.launch.own_device import resolve_own_device
 
 
-@dataclass(frozen=True)
-class Output:
-    """Where a command records and reports its runs.
-
-    Args:
-        folder: run folder; None for a new one in `runs/`.
-        command: command that reproduces the runs, for the report.
-        progress: called with each evaluation.
-        log: called with one line for each consensus step that is searched for.
-    """
-
-    folder: Path | None
-    command: str
-    progress: Progress
-    log: Callable[[str], None]
-
-
-def simulate_experiment(loaded: LoadedExperiment, output: Output, origin: ResumePoint | None = None) -> Path:
+def simulate_experiment(
+    loaded: LoadedExperiment, out: Path | None, command: str, progress: Progress, origin: ResumePoint | None = None
+) -> Path:
     """Simulate an experiment's own method at its first seed, and return the run folder.
 
     Args:
+        out: run folder; None for a new one in `runs/`.
+        command: command that reproduces the run, for the report.
+        progress: called with each evaluation.
         origin: checkpoint to resume from; None starts from the beginning.
 
     Raises:
@@ -54,22 +43,25 @@ def simulate_experiment(loaded: LoadedExperiment, output: Output, origin: Resume
     experiment = keep_table_rules(loaded.experiment, origin.run_folder if origin else None)
     with configure_torch(experiment), loaded.document.locate_errors():
         resolve_own_device(experiment.device)
-        steps = load_consensus_steps(origin.run_folder if origin else None, log=output.log)
+        steps = load_consensus_steps(origin.run_folder if origin else None, log=log_consensus_step)
         prepared = prepare_main_method(experiment, steps)
         check_simulatable(prepared)
         origin = origin and select_checkpoint(origin)
         warn_unused_settings(experiment, simulated=True)
-        folder = origin.run_folder if origin else create_run_folder(output.folder, experiment.name)
+        folder = origin.run_folder if origin else create_run_folder(out, experiment.name)
         with lock_run_folder(folder):
             write_consensus_steps(steps, folder)
-            simulate_main_method(prepared, experiment, folder, output.command, output.progress, origin)
+            simulate_main_method(prepared, folder, command, progress, origin)
     return folder
 
 
-def compare_experiment(loaded: LoadedExperiment, output: Output, tuning: bool = False) -> Path:
+def compare_experiment(
+    loaded: LoadedExperiment, out: Path | None, command: str, progress: Progress, tuning: bool = False
+) -> Path:
     """Simulate every method of an experiment but DDP at every seed, and return the run folder.
 
     Args:
+        out, command, progress: see `simulate_experiment`.
         tuning: whether each method's learning rate is first chosen from the experiment's grid.
 
     Raises:
@@ -81,13 +73,13 @@ def compare_experiment(loaded: LoadedExperiment, output: Output, tuning: bool = 
     with configure_torch(experiment), loaded.document.locate_errors():
         if tuning:
             build_trial_task(experiment)  # refuses a missing grid before the run folder exists
-        steps = load_consensus_steps(None, log=output.log)
+        steps = load_consensus_steps(None, log=log_consensus_step)
         methods = select_simulatable(resolve_methods(experiment))
         for prepared in prepare_all(experiment, methods, experiment.seeds[0], steps):
             check_simulatable(prepared)
-        folder = create_run_folder(output.folder, experiment.name)
+        folder = create_run_folder(out, experiment.name)
         write_consensus_steps(steps, folder)
-        compare_simulated(experiment, folder, output.command, output.progress, tuning)
+        compare_simulated(experiment, folder, command, progress, tuning)
     return folder
 
 

@@ -1,6 +1,6 @@
 """Simulator of an experiment: in rounds only, or with the virtual time of its `clock:` section."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from math import inf
 from pathlib import Path
@@ -14,24 +14,8 @@ from decentral.experiment.gradient_times import (
     read_gradient_seconds,
 )
 from decentral.experiment.results.comparison import ClockKind
-from decentral.interface.algorithm import Algorithm
-from decentral.runtime.drivers.driver import Driver, GradientFunction
-from decentral.runtime.drivers.lockstep import LockstepDriver
-from decentral.runtime.simulator import (
-    AsynchronousSimulator,
-    EventLog,
-    ExchangeSimulator,
-    MessageSimulator,
-    Outages,
-    RecordedRun,
-    Scenario,
-    SimulatedLink,
-    Slowdowns,
-    SurvivingRoundSimulator,
-    VirtualTime,
-)
+from decentral.runtime.simulator import EventLog, Outages, RecordedRun, SimulatedLink, Slowdowns, VirtualTime
 from decentral.seeding import build_generator
-from decentral.topology.topology import Topology
 
 EVENT_LOG_FILE = "events.jsonl"
 """Name of the event log in a run folder."""
@@ -132,28 +116,3 @@ def open_event_log(
         if not resumed:
             log.write_start(nodes)
         yield log
-
-
-def build_simulator(
-    gradients: Sequence[GradientFunction],
-    algorithm: Algorithm,
-    time: VirtualTime | None,
-    starving: int = 1000,
-    surviving: Topology | None = None,
-) -> Driver:
-    """Build the driver of a simulated run.
-
-    Args:
-        starving: in an asynchronous run, after how many steps of the mean node a node that made none is an error.
-        surviving: topology of a run that survives failures; then gossip in rounds goes on without nodes that crash.
-    """
-    if time is None:
-        return LockstepDriver(gradients)
-    if algorithm.is_asynchronous:
-        return AsynchronousSimulator(gradients, time, starving)
-    if algorithm.sends_messages:
-        return MessageSimulator(gradients, time)
-    if surviving is not None and time.outages:
-        neighbors = [surviving.neighbors(node) for node in range(surviving.nodes)]
-        return SurvivingRoundSimulator(gradients, time, Scenario(neighbors))
-    return ExchangeSimulator(LockstepDriver(gradients), time)

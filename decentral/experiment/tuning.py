@@ -13,7 +13,7 @@ from decentral.experiment.evaluation import EvaluationCallback
 from decentral.experiment.preparation import PreparedRun, prepare
 from decentral.experiment.results.comparison import Evaluation, SeedResult
 from decentral.experiment.results.run_folder import MetricsWriter, method_folder_name
-from decentral.experiment.results.summary import compute_medians, describe_metric, find_target, summarize_run
+from decentral.experiment.results.summary import compute_medians, describe_metric, find_target
 from decentral.experiment.results.tuning import Candidate, TuningResult, TuningSetup
 from decentral.experiment.training.task import Task, build_task
 from decentral.runtime.planning.consensus_step import ConsensusSteps
@@ -84,7 +84,7 @@ def tune(
             at_rate = replace(method, optimizer=with_learning_rate(method.optimizer, lr))
             trial_folder = folder / "tune" / method_folder_name(index, method.label) / f"lr={lr:g}"
             runs = [
-                _run_trial(prepare(trials, at_rate, task.seed, task, steps), trial_folder, trial, progress, trials)
+                _run_trial(prepare(trials, at_rate, task.seed, task, steps), trial_folder, trial, progress)
                 for task in tasks
             ]
             found.append(_summarize_trials(lr, runs, trials))
@@ -143,11 +143,9 @@ def _seeds_of(section: Tune, experiment: Experiment) -> Sequence[int]:
     return section.seeds or [first, others[0] if others else first + 1]
 
 
-def _run_trial(
-    prepared: PreparedRun, folder: Path, trial: TrialRunner, progress: Progress, experiment: Experiment
-) -> SeedResult:
+def _run_trial(prepared: PreparedRun, folder: Path, trial: TrialRunner, progress: Progress) -> SeedResult:
     """Perform one trial and summarize it; only node 0's process has its evaluations."""
-    seed, lr, failure = prepared.task.seed, prepared.method.optimizer.lr, None
+    seed, lr = prepared.task.seed, prepared.method.optimizer.lr
     run_folder = folder / f"seed-{seed}"
     run_folder.mkdir(parents=True, exist_ok=True)
     metrics, name = MetricsWriter(run_folder), f"tune {prepared.label} lr={lr:g} seed={seed}"
@@ -159,9 +157,8 @@ def _run_trial(
     try:
         trial(prepared.report_rounds(partial(progress, name)), observe)
     except DivergedError as error:
-        failure = str(error)
-    rows = metrics.evaluations
-    return summarize_run(seed, run_folder.name, rows, experiment.target, failure, metric=experiment.metric)
+        return prepared.summarize(run_folder.name, metrics.evaluations, error)
+    return prepared.summarize(run_folder.name, metrics.evaluations)
 
 
 def _summarize_trials(lr: float, runs: Sequence[SeedResult], experiment: Experiment) -> Candidate:

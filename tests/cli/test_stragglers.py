@@ -101,7 +101,7 @@ def test_a_share_of_a_core_is_a_slowdown_in_simulated_runs_and_no_sleep_in_real_
     assert last["seconds"] == pytest.approx(7.5, rel=1e-3)
     ready = prepare_main_method(load_experiment(file, ["stragglers=[{node: 2, cpu: 0.1}]"]).experiment)
     assert ready.build_straggler(2) is None
-    assert [find_cpu_share(ready.stragglers, node) for node in range(4)] == [None, None, 0.1, None]
+    assert [find_cpu_share(ready.experiment.stragglers, node) for node in range(4)] == [None, None, 0.1, None]
 
 
 def test_what_cannot_be_limited_is_told_before_processes_start(

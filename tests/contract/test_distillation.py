@@ -11,6 +11,7 @@ import torch
 
 from decentral.algorithms import SEPARATE_MODELS_METHODS
 from decentral.algorithms.distillation.trust_distillation import TrustState
+from decentral.experiment.prediction.plan import dry_run
 from decentral.experiment.preparation import PreparedRun
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.transport.frames import HEADER_BYTES
@@ -102,7 +103,7 @@ def test_all_drivers_give_the_same_models_scores_and_bytes(case: str, wire: str,
     assert_equal(in_virtual_time, expected)
     (assert_close if ready.method.algorithm.name == "feddf" else assert_equal)(on_ranks, expected)
     assert (row.node_accuracy, row.disagreement) == (other.node_accuracy, other.disagreement)
-    assert row.bytes_sent == other.bytes_sent == [ready.dry_run(node).bytes_sent for node in range(NODES)]
+    assert row.bytes_sent == other.bytes_sent == [dry_run(ready, node)[0].bytes_sent for node in range(NODES)]
 
 
 def test_bytes_are_those_of_predictions_whatever_the_models(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from decentral.experiment.prediction.plan import dry_run
 from decentral.experiment.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import run_rank, simulate
@@ -124,7 +125,7 @@ def test_the_spans_of_a_computation_without_a_loss_are_in_order(tmp_path: Path) 
 def test_a_dry_run_counts_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ready = prepare(tmp_path)
     add_computations(monkeypatch, ready)
-    assert [round.gradients for round in ready.dry_run(0).rounds] == [COMPUTATIONS] * 4
+    assert [round.gradients for round in dry_run(ready, 0)[0].rounds] == [COMPUTATIONS] * 4
 
 
 def test_relative_consensus_control_passes_a_repeated_gradient_on(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ from safetensors.torch import load
 from decentral.algorithms import PRIVATE_METHODS
 from decentral.algorithms.private.accountant import Release, compute_epsilon
 from decentral.errors import DivergedError, Notice
+from decentral.experiment.prediction.plan import dry_run
 from decentral.experiment.preparation import prepare_main_method
 from decentral.experiment.privacy_claims import EXACT_GRADIENTS, INCOMPLETE
 from decentral.experiment.results.privacy import Privacy
@@ -41,7 +42,7 @@ def test_seeded_runs_agree_resumed_in_virtual_time_and_on_ranks(name: str, tmp_p
     ranks = place.on_ranks("ranks")
     torch.testing.assert_close([*map(load, models(ranks))], [*map(load, whole)], rtol=0, atol=1e-6)
     assert read_privacy(ranks) == read_privacy(tmp_path / "whole") == read_privacy(tmp_path / "stopped")
-    predicted = prepare_main_method(place.experiment()).dry_run(0).bytes_sent
+    predicted = dry_run(prepare_main_method(place.experiment()), 0)[0].bytes_sent
     assert read_metrics(ranks / "metrics.jsonl")[-1].bytes_sent == [predicted] * 3
 
 

@@ -226,7 +226,7 @@ class Place:
         run.mkdir(exist_ok=True)
         ready = prepare_main_method(experiment)
         origin = select_checkpoint(ResumePoint(run, resume or None)) if resume is not None else None
-        simulate_main_method(ready, experiment, run, "decentral simulate experiment.yaml", silent, origin)
+        simulate_main_method(ready, run, "decentral simulate experiment.yaml", silent, origin)
         return run
 
     def on_ranks(self, name: str, *, resume: str | None = None, **more: Any) -> Path:
@@ -235,8 +235,8 @@ class Place:
         origin = select_checkpoint(ResumePoint(run, resume or None)) if resume is not None else None
 
         def work(world: World) -> None:
-            recording = Recording(run, experiment, "decentral train experiment.yaml", silent, writes=world.rank == 0)
-            run_main_method(world, recording, origin)
+            recording = Recording(run, "decentral train experiment.yaml", silent, writes=world.rank == 0)
+            run_main_method(world, experiment, recording, origin)
 
         on_ranks(NODES, work, 60.0, survive=experiment.transport.survive)
         return run
@@ -257,8 +257,8 @@ def test_ranks_without_a_common_disk_each_keep_their_own(tmp_path: Path) -> None
         def work(world: World) -> None:
             run = tmp_path / f"disk-{world.rank}"
             run.mkdir(exist_ok=True)
-            recording = Recording(run, experiment, "", silent, writes=world.rank == 0)
-            run_main_method(world, recording, ResumePoint(run, wanted) if wanted else None)
+            recording = Recording(run, "", silent, writes=world.rank == 0)
+            run_main_method(world, experiment, recording, ResumePoint(run, wanted) if wanted else None)
 
         on_ranks(NODES, work, 60.0)
 
@@ -384,8 +384,8 @@ def test_another_experiment_is_refused_with_its_key(
     ready, origin = prepare_main_method(experiment), ResumePoint(run)
 
     def resume() -> None:
-        build_checkpoint_policy(run, experiment, ready, "none", "", origin)
-        validate_checkpoint(origin, experiment, ready, range(NODES))
+        build_checkpoint_policy(run, ready, "none", "", origin)
+        validate_checkpoint(origin, ready, range(NODES))
 
     with pytest.raises(ConfigError) as refused:
         resume()
@@ -421,7 +421,7 @@ def test_other_samples_are_refused(tmp_path: Path) -> None:
     experiment = place.experiment()
     ready = prepare_main_method(experiment)
     with pytest.raises(ConfigError, match="not those that the checkpoint was trained on"):
-        validate_checkpoint(ResumePoint(tmp_path / "run"), experiment, ready, range(NODES))
+        validate_checkpoint(ResumePoint(tmp_path / "run"), ready, range(NODES))
 
 
 def test_what_no_checkpoint_can_hold_is_told_before_the_first_round(tmp_path: Path) -> None:

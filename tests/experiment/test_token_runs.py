@@ -172,7 +172,7 @@ def test_what_nodes_saw_last_is_not_averaged_for_export(name: str, refused: bool
     tree = {**DIGITS, **WALK, "rounds": 1, "algorithm": name}
     (tmp_path / "walk.yaml").write_text(yaml.safe_dump(tree))
     experiment, run = load_experiment(tmp_path / "walk.yaml").experiment, tmp_path / "run"
-    simulate_main_method(prepare_main_method(experiment), experiment, run, "", lambda *_: None)
+    simulate_main_method(prepare_main_method(experiment), run, "", lambda *_: None)
     (run / AVERAGED_MODEL_FILE).unlink(missing_ok=True)  # older runs have not kept the mean of the tokens' models
     if refused:
         with pytest.raises(ConfigError, match="--model average: this run's model moves from node to node"):

@@ -36,7 +36,8 @@ def run_on_ranks(folder: Path) -> None:
         store.wait([f"ready/{rank}" for rank in range(4)])
         run_main_method(
             replace(world, store=store, lasting_store=store, transport=experiment.transport),
-            Recording(out, experiment, "", silent, writes=world.rank == 0),
+            experiment,
+            Recording(out, "", silent, writes=world.rank == 0),
             ResumePoint(out, checkpoint_name) if checkpoint_name else None,
         )
 

@@ -13,6 +13,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from decentral.errors import ConfigError, Notice
+from decentral.experiment.prediction.plan import dry_run
 from decentral.experiment.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
@@ -92,7 +93,7 @@ def test_gossip_follows_the_equations(place: Place, every: int | None) -> None:
     assert len(sizes.unique()) > 1
     assert rows[-1].seconds == seconds.max()
     sent = 2 * (5 * (64 + x[0].nbytes) + (2 * 72 if every else 0))
-    assert rows[-1].bytes_sent[0] == ready.dry_run(0).bytes_sent == sent
+    assert rows[-1].bytes_sent[0] == dry_run(ready, 0)[0].bytes_sent == sent
 
 
 def test_measuring_and_counting_change_no_bit(place: Place) -> None:

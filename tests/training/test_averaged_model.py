@@ -74,7 +74,7 @@ def scored(ready: PreparedRun, model: StateDict) -> tuple[float, float]:
 def test_every_exported_model_scores_what_was_recorded(case: str, tmp_path: Path) -> None:
     """The average was evaluated with node 0's running statistics alone, and exported with the mean of all."""
     ready, run = ready_in(tmp_path, CASES[case]), tmp_path / "run"
-    simulate_main_method(ready, load_experiment(tmp_path / "run.yaml").experiment, run, "", lambda *_: None)
+    simulate_main_method(ready, run, "", lambda *_: None)
     last = read_evaluations(run / "metrics.jsonl")[-1]
     assert last.node_accuracy is not None
     for wanted in (None, "round-12"):
@@ -89,7 +89,7 @@ def test_every_exported_model_scores_what_was_recorded(case: str, tmp_path: Path
 @pytest.mark.filterwarnings("ignore:model running_statistics")
 def test_a_hub_has_the_others_statistics_in_folders_without_a_copy(tmp_path: Path) -> None:
     ready, run = ready_in(tmp_path, CASES["a hub"]), tmp_path / "run"
-    simulate_main_method(ready, load_experiment(tmp_path / "run.yaml").experiment, run, "", lambda *_: None)
+    simulate_main_method(ready, run, "", lambda *_: None)
     (run / AVERAGED_MODEL_FILE).unlink()
     source = load_run_models(run, None)
     model, _ = select_model(source, "average")

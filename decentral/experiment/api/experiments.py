@@ -18,8 +18,8 @@ from decentral.experiment.checkpoint.store import METRICS_FILE
 from decentral.experiment.jobs.ranks import format_command
 from decentral.experiment.results.run_folder import name_run_folder
 from decentral.experiment.resume import ResumePoint
-from decentral.experiment.simulation import Output, compare_experiment, simulate_experiment
-from decentral.runtime.events import log_consensus_step
+from decentral.experiment.simulation import compare_experiment, simulate_experiment
+from decentral.experiment.tuning import Progress
 
 
 def simulate(
@@ -44,13 +44,8 @@ def simulate(
     """
     loaded = load(experiment, **settings)
     folder = _choose_folder(loaded.experiment.name, out, resume)
-    with (
-        _report(folder),
-        write_experiment(loaded, folder) as (file, overrides),
-        show_progress(loaded.experiment.rounds) as progress,
-    ):
-        output = Output(folder, format_command("simulate", file, overrides), progress, log_consensus_step)
-        simulate_experiment(loaded, output, None if resume is None else ResumePoint(folder))
+    with _simulate_here("simulate", loaded, folder) as (command, progress):
+        simulate_experiment(loaded, folder, command, progress, None if resume is None else ResumePoint(folder))
     return RunResult(folder)
 
 
@@ -103,13 +98,9 @@ def speedup(
         compared = ComparisonResult(folder)
         compared.write_report()
         return compared
-    with (
-        _report(folder),
-        write_experiment(loaded, folder) as (file, overrides),
-        show_progress(loaded.experiment.rounds) as progress,
-    ):
-        command = format_command("speedup", file, overrides, ["--simulated", *(["--tune"] if tune else [])])
-        compare_experiment(loaded, Output(folder, command, progress, log_consensus_step), tune)
+    options = ["--simulated", *(["--tune"] if tune else [])]
+    with _simulate_here("speedup", loaded, folder, *options) as (command, progress):
+        compare_experiment(loaded, folder, command, progress, tune)
     return ComparisonResult(folder)
 
 
@@ -136,6 +127,14 @@ def _run_on_processes(
         )
     with write_experiment(loaded, folder) as (file, overrides):
         run_in_child(JobRequest(verb=verb, file=file, overrides=overrides, folder=folder, resumes=resumes, tune=tune))
+
+
+@contextmanager
+def _simulate_here(verb: str, loaded: LoadedExperiment, folder: Path, *options: str) -> Iterator[tuple[str, Progress]]:
+    """Provide the command that reproduces a simulation within the context, and what shows its progress."""
+    rounds = loaded.experiment.rounds
+    with _report(folder), write_experiment(loaded, folder) as (file, overrides), show_progress(rounds) as progress:
+        yield format_command(verb, file, overrides, options), progress
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 import json
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -10,36 +10,33 @@ import torch
 
 from decentral.errors import ConfigError, LostNeighborError, MissingEnvironmentError, PreemptedError
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, Signals
-from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore, Manifest, ManifestEntry
-from decentral.experiment.training.loop import RoundCallback
+from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore, ManifestEntry
+from decentral.experiment.training.segments import SnapshotFunction
 from decentral.experiment.training.snapshot import Snapshot
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
 from decentral.runtime.transport.fault_tolerant_group import ExcludedRankError
 from decentral.runtime.transport.links import BrokenLinkError
 
+Entries = dict[str, ManifestEntry]
+
 _ATTEMPTS = 3
 
 
 @contextmanager
 def open_checkpointer(
-    policy: CheckpointPolicy | None,
-    hosted: Sequence[int],
-    world: World | None,
-    epoch: int,
-    signals: Signals | None = None,
-) -> Iterator[RoundCallback]:
-    """Open the callback that the training loop calls between rounds.
+    policy: CheckpointPolicy | None, hosted: Sequence[int], world: World | None, epoch: int
+) -> Iterator["Checkpointer | None"]:
+    """Open what the training loop calls between rounds or segments; None without a policy.
 
     Args:
         policy: checkpoint policy; None for a run that is not checkpointed.
         hosted: nodes of this process.
         world: all ranks; None in a simulator.
         epoch: number of the run in this job.
-        signals: source of checkpoint requests; this process's signals by default.
     """
     if policy is None:
-        yield lambda round, snapshots: None  # noqa: ARG005
+        yield None
         return
     if world is not None and world.transport.survive:
         survivor = SurvivorCheckpointer(policy, hosted, world, epoch)
@@ -48,7 +45,7 @@ def open_checkpointer(
         finally:
             survivor.close(succeeded=True)
         return
-    signals = signals or Signals(policy.interval_s if 0 in hosted else None)  # one rank's clock is enough
+    signals = Signals(policy.interval_s if 0 in hosted else None)  # one rank's clock is enough
     checkpointer = (
         Checkpointer(policy, signals, hosted)
         if world is None
@@ -68,17 +65,17 @@ class Checkpointer:
     """Checkpointer of a run whose nodes are all in this process."""
 
     def __init__(self, policy: CheckpointPolicy, signals: Signals, hosted: Sequence[int]) -> None:
-        self._policy, self._signals, self._hosted = policy, signals, hosted
+        self.policy, self._signals, self._hosted = policy, signals, hosted
         self._checkpoints = CheckpointStore(policy.run_folder)
         self._latest = policy.restored.manifest.round if policy.restored else -1  # saved, or being saved
         self._began = False
 
-    def __call__(self, round: int, snapshots: Callable[[], Mapping[int, Snapshot]]) -> None:
+    def __call__(self, round: int, snapshots: SnapshotFunction) -> None:
         if not self._began:
             self.begin(round, snapshots)
-        self.reach_boundary(round, round, self._is_due(round), round >= self._policy.rounds, snapshots)
+        self.reach_boundary(round, round, self._is_due(round), round >= self.policy.rounds, snapshots)
 
-    def begin(self, number: int, snapshots: Callable[[], Mapping[int, Snapshot]]) -> None:
+    def begin(self, number: int, snapshots: SnapshotFunction) -> None:
         """Start the run, whose first boundary has this number."""
         self._began = True
         self._begin(number)
@@ -94,11 +91,9 @@ class Checkpointer:
     @property
     def is_periodic(self) -> bool:
         """Whether checkpoints are due without a signal."""
-        return self._policy.section.every is not None or self._policy.section.every_s is not None
+        return self.policy.section.every is not None or self.policy.section.every_s is not None
 
-    def reach_boundary(
-        self, number: int, round: int, is_due: bool, is_last: bool, snapshots: Callable[[], Mapping[int, Snapshot]]
-    ) -> None:
+    def reach_boundary(self, number: int, round: int, is_due: bool, is_last: bool, snapshots: SnapshotFunction) -> None:
         """Write a checkpoint if one is due or requested; after SIGTERM, raise PreemptedError.
 
         Args:
@@ -111,15 +106,15 @@ class Checkpointer:
             self._save(number, round, snapshots())
         if request is CheckpointRequest.STOP and not is_last:
             self.wait_until_complete()
-            raise self._preemption_error(f"round {round} is checkpointed: go on with `{self._policy.command}`")
+            raise self._preemption_error(f"round {round} is checkpointed: go on with `{self.policy.command}`")
 
     def is_requested(self, number: int) -> bool:  # noqa: ARG002  here all nodes reach the next boundary together
         """Whether a checkpoint is requested for the next boundary, which has this number."""
         return self._signals.request is not CheckpointRequest.NOTHING
 
     def _is_due(self, round: int) -> bool:
-        every = self._policy.section.every
-        return every is not None and round > 0 and (round % every == 0 or round == self._policy.rounds)
+        every = self.policy.section.every
+        return every is not None and round > 0 and (round % every == 0 or round == self.policy.rounds)
 
     def _preemption_error(self, what: str) -> PreemptedError:
         return PreemptedError(f"SIGTERM ended the run; {what}")
@@ -132,18 +127,20 @@ class Checkpointer:
         return request
 
     def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:  # noqa: ARG002
-        entries = self._write(round, snapshots)
-        self._checkpoints.commit(round, self._manifest(round, entries).to_bytes(), self._policy.section.keep)
+        self._commit(round, self._write(round, snapshots))
 
-    def _write(self, round: int, snapshots: Mapping[int, Snapshot]) -> dict[str, ManifestEntry]:
-        folder = self._policy.run_folder
+    def _write(self, round: int, snapshots: Mapping[int, Snapshot]) -> Entries:
+        folder = self.policy.run_folder
         if not (folder / METRICS_FILE if 0 in self._hosted else folder).exists():
             raise MissingEnvironmentError(f"{folder} is gone: it was deleted or moved during the run")
         metrics = (folder / METRICS_FILE).read_bytes() if 0 in self._hosted else None
         return self._checkpoints.write(round, snapshots, metrics)
 
-    def _manifest(self, round: int, entries: Mapping[str, ManifestEntry]) -> Manifest:
-        return self._policy.manifest.model_copy(update={"round": round, "files": dict(entries)})
+    def _commit(self, round: int, entries: Entries) -> bytes:
+        """Complete the checkpoint of a round, and return its manifest."""
+        manifest = self.policy.manifest.model_copy(update={"round": round, "files": entries}).to_bytes()
+        self._checkpoints.commit(round, manifest, self.policy.section.keep)
+        return manifest
 
     def wait_until_complete(self) -> None:
         """Wait until the latest checkpoint is complete."""
@@ -201,26 +198,17 @@ class RankCheckpointer(Checkpointer):
         return error
 
     def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:  # noqa: ARG002
-        entries = self._write(round, snapshots)
-        report = {name: entry.model_dump() for name, entry in entries.items()}
-        self._coordinator.report_written(round, json.dumps(report))
+        self._coordinator.report_written(round, _format_report(self._write(round, snapshots)))
 
     def _complete_checkpoint(self, round: int, reports: Mapping[int, str]) -> str:
-        entries = {
-            name: ManifestEntry.model_validate(entry)
-            for text in reports.values()
-            for name, entry in json.loads(text).items()
-        }
-        manifest = self._manifest(round, entries).to_bytes()
-        self._checkpoints.commit(round, manifest, self._policy.section.keep)
-        return manifest.decode()
+        return self._commit(round, _parse_reports(reports.values())).decode()
 
     def _store_manifest(self, round: int, manifest: str) -> None:
         # No effect if the ranks share a disk: node 0 has written the same file.
-        self._checkpoints.commit(round, manifest.encode(), self._policy.section.keep)
+        self._checkpoints.commit(round, manifest.encode(), self.policy.section.keep)
 
     def wait_until_complete(self) -> None:
-        resumed = self._policy.restored
+        resumed = self.policy.restored
         if self._latest > (resumed.manifest.round if resumed else -1):
             self._coordinator.wait_until_complete(self._latest)
 
@@ -241,8 +229,7 @@ class SurvivorCheckpointer(Checkpointer):
         self._store, self._group = survival.guard(store), survival.build_group(store)
 
     def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:
-        entries = self._checkpoints.write(round, snapshots, None)
-        report = json.dumps({name: entry.model_dump() for name, entry in entries.items()})
+        report = _format_report(self._checkpoints.write(round, snapshots, None))
         try:
             self._store.set(f"written/{round}/{self._rank}", report)
             self._group.begin_round(number)
@@ -255,12 +242,18 @@ class SurvivorCheckpointer(Checkpointer):
             warnings.warn(f"no checkpoint of round {round}: {error}", stacklevel=2)
 
     def _complete(self, round: int, living: Sequence[int]) -> None:
-        metrics = (self._policy.run_folder / METRICS_FILE).read_bytes()
+        metrics = (self.policy.run_folder / METRICS_FILE).read_bytes()
         entries = self._checkpoints.write(round, {}, metrics)
-        for rank in living:
-            report = json.loads(self._store.get(f"written/{round}/{rank}"))
-            entries |= {name: ManifestEntry.model_validate(entry) for name, entry in report.items()}
-        self._checkpoints.commit(round, self._manifest(round, entries).to_bytes(), self._policy.section.keep)
+        self._commit(round, entries | _parse_reports(self._store.get(f"written/{round}/{rank}") for rank in living))
 
     def close(self, succeeded: bool) -> None:  # noqa: ARG002
         self._group.close()
+
+
+def _format_report(entries: Entries) -> str:
+    """Return the text by which a rank tells of the files that it has written."""
+    return json.dumps({name: entry.model_dump() for name, entry in entries.items()})
+
+
+def _parse_reports(reports: Iterable[str | bytes]) -> Entries:
+    return {name: ManifestEntry.model_validate(entry) for text in reports for name, entry in json.loads(text).items()}

@@ -23,7 +23,7 @@ from safetensors.torch import load, save
 
 from decentral.errors import ConfigError
 from decentral.experiment.results.atomic_write import flush_folder, write_durably
-from decentral.experiment.results.comparison import ClockKind, Document
+from decentral.experiment.results.comparison import ClockKind, Document, Evaluation
 from decentral.experiment.training.snapshot import Snapshot
 from decentral.runtime.state_serialization import unshare_memory
 
@@ -198,13 +198,14 @@ class CheckpointStore:
         except (ValueError, TypeError, KeyError, SafetensorError) as error:
             raise ConfigError(f"{path}: not a snapshot ({error}){self._suggest_other_round(manifest.round)}") from error
 
-    def read_metrics(self, manifest: Manifest) -> bytes:
-        """Read the run's metrics up to the checkpoint.
+    def read_metrics(self, manifest: Manifest) -> list[Evaluation]:
+        """Read the run's evaluations up to the checkpoint.
 
         Raises:
             ConfigError: the file is missing or changed.
         """
-        return self._read_verified(manifest, METRICS_FILE)
+        lines = self._read_verified(manifest, METRICS_FILE).splitlines()
+        return [Evaluation.model_validate_json(line) for line in lines]
 
     def _read_verified(self, manifest: Manifest, name: str) -> bytes:
         path = self.round_folder(manifest.round) / name

@@ -154,9 +154,10 @@ def run_on_ranks(
     """
     from decentral.config.resolved_methods import resolve_methods
     from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
-    from decentral.experiment.preparation import check_cpu_limits, check_transport_support, prepare_all
+    from decentral.experiment.preparation import check_transport_support, prepare_all
     from decentral.experiment.results.run_folder import create_run_folder
     from decentral.experiment.run import experiment_digest
+    from decentral.experiment.stragglers import check_cpu_limits
 
     experiment, this = loaded.experiment, detect_launcher()
     with loaded.document.locate_errors():
@@ -168,7 +169,7 @@ def run_on_ranks(
                 steps = load_consensus_steps(None, log=log_consensus_step)
                 for prepared in prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], steps):
                     check_transport_support(prepared, experiment.transport)
-                    check_cpu_limits(prepared)
+                    check_cpu_limits(experiment.stragglers)
             folder = create_run_folder(out, experiment.name)
             write_consensus_steps(steps, folder)
             launch_job(invocation, experiment, folder, lab)

@@ -77,7 +77,7 @@ def supervise_launched_rank(
         _run_launched(this, job, node, replace(invocation, more=options), experiment, folder)
         if not (folder / COMPARISON_FILE).exists():
             prepared = prepare_main_method(keep_table_rules(experiment, folder), load_consensus_steps(folder))
-            write_missing_comparison(folder, experiment, ranks.format_command("train", file, overrides), prepared)
+            write_missing_comparison(folder, ranks.format_command("train", file, overrides), prepared)
     return folder
 
 

@@ -3,8 +3,6 @@
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from functools import partial
-from logging import WARNING
 from pathlib import Path
 
 from decentral.config import Experiment
@@ -16,15 +14,16 @@ from decentral.experiment.jobs import ranks, resuming
 from decentral.experiment.jobs.netlab import NetworkLab
 from decentral.experiment.jobs.supervised import supervise_launched_rank
 from decentral.experiment.main_method import run_main_method, write_missing_comparison
-from decentral.experiment.preparation import check_cpu_limits, check_transport_support, prepare_main_method
+from decentral.experiment.preparation import check_transport_support, prepare_main_method
 from decentral.experiment.progress import show_progress
 from decentral.experiment.recorded_experiment import keep_table_rules
 from decentral.experiment.results.comparison import COMPARISON_FILE
 from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
 from decentral.experiment.resume import ResumePoint, build_checkpoint_policy, select_checkpoint, validate_checkpoint
 from decentral.experiment.run import experiment_digest
+from decentral.experiment.stragglers import check_cpu_limits
 from decentral.experiment.unused_settings import warn_unused_settings
-from decentral.runtime.events import log_consensus_step, log_event
+from decentral.runtime.events import log_consensus_step
 from decentral.runtime.launch.detection import LaunchedRank, detect_launcher
 
 
@@ -100,12 +99,12 @@ class _TrainingJob:
             steps = load_consensus_steps(resumed, log=log_consensus_step)
             prepared = prepare_main_method(experiment, steps)
             check_transport_support(prepared, experiment.transport)
-            check_cpu_limits(prepared)
+            check_cpu_limits(experiment.stragglers)
             place = resumed or self.out or self.invocation.file
-            build_checkpoint_policy(place, experiment, prepared, "wall", command, resume_point)
+            build_checkpoint_policy(place, prepared, "wall", command, resume_point)
             if resume_point:
                 resume_point = select_checkpoint(resume_point)
-                validate_checkpoint(resume_point, experiment, prepared, range(experiment.nodes))
+                validate_checkpoint(resume_point, prepared, range(experiment.nodes))
         warn_unused_settings(experiment, simulated=False)
         if resumed is None:
             resuming.clear_begun_run(self.out, self.continues)
@@ -115,7 +114,7 @@ class _TrainingJob:
             write_consensus_steps(steps, folder)
             ranks.launch_job(replace(self.invocation, more=options), experiment, folder, lab)
             if experiment.transport.survive and not (folder / COMPARISON_FILE).exists():
-                write_missing_comparison(folder, experiment, command, prepared)
+                write_missing_comparison(folder, command, prepared)
         return folder
 
     def supervise_rank(self, this: LaunchedRank) -> Path:
@@ -142,8 +141,7 @@ class _TrainingJob:
             lock_run_folder(folder) if ranks.reports_results(this) else nullcontext(),
             show_progress(experiment.rounds, world.rank == 0) as progress,
         ):
-            recording = Recording(folder, experiment, self.invocation.command, progress, writes=world.rank == 0)
+            recording = Recording(folder, self.invocation.command, progress, writes=world.rank == 0)
             log = ranks.choose_log_callback(world)
-            on_store_lost = partial(log_event, WARNING, "store_lost")
-            run_main_method(world, recording, resume_point, traced_rounds, log, on_store_lost)
+            run_main_method(world, experiment, recording, resume_point, traced_rounds, log)
         return folder

@@ -4,16 +4,46 @@ from dataclasses import astuple, fields, is_dataclass
 
 import torch
 
+from decentral.config.user_code import describe_error
 from decentral.data.stored_samples import StoredColumn
+from decentral.errors import ConfigError
 from decentral.experiment.local_training.batch_sizes import report_first_size
 from decentral.experiment.prediction import token_traffic
 from decentral.experiment.prediction.step_time import Prediction, Setting, predict_ddp, predict_rounds
-from decentral.experiment.preparation import DRY_ROUNDS, PreparedRun
+from decentral.experiment.preparation import PreparedRun, is_user_method
 from decentral.experiment.training.optimizer import count_state_vectors
+from decentral.interface.absence import begin_step
+from decentral.interface.algorithm import State
 from decentral.runtime.drivers.driver import all_reduce_bytes
+from decentral.runtime.drivers.dry_run import DryRun
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 
+DRY_ROUNDS = 2000
 MAX_DRY_RUNS = 16  # largest number of nodes for which a prediction makes a dry run of each
+
+
+def dry_run(prepared: PreparedRun, node: int) -> tuple[DryRun, State]:
+    """Count what a node sends in up to DRY_ROUNDS rounds, without data and neighbors.
+
+    Returns:
+        The counts, and the State after these rounds, whose tensors store no numbers.
+
+    Raises:
+        ConfigError: the user's own method fails, or needs numbers.
+    """
+    assert prepared.algorithm is not None
+    peer, dry = prepared.build_peer(node), DryRun(prepared.nodes)
+    begin = prepared.task.batch_policy.imitate_step if prepared.task.batch_policy else begin_step
+    try:
+        state = prepared.algorithm.init(prepared.meta_vector(node), peer)
+        for peer.round in range(min(prepared.training_schedule.rounds, DRY_ROUNDS)):
+            dry.advance(begin(prepared.algorithm, state, peer))
+    except Exception as error:
+        if not is_user_method(prepared.method):
+            raise
+        name = prepared.method.algorithm.name
+        raise ConfigError(f"{name} failed in a dry run, without numbers: {describe_error(error)}") from error
+    return dry, state
 
 
 def bytes_per_round(prepared: PreparedRun, node: int) -> float:
@@ -31,7 +61,7 @@ def bytes_per_round(prepared: PreparedRun, node: int) -> float:
     algorithm, graph = prepared.algorithm, prepared.topology
     if algorithm and graph and (messages := algorithm.list_messages(prepared.meta_vector(), graph, node)):
         return sum(count * (HEADER_BYTES + payload_bytes(payload)) for count, payload in messages)
-    return prepared.dry_run(node).bytes_sent / min(prepared.training_schedule.rounds, DRY_ROUNDS)
+    return dry_run(prepared, node)[0].bytes_sent / min(prepared.training_schedule.rounds, DRY_ROUNDS)
 
 
 def predict_step(prepared: PreparedRun, setting: Setting) -> Prediction:
@@ -43,7 +73,7 @@ def predict_step(prepared: PreparedRun, setting: Setting) -> Prediction:
         return predict_rounds([token_traffic.build_token_round(prepared)], setting)
     is_drawn = prepared.method.participation is not None  # then no one node is busy in every round
     watched = range(prepared.nodes) if prepared.nodes <= MAX_DRY_RUNS or is_drawn else prepared.busiest_nodes
-    return predict_rounds((prepared.dry_run(node).rounds for node in watched), setting)
+    return predict_rounds((dry_run(prepared, node)[0].rounds for node in watched), setting)
 
 
 def _predict_ddp(prepared: PreparedRun, setting: Setting) -> Prediction:
@@ -85,9 +115,9 @@ def _state_and_frame_bytes(prepared: PreparedRun, node: int) -> tuple[int, int]:
     if token_traffic.is_token_method(prepared):
         parts, largest = token_traffic.state_and_largest_frame(prepared, node)
         return sum(map(_count_tensor_bytes, parts)), largest
-    dry_run, state = prepared.dry_run_with_state(node)
+    dry, state = dry_run(prepared, node)
     parts = [getattr(state, field.name) for field in fields(state) if field.name not in ("x", "local")]
-    return sum(map(_count_tensor_bytes, parts)), dry_run.max_frame_bytes
+    return sum(map(_count_tensor_bytes, parts)), dry.max_frame_bytes
 
 
 def _count_tensor_bytes(value: object) -> int:

@@ -198,7 +198,7 @@ class MetricsWriter:
         self.has_recorded = True
         if self._is_outdated():  # continue the file of a node that failed, perhaps while it wrote a line
             self._rows = read_metrics(self._path)
-            write_atomically(self._path, "".join(each.model_dump_json() + "\n" for each in self._rows).encode())
+            write_metrics(self._path, self._rows)
             if self._rows and self._rows[-1].round == row.round:  # recorded just before the failure
                 return
         with self._path.open("a", encoding="utf-8") as file:
@@ -211,6 +211,11 @@ class MetricsWriter:
 
     def _measure_file(self) -> int:
         return self._path.stat().st_size if self._path.exists() else 0
+
+
+def write_metrics(path: Path, rows: Sequence[Evaluation]) -> None:
+    """Replace a `metrics.jsonl` atomically."""
+    write_atomically(path, "".join(row.model_dump_json() + "\n" for row in rows).encode())
 
 
 def read_metrics(path: Path) -> list[Evaluation]:

@@ -1,7 +1,7 @@
 """Summaries of runs, computed from their evaluations: accuracy, time and bytes to the target, and speed-ups."""
 
 from collections.abc import Sequence
-from math import inf, isfinite
+from math import inf
 from statistics import median
 from typing import Any
 
@@ -15,6 +15,7 @@ from decentral.experiment.results.comparison import (
     SeedResult,
     Spread,
 )
+from decentral.experiment.results.paired_ratio import to_finite
 from decentral.experiment.results.throughput import compute_throughputs, summarize_throughput
 from decentral.experiment.results.tuning import TuningResult
 
@@ -194,7 +195,4 @@ def _spread(values: Sequence[float | None], name: str, is_higher_better: bool = 
     worst = -inf if is_higher_better or name.endswith("accuracy") or name.startswith("speedup") else inf
     ordered = sorted(worst if value is None else value for value in values)
 
-    def number(value: float) -> float | None:
-        return value if isfinite(value) else None
-
-    return Spread(min=number(ordered[0]), median=number(median(ordered)), max=number(ordered[-1]))
+    return Spread(min=to_finite(ordered[0]), median=to_finite(median(ordered)), max=to_finite(ordered[-1]))

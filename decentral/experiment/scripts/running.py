@@ -115,11 +115,7 @@ def _read_output(stream: IO[str], path: Path, target: Target | None, printed: li
 
 
 def _watch(
-    process: subprocess.Popen[str],
-    folder: Path,
-    target: Target | None,
-    outcome: Outcome,
-    log: Callable[[str], None],
+    process: subprocess.Popen[str], folder: Path, target: Target | None, outcome: Outcome, log: Callable[[str], None]
 ) -> None:
     """Wait for the end of a run, and ask its ranks to end once they have reached the target."""
     reached_at: float | None = None

@@ -15,11 +15,7 @@ from decentral.errors import ExcludedNodeError, LostMeetingError
 from decentral.experiment.training.asynchronous_training import AsynchronousTraining
 from decentral.experiment.training.deferred_evaluation import DeferredEvaluation
 from decentral.experiment.training.hosted_nodes import HostedNodes
-from decentral.experiment.training.loop import (
-    EvaluateFunction,
-    TrainingSchedule,
-    is_worth_compiling,
-)
+from decentral.experiment.training.loop import EvaluateFunction, TrainingSchedule, is_worth_compiling
 from decentral.experiment.training.segments import SegmentPolicy
 from decentral.experiment.training.snapshot import Snapshot, capture
 from decentral.interface.fused import warm_up

@@ -65,7 +65,7 @@ def train(
     start: Tensor,
     schedule: TrainingSchedule,
     measure: EvaluateFunction,
-    boundary: RoundCallback,
+    boundary: RoundCallback | None,
     saved: Mapping[int, Snapshot] | None = None,
     conclude: FinalCallback | None = None,
     own_starts: Mapping[int, Tensor] | None = None,
@@ -101,6 +101,7 @@ def train(
         is_last = conclude is not None and first.round == schedule.rounds
         _evaluate(hosted, nodes, clock.seconds, losses, measure, conclude if is_last else None)
 
+    boundary = boundary or (lambda *_: None)
     snapshots, is_evaluated = partial(_take_snapshots, hosted, nodes, clock), bool(saved)
     while first.round < schedule.rounds:
         # Before a checkpoint, which does not record what is left to forget.
