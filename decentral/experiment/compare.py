@@ -185,9 +185,8 @@ def run_and_record(
         if row.round == 0:
             write_run_description(folder, experiment, prepared.method, prepared.task.seed, prepared.experiment_topology)
         if row.round == 0 and not is_private(prepared):  # the file has exact counts of each node's classes
-            write_json(
-                folder / "data.json", compute_data_distribution(prepared.task, experiment).model_dump(mode="json")
-            )
+            distribution = compute_data_distribution(prepared.task, experiment)
+            write_json(folder / "data.json", distribution.model_dump(mode="json"))
         save_encoding(folder, prepared.task.data.encoding)
         metrics(row)
         recording.progress(prepared.run_name, row)
@@ -224,11 +223,16 @@ def write_comparison(
         runs: Sequence[SeedResult] = results[one.label]
         timed = clock != "none"
         runs = add_speedups(runs, runs_of("allreduce"), runs_of("ddp")) if timed else remove_throughputs(runs)
-        counts = one.algorithm.staleness_counts if one.algorithm else None
-        steps, tuning = one.steps_per_round, tunings.get(one.label)
-        summary = summarize_method(one.method, runs, one.consensus_step, tuning, steps, counts, metric)
-        privacy = account_privacy(one, recording.folder, runs, is_tuned=tuning is not None)
-        return summary.model_copy(update={"privacy": privacy})
+        return summarize_method(
+            one.method,
+            runs,
+            metric,
+            consensus_step=one.consensus_step,
+            tuning=tunings.get(one.label),
+            steps_per_round=one.steps_per_round,
+            staleness_counts=one.algorithm.staleness_counts if one.algorithm else None,
+            privacy=account_privacy(one, recording.folder, runs, is_tuned=one.label in tunings),
+        )
 
     graphs = {
         topology_key(one.method): one.experiment_topology for one in prepared if one.experiment_topology is not None

@@ -6,8 +6,6 @@ With p_i the shares of the classes among node i's targets and p those among all:
     effective classes  exp(-sum_c p_ic log p_ic): k if k classes are equally frequent
 """
 
-from typing import Any
-
 import numpy as np
 import torch
 from numpy.typing import NDArray
@@ -18,8 +16,7 @@ from decentral.experiment.diagnostics import compute_gradient, draw_fixed_sample
 from decentral.experiment.results.comparison import Document
 from decentral.experiment.training.task import Task
 from decentral.interface.double_precision import squared_norm
-
-Floats = NDArray[np.float64]
+from decentral.topology.stochastic_matrices import Floats
 
 
 class NodeDataSummary(Document):
@@ -74,7 +71,7 @@ def compute_data_distribution(task: Task, experiment: Experiment) -> DataDistrib
         samples=len(task.data.train_inputs),
         is_start=task.data.stream is not None,
         test_samples=len(task.data.test_inputs),
-        classes=None if counts is None else _class_names(task),
+        classes=None if counts is None else list(task.data.class_names or map(str, range(task.data.classes or 0))),
         targets=task.data.read_as and task.data.read_as.description,
         versions=dict(task.data.versions),
         label_distance=sum(distances) / len(distances) if distances else None,
@@ -105,18 +102,15 @@ def _counts(task: Task) -> NDArray[np.int64] | None:
     return counts
 
 
-def _class_names(task: Task) -> list[str]:
-    return list(task.data.class_names or map(str, range(task.data.classes or 0)))
-
-
 def _node(task: Task, node: int, counts: NDArray[np.int64] | None) -> NodeDataSummary:
-    found: dict[str, Any] = {"counts": None, "label_distance": None, "effective_classes": None}
-    if counts is not None:
-        found["counts"] = counts[node].tolist()
-    if counts is not None and counts[node].any():
-        found |= {"label_distance": label_distance(counts)[node], "effective_classes": effective_classes(counts)[node]}
-    view = None if task.shift is None else task.shift.describe(node)
-    return NodeDataSummary(samples=len(task.shards[node]), origins=_origins(task, node), view=view, **found)
+    return NodeDataSummary(
+        samples=len(task.shards[node]),
+        counts=None if counts is None else counts[node].tolist(),
+        label_distance=label_distance(counts)[node] if counts is not None and counts[node].any() else None,
+        effective_classes=effective_classes(counts)[node] if counts is not None and counts[node].any() else None,
+        origins=_origins(task, node),
+        view=None if task.shift is None else task.shift.describe(node),
+    )
 
 
 def _origins(task: Task, node: int) -> list[str] | None:

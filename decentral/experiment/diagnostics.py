@@ -39,12 +39,10 @@ SAMPLE = 256
 def draw_fixed_sample(task: Task, node: int) -> tuple[Tensor, Tensor]:
     """Return a node's fixed sample of training data as the node sees it: inputs and targets, on the task's device."""
     count = len(task.shards[node])
-    chosen = None
-    if count > SAMPLE:
-        drawn = build_generator(task.seed, node, "diagnostics").permutation(count)[:SAMPLE]
-        chosen = torch.from_numpy(drawn).sort().values
-    inputs, targets = task.samples(node, chosen)
-    return inputs.to(task.device), targets.to(task.device)
+    if count <= SAMPLE:
+        return task.load_samples(node)
+    drawn = build_generator(task.seed, node, "diagnostics").permutation(count)[:SAMPLE]
+    return task.load_samples(node, torch.from_numpy(drawn).sort().values)
 
 
 def compute_gradient(

@@ -1,6 +1,5 @@
 """Evaluation of the nodes' models and their average between rounds: for measurement only, outside the training path."""
 
-import math
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from time import perf_counter
@@ -9,6 +8,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor, nn
 
+from decentral.data.dataset import Data
 from decentral.experiment.diagnostics import (
     build_consensus_bound,
     compute_gradient,
@@ -18,8 +18,8 @@ from decentral.experiment.diagnostics import (
 )
 from decentral.experiment.local_training.weight_matching import build_matching, is_matched
 from decentral.experiment.results.comparison import AsynchronousProgress, ControlStatistics, Evaluation, TokenLocation
+from decentral.experiment.results.paired_ratio import to_finite
 from decentral.experiment.sharpness import measure_sharpness
-from decentral.experiment.training.deferred_evaluation import AsynchronousStatistics
 from decentral.experiment.training.loop import TrainingSchedule
 from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.running_statistics import StatisticsEstimator
@@ -102,7 +102,7 @@ class Evaluator:
         losses: Mapping[int, Tensor],
         shares: Mapping[int, tuple[Tensor, float]] | None = None,
         notes: Mapping[str, float] | None = None,
-        free: AsynchronousStatistics | None = None,
+        free: AsynchronousProgress | None = None,
         tokens: list[TokenLocation] | None = None,
     ) -> None:
         """Evaluate the hosted models `(d,)` after `round` rounds and `seconds` of training.
@@ -144,9 +144,8 @@ class Evaluator:
             if self._is_recorder(models):
                 average_score = average_score or self._score_average(average)
                 control = {"control": to_control_statistics(notes)} if notes else {}
-                free_run = {"free_run": AsynchronousProgress(**free._asdict())} if free else {}
                 row = self._evaluation(round, average, average_score, nodes, living)
-                self._observe(row.model_copy(update=further | control | free_run | {"tokens": tokens}))
+                self._observe(row.model_copy(update=further | control | {"free_run": free, "tokens": tokens}))
                 is_plain_mean = not (shares or matching or self._task.sparsity) and len(models) == len(nodes)
                 if not is_plain_mean and self._is_last(round, seconds, free):
                     self.averaged_model = copy_state_dict(self._build_averaged_module(average))
@@ -170,7 +169,7 @@ class Evaluator:
         average = average_vectors(self._driver, vectors, {node: weight for node, (_, weight) in shares.items()})
         return average.to(next(iter(models.values())).dtype)
 
-    def _is_last(self, round: int, seconds: float, free: AsynchronousStatistics | None) -> bool:
+    def _is_last(self, round: int, seconds: float, free: AsynchronousProgress | None) -> bool:
         """Whether the run ends here; in a run of `duration_s`, an evaluation just before the end may count, too."""
         if self._training_schedule is None:
             return False
@@ -193,14 +192,10 @@ class Evaluator:
     def _evaluate_node(
         self, node: int, x: Tensor, offset: Tensor, average_score: Score | None, seconds: float, loss: Tensor | None
     ) -> list[float]:
-        module, test_inputs = self._build_node_module(x, node), self._task.test_inputs(node)
-        metric, size = self._task.metric, self._task.pass_size
-        own = score(module, self._data, metric if test_inputs is None else None, size)
+        own = score_node(self._build_node_module(x, node), self._task, node, self._data, self._predictions)
         disagreement = torch.nan
         if self._predictions and average_score is not None:
             disagreement = (own.predictions != average_score.predictions).cpu().double().mean().item()
-        if test_inputs is not None:
-            own = score(module, replace(self._data, test_inputs=test_inputs.to(self._task.device)), metric, size)
         training_loss = read_loss(loss) if loss is not None else torch.nan
         sent = self._driver.bytes_sent[node]
         distance2 = squared_norm(offset)
@@ -219,33 +214,28 @@ class Evaluator:
         living = self._driver.living_nodes
         heterogeneity = sum(distances2[node][0] for node in living) / len(living)
         found = gradient_diversity(heterogeneity, squared_norm(mean))
-        return {
-            "heterogeneity": finite_or_none(heterogeneity),
-            "gradient_diversity": None if found is None else finite_or_none(found),
-        }
+        return {"heterogeneity": to_finite(heterogeneity), "gradient_diversity": found and to_finite(found)}
 
     def _bound_consensus_distance(self, models: Mapping[int, Tensor], patience_s: float) -> dict[str, float | None]:
         """Bound the consensus distance; if other processes host neighbors, every model is sent to all nodes."""
+        bound, nodes = self._consensus_bound, len(self._task.shards)
         # There is no bound if a node has failed: an edge would lack an end.
-        if self._consensus_bound is None or len(self._driver.living_nodes) < len(self._consensus_bound.rows):
+        if bound is None or len(self._driver.living_nodes) < nodes:
             return {}
         sums = dict.fromkeys(models, 0.0)
-        for other in range(len(self._consensus_bound.rows)):
-            theirs = (
-                models[other] if len(models) == len(self._consensus_bound.rows) else self._fetch_model(other, models)
-            )
+        for other in range(nodes):
+            theirs = models[other] if len(models) == nodes else self._fetch_model(other, models)
             for node, x in models.items():
-                sums[node] += self._consensus_bound.weighted_difference(node, other, x, theirs)
+                sums[node] += bound.weighted_difference(node, other, x, theirs)
         totals = self._driver.gather({node: [total] for node, total in sums.items()}, patience_s)
-        if len(self._driver.living_nodes) < len(self._consensus_bound.rows):
+        if len(self._driver.living_nodes) < nodes:
             return {}
-        return {"consensus_bound": finite_or_none(self._consensus_bound.compute_bound([total for (total,) in totals]))}
+        return {"consensus_bound": to_finite(bound.compute_bound([total for (total,) in totals]))}
 
     def _fetch_model(self, other: int, models: Mapping[int, Tensor]) -> Tensor:
         """Fetch another node's model `(d,)`: n times the mean of this model and zeros."""
         masked = {node: x if node == other else torch.zeros_like(x) for node, x in models.items()}
-        assert self._consensus_bound is not None
-        return self._driver.mean(masked) * len(self._consensus_bound.rows)
+        return self._driver.mean(masked) * len(self._task.shards)
 
     def _evaluation(
         self, round: int, average: Tensor, average_score: Score, nodes: list[list[float]], living: tuple[int, ...]
@@ -263,18 +253,18 @@ class Evaluator:
         return Evaluation(
             round=round,
             seconds=max(seconds),
-            loss=finite_or_none(self._data.loss_scale * average_losses(losses)),
-            test_loss=finite_or_none(average_score.loss),
+            loss=to_finite(self._data.loss_scale * average_losses(losses)),
+            test_loss=to_finite(average_score.loss),
             accuracy=average_score.accuracy if classes else None,
             node_accuracy=of_all(accuracies) if classes else None,
-            node_test_loss=of_all([finite_or_none(value) for value in test_losses]),
-            consensus_distance=finite_or_none((sum(distances2) / len(distances2)) ** 0.5),
+            node_test_loss=of_all([to_finite(value) for value in test_losses]),
+            consensus_distance=to_finite((sum(distances2) / len(distances2)) ** 0.5),
             distance_to_optimum=self._distance_to_optimum(average),
             bytes_sent=of_all([int(count) for count in sent]),
             accuracy_spread=summarize_accuracies(accuracies) if classes else None,
-            disagreement=finite_or_none(sum(disagreements) / len(disagreements)),
-            metric=finite_or_none(average_score.metric),
-            node_metric=None if self._task.metric is None else of_all([finite_or_none(value) for value in metrics]),
+            disagreement=to_finite(sum(disagreements) / len(disagreements)),
+            metric=to_finite(average_score.metric),
+            node_metric=None if self._task.metric is None else of_all([to_finite(value) for value in metrics]),
         )
 
     def _build_node_module(self, x: Tensor, node: int) -> nn.Module:
@@ -295,14 +285,17 @@ class Evaluator:
         optimum = self._data.optimum
         if optimum is None or optimum.shape != average.shape:
             return None
-        return finite_or_none(squared_norm(self._task.deploy(average) - optimum) ** 0.5)
+        return to_finite(squared_norm(self._task.deploy(average) - optimum) ** 0.5)
+
+
+def score_node(module: nn.Module, task: Task, node: int, data: Data, compares: bool) -> Score:
+    """Score a node's model on its own test inputs; with `compares`, the predictions are those for the common ones."""
+    if (shifted := task.test_inputs(node)) is None:
+        return score(module, data, task.metric, task.pass_size)
+    found = score(module, replace(data, test_inputs=shifted.to(task.device)), task.metric, task.pass_size)
+    return found._replace(predictions=score(module, data, None, task.pass_size).predictions) if compares else found
 
 
 def to_control_statistics(notes: Mapping[str, float]) -> ControlStatistics:
     """Convert the metrics of consensus control into a document."""
-    return ControlStatistics.model_validate({**notes, "bound": finite_or_none(notes["bound"])})
-
-
-def finite_or_none(value: float) -> float | None:
-    """Return the value, or None if it is not finite, since JSON has no number for it."""
-    return value if math.isfinite(value) else None
+    return ControlStatistics.model_validate({**notes, "bound": to_finite(notes["bound"])})

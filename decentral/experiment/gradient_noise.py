@@ -18,7 +18,6 @@ Reference: Stich, Mohtashami and Jaggi 2021 (arXiv:2103.02351): critical batch a
 from dataclasses import dataclass
 
 import torch
-from torch import Tensor
 
 from decentral.experiment.diagnostics import compute_gradient, draw_fixed_sample
 from decentral.experiment.training.task import Task
@@ -56,7 +55,7 @@ def estimate_gradient_noise(task: Task) -> GradientNoise:
     weights = SampleWeights.of(task.data.loss)
     mean_weights = {node: float(weights(draw_fixed_sample(task, node)[1]).mean()) for node in dict(chosen)}
     for node, index in chosen:
-        inputs, targets = _sample(task, node, index)
+        inputs, targets = task.load_samples(node, torch.tensor([index]))
         factor = float(weights(targets)) / (mean_weights[node] or 1.0)
         gradient = compute_gradient(module, task.data.loss, inputs, targets).mul_(factor)
         total += gradient.cpu()
@@ -64,11 +63,6 @@ def estimate_gradient_noise(task: Task) -> GradientNoise:
     return GradientNoise(
         len(chosen), _ratio(squares / len(chosen), squared_norm(total / len(chosen)), len(chosen), is_all)
     )
-
-
-def _sample(task: Task, node: int, index: int) -> tuple[Tensor, Tensor]:
-    inputs, targets = task.samples(node, torch.tensor([index]))
-    return inputs.to(task.device), targets.to(task.device)
 
 
 def _ratio(mean_square: float, square_of_mean: float, count: int, is_all: bool) -> float | None:

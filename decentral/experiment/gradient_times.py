@@ -1,11 +1,11 @@
 """Duration of gradients in virtual time, from the `clock:` section: models of compute time, and stragglers."""
 
-from collections.abc import Callable, Iterator
-from itertools import cycle, repeat
+from collections.abc import Iterator
+from itertools import cycle
 from math import exp, inf
 from pathlib import Path
 
-import numpy as np
+from numpy.random import Generator
 
 from decentral import config
 from decentral.config.clock import ConstantTime, ExponentialTime, LogNormalTime, SlowTime, TraceTime, TwoSpeedTime
@@ -47,22 +47,18 @@ def build_time_factors(section: config.Clock, nodes: int, seed: int, folder: Pat
         return {}
     if isinstance(varies, TraceTime):
         return read_trace_factors(varies, nodes, folder)
-    draw = _build_sampler(varies)
-    return {node: _factors(draw, build_generator(seed, node, "gradient times")) for node in range(nodes)}
+    return {node: _draw_factors(varies, build_generator(seed, node, "gradient times")) for node in range(nodes)}
 
 
-def _factors(draw: Callable[[np.random.Generator], float], random: np.random.Generator) -> Iterator[float]:
-    return (draw(random) for _ in repeat(None))
-
-
-def _build_sampler(varies: LogNormalTime | ExponentialTime | TwoSpeedTime) -> Callable[[np.random.Generator], float]:
-    match varies:
-        case LogNormalTime(sigma=sigma):
-            return lambda random: exp(sigma * random.standard_normal() - sigma**2 / 2)
-        case ExponentialTime(least=least):
-            return lambda random: least + random.exponential(1 - least)
-        case TwoSpeedTime(slowdown=slowdown, share=share):
-            return lambda random: slowdown if random.random() < share else 1.0
+def _draw_factors(varies: LogNormalTime | ExponentialTime | TwoSpeedTime, random: Generator) -> Iterator[float]:
+    while True:
+        match varies:
+            case LogNormalTime(sigma=sigma):
+                yield exp(sigma * random.standard_normal() - sigma**2 / 2)
+            case ExponentialTime(least=least):
+                yield least + random.exponential(1 - least)
+            case TwoSpeedTime(slowdown=slowdown, share=share):
+                yield slowdown if random.random() < share else 1.0
 
 
 def read_trace_factors(varies: TraceTime, nodes: int, folder: Path) -> dict[int, Iterator[float]]:

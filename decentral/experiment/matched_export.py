@@ -60,8 +60,7 @@ def _rebuild_matching(run: Path, *, was_matched: bool) -> WeightMatching:
     path = run / "config.json"
     try:
         experiment = restore_experiment(settings := json.loads(path.read_bytes()))
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # the run gave the same warnings
+        with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
             task = build_task(experiment, experiment.seeds[0])
     except (OSError, ValueError, KeyError, ConfigError) as error:
         raise ConfigError(f"{path}: weight matching needs the run's module and data: {error}") from error

@@ -9,10 +9,11 @@ import torch
 from torch import Tensor
 
 from decentral.experiment.diagnostics import summarize_accuracies
-from decentral.experiment.evaluation import TIMEOUT_FACTOR, EvaluationCallback, finite_or_none
+from decentral.experiment.evaluation import TIMEOUT_FACTOR, EvaluationCallback, score_node
 from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.results.paired_ratio import to_finite
 from decentral.experiment.training.objective import Objective
-from decentral.experiment.training.scoring import Score, score
+from decentral.experiment.training.scoring import Score
 from decentral.experiment.training.task import Task
 from decentral.runtime.drivers.driver import Driver
 
@@ -55,14 +56,8 @@ class NodeEvaluator:
         self._driver.gather({node: [0.0] for node in models}, patience_s)  # so that recording is no training time
 
     def _score(self, node: int, x: Tensor) -> Score:
-        """Score a node's model on its own test inputs; the predictions are those for the common ones."""
-        module, metric = self._objectives[node].deploy(x), self._task.metric
-        task = self._task.for_node(node)
-        data, size = replace(self._data, loss=task.data.loss), task.pass_size
-        if (shifted := self._task.test_inputs(node)) is None:
-            return score(module, data, metric, size)
-        found = score(module, replace(data, test_inputs=shifted.to(self._task.device)), metric, size)
-        return found._replace(predictions=score(module, data, None, size).predictions) if self._votes else found
+        module, task = self._objectives[node].deploy(x), self._task.for_node(node)
+        return score_node(module, task, node, replace(self._data, loss=task.data.loss), self._votes)
 
     def _measure_disagreement(self, scores: Mapping[int, Score]) -> float:
         """Return the share of test predictions that are not the most frequent one for their sample."""
@@ -80,17 +75,17 @@ class NodeEvaluator:
             test_loss=_average(test_losses),
             accuracy=_average(accuracies),
             node_accuracy=[*accuracies] if has_classes else None,
-            node_test_loss=[finite_or_none(value) for value in test_losses],
+            node_test_loss=[to_finite(value) for value in test_losses],
             consensus_distance=None,
             distance_to_optimum=None,
             bytes_sent=[int(count) for count in sent],
             accuracy_spread=summarize_accuracies([*accuracies]) if has_classes else None,
             disagreement=disagreement,
             metric=_average(metrics),
-            node_metric=None if self._task.metric is None else [finite_or_none(value) for value in metrics],
+            node_metric=None if self._task.metric is None else [to_finite(value) for value in metrics],
             has_averaged_model=False,
         )
 
 
 def _average(values: Sequence[float]) -> float | None:
-    return finite_or_none(sum(values) / len(values))
+    return to_finite(sum(values) / len(values))

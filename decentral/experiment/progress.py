@@ -27,20 +27,17 @@ def format_evaluation(evaluation: "Evaluation") -> str:
         scores += f"  batch {min(sizes)}" + (f" to {max(sizes)}" if max(sizes) > min(sizes) else "")
     if evaluation.moved_units is not None:
         scores += f"  units moved {evaluation.moved_units:.1%}"
-    if not evaluation.has_averaged_model:
-        return f"round {evaluation.round}  loss {_number(evaluation.loss)}  mean {scores}  {evaluation.seconds:.1f} s"
-    return (
-        f"round {evaluation.round}  loss {_number(evaluation.loss)}  {scores}  "
-        f"consensus distance {_number(evaluation.consensus_distance)}  {evaluation.seconds:.1f} s"
-    )
+    if evaluation.has_averaged_model:
+        scores += f"  consensus distance {_number(evaluation.consensus_distance)}"
+    else:
+        scores = f"mean {scores}"
+    return f"round {evaluation.round}  loss {_number(evaluation.loss)}  {scores}  {evaluation.seconds:.1f} s"
 
 
 def _score(evaluation: "Evaluation") -> str:
-    return (
-        f"accuracy {evaluation.accuracy:.4f}"
-        if evaluation.accuracy is not None
-        else f"test loss {_number(evaluation.test_loss)}"
-    )
+    if evaluation.accuracy is None:
+        return f"test loss {_number(evaluation.test_loss)}"
+    return f"accuracy {evaluation.accuracy:.4f}"
 
 
 def _own_metric(evaluation: "Evaluation") -> str:

@@ -94,8 +94,7 @@ def find_encoding(run: Path) -> RecordedEncoding | None:
         return None
     experiment, problem = restore_experiment(settings), f"{run} records no encoding, which is rebuilt from its data"
     try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # the run gave the same warnings
+        with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
             dtype = getattr(torch, experiment.dtype)
             data = load_data(experiment.data, experiment.nodes, 0, experiment.folder, dtype, experiment.targets)
     except ConfigError as error:

@@ -282,7 +282,8 @@ def _train_and_evaluate(
     start, saved = prepared.task.initial_vector(), policy.snapshots if policy else None
     with open_checkpointer(policy, driver.hosted_nodes, world, epoch) as checkpointer:
         if algorithm.is_asynchronous:
-            segments, report = checkpointer and SegmentCheckpointer(checkpointer), partial(_report_lost_store, driver)
+            segments = SegmentCheckpointer(checkpointer) if checkpointer else None
+            report = partial(_report_lost_store, driver)
             models = train_asynchronously(hosted, start, schedule, evaluate, segments, saved, report)
         else:
             token_recovery = build_token_recovery(algorithm, driver, peers)

@@ -15,7 +15,7 @@ All signs are the same in every round and for every method, so that these are co
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from itertools import chain
-from math import isfinite, nan, sqrt
+from math import sqrt
 from threading import Lock
 from time import perf_counter
 
@@ -26,6 +26,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from decentral.config.user_code import describe_error
 from decentral.errors import ConfigError
 from decentral.experiment.diagnostics import draw_fixed_sample
+from decentral.experiment.results.paired_ratio import to_finite
 from decentral.experiment.training.task import Task
 from decentral.interface.local_problem import LossFunction, use_evaluation_mode
 from decentral.interface.sample_weights import split_batch
@@ -59,14 +60,12 @@ def measure_sharpness(
         driver.mean({node: (x - average).mul_(signs[node][probe]) for node, x in models.items()}) * sqrt(len(before))
         for probe in range(PROBES)
     ]
-    began, own = perf_counter(), {}
-    for node in models:
-        own[node] = _estimate_traces(task, node, module, deviations)
+    began = perf_counter()
+    own = {node: _estimate_traces(task, node, module, deviations) for node in models}
     rows, living = driver.gather(own, patience * (perf_counter() - began)), driver.living_nodes
     trace, weighted = (sum(rows[node][column] for node in living) / len(living) for column in range(2))
     # If a node has failed meanwhile, the probes are of different sets of nodes.
-    traces = {"hessian_trace": trace, "consensus_sharpness": weighted if living == before else nan}
-    return {name: value if isfinite(value) else None for name, value in traces.items()}
+    return {"hessian_trace": to_finite(trace), "consensus_sharpness": to_finite(weighted) if living == before else None}
 
 
 def _estimate_traces(task: Task, node: int, module: nn.Module, deviations: list[Tensor]) -> list[float]:

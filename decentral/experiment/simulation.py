@@ -19,7 +19,7 @@ from decentral.experiment.resume import ResumePoint, select_checkpoint
 from decentral.experiment.run import check_simulatable
 from decentral.experiment.training.precision import Precision
 from decentral.experiment.tuning import Progress, build_trial_task
-from decentral.experiment.unused_settings import warn_unused_grid, warn_unused_settings
+from decentral.experiment.unused_settings import warn_unused_settings
 from decentral.runtime.events import log_consensus_step
 from decentral.runtime.launch.own_device import resolve_own_device
 
@@ -68,8 +68,7 @@ def compare_experiment(
         ConfigError: bad input, found before the first run of its seed.
     """
     experiment = loaded.experiment
-    warn_unused_settings(experiment, simulated=True, compared=True)
-    warn_unused_grid(experiment, tuning)
+    warn_unused_settings(experiment, simulated=True, compared=True, tunes=tuning)
     with configure_torch(experiment), loaded.document.locate_errors():
         if tuning:
             build_trial_task(experiment)  # refuses a missing grid before the run folder exists

@@ -27,7 +27,7 @@ def clock_kind(experiment: config.Experiment) -> ClockKind:
 
 
 def build_virtual_time(
-    section: config.Clock, nodes: int, seed: int = 0, folder: Path | None = None, log: EventLog | None = None
+    section: config.Clock, nodes: int, seed: int = 0, folder: Path = Path(), log: EventLog | None = None
 ) -> VirtualTime:
     """Build the virtual time of one run.
 
@@ -37,7 +37,6 @@ def build_virtual_time(
     Raises:
         ConfigError: a setting does not fit the number of nodes, or a file cannot be read or is of another run.
     """
-    base_folder = folder or Path()
     slowdowns: dict[int, list[Slowdowns]] = {}
     for index, each in enumerate(section.stragglers):
         at = each.path or (*section.path, "stragglers", index)
@@ -51,14 +50,14 @@ def build_virtual_time(
     return VirtualTime(
         read_gradient_seconds(section, nodes),
         (lambda i, j: links.get((min(i, j), max(i, j)), rest)) if links else (lambda i, j: rest),  # noqa: ARG005
-        factors=build_time_factors(section, nodes, seed, base_folder),
+        factors=build_time_factors(section, nodes, seed, folder),
         slowdowns=slowdowns,
         outages=outages,
         loss_generator=lambda i, j: build_generator(seed, i, f"losses to {j}"),
         node_bytes_s=inf if section.node_rate_bit_s is None else section.node_rate_bit_s / 8,
         fastest_all_reduce=section.all_reduce == "fastest",
         log=log,
-        recorded=_read_replay_log(section, nodes, base_folder),
+        recorded=_read_replay_log(section, nodes, folder),
     )
 
 

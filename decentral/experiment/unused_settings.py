@@ -12,22 +12,20 @@ from decentral.errors import Notice
 _SURVIVAL_KEYS = ("restarts", "patience_s", "late", "partition", "max_refusals", "max_magnitude", "vacant")
 
 
-def warn_unused_settings(experiment: Experiment, *, simulated: bool, compared: bool = False) -> None:
-    """Issue a notice for each setting that this run ignores; `compared` is True in `speedup`."""
+def warn_unused_settings(
+    experiment: Experiment, *, simulated: bool, compared: bool = False, tunes: bool = False
+) -> None:
+    """Issue a notice for each setting that this run ignores; `compared` is True in `speedup`, `tunes` by --tune."""
     lines = [*_unused_checkpoints(experiment, compared), *_unused_elsewhere(experiment, simulated)]
     lines += _unused_topologies(experiment, compared)
     if simulated and experiment.transport.survive:
         lines += _unused_survival(experiment, compared)
     if not compared:
         lines += _other_runs(experiment)
+    elif experiment.tune is not None and not tunes:
+        lines.append("tune: is read with --tune only; methods run at the learning rates given")
     for line in lines:
         warnings.warn(line, Notice, stacklevel=2)
-
-
-def warn_unused_grid(experiment: Experiment, tunes: bool) -> None:
-    """Issue a notice if a comparison ignores the experiment's `tune` section."""
-    if experiment.tune is not None and not tunes:
-        warnings.warn("tune: is read with --tune only; methods run at the learning rates given", Notice, stacklevel=2)
 
 
 def _unused_checkpoints(experiment: Experiment, compared: bool) -> Iterator[str]:

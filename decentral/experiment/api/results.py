@@ -28,11 +28,10 @@ from decentral.experiment.recorded_encoding import ENCODING_FILE, RecordedEncodi
 from decentral.experiment.recorded_experiment import restore_experiment
 from decentral.experiment.report import tables
 from decentral.experiment.report.console import print_captioned
-from decentral.experiment.report.figures import TITLES, Floats, Series, draw_curves
+from decentral.experiment.report.figures import TITLES, Series, draw_curves
 from decentral.experiment.report.page import write_report
 from decentral.experiment.report.series import COLORS, align_runs, read_series
 from decentral.experiment.report.terminal_table import build_comparison_table
-from decentral.experiment.report.transport_note import describe_transports
 from decentral.experiment.results.comparison import COMPARISON_FILE
 from decentral.experiment.results.reading import read_comparison, read_evaluations
 from decentral.experiment.results.summary import describe_metric
@@ -40,6 +39,7 @@ from decentral.experiment.training.model_groups import deal_models
 from decentral.experiment.training.models import build_model
 from decentral.experiment.training.scoring import EVALUATION_BATCH
 from decentral.topology.drawing.picture import Picture
+from decentral.topology.stochastic_matrices import Floats
 
 NODE_CURVES = ("node_accuracy", "node_test_loss", "node_metric", "bytes_sent", "batch_sizes", "samples")
 """Curves with one number for each node."""
@@ -177,8 +177,7 @@ class RunResult:
         experiment, encoding = self._experiment, self.encoding
         section = next(section for section, nodes in deal_models(experiment) if node in nodes)
         dtype = getattr(torch, experiment.dtype)
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # the run gave the same warnings
+        with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
             return build_model(section, encoding.sample_shape, encoding.outputs, self.seed, dtype, experiment.folder)
 
     @cached_property
@@ -189,8 +188,7 @@ class RunResult:
     @cached_property
     def _prepared(self) -> PreparedRun:
         """The run as it was prepared: its data, initial model and graph."""
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # the run gave the same warnings
+        with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
             return prepare_main_method(self._experiment, load_consensus_steps(self.folder))
 
     def __repr__(self) -> str:
@@ -272,8 +270,7 @@ class ComparisonResult:
             "<tr>" + "".join(f"<td>{escape(cell).replace(chr(10), '<br>')}</td>" for cell in row) + "</tr>"
             for row in rows
         )
-        notes = [*tables.build_notes(self.document), *describe_transports(self.document)]
-        caption = escape(" ".join([tables.build_caption(self.document), *notes]))
+        caption = escape(tables.build_full_caption(self.document))
         return f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table><p>{caption}</p>"
 
 

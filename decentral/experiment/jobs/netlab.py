@@ -82,14 +82,8 @@ class NetworkLab:
         return JobOutcome(code, "the network lab failed; see its message on stderr")
 
     def _command(self) -> list[str]:
-        return [
-            sys.executable,
-            str(find_shipped_folder("launch") / "netlab"),
-            "run",
-            "--hosts",
-            str(self.hosts),
-            *self.options,
-        ]
+        program = find_shipped_folder("launch") / "netlab"
+        return [sys.executable, str(program), "run", "--hosts", str(self.hosts), *self.options]
 
 
 def build_lab(

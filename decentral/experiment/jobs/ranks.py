@@ -108,8 +108,7 @@ def check_before_launch(nproc: int | None, experiment: Experiment, lab: NetworkL
             raise ConfigError("--nproc starts processes on this machine and --netlab on the hosts of a lab; give one")
         lab.check(nodes)
     check_nproc(nproc, nodes, len(experiment.transport.vacant))
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
+    with warnings.catch_warnings(action="ignore"):
         yield
     if not warn_of_separate(None) and nproc is None and lab is None and (idle := describe_idle_hosts(nodes)):
         warnings.warn(idle, Notice, stacklevel=2)

@@ -9,7 +9,7 @@ from decentral.experiment.jobs import ranks
 from decentral.experiment.jobs.netlab import NetworkLab
 from decentral.experiment.progress import show_progress
 from decentral.experiment.tuning import build_trial_task
-from decentral.experiment.unused_settings import warn_unused_grid, warn_unused_settings
+from decentral.experiment.unused_settings import warn_unused_settings
 from decentral.runtime.launch.detection import detect_launcher
 from decentral.runtime.launch.world import World
 
@@ -39,8 +39,7 @@ def measure_speedup(
     loaded = load_experiment(file, overrides)
     experiment = loaded.experiment
     if not ranks.is_launched_by_decentral():
-        warn_unused_settings(experiment, simulated=False, compared=True)
-        warn_unused_grid(experiment, tune)
+        warn_unused_settings(experiment, simulated=False, compared=True, tunes=tune)
     if tune and detect_launcher() is None:  # each rank would print the error again
         with loaded.document.locate_errors():
             build_trial_task(experiment)

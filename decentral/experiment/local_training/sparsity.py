@@ -24,7 +24,7 @@ def add_sparse_steps(local: TorchOptimizerFactory, method: ResolvedMethod) -> To
     rule = build_rule(method.local_training.sparsity)
     if rule is None or not rule.changes_updates:
         return local
-    return SparseOptimizerFactory(**_read_fields(local), rule=rule)
+    return SparseOptimizerFactory(**{field.name: getattr(local, field.name) for field in fields(local)}, rule=rule)
 
 
 def set_up_sparsity(algorithm: Algorithm | None, task: Task, method: ResolvedMethod) -> Algorithm | None:
@@ -85,7 +85,3 @@ def deploy_saved(model: StateDict, experiment: Mapping[str, Any], layout: Layout
     if section is None or (rule := build_rule(TypeAdapter(SparsitySection).validate_python(section))) is None:
         return model
     return {**model, **rule.deploy({block.name: model[block.name] for block in layout})}
-
-
-def _read_fields(instance: Any) -> dict[str, Any]:
-    return {field.name: getattr(instance, field.name) for field in fields(instance)}

@@ -71,11 +71,9 @@ def _queries_per_visit(algorithm: TokenMethod) -> float:
     if algorithm.counts_at == "token":
         return 0.0
     assert algorithm.chain is not None
-    return (
-        1.0
-        if algorithm.walk.requires == "proposed node's count"
-        else len(algorithm.chain.neighbors) / algorithm.chain.n
-    )
+    if algorithm.walk.requires == "proposed node's count":
+        return 1.0
+    return len(algorithm.chain.neighbors) / algorithm.chain.n
 
 
 def _empty_gradient(at: Tensor) -> LossAndGradient:

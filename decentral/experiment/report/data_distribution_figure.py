@@ -8,13 +8,11 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
-from numpy.typing import NDArray
 
 from decentral.experiment.data_distribution import DataDistribution, compute_shares
 from decentral.experiment.report.quantities import to_printable
 from decentral.topology.drawing.picture import ACCENT, INK, RC_PARAMS
-
-Floats = NDArray[np.float64]
+from decentral.topology.stochastic_matrices import Floats
 
 BUBBLES = (40, 30)  # largest numbers of nodes and of classes that are drawn as bubbles
 MERGE_SHARE = 0.8  # share of all targets that the most frequent classes must have for the others to be drawn as one
@@ -78,13 +76,8 @@ def select_classes(distribution: DataDistribution) -> tuple[Floats, list[str]]:
 
 
 def _draw_sizes(axes: Axes, distribution: DataDistribution) -> None:
-    axes.bar(
-        range(len(distribution.nodes)),
-        [node.samples for node in distribution.nodes],
-        width=0.72,
-        color=ACCENT,
-        alpha=0.85,
-    )
+    sizes = [node.samples for node in distribution.nodes]
+    axes.bar(range(len(sizes)), sizes, width=0.72, color=ACCENT, alpha=0.85)
     axes.set_ylabel("samples", color=INK)
     axes.yaxis.set_major_locator(MaxNLocator(3, integer=True))
     _plain(axes)

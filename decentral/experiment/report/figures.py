@@ -28,8 +28,7 @@ from decentral.experiment.report.quantities import (
 )
 from decentral.experiment.results.comparison import MetricDescription, TopologySummary
 from decentral.topology.drawing.picture import ACCENT, INK, RC_PARAMS, Picture, render_svg
-
-Floats = npt.NDArray[np.float64]
+from decentral.topology.stochastic_matrices import Floats
 
 DRAWN_EDGES = 3000
 DRAWN_NODES = 2000
@@ -80,26 +79,6 @@ def _is_higher_better(series: Series, y: str) -> bool:
 
 
 @matplotlib.rc_context(RC_PARAMS)
-def curves_svg(
-    series: Sequence[Series],
-    x: str,
-    y: str,
-    *,
-    prefix: str,
-    label: str,
-    target: float | None = None,
-    small: bool = False,
-) -> str:
-    """Draw curves as `draw_curves` does, and return them as an SVG element.
-
-    Args:
-        prefix: starts every id in the figure; unique in the page.
-        label: text for screen readers.
-    """
-    return render_svg(draw_curves(series, x, y, target=target, small=small), prefix, label)
-
-
-@matplotlib.rc_context(RC_PARAMS)
 def draw_curves(
     series: Sequence[Series], x: str, y: str, *, target: float | None = None, small: bool = False
 ) -> Picture:
@@ -125,7 +104,9 @@ def draw_curves(
     _limit(axes, series, x, y, target)
     for one in series:
         _cross_failures(axes, one, x, y)
-    _style_axes(axes, y, target)
+    style_axes(axes)
+    if target is not None:
+        _draw_target(axes, y, target)
     metric = next((one.metric for one in series), None)
     _name_axis(axes.xaxis, x, metric)
     _name_axis(axes.yaxis, y, metric)
@@ -141,7 +122,7 @@ def draw_curves(
 def topology_svg(topology: TopologySummary, *, prefix: str, label: str) -> str:
     """Draw a graph of at most `DRAWN_NODES`, and at most `DRAWN_EDGES` evenly chosen edges, as wide as their weights.
 
-    `prefix` and `label` are those of `curves_svg`.
+    `prefix` and `label` are those of `render_svg`.
     """
     figure = Picture(figsize=(2.7, 2.7))
     axes = figure.add_axes((0, 0, 1, 1), frameon=False, xticks=(), yticks=(), xlim=(-1.13, 1.13), ylim=(-1.13, 1.13))
@@ -218,16 +199,19 @@ def _limit(axes: Axes, series: Sequence[Series], x: str, y: str, target: float |
         axes.set_xlim(left=0.8 * min(values.min() for values in within if values.size))
 
 
-def _style_axes(axes: Axes, y: str, target: float | None) -> None:
+def style_axes(axes: Axes) -> None:
+    """Give axes the frame, ticks and grid of all figures of a report."""
     for side, spine in axes.spines.items():
         spine.set(visible=side in ("left", "bottom"), color=INK, alpha=0.5)
     axes.tick_params(which="both", color=INK, labelcolor=INK, width=0.6)
     axes.grid(color=INK, alpha=0.12, linewidth=0.6)
-    if target is not None:
-        text = f"target\n{format_value(in_percent if y == 'accuracy' else in_loss, target)}"
-        coordinates: Any = {"xycoords": ("axes fraction", "data"), "textcoords": "offset points"}
-        axes.axhline(target, color=INK, linewidth=1, linestyle=":", alpha=0.8)
-        axes.annotate(text, (1, target), (4, 0), color=INK, va="center", **coordinates)
+
+
+def _draw_target(axes: Axes, y: str, target: float) -> None:
+    text = f"target\n{format_value(in_percent if y == 'accuracy' else in_loss, target)}"
+    coordinates: Any = {"xycoords": ("axes fraction", "data"), "textcoords": "offset points"}
+    axes.axhline(target, color=INK, linewidth=1, linestyle=":", alpha=0.8)
+    axes.annotate(text, (1, target), (4, 0), color=INK, va="center", **coordinates)
 
 
 def _name_axis(axis: Axis, quantity: str, metric: MetricDescription | None) -> None:

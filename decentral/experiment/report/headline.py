@@ -76,12 +76,9 @@ def _cost(method: MethodResult, comparison: Comparison) -> str:
     text = format_value(in_seconds, seconds) if timed else f"{format_value(in_rounds, rounds)} rounds"
     missing, seeds = count_missing(method, TARGET_FIELDS[0]).total(), len(method.per_seed)
     slow = missing - sum(run.failure is not None for run in method.per_seed)
-    notes = [
-        note
-        for note in (describe_failures(method), f"{NOT_REACHED} by {slow} of {seeds} seeds" if slow else "")
-        if note
-    ]
-    return text + (f" ({', '.join(notes)})" if notes else "")
+    missed = f"{NOT_REACHED} by {slow} of {seeds} seeds" if slow else ""
+    notes = ", ".join(note for note in (describe_failures(method), missed) if note)
+    return f"{text} ({notes})" if notes else text
 
 
 def _compare_with_best_baseline(method: MethodResult, comparison: Comparison) -> str:

@@ -9,7 +9,7 @@ from typing import Any
 
 from decentral.errors import ConfigError
 from decentral.experiment.report import tables
-from decentral.experiment.report.page import render_template, write_page
+from decentral.experiment.report.page import write_page
 from decentral.experiment.report.privacy_texts import describe_statements, summarize_privacy
 from decentral.experiment.report.quantities import to_printable
 from decentral.experiment.report.tables import Cell, Column, Row
@@ -46,24 +46,16 @@ class JointComparison:
 
     def build_rows(self) -> list[tuple[str, bool, list[ScoreEntry | None]]]:
         """Return for each method its name, whether it is a baseline, and an entry per comparison; None if not run."""
-        methods_by_name = [_by_name(comparison, self._graphs_matter) for comparison in self.comparisons.values()]
-        entries = []
+        columns, baselines = [], {}
         for comparison in self.comparisons.values():
             pairs = zip(tables.sort_methods(comparison), tables.build_rows(comparison), strict=True)
             shown = [tables.select_scores(comparison).index(column) for column in self._scores]
-            entries.append({method.name: _entry(method, row, self._scores, shown) for method, row in pairs})
-        names = {name: method.baseline for found in methods_by_name for name, method in found.items()}
-        return [
-            (
-                to_printable(name),
-                baseline,
-                [
-                    cells[found[name].name] if name in found else None
-                    for found, cells in zip(methods_by_name, entries, strict=True)
-                ],
-            )
-            for name, baseline in sorted(names.items(), key=lambda item: item[1])
-        ]
+            entries = {method.name: _entry(method, row, self._scores, shown) for method, row in pairs}
+            methods = _by_name(comparison, self._graphs_matter)
+            columns.append({name: entries[method.name] for name, method in methods.items()})
+            baselines.update({name: method.baseline for name, method in methods.items()})
+        names = sorted(baselines, key=lambda name: baselines[name])
+        return [(to_printable(name), baselines[name], [column.get(name) for column in columns]) for name in names]
 
     def to_document(self) -> list[dict[str, Any]]:
         """Return the table as numbers: for each method and comparison the scores with their ranges, and the rate."""
@@ -111,10 +103,8 @@ def write_joint_report(joint: JointComparison) -> Path:
         ConfigError: the page cannot be written.
     """
     notes = {title: describe_tuning(one) for title, one in joint.comparisons.items()}
-    page = render_template(
-        "joint.html.j2", joint=joint, rows=joint.build_rows(), notes=notes, captions=build_captions(joint)
-    )
-    return write_page(joint.folder / "report.html", page)
+    rows, captions = joint.build_rows(), build_captions(joint)
+    return write_page(joint.folder, "joint.html.j2", joint=joint, rows=rows, notes=notes, captions=captions)
 
 
 def build_captions(joint: JointComparison) -> list[str]:
@@ -141,8 +131,6 @@ def _without_graph(method: MethodResult) -> str:
     """Return `dsgd` for a method that was named `dsgd ring` after its graph; a label of the user is kept."""
     graph = Path((method.topology or "").partition(" ")[0]).stem
     default_name = f"{method.algorithm} {graph}"
-    return (
-        method.algorithm + method.name.removeprefix(default_name)
-        if graph and method.name.startswith(default_name)
-        else method.name
-    )
+    if graph and method.name.startswith(default_name):
+        return method.algorithm + method.name.removeprefix(default_name)
+    return method.name

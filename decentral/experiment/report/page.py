@@ -15,7 +15,7 @@ from decentral.experiment.report.figures import (
     DRAWN_NODES,
     TITLES,
     Series,
-    curves_svg,
+    draw_curves,
     format_title,
     topology_svg,
 )
@@ -24,12 +24,12 @@ from decentral.experiment.report.prediction_table import build_prediction_table
 from decentral.experiment.report.quantities import to_printable
 from decentral.experiment.report.series import read_series
 from decentral.experiment.report.throughput_section import build_throughput_section
-from decentral.experiment.report.transport_note import describe_transports
 from decentral.experiment.report.tuning_table import build_tuning_table, describe_tuning
 from decentral.experiment.report.walk_gain import compute_repulsions
 from decentral.experiment.results.atomic_write import write_atomically
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.reading import read_comparison
+from decentral.topology.drawing.picture import render_svg
 
 BETWEEN = (
     "heterogeneity",
@@ -51,33 +51,16 @@ def write_report(folder: Path) -> Path:
         ConfigError: a file is missing, cut short or of another kind, or the page cannot be written.
     """
     comparison = read_comparison(folder / COMPARISON_FILE)
-    return write_page(folder / "report.html", _page(comparison, read_series(folder, comparison)))
-
-
-def write_page(path: Path, page: str) -> Path:
-    """Write a page atomically, and return its path.
-
-    Raises:
-        ConfigError: the page cannot be written.
-    """
-    try:
-        write_atomically(path, page.encode())
-    except OSError as error:
-        raise ConfigError(f"{path}: cannot be written ({error.strerror}); make room or give it permission") from error
-    return path
-
-
-def _page(comparison: Comparison, series: list[Series]) -> str:
-    return render_template(
+    series = read_series(folder, comparison)
+    return write_page(
+        folder,
         "report.html.j2",
         comparison=comparison,
         summary=build_headline(comparison),
         failed=[failed for one in series for failed in one.failed],
         columns=tables.select_columns(comparison),
         rows=list(zip(tables.build_rows(comparison), series, strict=True)),
-        caption=" ".join(
-            [tables.build_caption(comparison), *tables.build_notes(comparison), *describe_transports(comparison)]
-        ),
+        caption=tables.build_full_caption(comparison),
         prediction=build_prediction_table(comparison),
         tuning=build_tuning_table(comparison),
         tuning_lines=describe_tuning(comparison),
@@ -91,15 +74,24 @@ def _page(comparison: Comparison, series: list[Series]) -> str:
     )
 
 
-def render_template(template: str, **values: Any) -> str:
-    """Render a template of this package with the style sheet of its reports."""
+def write_page(folder: Path, template: str, **values: Any) -> Path:
+    """Render a template of this package with its style sheet, write it atomically as `report.html`; return its path.
+
+    Raises:
+        ConfigError: the page cannot be written.
+    """
     environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)
     environment.filters["printable"] = to_printable
-    page, style = (
+    source, style = (
         resources.files("decentral.experiment.report").joinpath(name).read_text(encoding="utf-8")
         for name in (template, "report.css")
     )
-    return environment.from_string(page).render(style=Markup(style), **values)
+    path, page = folder / "report.html", environment.from_string(source).render(style=Markup(style), **values)
+    try:
+        write_atomically(path, page.encode())
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot be written ({error.strerror}); make room or give it permission") from error
+    return path
 
 
 def _curves(comparison: Comparison, series: list[Series]) -> list[dict[str, str]]:
@@ -122,7 +114,7 @@ def _curves(comparison: Comparison, series: list[Series]) -> list[dict[str, str]
         title = f"{name if y == 'metric' else name.capitalize()} against {format_title(x)}"
         label = f"{title}; one line per method: {', '.join(one.name for one in series)}"
         target = comparison.target if y == score else None
-        drawing = curves_svg(series, x, y, prefix=f"{y}-{x}", label=label, target=target)
+        drawing = render_svg(draw_curves(series, x, y, target=target), f"{y}-{x}", label)
         found.append({"title": title, "svg": Markup(drawing)})
     return found
 
@@ -134,7 +126,7 @@ def _between(series: list[Series]) -> list[dict[str, str]]:
         # Omit a quantity that is zero in every run, as with all-reduce alone.
         if any((np.nan_to_num(one.values[key]) > 0).any() for one in series):
             label = f"{TITLES[key].capitalize()} against rounds; one line per method, with the colors of the table"
-            drawing = curves_svg(series, "round", key, prefix=f"{key}-rounds", label=label, small=True)
+            drawing = render_svg(draw_curves(series, "round", key, small=True), f"{key}-rounds", label)
             found.append({"title": TITLES[key].capitalize(), "svg": Markup(drawing)})
     return found
 

@@ -41,11 +41,8 @@ def compare_predictions(comparison: Comparison) -> list[tuple[str, PredictedValu
     key = "seconds" if comparison.target is None else "seconds_to_target"
 
     def seconds(predicted: MethodResult, method: MethodResult) -> PredictedValue:
-        return PredictedValue(
-            getattr(predicted, key),
-            getattr(method, key),
-            (describe_missing(predicted, key), describe_missing(method, key)),
-        )
+        missing_texts = describe_missing(predicted, key), describe_missing(method, key)
+        return PredictedValue(getattr(predicted, key), getattr(method, key), missing_texts)
 
     known = {method.name: method for method in comparison.predicted or ()}
     return [
@@ -66,14 +63,11 @@ def build_prediction_table(comparison: Comparison) -> PredictionTable | None:
     seconds = "seconds in all" if comparison.target is None else "seconds to target"
     kinds = ["predicted", "measured", "error"]
     titles = [f"Steps/s, {kind}" for kind in kinds] + [f"{seconds.capitalize()}, {kind}" for kind in kinds]
-    return PredictionTable(
-        CAPTION,
-        titles,
-        [
-            (name, [*_cells(throughput, in_rate), *_cells(duration, in_seconds)])
-            for name, throughput, duration in compare_predictions(comparison)
-        ],
-    )
+    rows = [
+        (name, [*_cells(throughput, in_rate), *_cells(duration, in_seconds)])
+        for name, throughput, duration in compare_predictions(comparison)
+    ]
+    return PredictionTable(CAPTION, titles, rows)
 
 
 def _cells(value: PredictedValue, quantity: QuantityFormat) -> list[str]:

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from decentral.algorithms.private.accountant import round_up
 from decentral.experiment.report.quantities import format_value, in_loss, in_percent, to_printable
-from decentral.experiment.results.comparison import Comparison, MethodResult
+from decentral.experiment.results.comparison import MethodResult
 from decentral.experiment.results.privacy import Privacy
 
 ADJACENCIES = {
@@ -44,11 +44,6 @@ def summarize_privacy(privacy: Privacy | None) -> str:
     if privacy.epsilon is None:
         return "epsilon not claimed"
     return f"epsilon {in_epsilon(privacy.epsilon)[0]}, delta {privacy.delta:g}"
-
-
-def describe_privacy(comparison: Comparison) -> list[str]:
-    """Return the sentences on the private methods of a comparison."""
-    return describe_statements({method.name: method.privacy for method in comparison.methods})
 
 
 def describe_run(method: MethodResult) -> list[str]:

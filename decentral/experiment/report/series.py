@@ -9,10 +9,11 @@ import numpy as np
 
 from decentral.errors import ConfigError
 from decentral.experiment.report import tables
-from decentral.experiment.report.figures import TITLES, Floats, Series
+from decentral.experiment.report.figures import TITLES, Series
 from decentral.experiment.report.quantities import to_printable
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, Evaluation, SeedResult
 from decentral.experiment.results.reading import EXPECTED_CONTENT, read_evaluations
+from decentral.topology.stochastic_matrices import Floats
 
 COLORS = ("#3b82d6", "#d9730d", "#2e9e5b", "#9b5de5", "#d6456b", "#1a9ba8", "#a67c00", "#c04fc0")
 BASELINE_COLORS = ("#7c8694", "#a87a58", "#5f8f8a")
@@ -70,20 +71,10 @@ def _evaluations_of(folder: Path, run: SeedResult) -> list[Evaluation]:
 
 def _collect_quantities(evaluation: Evaluation, steps_per_round: int | None) -> dict[str, float | None]:
     spread, accuracy = evaluation.accuracy_spread, evaluation.accuracy
-    return {
-        "round": evaluation.round,
+    recorded = {key: getattr(evaluation, key) for key in TITLES if key in Evaluation.model_fields}
+    return recorded | {
         "steps": None if steps_per_round is None else evaluation.round * steps_per_round,
         "bytes_per_node": evaluation.bytes_per_node if evaluation.living_nodes else None,
-        "seconds": evaluation.seconds,
-        "accuracy": accuracy,
-        "metric": evaluation.metric,
         "error": None if accuracy is None else 1 - accuracy,
-        "test_loss": evaluation.test_loss,
-        "consensus_distance": evaluation.consensus_distance,
-        "heterogeneity": evaluation.heterogeneity,
-        "gradient_diversity": evaluation.gradient_diversity,
-        "hessian_trace": evaluation.hessian_trace,
-        "consensus_sharpness": evaluation.consensus_sharpness,
-        "disagreement": evaluation.disagreement,
         "accuracy_range": None if spread is None else spread.max - spread.min,
     }

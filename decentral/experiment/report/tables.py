@@ -9,7 +9,7 @@ from decentral.experiment.report.missing_values import count_missing, describe_f
 from decentral.experiment.report.privacy_texts import (
     describe_delta,
     describe_missing_epsilon,
-    describe_privacy,
+    describe_statements,
     in_epsilon,
 )
 from decentral.experiment.report.quantities import (
@@ -27,6 +27,7 @@ from decentral.experiment.report.quantities import (
     to_printable,
 )
 from decentral.experiment.report.speedup_texts import NOTE, describe_interval, describe_missing_speedup
+from decentral.experiment.report.transport_note import describe_transports
 from decentral.experiment.results.comparison import Comparison, MethodResult, Network
 
 
@@ -45,11 +46,11 @@ class Column:
 
 @dataclass(frozen=True)
 class Cell:
-    """A median over the seeds, and the text under it: the range over the seeds, or the column's own."""
+    """A median, and the text under it: the range over the seeds or repetitions, or the column's own."""
 
     text: str
-    spread: str
-    best: bool
+    spread: str = ""
+    best: bool = False
 
 
 @dataclass(frozen=True)
@@ -144,17 +145,7 @@ def _select_speedup(comparison: Comparison) -> list[Column]:
     if not (rivals := {method.speedup.over for method in comparison.methods if method.speedup}):
         return []
     title = f"Speed-up vs {to_printable(rivals.pop())}"
-    return [
-        Column(
-            "speedup_vs_best",
-            title,
-            in_times,
-            "higher",
-            subtext=describe_interval,
-            missing=describe_missing_speedup,
-            note=NOTE,
-        )
-    ]
+    return [Column("speedup_vs_best", title, in_times, "higher", describe_interval, describe_missing_speedup, NOTE)]
 
 
 def has_throughputs(comparison: Comparison) -> bool:
@@ -188,11 +179,6 @@ def _loss(method: MethodResult, main: Column) -> float:
 def read_value(method: MethodResult, column: Column) -> float | None:
     found: float | None = getattr(method, column.key)
     return found
-
-
-def read_seed_values(method: MethodResult, column: Column) -> list[float | None]:
-    """Return the value of each seed, over which the median is taken."""
-    return [getattr(run, column.key) for run in method.per_seed]
 
 
 def describe_learning_rate(method: MethodResult) -> str:
@@ -247,13 +233,18 @@ def build_notes(comparison: Comparison) -> list[str]:
     if separate := [to_printable(m.name) for m in comparison.methods if not m.has_averaged_model]:
         which = "" if len(separate) == len(comparison.methods) else f" with {', '.join(separate)}"
         found.append(f"There is no averaged model{which}: its scores are replaced by the means of the nodes' own.")
-    found += describe_privacy(comparison)
+    found += describe_statements({method.name: method.privacy for method in comparison.methods})
     if comparison.target is None or every == 1:
         return found
     return [
         f"Models are evaluated every {every:,} rounds: a target may have been reached up to {every - 1:,} earlier.",
         *found,
     ]
+
+
+def build_full_caption(comparison: Comparison) -> str:
+    """Return the caption with all of its notes, as one paragraph."""
+    return " ".join([build_caption(comparison), *build_notes(comparison), *describe_transports(comparison)])
 
 
 def _best(methods: list[MethodResult], column: Column) -> float | None:
@@ -267,14 +258,8 @@ def _best(methods: list[MethodResult], column: Column) -> float | None:
 def _row(method: MethodResult, columns: list[Column], bests: list[float | None]) -> Row:
     cells = [_cell(method, column, best) for column, best in zip(columns, bests, strict=True)]
     failures = [f"seed {run.seed}: {to_printable(run.failure)}" for run in method.per_seed if run.failure is not None]
-    return Row(
-        to_printable(method.name),
-        describe_learning_rate(method),
-        method.baseline,
-        cells,
-        describe_failures(method),
-        failures,
-    )
+    name, rate = to_printable(method.name), describe_learning_rate(method)
+    return Row(name, rate, method.baseline, cells, describe_failures(method), failures)
 
 
 def _cell(method: MethodResult, column: Column, best: float | None) -> Cell:
@@ -289,7 +274,7 @@ def _cell(method: MethodResult, column: Column, best: float | None) -> Cell:
 
 def _describe_seeds(method: MethodResult, column: Column, text: str) -> str:
     """Describe the range over the seeds, and how many have no value unless `text`, the cell's own, includes that."""
-    known = [each for each in read_seed_values(method, column) if each is not None]
+    known = [value for run in method.per_seed if (value := getattr(run, column.key)) is not None]
     missing = count_missing(method, column.key)
     if not known or (not missing and min(known) == max(known)):
         return ""

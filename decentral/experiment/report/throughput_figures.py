@@ -10,9 +10,10 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FixedLocator, FuncFormatter, LogLocator, MaxNLocator, NullFormatter, NullLocator
 
-from decentral.experiment.report.figures import Floats
+from decentral.experiment.report.figures import style_axes
 from decentral.experiment.report.quantities import format_tick, in_rate
 from decentral.topology.drawing.picture import INK, RC_PARAMS, render_svg
+from decentral.topology.stochastic_matrices import Floats
 
 MAX_STALENESS = 127  # last bin of a staleness histogram, which also counts everything older
 AGES = (0, 1, 2, 5, 10, 20, 50, MAX_STALENESS)  # ticks of the staleness axis, as far as it reaches
@@ -59,7 +60,8 @@ def throughputs_svg(series: Sequence[ThroughputSeries], *, prefix: str, label: s
     for row, one in enumerate(series):
         _draw_nodes(axes, one, row)
     axes.set_yticks(range(len(series)), [_short(one.name) for one in series])
-    _style_axes(axes)
+    style_axes(axes)
+    axes.set_axisbelow(True)
     axes.tick_params(axis="y", length=0)
     axes.set_xlabel(f"steps per second of each node{', log scale' if is_log else ''}", color=INK)
     axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: format_tick(value, percent=False)))
@@ -83,7 +85,8 @@ def staleness_svg(series: Sequence[ThroughputSeries], *, prefix: str, label: str
         size = 4 if len(shares) <= FEW_AGES else 2.5
         style: Any = {"color": one.color, "marker": one.marker, "markersize": size, "linewidth": 1.4}
         drawn += axes.plot(np.arange(len(shares)), shares, clip_on=False, zorder=3, **style)
-    _style_axes(axes)
+    style_axes(axes)
+    axes.set_axisbelow(True)
     axes.set_xlabel("staleness", color=INK)
     axes.set_ylabel("share of uses, log scale", color=INK)
     names = [_short(one.name) for one in series]
@@ -140,14 +143,6 @@ def _fit_shares(axes: Axes, series: Sequence[ThroughputSeries]) -> None:
     axes.xaxis.set_major_formatter(FuncFormatter(lambda age, _: f"{age:.0f}" + ("+" if age == MAX_STALENESS else "")))
     axes.yaxis.set_major_formatter(FuncFormatter(lambda share, _: format_tick(share, percent=True)))
     axes.yaxis.set_minor_formatter(NullFormatter())
-
-
-def _style_axes(axes: Axes) -> None:
-    for side, spine in axes.spines.items():
-        spine.set(visible=side in ("left", "bottom"), color=INK, alpha=0.5)
-    axes.tick_params(which="both", color=INK, labelcolor=INK, width=0.6)
-    axes.grid(color=INK, alpha=0.12, linewidth=0.6)
-    axes.set_axisbelow(True)
 
 
 def _short(name: str) -> str:

@@ -7,7 +7,7 @@ import numpy as np
 from markupsafe import Markup
 
 from decentral.experiment.report import tables
-from decentral.experiment.report.figures import Floats, Series
+from decentral.experiment.report.figures import Series
 from decentral.experiment.report.quantities import format_value, in_percent, in_rate, to_printable
 from decentral.experiment.report.throughput_figures import (
     MAX_STALENESS,
@@ -16,6 +16,7 @@ from decentral.experiment.report.throughput_figures import (
     throughputs_svg,
 )
 from decentral.experiment.results.comparison import Comparison, MethodResult, SeedResult
+from decentral.topology.stochastic_matrices import Floats
 
 
 @dataclass(frozen=True)
@@ -39,20 +40,12 @@ def build_throughput_section(comparison: Comparison, series: Sequence[Series]) -
     asynchronous = [method for method in methods if method.staleness_counts]
     if not asynchronous:
         return None
-    throughput_series = [_build_series(method, one) for method, one in zip(methods, series, strict=True)]
-    with_throughputs = [one for one in throughput_series if np.isfinite(one.throughputs).any()]
-    with_staleness = [one for one in throughput_series if one.staleness_histogram.any()]
+    every = [_build_series(method, one) for method, one in zip(methods, series, strict=True)]
+    timed = [one for one in every if np.isfinite(one.throughputs).any()]
+    stale = [one for one in every if one.staleness_histogram.any()]
     return ThroughputSection(
-        paces=Markup(
-            throughputs_svg(with_throughputs, prefix="paces", label=_throughputs_label(with_throughputs))
-            if with_throughputs
-            else ""
-        ),
-        staleness=Markup(
-            staleness_svg(with_staleness, prefix="staleness", label=_staleness_label(with_staleness))
-            if with_staleness
-            else ""
-        ),
+        paces=Markup(throughputs_svg(timed, prefix="paces", label=_throughputs_label(timed)) if timed else ""),
+        staleness=Markup(staleness_svg(stale, prefix="staleness", label=_staleness_label(stale)) if stale else ""),
         counts=_counts(asynchronous),
         hubs=[to_printable(method.name) for method in asynchronous if _is_hub_method(method)],
     )
@@ -69,10 +62,8 @@ def _median_throughputs(runs: Sequence[SeedResult]) -> Floats:
     known = [run.steps_per_second for run in runs if run.steps_per_second is not None]
     if not known:
         return np.full(1, np.nan)
-    by_node = [
-        [throughput for throughput in throughputs if throughput is not None] for throughputs in zip(*known, strict=True)
-    ]
-    return np.array([np.median(throughputs) if 2 * len(throughputs) > len(runs) else np.nan for throughputs in by_node])
+    by_node = [[rate for rate in rates if rate is not None] for rates in zip(*known, strict=True)]
+    return np.array([np.median(rates) if 2 * len(rates) > len(runs) else np.nan for rates in by_node])
 
 
 def _sum_staleness(runs: Sequence[SeedResult]) -> Floats:

@@ -3,17 +3,9 @@
 from dataclasses import dataclass
 
 from decentral.experiment.report.quantities import format_value, in_loss, in_percent, in_rounds, to_printable
-from decentral.experiment.report.tables import sort_methods
+from decentral.experiment.report.tables import Cell, sort_methods
 from decentral.experiment.results.comparison import Comparison
 from decentral.experiment.results.tuning import Candidate
-
-
-@dataclass(frozen=True)
-class TrialCell:
-    """Result of one learning rate as text, and whether the rate was chosen."""
-
-    text: str
-    chosen: bool
 
 
 @dataclass(frozen=True)
@@ -21,13 +13,13 @@ class TuningTable:
     """Learning rates from the lowest to the highest, and for each method its name and one cell per rate."""
 
     rates: list[str]
-    rows: list[tuple[str, list[TrialCell]]]
+    rows: list[tuple[str, list[Cell]]]
 
 
 def build_tuning_table(comparison: Comparison) -> TuningTable | None:
     """Build the table in the order of the results table; return None if nothing was tuned."""
 
-    def trial(candidate: Candidate, chosen: float) -> TrialCell:
+    def trial(candidate: Candidate, chosen: float) -> Cell:
         if candidate.failure is not None:
             text = "diverged"
         elif candidate.rounds_to_target is not None:
@@ -38,7 +30,7 @@ def build_tuning_table(comparison: Comparison) -> TuningTable | None:
             text = format_value(in_percent, candidate.accuracy)
         else:
             text = format_value(in_loss, candidate.loss)
-        return TrialCell(text, candidate.lr == chosen)
+        return Cell(text, best=candidate.lr == chosen)
 
     tuned = [(method.name, method.tuning) for method in sort_methods(comparison) if method.tuning is not None]
     if not tuned:

@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import matplotlib
 import networkx as nx
@@ -11,7 +10,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import LogLocator, NullFormatter
 
-from decentral.experiment.report.figures import Series
+from decentral.experiment.report.figures import Series, style_axes
 from decentral.experiment.report.quantities import format_tick, to_printable
 from decentral.experiment.results.comparison import Comparison, MethodResult, TopologySummary
 from decentral.topology.analysis.walk_analysis import logarithmic_marks
@@ -87,18 +86,13 @@ def _repulsion(
 ) -> Repulsion:
     visits = min(MAX_VISITS, comparison.rounds * max(m.steps_per_round or 1 for m in methods.values()))
     marks = logarithmic_marks(visits)
-    found = [
-        simulate_convergence(
-            _build_chain(comparison.topologies[graph], alpha), a, b, marks, TOKENS, comparison.seeds[0]
-        )
-        for alpha in methods
-    ]
-    color_by_alpha = {one.alpha: colors[to_printable(methods[one.alpha].name)] for one in found}
-    label = (
-        f"Mean squared error of scalar tokens against visits, with the formula, for alpha {', '.join(_alphas(found))}"
-    )
-    figure = convergence_svg(found, list(color_by_alpha.values()), prefix=prefix, label=label)
-    gains = [_gain(one, found[0], color_by_alpha[one.alpha]) for one in found]
+    chains = [_build_chain(comparison.topologies[graph], alpha) for alpha in methods]
+    found = [simulate_convergence(chain, a, b, marks, TOKENS, comparison.seeds[0]) for chain in chains]
+    own_colors = [colors[to_printable(method.name)] for method in methods.values()]
+    alphas = ", ".join(_alphas(found))
+    label = f"Mean squared error of scalar tokens against visits, with the formula, for alpha {alphas}"
+    figure = convergence_svg(found, own_colors, prefix=prefix, label=label)
+    gains = [_gain(one, found[0], color) for one, color in zip(found, own_colors, strict=True)]
     return Repulsion(to_printable(graph), visits, TOKENS, a, b, gains, Markup(figure))
 
 
@@ -145,13 +139,9 @@ def convergence_svg(found: Sequence[Convergence], colors: Sequence[str], *, pref
         lines.append(Line2D([], [], color=INK, linewidth=1, linestyle=(0, (3, 2))))
         names.append("formula")
     figure.legend(lines, names, loc="outside lower left", ncols=3, frameon=False, labelcolor=INK)
-    style: Any = {"color": INK}
-    axes.set_xlabel("visits, log scale", **style)
-    axes.set_ylabel("mean squared error, log scale", **style)
-    for side, spine in axes.spines.items():
-        spine.set(visible=side in ("left", "bottom"), color=INK, alpha=0.5)
-    axes.tick_params(which="both", color=INK, labelcolor=INK, width=0.6)
-    axes.grid(color=INK, alpha=0.12, linewidth=0.6)
+    axes.set_xlabel("visits, log scale", color=INK)
+    axes.set_ylabel("mean squared error, log scale", color=INK)
+    style_axes(axes)
     for axis in (axes.xaxis, axes.yaxis):
         axis.set_major_locator(LogLocator(numticks=8))
         axis.set_minor_formatter(NullFormatter())

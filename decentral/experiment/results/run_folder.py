@@ -224,13 +224,11 @@ def read_metrics(path: Path) -> list[Evaluation]:
     return [Evaluation.model_validate_json(line) for line in lines if line.endswith("\n")]
 
 
-def save_model(folder: Path, node: int, module: nn.Module) -> Path:
+def save_model(folder: Path, node: int, module: nn.Module) -> None:
     """Write a node's final model as safetensors, with every parameter and buffer under its own name."""
     models = folder / "models"
     models.mkdir(parents=True, exist_ok=True)
-    path = models / f"node-{node}.safetensors"
-    write_atomically(path, save(copy_state_dict(module), metadata={"format": "pt"}))
-    return path
+    write_atomically(models / f"node-{node}.safetensors", save(copy_state_dict(module), metadata={"format": "pt"}))
 
 
 def save_averaged_model(folder: Path, model: StateDict) -> None:

@@ -17,7 +17,6 @@ from decentral.experiment.results.comparison import (
 )
 from decentral.experiment.results.paired_ratio import to_finite
 from decentral.experiment.results.throughput import compute_throughputs, summarize_throughput
-from decentral.experiment.results.tuning import TuningResult
 
 MEASURES = (
     "final_accuracy",
@@ -128,26 +127,17 @@ def _reaches(row: Evaluation, target: float | None, metric: Metric | None = None
 
 
 def summarize_method(
-    method: ResolvedMethod,
-    runs: Sequence[SeedResult],
-    consensus_step: float | None = None,
-    tuning: TuningResult | None = None,
-    steps_per_round: int | None = None,
-    staleness_counts: str | None = None,
-    metric: MetricDescription | None = None,
+    method: ResolvedMethod, runs: Sequence[SeedResult], metric: MetricDescription | None = None, **fields: Any
 ) -> MethodResult:
-    """Summarize a method over all its seeds by medians and their spread."""
+    """Summarize a method over all its seeds by medians and their spread; `fields` are others of `MethodResult`."""
     return MethodResult(
         name=method.label,
         algorithm=method.algorithm.name,
         topology=None if method.algorithm.centralized else topology_key(method),
         baseline=method.baseline,
-        consensus_step=consensus_step,
-        tuning=tuning,
-        steps_per_round=steps_per_round,
         repelled=_read_repulsion(method.algorithm),
         per_seed=list(runs),
-        staleness_counts=staleness_counts,
+        **fields,
         **compute_medians(runs, metric),
     )
 

@@ -1,8 +1,8 @@
 """Runs a command in all variants, in turns, and keeps what each run has measured."""
 
 import shutil
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 
@@ -14,7 +14,7 @@ from decentral.experiment.scripts.running import LOG_FILE, run_command
 from decentral.experiment.scripts.statistics import build_notes, choose_baseline, compute_ratio
 from decentral.experiment.scripts.target import Target
 from decentral.experiment.scripts.variants import SCRIPT, Variant, choose_variants
-from decentral.integrations.loop.overrides import MEASUREMENT
+from decentral.integrations.loop.overrides import MEASUREMENT, RATE
 from decentral.integrations.loop.step_log import Measurement
 
 UNKNOWN_RANKS = "the pattern matches no line that a rank has printed from Python, so the first rank to arrive counts"
@@ -41,17 +41,6 @@ class Plan:
     seconds: float | None = None
 
 
-@dataclass
-class _Entry:
-    """A variant in a comparison, with its results so far."""
-
-    variant: Variant
-    result: ScriptVariant = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.result = ScriptVariant(name=self.variant.name, variables=dict(self.variant.variables))
-
-
 class ScriptComparer:
     """Compares variants of a script.
 
@@ -62,7 +51,7 @@ class ScriptComparer:
 
     def __init__(self, plan: Plan, folder: Path, log: Callable[[str], None]) -> None:
         self._plan, self._folder, self._log = plan, folder.resolve(), log
-        self._entries = [_Entry(variant) for variant in plan.variants or [Variant(SCRIPT, {})]]
+        self._variants = _list_results(plan.variants or [Variant(SCRIPT, {})])
         self._shape = 1, 1, 1  # ranks, hosts, and cores of a host
 
     def run(self) -> None:
@@ -75,37 +64,37 @@ class ScriptComparer:
         has_begun = False
         if not self._plan.variants:  # the script's own method decides what to compare it with
             if not self._plan.rates:
-                self._repeat(self._entries[0], 0)
+                self._repeat(self._variants[0], 0)
                 has_begun = True
             else:
-                self._tune(self._entries[0])
-            self._entries += [_Entry(variant) for variant in choose_variants(self._entries[0].result.method)]
-        for entry in self._entries:
-            if self._plan.rates and not entry.result.trials:
-                self._tune(entry)
+                self._tune(self._variants[0])
+            self._variants += _list_results(choose_variants(self._variants[0].method))
+        for variant in self._variants:
+            if self._plan.rates and not variant.trials:
+                self._tune(variant)
         for repetition in range(self._plan.repetitions):
-            turn = repetition % len(self._entries)
-            for entry in [*self._entries[turn:], *self._entries[:turn]]:
-                is_done = has_begun and repetition == 0 and entry is self._entries[0]
-                if entry.result.error is None and not is_done:
-                    self._repeat(entry, repetition)
+            turn = repetition % len(self._variants)
+            for variant in [*self._variants[turn:], *self._variants[:turn]]:
+                is_done = has_begun and repetition == 0 and variant is self._variants[0]
+                if variant.error is None and not is_done:
+                    self._repeat(variant, repetition)
         if not self.has_runs:
-            first = self._entries[0].result
+            first = self._variants[0]
             raise ConfigError(f"no variant has finished a run; {first.name}: {first.error}")
 
-    def _tune(self, entry: _Entry) -> None:
+    def _tune(self, variant: ScriptVariant) -> None:
         """Run a variant once with each learning rate, and choose the best for its repetitions."""
         target = self._plan.target
         assert target is not None
         for rate in self._plan.rates:
-            run = self._run(entry, entry.variant.with_rate(rate), f"lr={rate}", 0)
+            run = self._run(variant, variant.variables | {RATE: rate}, f"lr={rate}", 0)
             trial = RateTrial(lr=rate, arrived_s=None, last_value=None, error=run if isinstance(run, str) else None)
             if isinstance(run, ScriptRun):
                 trial = RateTrial(lr=rate, arrived_s=run.arrived_s, last_value=run.last_value)
-            entry.result.trials.append(trial)
-        usable = [trial for trial in entry.result.trials if trial.error is None]
+            variant.trials.append(trial)
+        usable = [trial for trial in variant.trials if trial.error is None]
         if not usable:
-            entry.result.error = entry.result.trials[0].error
+            variant.error = variant.trials[0].error
             return
         sign = -1 if target.is_least else 1
 
@@ -114,32 +103,33 @@ class ScriptComparer:
             return inf if trial.arrived_s is None else trial.arrived_s, value
 
         best = min(usable, key=rank)
-        self._log(f"{entry.variant.name}: learning rate {best.lr}")
-        entry.variant = entry.variant.with_rate(best.lr)
-        entry.result.variables = dict(entry.variant.variables)
+        self._log(f"{variant.name}: learning rate {best.lr}")
+        variant.variables[RATE] = best.lr
 
-    def _repeat(self, entry: _Entry, repetition: int) -> None:
+    def _repeat(self, variant: ScriptVariant, repetition: int) -> None:
         """Run a variant once, and keep its measurement or its error."""
-        found = self._run(entry, entry.variant, str(repetition), repetition)
+        found = self._run(variant, variant.variables, str(repetition), repetition)
         if isinstance(found, str):
-            entry.result.error = found
+            variant.error = found
         else:
-            entry.result.runs.append(found)
+            variant.runs.append(found)
             self.write()  # now, since the comparison may be killed
 
-    def _run(self, entry: _Entry, variant: Variant, label: str, repetition: int) -> ScriptRun | str:
+    def _run(
+        self, variant: ScriptVariant, variables: Mapping[str, str], label: str, repetition: int
+    ) -> ScriptRun | str:
         """Run the command once; return what was measured, or what went wrong."""
         plan, target = self._plan, self._plan.target
-        folder = self._folder / method_folder_name(self._entries.index(entry), variant.name) / label
+        folder = self._folder / method_folder_name(self._variants.index(variant), variant.name) / label
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
         pattern = target.pattern.pattern if target and target.pattern else None
         measurement = Measurement(str(folder), plan.steps, plan.seconds, target is not None, pattern)
-        variables = {**variant.variables, MEASUREMENT: measurement.to_json()}
+        variables = {**variables, MEASUREMENT: measurement.to_json()}
         outcome = run_command(plan.command, variables, folder, target, self._log)
         logs = RunLogs.read(folder)
-        entry.result.method = logs.method or entry.result.method
-        entry.result.transport = logs.transport or entry.result.transport
+        variant.method = logs.method or variant.method
+        variant.transport = logs.transport or variant.transport
         values = [] if target is None else logs.list_values(target, outcome.printed)
         error = outcome.error or _find_gap(logs)
         if error is None and target is not None and not values:
@@ -168,12 +158,11 @@ class ScriptComparer:
     @property
     def has_runs(self) -> bool:
         """Whether a run has ended well."""
-        return any(entry.result.runs for entry in self._entries)
+        return any(variant.runs for variant in self._variants)
 
     def build_document(self) -> ScriptComparison:
         """Return the results so far."""
-        has_target = self._plan.target is not None
-        variants = [entry.result for entry in self._entries]
+        has_target, variants = self._plan.target is not None, self._variants
         baseline = choose_baseline(variants)
         ranks, hosts, cores = self._shape
         ratios = {
@@ -202,6 +191,11 @@ class ScriptComparer:
         document = self.build_document()
         write_json(self._folder / DOCUMENT_FILE, document.model_dump(mode="json"))
         return document
+
+
+def _list_results(variants: Sequence[Variant]) -> list[ScriptVariant]:
+    """Return the variants as the document has them, without runs yet."""
+    return [ScriptVariant(name=variant.name, variables=dict(variant.variables)) for variant in variants]
 
 
 def _find_gap(logs: RunLogs) -> str | None:

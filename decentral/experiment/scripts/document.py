@@ -1,12 +1,12 @@
 """Results of a comparison in the user's own program: one document, from which the table and the page are made."""
 
 from pathlib import Path
-from typing import Literal
 
 from pydantic import Field, ValidationError
 
 from decentral.errors import ConfigError
 from decentral.experiment.results.comparison import Document
+from decentral.experiment.results.paired_ratio import Finding
 
 DOCUMENT_FILE = "script-comparison.json"
 """Name of the document in a run folder."""
@@ -67,7 +67,7 @@ class SpeedRatio(Document):
     low: float
     high: float | None
     pairs: int
-    finding: Literal["faster", "slower", "no difference shown"]
+    finding: Finding
 
 
 class ScriptComparison(Document):

@@ -22,6 +22,12 @@ def read_cost(run: ScriptRun, has_target: bool) -> float | None:
     return run.arrived_s if has_target else run.step_s
 
 
+def list_costs(variant: ScriptVariant, has_target: bool) -> list[float]:
+    """Return the seconds that the comparison is about, of each repetition that has them."""
+    costs = (read_cost(run, has_target) for run in variant.runs)
+    return [cost for cost in costs if cost is not None]
+
+
 def compute_ratio(variant: ScriptVariant, baseline: ScriptVariant, has_target: bool) -> SpeedRatio | None:
     """Compare a variant with the baseline over the repetitions that both have; None if there is none."""
     own, theirs = ({run.repetition: read_cost(run, has_target) for run in each.runs} for each in (variant, baseline))
@@ -70,8 +76,7 @@ def build_notes(
 
 def _describe_scatter(variants: Sequence[ScriptVariant], baseline: ScriptVariant, has_target: bool) -> list[str]:
     """Return a note if the repetitions of a variant differ more than the variants do."""
-    costs = {each.name: [read_cost(run, has_target) for run in each.runs] for each in variants}
-    known = {name: [cost for cost in own if cost is not None] for name, own in costs.items()}
+    known = {each.name: list_costs(each, has_target) for each in variants}
     medians = {name: median(own) for name, own in known.items() if own}
     if len(medians) < 2 or baseline.name not in medians:
         return []

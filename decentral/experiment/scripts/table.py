@@ -13,18 +13,10 @@ from decentral.experiment.report.quantities import (
     in_seconds,
     in_times,
 )
+from decentral.experiment.report.tables import Cell
 from decentral.experiment.report.transport_note import summarize_transports
 from decentral.experiment.results.paired_ratio import CONFIDENCE
 from decentral.experiment.scripts.document import ScriptComparison, ScriptVariant, SpeedRatio
-from decentral.experiment.scripts.statistics import read_cost
-
-
-@dataclass(frozen=True)
-class ScriptCell:
-    """A median, and the range of the repetitions below it."""
-
-    text: str
-    spread: str = ""
 
 
 @dataclass(frozen=True)
@@ -34,7 +26,7 @@ class ScriptRow:
     name: str
     method: str
     error: str
-    cells: list[ScriptCell]
+    cells: list[Cell]
 
 
 def list_titles(comparison: ScriptComparison) -> list[str]:
@@ -64,25 +56,25 @@ def _build_row(comparison: ScriptComparison, variant: ScriptVariant) -> ScriptRo
     return ScriptRow(variant.name, method, variant.error or "", cells)
 
 
-def _summarize(quantity: QuantityFormat, values: Sequence[float | None], missing: str = "–") -> ScriptCell:
+def _summarize(quantity: QuantityFormat, values: Sequence[float | None], missing: str = "–") -> Cell:
     """Return the median, in which a missing value counts as the worst, and the range."""
     if not values:
-        return ScriptCell("–")
+        return Cell("–")
     middle = median([float("inf") if value is None else value for value in values])
     text = missing if middle == float("inf") else format_value(quantity, middle)
     known = [value for value in values if value is not None]
     lines = [format_ends(quantity, known)] if len(set(known)) > 1 or (known and len(known) < len(values)) else []
     lines += [f"{len(values) - len(known)} {missing}"] if known and len(known) < len(values) else []
-    return ScriptCell(text, "\n".join(lines))
+    return Cell(text, "\n".join(lines))
 
 
-def _format_ratio(comparison: ScriptComparison, name: str) -> ScriptCell:
+def _format_ratio(comparison: ScriptComparison, name: str) -> Cell:
     if name == comparison.baseline:
-        return ScriptCell(format_value(in_times, 1.0))
+        return Cell(format_value(in_times, 1.0))
     if (ratio := comparison.ratios.get(name)) is None:
-        return ScriptCell("–")
+        return Cell("–")
     median_text = "∞" if ratio.median is None else format_value(in_times, ratio.median)
-    return ScriptCell(median_text, f"{_format_interval(ratio)}\n{ratio.finding}")
+    return Cell(median_text, f"{_format_interval(ratio)}\n{ratio.finding}")
 
 
 def _format_interval(ratio: SpeedRatio) -> str:
@@ -123,9 +115,3 @@ def build_caption(comparison: ScriptComparison) -> str:
         "Seconds count from the end of the first step, without evaluations of the averaged model. Waiting is "
         f"communication that computation does not hide. {transports}"
     ).rstrip()
-
-
-def list_costs(comparison: ScriptComparison, variant: ScriptVariant) -> list[float]:
-    """Return the seconds that the comparison is about, of each repetition that has them."""
-    costs = (read_cost(run, comparison.target is not None) for run in variant.runs)
-    return [cost for cost in costs if cost is not None]

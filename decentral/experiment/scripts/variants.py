@@ -34,10 +34,6 @@ class Variant:
     name: str
     variables: Mapping[str, str]
 
-    def with_rate(self, rate: str) -> "Variant":
-        """Return this variant with another learning rate, as `DECENTRAL_LR` takes it."""
-        return Variant(self.name, {**self.variables, RATE: rate})
-
 
 def parse_variant(text: str) -> Variant:
     """Parse `script`, an algorithm, or `NAME=VALUE`.

@@ -108,7 +108,7 @@ def write_rank_trace(folder: Path, timeline: Timeline, origin_fields: Mapping[st
     ended_ns = max((span.ended_ns for span in spans), default=timeline.began_ns)
     last = (_counter_event(timeline, ended_ns, *edge) for edge in timeline.pushed_bytes.items() if edge[1])
     events = [*_titles(origin), *_in_order([*timed, *last])]
-    write_atomically(file, _chrome(RankTrace(traceEvents=events, otherData=origin).traceEvents, origin.model_dump()))
+    write_atomically(file, _chrome(events, origin.model_dump()))
 
 
 def _chrome(events: Sequence[TraceEvent], other: Mapping[str, Any]) -> bytes:

@@ -7,23 +7,15 @@ between segments of the run, when no message is under way.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf, isnan, nan
-from typing import NamedTuple
 
 from torch import Tensor
 
 from decentral.algorithms.asynchronous.asynchronous_method import STALENESS_BINS
+from decentral.experiment.results.comparison import AsynchronousProgress
 from decentral.experiment.training.loop import EvaluateFunction
 from decentral.experiment.training.objective import Objective
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.node import Node
-
-
-class AsynchronousStatistics(NamedTuple):
-    """The progress of all nodes, by node."""
-
-    steps: list[int]
-    staleness: list[list[int]]
-    seconds: list[float]
 
 
 @dataclass(frozen=True)
@@ -129,7 +121,7 @@ class DeferredEvaluation:
         for node, before in buffers.items():
             self._swap_buffers(node, before)
 
-    def _gather_statistics(self, snapshots: Mapping[int, ModelSnapshot]) -> tuple[AsynchronousStatistics, set[int]]:
+    def _gather_statistics(self, snapshots: Mapping[int, ModelSnapshot]) -> tuple[AsynchronousProgress, set[int]]:
         """Gather the progress of all nodes at their snapshots, and which nodes have one; the others count 0."""
         own = dict.fromkeys(self.nodes, [nan] * (2 + STALENESS_BINS))
         for node, snapshot in snapshots.items():
@@ -139,7 +131,8 @@ class DeferredEvaluation:
         measured = {node for node, row in enumerate(rows) if not isnan(row[0])}
         rows = [row if node in measured else [0.0, 0.0] for node, row in enumerate(rows)]
         histograms = [_trim([int(count) for count in row[2:]]) for row in rows]
-        return AsynchronousStatistics([int(row[1]) for row in rows], histograms, [row[0] for row in rows]), measured
+        steps, seconds = [int(row[1]) for row in rows], [row[0] for row in rows]
+        return AsynchronousProgress(steps=steps, staleness=histograms, seconds=seconds), measured
 
     def _swap_buffers(self, node: int, buffers: Sequence[Tensor]) -> list[Tensor]:
         """Set the values of a module's buffers, and return the previous ones."""

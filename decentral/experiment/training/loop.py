@@ -158,16 +158,13 @@ def _evaluate(
 
 
 def _take_snapshots(hosted: HostedNodes, nodes: Mapping[int, Node], clock: _TrainingClock) -> dict[int, Snapshot]:
+    """Take snapshots from which all nodes can resume: if some are down, only models and optimizers of the living."""
     driver = hosted.driver
     snapshots = {
         number: capture(node.state, hosted.objectives[number], node.round, clock.seconds, driver.bytes_sent[number])
         for number, node in nodes.items()
     }
-    return _replace_missing(snapshots, tuple(_select_living(driver, nodes)))
-
-
-def _replace_missing(snapshots: dict[int, Snapshot], living: tuple[int, ...]) -> dict[int, Snapshot]:
-    """Return snapshots from which all nodes can resume: if some are down, only models and optimizers of the living."""
+    living = tuple(_select_living(driver, nodes))
     if len(living) == len(snapshots):
         return snapshots
     return {

@@ -48,7 +48,7 @@ def check_model(module: nn.Module, section: Model, data: Data, experiment: Exper
         ) from error
     prediction_format = PredictionFormat.of(data.loss, data.classes)
     for outputs in results:
-        _check_prediction(outputs, targets, data, prediction_format, section, experiment)
+        _check_prediction(outputs, targets, data, section, experiment)
     if data.classes is not None:
         targets = targets.where(targets != data.ignored, 0)
     takes_prediction = _check_loss(results, targets, data, prediction_format, experiment)
@@ -79,16 +79,10 @@ def _run_model(module: nn.Module, inputs: Tensor, *, trains: bool) -> Iterator[A
             yield outputs
 
 
-def _check_prediction(
-    outputs: Any,
-    targets: Tensor,
-    data: Data,
-    prediction_format: PredictionFormat,
-    section: Model,
-    experiment: Experiment,
-) -> None:
+def _check_prediction(outputs: Any, targets: Tensor, data: Data, section: Model, experiment: Experiment) -> None:
     """Check that the outputs have a prediction; for numbers, only the user's own loss may know which it is."""
     model, name = f"model {section.name}", f"data {experiment.data.name}"
+    prediction_format = PredictionFormat.of(data.loss, data.classes)
     prediction = prediction_format.find(outputs, targets)
     if prediction is None and (data.classes is not None or data.loss is half_mean_squared_error):
         required = " or ".join(map(str, prediction_format.list_shapes(targets)))

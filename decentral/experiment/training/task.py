@@ -3,7 +3,7 @@
 import warnings
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from zlib import crc32
 
 import torch
@@ -28,7 +28,7 @@ from decentral.experiment.training.metric import Metric, load_metric
 from decentral.experiment.training.model_groups import ModelGroup, build_model_groups, count_parameters
 from decentral.experiment.training.objective import Objective, build_layout, flat_parameters
 from decentral.experiment.training.precision import FULL_PRECISION, Precision
-from decentral.experiment.training.regularizers import PenaltyFunction, regularize
+from decentral.experiment.training.regularizers import regularize
 from decentral.experiment.training.sparsity import NodeSparsity, build_rule, deploy_vector
 from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.local_problem import UnlabeledSamples
@@ -146,8 +146,7 @@ class Task:
         if isinstance(column := self.data.train_inputs, StoredColumn):
             samples = column.select(self.shards[node]).to(self.device).samples
             return StoredBatches(samples, self.batch_sizes[node], self.seed, node, order)
-        inputs, targets = self.samples(node)
-        return Batches(inputs.to(self.device), targets.to(self.device), self.batch_sizes[node], self.seed, node, order)
+        return Batches(*self.load_samples(node), self.batch_sizes[node], self.seed, node, order)
 
     def samples(self, node: int, chosen: Tensor | None = None) -> tuple[Tensor, Tensor]:
         """Return a node's training inputs, with its feature shift, and targets, both `(N_i, ...)` and on the CPU.
@@ -165,6 +164,11 @@ class Task:
         # Transform all of the node's samples, since noise is drawn in their order.
         inputs = self.shift.transform_training(inputs[shard], node)
         return (inputs if chosen is None else inputs[chosen]), targets
+
+    def load_samples(self, node: int, chosen: Tensor | None = None) -> tuple[Tensor, Tensor]:
+        """Return what `samples` does, on the task's device."""
+        inputs, targets = self.samples(node, chosen)
+        return inputs.to(self.device), targets.to(self.device)
 
     def count_samples(self, node: int) -> int | None:
         """Return a node's number of training samples; None for a stream."""
@@ -191,28 +195,21 @@ class Task:
     def build_objective(self, node: int) -> Objective:
         """Create a node's objective."""
 
-        def load_samples() -> tuple[Tensor, Tensor]:
-            inputs, targets = self.samples(node)
-            return inputs.to(self.device), targets.to(self.device)
-
         def load_unlabeled() -> UnlabeledSamples:
             return UnlabeledSamples(self._unlabeled_on_device, own.data.read_logits)
 
         own = self.for_node(node)
-        samples = load_samples if self.data.stream is None else None
+        samples = partial(self.load_samples, node) if self.data.stream is None else None
         unlabeled = None if self.unlabeled is None else load_unlabeled
         batches = self.build_batches(node)
         if (policy := self.batch_policy) is not None:
             batches = AdaptiveBatches(batches, policy, self.batch_sizes[node], self.count_samples(node), own.data.loss)
         objective = Objective(own.build_module(), own.data.loss, batches, self.precision, samples, unlabeled)
-        objective.penalty, objective.pass_size = own.regularize(objective.module), own.pass_size
+        objective.penalty = regularize(objective.module, own.initial_model, self.local_training.regularizers)
+        objective.pass_size = own.pass_size
         if self.sparsity is not None:
             objective.sparsity = NodeSparsity(self.sparsity, own.initial_vector(), objective.layout)
         return objective
-
-    def regularize(self, module: nn.Module) -> PenaltyFunction | None:
-        """Add the regularizers' noise to a copy of the initial model in place, and return their penalty, if any."""
-        return regularize(module, self.initial_model, self.local_training.regularizers)
 
     @property
     def dtype(self) -> torch.dtype:

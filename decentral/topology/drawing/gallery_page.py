@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from importlib import resources
 from pathlib import Path
 
-import matplotlib
 from jinja2 import Environment, StrictUndefined
 from markupsafe import Markup
 
@@ -15,7 +14,7 @@ from decentral.errors import ConfigError
 from decentral.topology import gallery
 from decentral.topology.analysis.summary import TopologyAnalysis, analyze_topology
 from decentral.topology.drawing.figures import FrameGrid, describe_topology, draw_topology
-from decentral.topology.drawing.picture import RC_PARAMS, render_svg
+from decentral.topology.drawing.picture import render_svg
 from decentral.topology.topology import Topology
 
 MAX_SIZE_DISTANCE = 128
@@ -86,8 +85,7 @@ def _svg(card: Card) -> str:
     turns = min(card.topology.schedule.period or CARD_FRAMES, CARD_FRAMES)
     grid = FrameGrid(2.9 if turns == 1 else 1.45, 2, has_titles=False)
     figure = draw_topology(card.topology, frames=CARD_FRAMES, grid=grid)
-    with matplotlib.rc_context(RC_PARAMS):
-        return render_svg(figure, card.name, f"Picture of {card.name}: {describe_topology(card.topology)}")
+    return render_svg(figure, card.name, f"Picture of {card.name}: {describe_topology(card.topology)}")
 
 
 def _facts(card: Card) -> dict[str, str]:

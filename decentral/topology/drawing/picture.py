@@ -32,6 +32,7 @@ class Picture(Figure):
         return content.getvalue(), {"width": round(100 * width), "height": round(100 * height)}
 
 
+@matplotlib.rc_context(RC_PARAMS)
 def render_svg(figure: Figure, prefix: str, label: str) -> str:
     """Return the SVG element of a figure that was created within `RC_PARAMS`.
 
