@@ -15,8 +15,6 @@ from typing import Protocol
 
 from torch import Tensor
 
-from decentral.interface.algorithm import Algorithm
-
 MIN_LR = 1e-8
 """Smallest learning rate by which a difference of models is divided."""
 
@@ -41,8 +39,3 @@ class Rescaling:
                 buffer.mul_(state.lr / lr)
         state.lr = lr
         return lr
-
-
-@dataclass(frozen=True, kw_only=True)
-class RescalingMethod(Rescaling, Algorithm):
-    """A method with a step of its own and such buffers."""

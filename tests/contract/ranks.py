@@ -12,7 +12,7 @@ from decentral.config import Transport
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gloo import create_gloo_device, create_gloo_group
 from decentral.runtime.transport.process_group_links import Backend
-from tests.transport.blocking_stream import BlockingStream
+from decentral.runtime.transport.streams import BlockingStream
 
 T = TypeVar("T")
 

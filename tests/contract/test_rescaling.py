@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from decentral.algorithms import ALGORITHMS
-from decentral.algorithms.rising_rate import RescalingMethod
+from decentral.algorithms.rising_rate import Rescaling
 from decentral.interface.optimizer import TorchOptimizerFactory
 from tests.contract import oracle
 from tests.contract.problems import Quadratics, graph
@@ -21,7 +21,7 @@ TOPOLOGY = "ring-9"
 RESCALING = [
     pytest.param(name, case, id=f"{name} {which}")
     for name, method in ALGORITHMS.items()
-    if issubclass(method, RescalingMethod)
+    if issubclass(method, Rescaling)
     for which, case in CASES[name].items()
 ]
 

@@ -21,7 +21,7 @@ import torch
 from torch import nn
 
 from decentral.algorithms import ROBUST_METHODS
-from decentral.algorithms.rising_rate import RescalingMethod
+from decentral.algorithms.rising_rate import Rescaling
 from decentral.config.registry import METHODS, class_of
 from decentral.errors import DivergedError
 from decentral.experiment.results.comparison import Evaluation
@@ -51,7 +51,7 @@ FURTHER: list[dict[str, Any]] = [
 ]
 """Options that use the rate by other code than a method's default."""
 
-SAFEGUARDS = {name: "rescale" for name in METHODS if issubclass(class_of(name), RescalingMethod)}
+SAFEGUARDS = {name: "rescale" for name in METHODS if issubclass(class_of(name), Rescaling)}
 SAFEGUARDS["econtrol"] = "by_peak_rate"
 
 

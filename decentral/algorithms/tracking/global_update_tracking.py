@@ -30,8 +30,8 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.rising_rate import RescalingMethod
-from decentral.interface.algorithm import State, buffer
+from decentral.algorithms.rising_rate import Rescaling
+from decentral.interface.algorithm import Algorithm, State, buffer
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 from decentral.topology.lazy_mixing import EIGENVALUE_TOLERANCE, check_static_mixing, least_eigenvalue, make_lazy
@@ -45,7 +45,7 @@ class UpdateTrackingState(State):
 
 
 @dataclass(frozen=True, kw_only=True)
-class GlobalUpdateTracking(RescalingMethod):
+class GlobalUpdateTracking(Rescaling, Algorithm):
     """Global update tracking, GUT (Aketi, Hashemi and Roy 2023): tracks the mean update from the models alone."""
 
     needs_equal_models: ClassVar[bool] = True  # the correction would repeat a jump of one model in the following rounds

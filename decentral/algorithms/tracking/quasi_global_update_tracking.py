@@ -31,10 +31,10 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.rising_rate import RescalingMethod
+from decentral.algorithms.rising_rate import Rescaling
 from decentral.algorithms.tracking.global_update_tracking import keep_eigenvalues_above
 from decentral.errors import ConfigError
-from decentral.interface.algorithm import State, buffer
+from decentral.interface.algorithm import Algorithm, State, buffer
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Peer
 from decentral.topology.topology import Topology
@@ -49,7 +49,7 @@ class QuasiGlobalTrackingState(State):
 
 
 @dataclass(frozen=True, kw_only=True)
-class QuasiGlobalUpdateTracking(RescalingMethod):
+class QuasiGlobalUpdateTracking(Rescaling, Algorithm):
     """QG-GUTm (Aketi, Hashemi and Roy 2023): global update tracking with quasi-global momentum."""
 
     needs_equal_models: ClassVar[bool] = True  # the correction would repeat a jump of one model in the following rounds
