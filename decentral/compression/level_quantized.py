@@ -29,8 +29,8 @@ from decentral.compression.compiled_passes import (
     update_target,
 )
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
+from decentral.compression.message_checks import read_scales, read_words
 from decentral.compression.random_key import RandomKey, halves, random_bits
-from decentral.compression.sign import check_scales
 from decentral.interface.fused_loops import CHUNK
 
 
@@ -111,16 +111,11 @@ class LevelQuantizer(Compressor):
         return 0
 
     def _parse(self, message: Array, key: RandomKey) -> Parts:  # noqa: ARG002
-        words = np.zeros(-(-self._code_bytes // 8), np.uint64)
-        words.view(np.uint8)[: self._code_bytes] = message[: self._code_bytes]
-        scales = np.frombuffer(message[self._code_bytes :].tobytes(), self.space.number_type)  # a copy is aligned
-        used_bits = self.space.size * self.bits % 8
-        if used_bits and message[self._code_bytes - 1] >> used_bits:
-            raise MalformedMessageError("found bits behind the last level; required: zeros")
+        words = read_words(message[: self._code_bytes], self.space.size * self.bits, "level")
         largest = int(_find_largest(words, self.space.size, self.bits))
         if largest > 2 * self.levels:
             raise MalformedMessageError(f"found the level {largest - self.levels}; required: at most {self.levels}")
-        return Parts(words, check_scales(scales))
+        return Parts(words, read_scales(message[self._code_bytes :], self.space))
 
     def _decode(self, parts: Parts, sink: Sink, key: RandomKey) -> None:  # noqa: ARG002
         _decode(*parts, self._ends, self._units, self.levels, self.bits, *sink)
@@ -209,15 +204,7 @@ def _find_largest(words: Any, size: Any, bits: Any) -> Any:
 
 @jit
 def _decode(
-    words: Any,
-    scales: Any,
-    ends: Any,
-    units: Any,
-    levels: Any,
-    bits: Any,
-    target: Any,
-    weight: Any,
-    adding: Any,
+    words: Any, scales: Any, ends: Any, units: Any, levels: Any, bits: Any, target: Any, weight: Any, adding: Any
 ) -> None:
     values, begin = np.empty(CHUNK, scales.dtype), 0
     for group in range(ends.size):

@@ -20,7 +20,8 @@ from torch import Tensor, from_numpy
 
 from decentral.compiled import jit
 from decentral.compression.compiled_passes import update_target
-from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
+from decentral.compression.compressor import Array, Compressor, Sink, Source
+from decentral.compression.message_checks import read_numbers
 from decentral.compression.random_key import RandomKey
 from decentral.interface.peer import Block
 from decentral.seeding import build_generator
@@ -113,10 +114,7 @@ class LowRank(Compressor):
         return unfit
 
     def _parse(self, message: Array, key: RandomKey) -> Array:  # noqa: ARG002
-        numbers: Array = message.view(self.space.number_type)
-        if not np.isfinite(numbers).all():
-            raise MalformedMessageError("found numbers that are not finite; required: finite ones")
-        return numbers
+        return read_numbers(message, self.space)
 
     def _decode(self, parts: Array, sink: Sink, key: RandomKey) -> None:  # noqa: ARG002
         for piece in self.slices:
@@ -124,7 +122,8 @@ class LowRank(Compressor):
             if piece.rank:
                 _multiply(*piece.factors(parts), target.reshape(piece.rows, piece.columns), *sink[1:])
             else:
-                _update_target(parts[piece.message_start : piece.message_start + piece.message_size], target, *sink[1:])
+                numbers = parts[piece.message_start : piece.message_start + piece.message_size]
+                update_target(target, 0, sink.weight, numbers, sink.adding)
 
 
 def _factorize(matrix: Array, q: Array, p_out: Array, q_out: Array, key: RandomKey) -> None:
@@ -167,9 +166,4 @@ def _multiply(p: Any, q: Any, target: Any, weight: Any, adding: Any) -> None:
         for k in range(1, p.shape[0]):
             for j in range(row.size):
                 values[j] += p[k, i] * q[k, j]
-        _update_target(values, row, weight, adding)
-
-
-@jit
-def _update_target(values: Any, target: Any, weight: Any, adding: Any) -> None:
-    update_target(target, 0, weight, values, adding)
+        update_target(row, 0, weight, values, adding)

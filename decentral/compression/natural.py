@@ -22,6 +22,7 @@ from decentral.compression.compiled_passes import (
     update_target,
 )
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
+from decentral.compression.message_checks import read_words
 from decentral.compression.random_key import RandomKey, halves, random_bits
 from decentral.interface.fused_loops import CHUNK
 
@@ -63,13 +64,8 @@ class Natural(Compressor):
         return int(unfit)
 
     def _parse(self, message: Array, key: RandomKey) -> Parts:  # noqa: ARG002
-        exponents, words = (
-            message[: -self._bit_bytes].view(self._exponent_type),
-            np.zeros(-(-self.space.size // 64), np.uint64),
-        )
-        words.view(np.uint8)[: self._bit_bytes] = message[-self._bit_bytes :]
-        if self.space.size % 8 and message[-1] >> (self.space.size % 8):
-            raise MalformedMessageError("found bits behind the last sign; required: zeros")
+        exponents = message[: -self._bit_bytes].view(self._exponent_type)
+        words = read_words(message[-self._bit_bytes :], self.space.size, "sign")
         limit = 255 if self.space.number_type is np.float32 else 2047
         if exponents.max() >= limit:
             raise MalformedMessageError(f"found the exponent {exponents.max()}; required: below {limit}")
@@ -82,15 +78,7 @@ class Natural(Compressor):
 
 @jit
 def _encode(
-    x: Any,
-    reference: Any,
-    target: Any,
-    step: Any,
-    exponents: Any,
-    words: Any,
-    limit: Any,
-    low: Any,
-    high: Any,
+    x: Any, reference: Any, target: Any, step: Any, exponents: Any, words: Any, limit: Any, low: Any, high: Any
 ) -> Any:
     u, number = np.empty(CHUNK, x.dtype), limit.dtype.type
     bits, magnitude = u.view(limit.dtype), ~number(0) >> number(1)

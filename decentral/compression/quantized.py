@@ -33,8 +33,8 @@ from decentral.compression.compiled_passes import (
 )
 from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
 from decentral.compression.gpu_dispatch import GPUKernels
+from decentral.compression.message_checks import check_padding, read_scales
 from decentral.compression.random_key import RandomKey, halves, random_bits_16
-from decentral.compression.sign import check_scales
 from decentral.interface.fused_loops import CHUNK
 
 
@@ -129,13 +129,10 @@ class Quantizer(Compressor):
 
     def _parse(self, message: Array, key: RandomKey) -> Parts:  # noqa: ARG002
         codes = message[: self._code_bytes]
-        scales = np.frombuffer(message[self._code_bytes :].tobytes(), self.space.number_type)  # a copy is aligned
-        used_bits = self.space.size * self.bits % 8
-        if used_bits and codes[-1] >> used_bits:
-            raise MalformedMessageError("found bits behind the last level; required: zeros")
+        check_padding(codes, self.space.size * self.bits, "level")
         if _has_lowest(codes, self.bits):
             raise MalformedMessageError(f"found the level {-self.levels - 1}; required: at least {-self.levels}")
-        return Parts(codes, check_scales(scales))
+        return Parts(codes, read_scales(message[self._code_bytes :], self.space))
 
     def _decode(self, parts: Parts, sink: Sink, key: RandomKey) -> None:  # noqa: ARG002
         _decode(*parts, self._unit, self.bits, self._block_size, *sink)

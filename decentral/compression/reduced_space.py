@@ -71,9 +71,11 @@ def reduce_compression(section: Any, space: Space, numbers: int = REDUCED_SIZE) 
         smaller = section.model_copy(update={"fraction": (_count_selected(share, size) + 0.5) / size})
     reduced_space = Space(size, _float_dtype(space))
     scale = share / estimate_contraction(build_compressor(smaller, reduced_space))
-    return ReducedCompression(
-        smaller, reduced_space, 1.0 if 1 / _SAME_SHARE_FACTOR < scale < _SAME_SHARE_FACTOR else scale
-    )
+    return ReducedCompression(smaller, reduced_space, _round_scale(scale))
+
+
+def _round_scale(scale: float) -> float:
+    return 1.0 if 1 / _SAME_SHARE_FACTOR < scale < _SAME_SHARE_FACTOR else scale
 
 
 def _float_dtype(space: Space) -> torch.dtype:
@@ -129,8 +131,4 @@ def _reduce_low_rank(section: Any, compressor: LowRank, numbers: int) -> Reduced
     layout = (Block("matrix", (rows, columns), 0),)
     scale = share / _estimate_low_rank_share(rank, rows, columns)
     smaller = section.model_copy(update={"rank": rank})
-    return ReducedCompression(
-        smaller,
-        Space(rows * columns, dtype, layout),
-        1.0 if 1 / _SAME_SHARE_FACTOR < scale < _SAME_SHARE_FACTOR else scale,
-    )
+    return ReducedCompression(smaller, Space(rows * columns, dtype, layout), _round_scale(scale))

@@ -25,8 +25,9 @@ from decentral.compression.compiled_passes import (
     pack_signs,
     update_target,
 )
-from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
+from decentral.compression.compressor import Array, Compressor, Sink, Source
 from decentral.compression.gpu_dispatch import GPUKernels
+from decentral.compression.message_checks import read_scales, read_words
 from decentral.compression.random_key import RandomKey
 from decentral.interface.fused_loops import CHUNK
 
@@ -77,45 +78,23 @@ class Sign(Compressor):
         return SignKernels(self.space.size, tuple(self.tensor_ends.tolist()))
 
     def _encode(self, source: Source, out: Array, key: RandomKey, memory: Tensor | None) -> int:  # noqa: ARG002
-        words, scales = (
-            np.empty(-(-self.space.size // 64), np.uint64),
-            np.empty(len(self.tensor_ends), self.space.number_type),
-        )
-        unfit = _encode(
-            source.x, source.reference, self.tensor_ends, words, scales, infinity_key(self.space.number_type)
-        )
+        words, limit = np.empty(-(-self.space.size // 64), np.uint64), infinity_key(self.space.number_type)
+        scales = np.empty(len(self.tensor_ends), self.space.number_type)
+        unfit = _encode(source.x, source.reference, self.tensor_ends, words, scales, limit)
         if unfit:
             return int(unfit)
         out[: self._bit_bytes] = words.view(np.uint8)[: self._bit_bytes]
         out[self._bit_bytes :] = scales.view(np.uint8)
         if source.target.size:
-            _decode(
-                words, scales, self.tensor_ends, infinity_key(self.space.number_type), source.target, source.step, True
-            )
+            _decode(words, scales, self.tensor_ends, limit, source.target, source.step, True)
         return 0
 
     def _parse(self, message: Array, key: RandomKey) -> Parts:  # noqa: ARG002
-        words = np.zeros(-(-self.space.size // 64), np.uint64)
-        words.view(np.uint8)[: self._bit_bytes] = message[: self._bit_bytes]
-        scales = np.frombuffer(message[self._bit_bytes :].tobytes(), self.space.number_type)  # a copy is aligned
-        if self.space.size % 8 and message[self._bit_bytes - 1] >> (self.space.size % 8):
-            raise MalformedMessageError("found bits behind the last sign; required: zeros")
-        return Parts(words, check_scales(scales))
+        words = read_words(message[: self._bit_bytes], self.space.size, "sign")
+        return Parts(words, read_scales(message[self._bit_bytes :], self.space))
 
     def _decode(self, parts: Parts, sink: Sink, key: RandomKey) -> None:  # noqa: ARG002
         _decode(*parts, self.tensor_ends, infinity_key(self.space.number_type), *sink)
-
-
-def check_scales(scales: Array) -> Array:
-    """Check the scales, and return them.
-
-    Raises:
-        MalformedMessageError: a scale is negative (including negative zero) or not finite.
-    """
-    wrong = ~np.isfinite(scales) | np.signbit(scales)
-    if wrong.any():
-        raise MalformedMessageError(f"found the scale {scales[wrong][0]}; required: finite and not negative")
-    return scales
 
 
 @jit

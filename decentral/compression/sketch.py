@@ -17,7 +17,8 @@ from torch import Tensor
 
 from decentral.compiled import jit
 from decentral.compression.compiled_passes import count_unfit, infinity_key, load_difference, update_target
-from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
+from decentral.compression.compressor import Array, Compressor, Sink, Source
+from decentral.compression.message_checks import read_numbers
 from decentral.compression.random_k import check_stream
 from decentral.compression.random_key import RandomKey, halves, random_bits
 from decentral.interface.fused_loops import CHUNK
@@ -74,10 +75,7 @@ class Sketch(Compressor):
 
     def _parse(self, message: Array, key: RandomKey) -> Array:
         check_stream(int.from_bytes(message[-8:].tobytes(), "little"), key)
-        sums: Array = message[:-8].view(self.space.number_type)
-        if not np.isfinite(sums).all():
-            raise MalformedMessageError("found sums that are not finite; required: finite ones")
-        return sums
+        return read_numbers(message[:-8], self.space, "sums")
 
     def _decode(self, parts: Array, sink: Sink, key: RandomKey) -> None:
         _decode_sums(parts, infinity_key(self.space.number_type), *sink, *halves(key.shared_stream))

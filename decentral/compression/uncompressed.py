@@ -3,13 +3,13 @@
 from dataclasses import dataclass
 from typing import Any
 
-import numpy as np
 from torch import Tensor
 
 from decentral.compiled import jit
 from decentral.compression.compiled_passes import count_unfit, infinity_key, load_difference, update_target
-from decentral.compression.compressor import Array, Compressor, MalformedMessageError, Sink, Source
+from decentral.compression.compressor import Array, Compressor, Sink, Source
 from decentral.compression.gpu_dispatch import GPUKernels
+from decentral.compression.message_checks import read_numbers
 from decentral.compression.random_key import RandomKey
 from decentral.interface.fused_loops import CHUNK
 
@@ -45,10 +45,7 @@ class Identity(Compressor):
         return int(_copy(*source, out.view(self.space.number_type), infinity_key(self.space.number_type)))
 
     def _parse(self, message: Array, key: RandomKey) -> Array:  # noqa: ARG002
-        numbers: Array = message.view(self.space.number_type)
-        if not np.isfinite(numbers).all():
-            raise MalformedMessageError("found numbers that are not finite; required: finite ones")
-        return numbers
+        return read_numbers(message, self.space)
 
     def _decode(self, parts: Array, sink: Sink, key: RandomKey) -> None:  # noqa: ARG002
         _decode(parts, *sink)
