@@ -1,14 +1,13 @@
 """`decentral data show FILE`: show how the data is distributed over the nodes."""
 
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, File, Overrides, Picture
-from decentral.errors import ConfigError
+from decentral.cli.topology_gallery import PICTURE_SUFFIXES, check_output, write_file
 from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
@@ -16,7 +15,6 @@ if TYPE_CHECKING:
 
 MAX_CLASS_COLUMNS = 12  # largest number of classes that get one column of the table each
 MAX_NODE_ROWS = 64  # largest number of nodes that the table lists
-PICTURE_KINDS = ("svg", "png")
 
 app = typer.Typer(help="Show the data of an experiment.", no_args_is_help=True)
 
@@ -40,7 +38,7 @@ def show(
     from decentral.experiment.training.task import build_task
     from decentral.topology import gallery
 
-    kind = _check_picture(picture)
+    check_output(picture, PICTURE_SUFFIXES)
     loaded = load_experiment(file, set_ or ())
     experiment = loaded.experiment
     with loaded.document.locate_errors():
@@ -48,7 +46,9 @@ def show(
     distribution = compute_data_distribution(task, experiment)
     heterogeneity, diversity = compute_initial_heterogeneity(task)
     if picture is not None:
-        _write_picture(picture, distribution, kind)
+        from decentral.experiment.report.data_distribution_figure import draw_data_distribution
+
+        write_file(picture, draw_data_distribution(distribution, picture.suffix.lower()[1:]))
     if json:
         found = {"heterogeneity_at_start": heterogeneity, "gradient_diversity_at_start": diversity}
         print_json(distribution.model_dump(mode="json") | found)
@@ -61,24 +61,6 @@ def show(
         out.print(line)
     if picture is not None:
         out.print(f"drawn in {picture}")
-
-
-def _check_picture(picture: Path | None) -> str:
-    kind = "" if picture is None else picture.suffix.lower().removeprefix(".")
-    if picture is not None and kind not in PICTURE_KINDS:
-        raise ConfigError(f"-o {picture}: found the ending {picture.suffix!r}; required: .svg or .png")
-    return kind
-
-
-def _write_picture(picture: Path, distribution: "DataDistribution", kind: str) -> None:
-    from decentral.experiment.report.data_distribution_figure import draw_data_distribution
-    from decentral.experiment.results.atomic_write import write_atomically
-
-    drawing = draw_data_distribution(distribution, kind)
-    try:
-        write_atomically(picture, drawing)
-    except OSError as error:
-        raise ConfigError(f"-o {picture}: cannot be written ({error.strerror}); give another place") from error
 
 
 def _header_lines(distribution: "DataDistribution") -> Iterator[str]:

@@ -8,6 +8,7 @@ import typer
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, LinkLatency, Picture
 from decentral.cli.topology_explain import ModelBytes, Noise, Parameters, check_nodes, parse_model_bytes
+from decentral.cli.topology_gallery import PICTURE_SUFFIXES, check_output
 from decentral.cli.units import parse_duration, parse_rate
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
@@ -40,11 +41,10 @@ def rank(
     """Rank the gallery's graphs by the predicted convergence rate of D-SGD."""
     from decentral.topology import gallery
     from decentral.topology.analysis.ranking import Criterion, explain_ranking, rank_topologies
-    from decentral.topology.drawing.ranking_figure import check_output_path, write_figure
+    from decentral.topology.drawing.ranking_figure import write_figure
 
     check_nodes(nodes)
-    if output is not None:
-        check_output_path(output)
+    check_output(output, PICTURE_SUFFIXES)
     criterion = Criterion(gamma, lr, noise, _parse_link(parse_model_bytes(parameters, model_bytes), link, latency))
     _check(criterion)
     entries, omitted = rank_topologies(gallery.list_names(), nodes, degree_max, criterion)

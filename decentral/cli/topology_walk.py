@@ -10,7 +10,7 @@ import typer
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, GraphName, Kernel
 from decentral.cli.topology import load_topology
-from decentral.cli.topology_gallery import Nodes
+from decentral.cli.topology_gallery import PICTURE_SUFFIXES, Nodes, check_output, write_file
 from decentral.errors import ConfigError
 from decentral.experiment.report.console import print_table, stdout
 
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 DEFAULT_ALPHA = 10.0
 SHOWN_DISTANCES = 4
 MAX_TARGET_BYTES = 2**22
-FIGURE_SUFFIXES = (".svg", ".png")
 
 
 @dataclass(frozen=True, eq=False)
@@ -64,8 +63,7 @@ def walk(
     ] = None,
 ) -> None:
     """Simulate tokens on a graph and show how fast their visits approach the target."""
-    if out is not None:
-        _check_figure(out)
+    check_output(out, PICTURE_SUFFIXES)
     _, topology = load_topology(name, nodes, options or (), mixes=kernel == "weighted")
     requested, others = _build_chains(topology, kernel, alpha, target)
     walks = _simulate_walks([requested, *others], steps, tokens, seed)
@@ -234,21 +232,11 @@ def _format_mixing_time(analysis: "WalkAnalysis") -> str:
     return f"{'' if analysis.mixing_time_exact else 'at most '}{analysis.mixing_time:,.0f} hops"
 
 
-def _check_figure(out: Path) -> None:
-    if out.suffix not in FIGURE_SUFFIXES:
-        raise ConfigError(f"-o {out}: the suffix is {out.suffix!r}; required: {' or '.join(FIGURE_SUFFIXES)}")
-    if not out.parent.is_dir():
-        raise ConfigError(f"-o {out}: there is no folder {out.parent}; make it first")
-
-
 def _draw(walks: list[WalkResult], topology: "Topology", seed: int, out: Path) -> None:
     from decentral.experiment.report.walk_figure import Curve, WalkVisits, draw_walks
-    from decentral.experiment.results.atomic_write import write_atomically
 
     shown = [walks[0], *walks[-1:]] if len(walks) > 1 else walks
-    target = walks[0].chain.target
+    target, title = walks[0].chain.target, f"token 0 of seed {seed}"
     visited = [WalkVisits(one.label, one.survey.visits[0]) for one in shown]
     curves = [Curve(one.label, one.survey.marks, one.survey.distances, _predict_distances(one)) for one in walks]
-    write_atomically(
-        out, draw_walks(topology.graph, target, visited, curves, f"token 0 of seed {seed}", out.suffix[1:])
-    )
+    write_file(out, draw_walks(topology.graph, target, visited, curves, title, out.suffix.lower()[1:]))

@@ -35,9 +35,9 @@ def test_it_draws(decentral: Command, small: Path, tmp_path: Path) -> None:
     decentral("data", "show", str(small), "-o", "who.PNG")
     assert (tmp_path / "who.PNG").read_bytes().startswith(b"\x89PNG")
     wrong = decentral("data", "show", str(small), "-o", "who.gif")
-    assert (wrong.code, wrong.line) == (2, "-o who.gif: found the ending '.gif'; required: .svg or .png")
+    assert (wrong.code, wrong.line) == (2, "who.gif has the suffix '.gif'; required: .svg or .png")
     nowhere = decentral("data", "show", str(small), "-o", "no/such/who.svg")
-    assert (nowhere.code, nowhere.line.startswith("-o no/such/who.svg: cannot be written")) == (2, True)
+    assert (nowhere.code, nowhere.line) == (2, "no folder no/such for who.svg; make it first")
 
 
 @pytest.mark.parametrize(

@@ -52,8 +52,8 @@ def test_bars(decentral: Command, tmp_path: Path, options: tuple[str, ...]) -> N
         (("--link", "1gbit"), "give --parameters or --model-bytes"),
         (("--parameters", "1M"), "given without --link RATE"),
         (("--link", "fast", "--parameters", "1M"), "--link fast: must be a rate"),
-        (("-o", "rank.pdf"), "the suffix is '.pdf'; required: .svg or .png"),
-        (("-o", "gone/rank.svg"), "there is no folder"),
+        (("-o", "rank.pdf"), "rank.pdf has the suffix '.pdf'; required: .svg or .png"),
+        (("-o", "gone/rank.svg"), "no folder gone for rank.svg; make it first"),
     ],
 )
 def test_bad_input_gets_one_line(decentral: Command, options: tuple[str, ...], message: str) -> None:

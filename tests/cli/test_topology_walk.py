@@ -84,8 +84,8 @@ def test_the_picture(decentral: Command, tmp_path: Path, nodes: int, graphs: int
         (("--target", "words.txt"), "words.txt:2: found 'two'; required: one finite number above 0"),
         (("--target", "short.txt"), "the target has 2 numbers for 8 nodes"),
         (("--target", "zero.txt"), "the target of node 3 is 0"),
-        (("-o", "visits.pdf"), "-o visits.pdf: the suffix is '.pdf'; required: .svg or .png"),
-        (("-o", "none/visits.svg"), "there is no folder none; make it first"),
+        (("-o", "visits.pdf"), "visits.pdf has the suffix '.pdf'; required: .svg or .png"),
+        (("-o", "none/visits.svg"), "no folder none for visits.svg; make it first"),
     ],
 )
 def test_mistakes(decentral: Command, tmp_path: Path, arguments: tuple[str, ...], line: str) -> None:

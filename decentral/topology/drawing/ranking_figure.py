@@ -8,22 +8,12 @@ import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter
 
-from decentral.errors import ConfigError
 from decentral.topology.analysis.ranking import Criterion, RankedTopology
 
-SUFFIXES = (".svg", ".png")
 COLORED_CURVES = 10
 """Number of curves with a color of their own; the others are gray."""
 
 LEARNING_RATES = np.logspace(-3, 0, 100)
-
-
-def check_output_path(path: Path) -> None:
-    """Raise ConfigError unless a figure can be written to the path."""
-    if path.suffix not in SUFFIXES:
-        raise ConfigError(f"-o {path}: the suffix is {path.suffix!r}; required: {' or '.join(SUFFIXES)}")
-    if not path.absolute().parent.is_dir():
-        raise ConfigError(f"-o {path}: there is no folder {path.absolute().parent}; make it first")
 
 
 @matplotlib.rc_context({"svg.hashsalt": "decentral", "font.size": 9, "text.parse_math": False})
@@ -35,7 +25,7 @@ def write_figure(entries: Sequence[RankedTopology], criterion: Criterion, title:
     else:
         _draw_bars(figure, entries, criterion)
     figure.suptitle(title)
-    figure.savefig(path, dpi=150, metadata={"Date": None} if path.suffix == ".svg" else None)
+    figure.savefig(path, dpi=150, metadata={"Date": None} if path.suffix.lower() == ".svg" else None)
 
 
 def _draw_curves(figure: Figure, entries: Sequence[RankedTopology]) -> None:
