@@ -29,9 +29,9 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.transport import gather, process_group_links, transfer_watch
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.process_group_links import Backend
+from decentral.runtime.transport.streams import BlockingStream
 from decentral.runtime.transport.transfer_watch import Transfer, TransferWatch
 from tests.contract.ranks import on_ranks
-from tests.transport.blocking_stream import BlockingStream
 
 PATIENCE_S = 60.0
 EFFECTS = {"dsgd": "node 1 in round 1 (Post", "allreduce": "all nodes in round 1 (AllReduce"}

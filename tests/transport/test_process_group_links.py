@@ -24,11 +24,10 @@ from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import FrameError, Header
 from decentral.runtime.transport.links import BrokenLinkError, Link
 from decentral.runtime.transport.process_group_links import StreamGroup, close_group
-from decentral.runtime.transport.streams import StreamEvent
+from decentral.runtime.transport.streams import BlockingStream, StreamEvent
 from decentral.topology.topology import Topology
 from tests.contract.ranks import on_ranks
 from tests.contract.stepped_rank import build_rank
-from tests.transport.blocking_stream import BlockingStream
 from tests.transport.messages import both_ways
 
 pytestmark = pytest.mark.timeout(90)

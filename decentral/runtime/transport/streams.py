@@ -1,7 +1,8 @@
 """Streams for transfers that overlap with the computation."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from datetime import timedelta
 from typing import Any, Protocol
 
 import torch
@@ -55,3 +56,32 @@ class CommStream:
     def allocate_host(self, size: int) -> Tensor:
         """Return `(size,)` uint8 in host memory for asynchronous copies. Torch reuses it after these have ended."""
         return torch.zeros(size, dtype=torch.uint8, pin_memory=True)
+
+
+class _CompletedEvent:
+    def query(self) -> bool:
+        return True
+
+
+class BlockingStream:
+    """Stands in for a CommStream with backends whose wait() blocks, such as gloo."""
+
+    device_type = "cpu"
+
+    def activate(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def wait_for_work(self, work: Any, timeout_s: float) -> None:
+        work.wait(timedelta(seconds=max(timeout_s, 1e-3)))
+
+    def record_event(self) -> StreamEvent:
+        return _CompletedEvent()
+
+    def make_compute_wait(self, event: StreamEvent) -> None:
+        """Do nothing, since all work is done."""
+
+    def allocate(self, size: int) -> Tensor:
+        return torch.zeros(size, dtype=torch.uint8)
+
+    def allocate_host(self, size: int) -> Tensor:
+        return torch.zeros(size, dtype=torch.uint8)
