@@ -1,7 +1,8 @@
 """Errors that a user can fix, each with an exit code and one line: what was found, what is required, what to do."""
 
 import errno
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager
 from difflib import SequenceMatcher
 from pathlib import Path
 
@@ -36,6 +37,15 @@ class ConfigError(DecentralError):
     def __init__(self, message: str, at: tuple[str | int, ...] | None = None) -> None:
         super().__init__(message)
         self.at = at
+
+
+@contextmanager
+def locate_at(at: tuple[str | int, ...], kind: type[Exception] = ConfigError) -> Iterator[None]:
+    """Raise errors of a kind within the context as ConfigError at a path of keys."""
+    try:
+        yield
+    except kind as error:
+        raise ConfigError(str(error), at) from error
 
 
 class MissingEnvironmentError(DecentralError):

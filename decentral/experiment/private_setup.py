@@ -10,7 +10,7 @@ from decentral.algorithms.private.clipped_sum import compute_sample_gradients
 from decentral.algorithms.private.private_method import PrivateMethod
 from decentral.config import Experiment
 from decentral.config.resolved_methods import ResolvedMethod
-from decentral.errors import ConfigError, Notice
+from decentral.errors import ConfigError, Notice, locate_at
 from decentral.experiment.evaluation import EvaluationCallback
 from decentral.experiment.training.loss_weights import is_weighted_mean
 from decentral.experiment.training.task import Task
@@ -33,10 +33,8 @@ def set_up_privacy(
     if (private := get_private_method(algorithm)) is None:
         return algorithm
     section, samples = method.algorithm, [len(shard) for shard in task.shards]
-    try:
+    with locate_at(section.path):
         ready = private.for_run(experiment.rounds, samples, task.batch_sizes)
-    except ConfigError as error:
-        raise ConfigError(str(error), section.path) from error
     _check_task(task, section.name)
     is_given = section is experiment.algorithm and "batch_size" in experiment.model_fields_set
     if is_given and ready.batch_sizes != tuple(map(min, samples, task.batch_sizes)):

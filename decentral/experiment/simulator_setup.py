@@ -6,7 +6,7 @@ from math import inf
 from pathlib import Path
 
 from decentral import config
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, locate_at
 from decentral.experiment.gradient_times import (
     build_intervals,
     build_time_factors,
@@ -92,10 +92,8 @@ def _read_replay_log(section: config.Clock, nodes: int, folder: Path) -> Recorde
     at = (*section.path, "replay")
     if given := sorted(section.model_fields_set - {"replay", "log", "starving"}):
         raise ConfigError(f"a log has all times; leave {', '.join(given)} out", at)
-    try:
+    with locate_at(at):
         found = RecordedRun.read(folder / section.replay)
-    except ConfigError as error:
-        raise ConfigError(str(error), at) from error
     if found.nodes != nodes:
         raise ConfigError(f"{section.replay} is of {found.nodes} nodes; the experiment has {nodes}", at)
     return found

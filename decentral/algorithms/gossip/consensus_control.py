@@ -47,7 +47,7 @@ from decentral.config.algorithms import Controllable
 from decentral.config.options import InFile, Internal
 from decentral.config.resolved_methods import label_words
 from decentral.config.section import Section
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, locate_at
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.guarantees import Guarantee, Part
@@ -147,10 +147,8 @@ class ConsensusControl(Wrapper):
     def from_section(cls, section: Any, local: Any, build_inner: Any) -> Algorithm | None:
         phases = [(phase.start, phase.target) for phase in section.phases]
         method = super().from_section(section.model_copy(update={"phases": ()}), local, build_inner)
-        try:
+        with locate_at((*section.path, "phases")):
             return replace(cast(ConsensusControl, method), phases=phases)
-        except ConfigError as error:
-            raise ConfigError(str(error), (*section.path, "phases")) from error
 
     def for_topology(self, graph: Topology) -> Self:
         return replace(super().for_topology(graph), gossip=ExtraGossip.from_topology(graph))

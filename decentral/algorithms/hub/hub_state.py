@@ -28,27 +28,27 @@ class Result:
         return state.changes - self.job.changes
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, kw_only=True)
 class HubState(AsynchronousState):
     """State of hub methods: the first group of fields is used at the hub, the second at the other nodes."""
 
-    changes: int  # k
-    computed: int  # gradients computed for the hub so far
-    handed_out: int  # jobs so far
-    handed_at: dict[int, int] = field(default_factory=dict, kw_only=True)  # by node, that number after its last job
-    jobs: dict[int, list[Job]]  # outstanding ones by node, in the order in which it does them
-    held: list[Result]  # results that no update has used yet
-    free: list[int]  # nodes of returned jobs, for each of which another job is due
-    gone: list[int]  # nodes that have finished their steps
-    order: list[int]  # next nodes to get a job, if shuffled
-    begins: bool  # whether the first jobs of a segment are still to be handed out
+    changes: int = 0  # k
+    computed: int = 0  # gradients computed for the hub so far
+    handed_out: int = 0  # jobs so far
+    handed_at: dict[int, int] = field(default_factory=dict)  # by node, that number after its last job
+    jobs: dict[int, list[Job]] = field(default_factory=dict)  # outstanding ones by node, in the order of its work
+    held: list[Result] = field(default_factory=list)  # results that no update has used yet
+    free: list[int] = field(default_factory=list)  # nodes of returned jobs, for each of which another job is due
+    gone: list[int] = field(default_factory=list)  # nodes that have finished their steps
+    order: list[int] = field(default_factory=list)  # next nodes to get a job, if shuffled
+    begins: bool = True  # whether the first jobs of a segment are still to be handed out
 
-    done: int  # gradients computed in the current job; -1 without one
+    done: int = -1  # gradients computed in the current job; -1 without one
     start: Tensor  # (d,) the model with which that job began
     loss: Tensor  # (1,) of the last minibatch; at the hub, of the last result
 
     mark: Tensor  # (1,) payload of a refusal
-    compression: str = field(default="none", kw_only=True)  # of jobs and results
+    compression: str = "none"  # of jobs and results
 
     def kinds(self) -> tuple[Payload, ...]:
         """Return a payload of each kind, for its shapes: a vector with its loss (a job or a result), and a refusal."""

@@ -7,7 +7,7 @@ from zlib import crc32
 
 from decentral.config.rates import Refined
 from decentral.config.resolved_methods import ResolvedMethod
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, locate_at
 
 
 def read_schedule_file(method: ResolvedMethod, folder: Path) -> ResolvedMethod:
@@ -27,9 +27,7 @@ def read_schedule_file(method: ResolvedMethod, folder: Path) -> ResolvedMethod:
         if os.path.exists(section.file):
             remedy = f"relative paths start in the experiment's folder, so give {os.path.abspath(section.file)}"
         raise ConfigError(f"found no file {path}; {remedy}", section.path)
-    try:
+    with locate_at(section.path):
         table = Schedule.load(path)
-    except ConfigError as error:
-        raise ConfigError(str(error), section.path) from error
     read = section.with_factors(table.interpolate, crc32(repr(table.factors).encode()))
     return replace(method, optimizer=method.optimizer.model_copy(update={"schedule": read}))

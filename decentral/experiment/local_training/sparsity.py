@@ -9,7 +9,7 @@ from pydantic import TypeAdapter
 from decentral.compression import Space, build_compressor
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.config.sparsity import DPF, SparsitySection
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, locate_at
 from decentral.experiment.training.sparsity import SparseOptimizerFactory, build_rule
 from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
@@ -37,10 +37,8 @@ def set_up_sparsity(algorithm: Algorithm | None, task: Task, method: ResolvedMet
     if section is None or rule is None:
         return algorithm
     for model in task.initial_models:
-        try:
+        with locate_at(section.path, ValueError):
             rule.init_state({name: p for name, p in model.named_parameters() if p.requires_grad})
-        except ValueError as error:
-            raise ConfigError(str(error), section.path) from error
     if rule.changes_updates and algorithm is not None and algorithm.stepping_method.replaces_optimizer:
         raise ConfigError(
             f"found {section.name}, which works within the step of the local optimizer, and {method.algorithm.name} "
@@ -53,10 +51,8 @@ def set_up_sparsity(algorithm: Algorithm | None, task: Task, method: ResolvedMet
         raise ConfigError("found consensus_step without gossip: mask; set that, or leave it out", section.path)
     if section.gossip == "dense" or (method.baseline and method.algorithm.centralized):
         return algorithm
-    try:
+    with locate_at((*section.path, "gossip")):
         return _mask_messages(algorithm, task, section, method.algorithm.name)
-    except ConfigError as error:
-        raise ConfigError(str(error), (*section.path, "gossip")) from error
 
 
 def _mask_messages(algorithm: Algorithm | None, task: Task, section: DPF, name: str) -> Algorithm:

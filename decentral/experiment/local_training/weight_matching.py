@@ -1,7 +1,7 @@
 """Applies an experiment's `weight_matching` to a method and its task, or says why it does not fit them."""
 
 from decentral.algorithms.gossip.matched_averaging import add_matching
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, locate_at
 from decentral.experiment.separate_models import has_averaged_model
 from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
@@ -49,10 +49,8 @@ def set_up_matching(algorithm: Algorithm | None, task: Task, name: str) -> Algor
         )
     if section.name == "mixing" and getattr(sparsity, "gossip", None) == "mask":
         raise ConfigError("found gossip: mask; mixing matches whole models: use dense, or evaluation", section.path)
-    try:
+    with locate_at(section.path):
         matching = build_matching(task)
         if algorithm is None or section.name == "evaluation":
             return algorithm
         return add_matching(algorithm, matching, name, "set weight_matching: evaluation for it")
-    except ConfigError as error:
-        raise ConfigError(str(error), section.path) from error

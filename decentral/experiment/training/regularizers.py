@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from decentral.config.regularizers import GhostNoise, Regularizer, Spectral, Wasserstein
-from decentral.errors import ConfigError
+from decentral.errors import locate_at
 from decentral.nn.ghost_noise import add_ghost_noise
 from decentral.nn.penalties import Penalty, SpectralPenalty, WassersteinPenalty
 
@@ -29,10 +29,8 @@ def regularize(module: nn.Module, start: nn.Module, sections: Sequence[Regulariz
         if not isinstance(section, GhostNoise):
             penalized.append(section)
             continue
-        try:
+        with locate_at(section.path, ValueError):
             add_ghost_noise(module, **section.model_dump(exclude={"name"}))
-        except ValueError as error:
-            raise ConfigError(str(error), section.path) from error
 
     @cache
     def build_penalties() -> list[Penalty]:

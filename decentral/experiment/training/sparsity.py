@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from decentral.config.sparsity import SparsitySection
-from decentral.errors import ConfigError
+from decentral.errors import locate_at
 from decentral.interface.optimizer import FlatOptimizer, TorchOptimizerFactory
 from decentral.interface.peer import Layout, split_vector
 from decentral.nn.core_subnetwork import CoreSubnetwork
@@ -26,10 +26,8 @@ def build_rule(section: SparsitySection | None) -> Sparsity | None:
     """
     if section is None or section.name == "none":
         return None
-    try:
+    with locate_at(section.path, ValueError):
         return RULES[section.name](**section.model_dump(exclude={"name", "gossip", "consensus_step"}))
-    except ValueError as error:
-        raise ConfigError(str(error), section.path) from error
 
 
 def deploy_vector(rule: Sparsity, x: Tensor, layout: Layout) -> Tensor:

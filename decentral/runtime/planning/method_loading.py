@@ -9,7 +9,7 @@ from typing import Any, cast
 from decentral import config
 from decentral.config import KeyPath
 from decentral.config.user_code import call_user_function, import_function, validate_options
-from decentral.errors import ConfigError, Notice
+from decentral.errors import ConfigError, Notice, locate_at
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.guarantees import EVERYTHING, Guarantee, Part, check_parts
 from decentral.interface.optimizer import OptimizerFactory
@@ -77,10 +77,8 @@ def describe_part(algorithm: Algorithm | None, name: str) -> Part:
 
 def check_optimizer(algorithm: Algorithm, name: str, at: KeyPath) -> str:
     """Return the notice of `Algorithm.check_optimizer`; `at` is the optimizer's key path, for its errors."""
-    try:
+    with locate_at(at):
         return algorithm.check_optimizer(name)
-    except ConfigError as error:
-        raise ConfigError(str(error), at) from error
 
 
 def check_mixing_weights(algorithm: Algorithm | None, section: config.Topology, name: str) -> None:
