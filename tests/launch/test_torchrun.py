@@ -69,5 +69,5 @@ def test_the_exit_code_of_real_ranks_comes_back() -> None:
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=100)
     assert done.returncode == 2, done.stderr
-    assert done.stderr.count("there-is-no-such-file.yaml") == 2
+    assert done.stderr.count("there-is-no-such-file.yaml") in (1, 2)  # the launcher may end the slower rank first
     assert "Traceback" not in done.stderr
