@@ -2,6 +2,8 @@
 
 import gc
 import logging
+import os
+import shutil
 import signal
 from collections.abc import Generator
 
@@ -10,10 +12,20 @@ import pytest
 from tests.combinations import mark_long_cases
 
 
-def pytest_configure() -> None:
-    """A shell makes its background jobs ignore SIGINT, and the processes that tests interrupt would inherit that."""
+def pytest_configure(config: pytest.Config) -> None:
+    # A shell makes its background jobs ignore SIGINT, and the processes that tests interrupt would inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    if config.getoption("markexpr") == "not long":  # long tests pass paths to hosts with a /dev/shm of their own
+        keep_files_in_memory()
+
+
+def keep_files_in_memory(folder: str = "/dev/shm") -> None:
+    """Put temporary folders there if it has room and runs programs: checkpoints are synced, and wait for a disk."""
+    if not os.access(folder, os.W_OK) or os.statvfs(folder).f_flag & os.ST_NOEXEC:
+        return
+    if shutil.disk_usage(folder).free > 4e9:
+        os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", folder)
 
 
 @pytest.fixture(autouse=True)

@@ -153,6 +153,7 @@ def missing(path: Path) -> None:
 
 @pytest.mark.parametrize("damage", [torn, tampered, foreign, missing])
 @pytest.mark.parametrize("name", ["node-0.safetensors", "node-2.json", "metrics.jsonl", "manifest.json"])
+@pytest.mark.diagonal
 def test_a_damaged_file_is_refused_by_name(name: str, damage: Callable[[Path], None], run: tuple[Place, Path]) -> None:
     place, folder = run
     damaged = folder / "checkpoints" / "round-00000014" / name

@@ -710,6 +710,7 @@ def test_it_computes_its_equations(name: str, case: Case, on: str, options: dict
 
 
 @with_optimizers()
+@pytest.mark.long_except(every=2)
 def test_no_answer_is_kept_beyond_its_step(name: str, case: Case, local: TorchOptimizerFactory) -> None:
     """Drivers use the memory of gradients and received payloads again: a State that holds an alias would change."""
     topology = case.on(graph("ring-8"))
@@ -808,6 +809,7 @@ def test_real_ranks_give_the_same_bits(
 
 @pytest.mark.parametrize("on", ["path-4", "star-32"])
 @with_optimizers(["momentum"], dtype=DTYPES)
+@pytest.mark.long_except(every=2)
 def test_bytes_are_known_before_the_run(
     name: str, case: Case, local: TorchOptimizerFactory, dtype: torch.dtype, on: str
 ) -> None:

@@ -175,6 +175,7 @@ def test_less_what_is_kept_back_the_model_is_that_of_uncompressed_sgd(options: d
         ("ec-sgd-diana", "shift", "mean_shift"),
     ],
 )
+@pytest.mark.long_except(every=2)
 def test_the_mean_that_all_hold_is_the_mean_of_what_each_holds(name: str, own: str, mean: str) -> None:
     """And no more than float64's rounding apart after 60 noisy rounds, although it is only ever moved by messages."""
     run, _ = run_of(built(name, CASES[name][""]), 60)

@@ -19,6 +19,7 @@ REGULARIZERS = ["ghost-noise", {"name": "spectral", "strength": 0.3}, {"name": "
 
 
 @pytest.mark.parametrize("regularizer", REGULARIZERS, ids=str)
+@pytest.mark.long_except(every=3)
 def test_a_regularized_run_differs_and_resumes(regularizer: Any, tmp_path: Path) -> None:
     place = Place(tmp_path, regularizers=regularizer)
     whole = place.simulate("whole")

@@ -52,6 +52,7 @@ def assert_deployed(model: StateDict, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", SECTIONS)
+@pytest.mark.long_except(every=2)
 def test_deployed_models_are_evaluated_and_exported_and_dense_ones_resume(kind: str, tmp_path: Path) -> None:
     place = Place(tmp_path, sparsity=SECTIONS[kind], evaluate_every=5)
     run, task = place.simulate("whole"), prepare_main_method(place.experiment()).task
