@@ -1,7 +1,7 @@
 """The base classes of every method: a frozen config with `init` and `step`, and the State kept between steps."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple, Self
 
@@ -77,7 +77,11 @@ class Algorithm(Traits, ABC):
     @classmethod
     def list_additions(cls, options: Any) -> list[str]:
         """List the options of `beyond_paper` that a section or a method sets, such as `every=4`."""
-        values = {key: getattr(value := getattr(options, key), "name", value) for key in cls.beyond_paper}
+        given = {key: getattr(options, key) for key in cls.beyond_paper}
+        values = {
+            key: value.get("name") if isinstance(value, Mapping) else getattr(value, "name", value)
+            for key, value in given.items()
+        }
         return [f"{key}={value}" for key, value in values.items() if value != getattr(cls, key)]
 
     @classmethod

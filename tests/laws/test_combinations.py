@@ -2,12 +2,14 @@
 
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor
 
+from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.config.registry import MIXERS, class_of
 from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.results.comparison import Evaluation
@@ -217,3 +219,15 @@ def test_a_paused_node_does_not_undo_the_progress_of_the_others(name: str, mixer
     assert others[100:].max() <= unpaused[100 // 3 :].max() + paused_node.TOLERANCE
     setback, usual = (paused_node.measure_setback(errors[120:]) for errors in (others, unpaused))
     assert setback <= usual + paused_node.TOLERANCE
+
+
+@pytest.mark.parametrize(
+    ("mixer", "compression", "added"),
+    [
+        ("damped", "none", ["mixer=damped"]),
+        ({"name": "pairwise", "max_delay": 2}, "none", []),
+        ("pairwise", "bf16", ["mixer=pairwise", "compression=bf16"]),
+    ],
+)
+def test_dsgd_counts_as_published_only_with_a_published_mixer(mixer: Any, compression: str, added: list[str]) -> None:
+    assert DSGD.list_additions(SimpleNamespace(mixer=mixer, compression=compression)) == added

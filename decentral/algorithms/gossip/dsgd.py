@@ -38,8 +38,10 @@ class DSGD(GossipWithAnyMixer):
 
     @classmethod
     def list_additions(cls, options: Any) -> list[str]:
-        added = super().list_additions(options)  # with each mixer alone it is a published method
-        return added if len(added) > 1 and added[0] not in ("mixer=rounded", "mixer=public-copies") else []
+        added = super().list_additions(options)
+        if not added or not added[0].startswith("mixer=") or added[0] in ("mixer=rounded", "mixer=public-copies"):
+            return []
+        return [] if added in (["mixer=pairwise"], ["mixer=newest-value"]) else added  # ad-psgd and swift
 
     def choose_mixer(self, compression: str) -> str:
         return "exact" if compression == "none" else "rounded"  # with public copies, the method is choco

@@ -108,7 +108,7 @@ class GASLoC(GossipWithAnyMixer):
             )
         if self.parts[1].has_memory and self.outer_momentum > SAFE_MOMENTUM:
             return graph, (
-                "public copies and asynchronous mixers lag behind the models, so outer_momentum "
+                "a mixer with a memory, such as public copies, may lag behind the models, so outer_momentum "
                 f"{self.outer_momentum:g} may drive nodes apart; take {SAFE_MOMENTUM:g} or less"
             )
         return graph, warning

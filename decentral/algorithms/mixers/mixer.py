@@ -34,6 +34,7 @@ class Mixer(ABC):
     needs_common_init: ClassVar[bool] = False
     needs_whole_model: ClassVar[bool] = False
     has_memory: ClassVar[bool] = True
+    """Whether the state carries something from one round to the next."""
 
     def init(self, x: Tensor, peer: Peer) -> Any:  # noqa: ARG002
         """Return the mixer's state: None, or a dataclass of tensors and numbers."""
