@@ -99,9 +99,11 @@ def test_the_best_node_lives() -> None:
 
 
 @pytest.mark.parametrize(("node", "lines"), [(1, ["gone"]), (2, [])])
-def test_measurements_without_the_store_are_skipped_with_one_line(node: int, lines: list[str]) -> None:
+def test_measurements_without_the_store_are_skipped_with_one_line(
+    node: int, lines: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
     """A node that was cut off reaches the store again, and the others then wait for it in each evaluation."""
-    told, calls = list[str](), list[int]()
+    calls = list[int]()
     driver: Any = SimpleNamespace(hosted_nodes=(node,), living_nodes=(0, 1, 2))
 
     def evaluate(round: int) -> None:
@@ -109,7 +111,7 @@ def test_measurements_without_the_store_are_skipped_with_one_line(node: int, lin
             raise LostMeetingError("gone")
         calls.append(round)
 
-    measure = _evaluate_until_store_lost(evaluate, driver, told.append)
+    measure = _evaluate_until_store_lost(evaluate, driver)
     for round in range(5):
         measure(round)
-    assert (calls, told) == ([0, 1, 4], lines)
+    assert (calls, caplog.messages) == ([0, 1, 4], lines)

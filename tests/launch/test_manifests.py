@@ -106,7 +106,7 @@ def test_pods_with_gpus_have_memory_for_nccl(tmp_path: Path, launcher: str) -> N
         pod = spec["mpiReplicaSpecs"]["Worker"]["template"]["spec"]
     (mount,) = [mount for mount in pod["containers"][0]["volumeMounts"] if mount["mountPath"] == "/dev/shm"]
     assert {"name": mount["name"], "emptyDir": {"medium": "Memory"}} in pod["volumes"]
-    assert "/dev/shm" not in "".join(rendered(tmp_path, launcher).files.values())
+    assert "/dev/shm" not in "".join(rendered(tmp_path, launcher).files.values()).replace(str(tmp_path), "")
 
 
 def test_the_schema_refuses_an_unknown_field(tmp_path: Path) -> None:
