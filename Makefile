@@ -5,13 +5,18 @@ BIN := $(VENV)/bin
 export OMP_NUM_THREADS := 1
 export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile all modules again
 
-.PHONY: run test test-long test-release test-extras test-conda test-lowest lint bench clean
+.PHONY: run test collect test-long test-release test-extras test-conda test-lowest lint bench clean
 
 run: $(VENV)/installed
 	$(BIN)/decentral speedup quickstart
 
-test: $(VENV)/installed lint
+test: $(VENV)/installed
+	$(MAKE) --no-print-directory -j 2 lint collect
 	$(BIN)/pytest -n 2 --dist worksteal
+
+# Compiles what the tests import, on the core that the linters leave free. pytest reports any errors afterwards.
+collect: $(VENV)/installed
+	$(BIN)/pytest --collect-only > /dev/null || true
 
 # Slower tests, and combinations of parameters, that `make test` leaves out.
 test-long: $(VENV)/installed

@@ -175,6 +175,7 @@ def test_jobs_run_from_any_thread_and_leave_the_process_as_it_was() -> None:
     assert (compared.folder / "report.html").is_file()
 
 
+@pytest.mark.long
 def test_a_failure_of_the_job_becomes_its_error(tmp_path: Path) -> None:
     with pytest.raises(decentral.ConfigError, match="digts"):
         decentral.train(SMALL, data="digts")

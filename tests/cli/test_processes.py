@@ -220,6 +220,7 @@ def test_who_loses_a_neighbor_says_so_and_ends(small: Path, signaled: signal.Sig
     assert set(os.listdir("/dev/shm")) <= before
 
 
+@pytest.mark.long
 def test_a_job_whose_node_is_killed_ends_with_4_and_leaves_nobody(small: Path) -> None:
     with job(small.parent, "train", small.name) as (launcher, nodes):
         os.kill(nodes[1], signal.SIGKILL)

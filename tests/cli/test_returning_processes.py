@@ -141,6 +141,7 @@ def find_port() -> str:
         return str(probe.getsockname()[1])
 
 
+@pytest.mark.long
 def test_a_killed_rank_comes_back_while_the_others_train(jobs: Jobs) -> None:
     train = jobs.start(sys.executable, *TRAIN, "-s", "transport.restarts=1")
     others = [jobs.find(0), jobs.find(2)]

@@ -11,6 +11,7 @@ GRID = ("-s", "tune={lr: [1.0e+9, 0.2, 0.01], rounds: 8}")
 COMPARED = (*GRID, "-s", "compare=[{algorithm: qg-dsgdm, optimizer: {lr: 7}}]", "-s", "optimizer={lr: 5}")
 
 
+@pytest.mark.long
 def test_each_method_runs_at_the_rate_that_was_chosen_for_it(decentral: Command, small: Path) -> None:
     tuned = decentral("speedup", str(small), *COMPARED, "--simulated", "--tune", "--out", "run", "--json").json
     assert "--simulated --tune" in tuned["command"]

@@ -109,7 +109,7 @@ VARIATIONS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("variation", VARIATIONS.values(), ids=VARIATIONS)
-@pytest.mark.long_except(every=2)
+@pytest.mark.long_except(every=4)
 def test_simulation_and_real_ranks_leave_the_same_bits(variation: dict[str, Any], wire: str, tmp_path: Path) -> None:
     ready, run = prepared(tmp_path, DIGITS, variation)
     (alike, observed), (real, observed_too) = simulated(ready), on_processes(ready, run, wire)

@@ -68,6 +68,7 @@ def place(tmp_path: Path) -> Iterator[Place]:
 
 
 @pytest.mark.parametrize("name", SEPARATE_MODELS_METHODS)
+@pytest.mark.long_except(every=3)
 def test_a_resumed_run_is_the_one_that_never_stopped(name: str, place: Place) -> None:
     place.changes |= {
         "algorithm": METHODS[name],

@@ -35,6 +35,7 @@ def ran(ready: PreparedRun) -> tuple[list[torch.Tensor], list[Evaluation]]:
     return [flat_parameters(modules[node]) for node in sorted(modules)], seen
 
 
+@pytest.mark.long
 def test_the_averaged_model_is_the_mean_of_the_tokens_not_of_what_nodes_saw_last(tmp_path: Path) -> None:
     ready, _ = prepared(tmp_path, DIGITS, WALK)
     models, seen = ran(ready)

@@ -63,6 +63,7 @@ for method in vars(torch.optim.Optimizer).values():
 """
 
 
+@pytest.mark.long
 def test_a_program_of_the_user_keeps_torch_as_it_is() -> None:
     """Importing the package once patched torch.optim in every program; only the command line may do that."""
     done = subprocess.run([sys.executable, "-c", USER_PROGRAM], capture_output=True, text=True, timeout=100)

@@ -49,6 +49,7 @@ CASES = [(name, options, kind) for name, cases in FAMILIES.items() for options, 
 @settings(max_examples=6, deadline=None)
 @given(nodes=st.integers(3, 40))
 @example(nodes=31)
+@pytest.mark.long_except(every=2)
 def test_every_matrix_is_what_it_claims(name: str, options: dict[str, Any], kind: str, nodes: int) -> None:
     topology = load(name, nodes, **options)
     for W in turns(topology):

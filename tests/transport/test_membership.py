@@ -162,6 +162,7 @@ def test_two_neighbors_fail_and_come_back_and_link_with_each_other_again(wire: s
 @pytest.mark.parametrize(
     ("late", "moment"), [("skip", "before it sends"), ("skip", "after it has sent"), ("drop", "before it sends")]
 )
+@pytest.mark.long_except(every=2)
 def test_the_others_go_on_while_a_node_lags_and_skipping_keeps_the_mean(wire: str, late: str, moment: str) -> None:
     """Node 0 waits for nodes 1 and 3 as long as those wait for node 2, and must not give up on them."""
     job = Job(RING, wire, {"late": late, "patience_s": 0.4})

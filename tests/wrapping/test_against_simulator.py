@@ -101,6 +101,7 @@ GROUPED: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("algorithm", GROUPED.values(), ids=GROUPED)
+@pytest.mark.long_except(every=2)
 def test_a_wrapped_loop_is_the_simulator(algorithm: Mapping[str, Any], wire: str, tmp_path: Path) -> None:
     """Bit for bit; baselines that use the engine's all-reduce up to the order of its sums."""
     ready = prepared(tmp_path, algorithm)
@@ -123,6 +124,7 @@ MORE = CORRECTED | CONTROLLED | OWNING | COMPRESSED | SUMMED | SLOW | LITTLE | C
     # Every other one in `make test`: tests/contract runs all of them on ranks.
     [pytest.param(one, id=name, marks=[pytest.mark.long] * (i % 2)) for i, (name, one) in enumerate(MORE.items())],
 )
+@pytest.mark.long_except(every=2)
 def test_so_is_one_that_corrects_its_steps_or_takes_them_itself(algorithm: Mapping[str, Any], tmp_path: Path) -> None:
     optimizer = BARE if algorithm in OWNING.values() else DIGITS["optimizer"]
     topology = "tree" if algorithm["name"] == "relay-sgd" else "ring"

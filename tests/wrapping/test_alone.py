@@ -55,6 +55,7 @@ def compared(feature: Feature, session: Session, algorithm: Mapping[str, Any]) -
         if algorithm["name"] not in REDUCING or (feature.optimizer is not lbfgs and feature.model is not Embedded)
     ],
 )
+@pytest.mark.long_except(every=2)
 def test_a_wrapped_loop_is_the_plain_loop(feature: Feature, algorithm: Mapping[str, Any], session: Session) -> None:
     compared(feature, session, algorithm)
 

@@ -185,7 +185,7 @@ CHECKPOINTED: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("algorithm", CHECKPOINTED.values(), ids=CHECKPOINTED)
-@pytest.mark.long_except(every=2)
+@pytest.mark.long_except(every=4)
 def test_a_resumed_run_is_the_uninterrupted_one(algorithm: Mapping[str, Any]) -> None:
     """Through the three state dicts, in the round where it was left: local steps and schedules depend on its number."""
 
