@@ -110,7 +110,7 @@ def ignore_headers(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("algorithm", EFFECTS)
-@pytest.mark.long_except("dsgd")
+@pytest.mark.long
 def test_a_rank_that_has_joined_answers_one_that_waits_for_its_gpu(
     algorithm: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

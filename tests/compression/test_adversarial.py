@@ -65,7 +65,7 @@ def test_random_bytes(name: str, size: int, dtype: torch.dtype) -> None:
 @pytest.mark.parametrize("name", ENTRIES)
 @TRIED
 @given(data=st.data(), size=st.sampled_from(SIZES), dtype=st.sampled_from(DTYPES))
-@pytest.mark.long_except(every=4)
+@pytest.mark.long_except(every=8)
 def test_valid_messages_with_a_few_bytes_changed(name: str, data: st.DataObject, size: int, dtype: torch.dtype) -> None:
     compressor = made(name, size, dtype)
     message = compressor.encode(drawn(size, dtype), compressor.allocate_message(), KEY)

@@ -796,7 +796,7 @@ def run_one(world: World, case: Case, algorithm: Algorithm, dtype: torch.dtype, 
 
 @pytest.mark.parametrize("wire", WIRES)
 @with_optimizers(("momentum", "adamw"), dtype=DTYPES, layout=LAST_LAYOUT)
-@pytest.mark.long_except(every=2)
+@pytest.mark.long_except(every=3)
 def test_real_ranks_give_the_same_bits(
     name: str, case: Case, wire: str, local: TorchOptimizerFactory, dtype: torch.dtype, layout: Layout
 ) -> None:

@@ -79,6 +79,7 @@ def test_without_compression_it_is_dsgd(on: str, order: Any, start: Any) -> None
 @pytest.mark.parametrize("gamma", [0.1, 1.0], ids=["small gamma", "large gamma"])
 @pytest.mark.parametrize("on", ["ring-8", "matcha-8"])
 @pytest.mark.parametrize("compression", CONTRACTIVE.values(), ids=CONTRACTIVE)
+@pytest.mark.long_except(every=2)
 def test_the_mean_stays_whatever_is_compressed_and_however_it_diverges(
     on: str, compression: dict[str, Any], gamma: float
 ) -> None:

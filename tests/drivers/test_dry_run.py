@@ -69,7 +69,7 @@ def sent_in_dry_run(algorithm: Algorithm, node: int) -> int:
 
 
 @pytest.mark.parametrize(("name", "algorithm"), list(variants()))
-@pytest.mark.long_except(every=4)
+@pytest.mark.long_except(every=8)
 def test_a_dry_run_counts_what_a_run_sends(name: str, algorithm: Algorithm) -> None:
     counted = [sent_in_dry_run(algorithm, node) for node in range(NODES)]
     assert counted == sent_in_lockstep(algorithm)

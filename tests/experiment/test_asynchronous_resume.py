@@ -82,17 +82,7 @@ def test_everyone_is_stopped_and_resumed() -> None:
 
 
 @pytest.mark.parametrize("variation", VARIATIONS.values(), ids=VARIATIONS)
-@pytest.mark.long_except(
-    "swift down, for a time",
-    "ad-psgd",
-    "async-gradient-push bounded",
-    "async-sgd",
-    "ringmaster",
-    "dc-asgd",
-    "fedasync",
-    "fedbuff",
-    "fedfix for a time",
-)
+@pytest.mark.long_except("ad-psgd", "async-sgd", "fedbuff")
 def test_it_goes_on_with_the_same_bits(variation: dict[str, Any], tmp_path: Path) -> None:
     """From its first checkpoint, and its last, where nothing is left to do: models, metrics and all events."""
     place = Place(tmp_path, **STEPS | variation)

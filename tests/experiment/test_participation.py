@@ -116,7 +116,7 @@ def test_meter_and_loss_are_of_the_present_nodes(name: str, tmp_path: Path) -> N
 
 
 @each_method(*SERVER_METHODS, "fedavg", "local-descent")
-@pytest.mark.long_except(every=3)
+@pytest.mark.long_except(every=5)
 def test_stopped_within_a_job_and_resumed_on_ranks_it_is_the_same(name: str, tmp_path: Path) -> None:
     place = Place(tmp_path, **SMALL | sections_of(name) | {"nodes": 3, "participation": 0.67, "evaluate_every": 6})
     place.simulate("parts", rounds=6)

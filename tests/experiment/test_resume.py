@@ -295,7 +295,7 @@ def assert_same(one: Path, other: Path) -> None:
         for name, variation in VARIATIONS.items()
     ],
 )
-@pytest.mark.long_except(every=5)
+@pytest.mark.long_except(every=9)
 def test_a_simulated_run_goes_on_with_the_same_bits(variation: dict[str, Any], tmp_path: Path) -> None:
     """Stopped after 12 rounds, whose evaluation at the end the longer run does not have, resumed from round 10."""
     place = Place(tmp_path, **variation)

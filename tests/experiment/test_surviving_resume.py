@@ -41,7 +41,7 @@ def diverge_at_node_0(_: object, node: int) -> Any:
     ],
     ids=str,
 )
-@pytest.mark.long_except("gradient-tracking", "{'name': 'ad-psgd', 'max_delay': 0}")
+@pytest.mark.long_except(every=2)
 def test_the_others_finish_and_all_resume(algorithm: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     place, folder = Place(tmp_path, **SURVIVING, algorithm=algorithm), tmp_path / "run"
     with monkeypatch.context() as patch:

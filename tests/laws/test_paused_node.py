@@ -125,6 +125,7 @@ def list_harm(case: str, pauses: Pauses, **options: Any) -> list[str]:
 @pytest.mark.parametrize(
     "pauses", [pytest.param(name, marks=[pytest.mark.long] * bool(number)) for number, name in enumerate(PAUSES)]
 )
+@pytest.mark.long
 def test_the_others_go_on_and_keep_their_progress(pauses: str) -> None:
     assert [harm for case in [*ASYNCHRONOUS, *FURTHER] for harm in list_harm(case, PAUSES[pauses])] == []
 

@@ -51,6 +51,7 @@ def find_refused_key(plan: Callable[[dict[str, Any]], object], settings: dict[st
 
 
 @pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.long_except(every=3)
 def test_experiments_and_loops_refuse_the_same_methods(change: str) -> None:
     refused = {}
     for name in IN_OWN_LOOPS:

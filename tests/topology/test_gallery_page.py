@@ -57,6 +57,7 @@ def test_there_is_a_card_for_every_family(found):
     }
 
 
+@pytest.mark.long
 def test_the_page_stands_alone(found):
     html = render_page(found, NODES)
     reader = Reader(html)
