@@ -8,7 +8,7 @@ through the methods of `Peer`.
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass
 from math import inf
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from torch import Tensor
 
@@ -192,6 +192,46 @@ class Receive(Effect[Message | None]):
     kinds: tuple[Payload, ...]  # as in Send
     wait: bool = True  # for a message; otherwise the answer is None if there is none
     until_s: float = inf  # when to stop waiting and answer None, by the node's clock; asynchronous runs only
+
+
+Outgoing = list[tuple[int, Payload]]
+"""Messages to send, in this order, each with its receiver. Their payloads do not change any more."""
+
+
+class Responder(Protocol):
+    """Answers a node's messages while the node computes. The driver calls one of its functions at a time.
+
+    Attributes:
+        kinds: as in `Send`; the same at both ends of each link.
+        depth: the most messages that are ever sent over one link and not yet passed to the other end's responder.
+        budget: share of a processor core that the node's messages may take; real processes answer later to keep it.
+        wake_s: when to call `respond` without a message, by the node's clock; it may change in each call.
+    """
+
+    kinds: tuple[Payload, ...]
+    depth: int
+    budget: float
+    wake_s: float
+
+    def respond(self, message: Message | None, now_s: float) -> Outgoing:
+        """Handle a message, which is valid until the return, or the time `wake_s`; called by any thread.
+
+        `SENDER_DIED` comes once for each link that the node loses, before any message over a new link to that neighbor.
+        """
+
+    def settle(self, now_s: float) -> Outgoing:
+        """Do what needs the model at rest; called by the node's own thread, for `Respond`."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Respond(Effect[None]):
+    """Call the responder's `settle`, and pass it all messages from now on, in place of any earlier responder.
+
+    That lasts until the segment of the asynchronous run has ended at all nodes, or the node is left out. A method that
+    responds uses no other messages, and no pushes or exchanges.
+    """
+
+    responder: Responder
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -41,6 +41,8 @@ from decentral.interface.effects import (
     Push,
     Receive,
     RepeatedGradient,
+    Respond,
+    Responder,
     Send,
     Ticket,
 )
@@ -74,6 +76,8 @@ __all__ = [
     "Push",
     "Receive",
     "RepeatedGradient",
+    "Respond",
+    "Responder",
     "Send",
     "Ticket",
     "first_tensors",
@@ -239,6 +243,10 @@ class Peer:
     async def receive_until(self, until_s: float, kinds: tuple[Payload, ...]) -> Message | None:
         """Return the next message, or None if none arrives before `until_s` by `now`; asynchronous methods only."""
         return await Receive(kinds, until_s=until_s)
+
+    async def respond(self, responder: Responder) -> None:
+        """Let a responder settle, and answer all messages while the node goes on; asynchronous methods only."""
+        await Respond(responder)
 
     async def push(self, payload: Payload, *, adds: bool = False, last: bool = False) -> None:
         """Send `payload` to all receivers without waiting.

@@ -1,0 +1,1 @@
+"""Mixers whose groups of neighbors average the model fragment by fragment, while training goes on."""

@@ -1,0 +1,90 @@
+"""The streams of a graph: groups of nodes that are all neighbors."""
+
+from collections.abc import Mapping, Sequence
+from itertools import combinations, pairwise
+from typing import Any, Literal, NamedTuple
+
+import networkx as nx
+
+from decentral.config.section import Section
+from decentral.errors import ConfigError
+from decentral.topology.topology import Topology
+
+Bits = Literal[16, 8, 4, 2, 1]
+
+
+class Group(Section):
+    """A stream with bits of its own."""
+
+    nodes: list[int]
+    """The members, which must all be neighbors."""
+    bits: Bits
+    """Bits of a number in this stream."""
+
+
+Groups = Literal["cliques", "edges"] | list[list[int] | Group]
+
+
+class Stream(NamedTuple):
+    members: tuple[int, ...]  # ascending
+    bits: Bits
+
+
+def build_streams(topology: Topology, groups: str | Sequence[Any], bits: Bits) -> tuple[Stream, ...]:
+    """Return the streams that the option `groups` describes, the same on all nodes.
+
+    Raises:
+        ConfigError: a listed group is no clique of the graph, or the groups do not connect all nodes.
+    """
+    if isinstance(groups, str):
+        found = topology.edges if groups == "edges" else cover_with_cliques(topology)
+        return tuple(Stream(members, bits) for members in found or [(0,)])
+    sections = [Group.model_validate(group) if isinstance(group, Mapping) else group for group in groups]
+    listed = [(group.nodes, group.bits) if isinstance(group, Group) else (group, bits) for group in sections]
+    streams = tuple(Stream(tuple(sorted(nodes)), own_bits) for nodes, own_bits in listed)
+    for stream in streams:
+        _check_members(stream.members, topology)
+    _check_connected(streams, topology.nodes)
+    return streams
+
+
+def cover_with_cliques(topology: Topology) -> list[tuple[int, ...]]:
+    """Return cliques that contain every edge; each grows from the first edge that is left, by those that add most."""
+    left, cliques = set(topology.edges), []
+    for edge in topology.edges:
+        if edge not in left:
+            continue
+        clique, candidates = [*edge], {*topology.neighbors(edge[0])} & {*topology.neighbors(edge[1])}
+        while gains := {j: sum((min(i, j), max(i, j)) in left for i in clique) for j in sorted(candidates)}:
+            best = max(gains, key=gains.__getitem__)
+            if not gains[best]:
+                break
+            clique.append(best)
+            candidates &= {*topology.neighbors(best)}
+        cliques.append(tuple(sorted(clique)))
+        left -= {*combinations(cliques[-1], 2)}
+    return cliques
+
+
+def _check_members(members: tuple[int, ...], topology: Topology) -> None:
+    if not members or len({*members}) < len(members) or members[0] < 0 or members[-1] >= topology.nodes:
+        raise ConfigError(
+            f"found the group {[*members]} in `groups`; required: one or more different nodes from 0 to "
+            f"{topology.nodes - 1}"
+        )
+    for i, j in combinations(members, 2):
+        if not topology.graph.has_edge(i, j):
+            raise ConfigError(
+                f"found the group {[*members]} in `groups`, but nodes {i} and {j} are no neighbors in {topology.name}; "
+                "split the group, or use a topology with that edge, such as complete"
+            )
+
+
+def _check_connected(streams: Sequence[Stream], nodes: int) -> None:
+    joined = nx.empty_graph(nodes)
+    joined.add_edges_from(edge for stream in streams for edge in pairwise(stream.members))
+    if apart := sorted(joined.nodes - nx.node_connected_component(joined, 0)):
+        raise ConfigError(
+            f"found no chain of `groups` from node 0 to node {apart[0]}, so their models would never meet; add a group "
+            "that joins them"
+        )

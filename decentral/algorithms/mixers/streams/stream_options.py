@@ -1,0 +1,55 @@
+"""What free-running streams and those on a fixed schedule have in common."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Any, ClassVar, Self
+
+from pydantic import Field
+
+from decentral.algorithms.mixers.mixer import Mixer
+from decentral.algorithms.mixers.streams.groups import Bits, Groups, Stream, build_streams
+from decentral.config.options import InFile, Internal
+from decentral.topology.stochastic_matrices import MatrixKind
+from decentral.topology.topology import Topology
+
+FRAGMENTS = 64
+"""Fragments of a model by default, unless they would be smaller or larger than this:"""
+FEWEST_NUMBERS, MOST_BYTES = 256, 1 << 18
+
+
+@dataclass(frozen=True, kw_only=True)
+class StreamOptions:
+    """Options of both mixers, and of `streaming`."""
+
+    groups: Annotated[str | Sequence[Any], InFile(Groups)] = "cliques"
+    """The streams: cliques that cover the graph, its edges, or a list of groups of neighbors, which may overlap. A
+    group is a list of nodes, or `{nodes: [0, 4], bits: 4}`."""
+    bits: Bits = 16
+    """Bits of a number in a message, besides one scale for each block. Below 16, differences are sent."""
+    fragment: Annotated[int | None, Field(ge=1)] = None
+    """Numbers in a fragment; by default a 64th of the model, but 256 at least, and 256 kB of a message at most."""
+    outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
+    """mu: Nesterov's momentum on a node's own way between two averages of a fragment."""
+    outer_lr: Annotated[float, Field(gt=0)] = 1.0
+    """eta: size of that outer step. Any other than 1 takes the memory of one more model."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class StreamMixer(StreamOptions, Mixer):
+    """Base of the mixers that stream."""
+
+    mixing: ClassVar[MatrixKind] = "symmetric"
+    uses_weights: ClassVar[bool] = False
+
+    streams: Internal[tuple[Stream, ...]] = field(default=(), repr=False)
+    """Those of all nodes, set by `for_topology`."""
+
+    def for_topology(self, graph: Topology) -> Self:
+        return replace(self, streams=build_streams(graph, self.groups, self.bits))
+
+    def split_model(self, size: int) -> list[slice]:
+        """Return the fragments of a model of `size` numbers; only the last one may be shorter than the first."""
+        most = MOST_BYTES * 8 // max((stream.bits for stream in self.streams), default=self.bits)
+        count = max(min(FRAGMENTS, size // FEWEST_NUMBERS), -(-size // most), 1)
+        length = self.fragment or -(-size // count)
+        return [slice(start, min(start + length, size)) for start in range(0, size, length)]
