@@ -184,3 +184,27 @@ REFERENCES: dict[type[Compressor], Callable[[Any, Array, RandomKey], Array]] = {
 def decoded(c: Compressor, u: Array, key: RandomKey) -> Array:
     """C(u)."""
     return REFERENCES[type(c)](c, u, key)
+
+
+def round_by_blocks(values: np.ndarray, bits: int) -> np.ndarray:
+    """What `BlockLevels` decodes: a scale has 8 significant bits, and is rounded away from zero."""
+
+    def round_scale(scale: float) -> np.float32:
+        significand, exponent = np.frexp(np.float32(scale))
+        return np.float32(np.copysign(np.ldexp(np.ceil(abs(significand) * 256) / 256, exponent), scale))
+
+    decoded, length = np.zeros_like(values), 256 if bits == 16 else 64
+    for start in range(0, len(values), length):
+        block = values[start : start + length].astype(np.float32)
+        if not block.any():
+            continue
+        if bits == 1:
+            levels, scale = np.where(block > 0, 1, -1), round_scale(np.abs(block).mean(dtype=np.float64))
+        elif bits == 2:
+            levels = np.rint(block * (1 / round_scale(block[np.abs(block).argmax()] / 2.5))).clip(-1, 2)
+            scale = round_scale(levels @ block.astype(np.float64) / (levels @ levels))
+        else:
+            scale = round_scale(np.abs(block).max() * np.float32(1 / (2 ** (bits - 1) - 1)))
+            levels = np.rint(block * (1 / scale))
+        decoded[start : start + length] = levels * scale
+    return decoded

@@ -1,0 +1,128 @@
+"""Rounding to the nearest of uniform levels, with one scale u for each block: what streams send.
+
+    bits       levels, in units of u           u
+    16, 8, 4   -L ... L, L = 2^(bits-1) - 1    the block's largest magnitude / L, so nothing is clipped
+    2          -1, 0, 1, 2                     least squares for the codes of u = (number of largest magnitude) / 2.5
+    1          -1/2, 1/2                       twice the mean magnitude
+
+At 2 bits u has a sign, which turns the longer side to the largest number. Four levels without a zero lose more than
+they carry if a block has a spike. Each width is a contraction, |Q(v) - v| < |v|, as error feedback needs.
+
+A message has the scales, as bfloat16 rounded away from zero, and then the codes, lowest bits first. All rounding is in
+float32 and in a fixed order, so all devices write the same bytes.
+"""
+
+from dataclasses import dataclass
+from typing import Literal
+
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+
+from decentral.compression import block_level_passes as passes
+from decentral.interface.fused import is_fusible
+
+
+@dataclass(frozen=True)
+class BlockLevels:
+    """Deterministic quantizer for vectors of any length, on any device, which never waits for that device.
+
+    A block with a number that is not finite in float32 decodes to NaN; one with a scale below 2^-120, to zeros.
+
+    Args:
+        bits: of a number. A block has 64 numbers, or 256 at 16 bits.
+    """
+
+    bits: Literal[16, 8, 4, 2, 1]
+
+    @property
+    def _block(self) -> int:
+        return passes.WIDE_BLOCK if self.bits == 16 else passes.BLOCK
+
+    def count_bytes(self, size: int) -> int:
+        """Return the bytes of a message for `size` numbers, scales included."""
+        return 2 * -(-size // self._block) + (size * self.bits + 7) // 8
+
+    def encode(self, values: Tensor, out: Tensor, reference: Tensor | None = None) -> None:
+        """Write the message of `values - reference`, both `(n,)`, to the first `count_bytes(n)` bytes of `out`."""
+        size = values.numel()
+        length = self.count_bytes(size)
+        assert reference is None or reference.numel() == size
+        if self._has_pass((values,) if reference is None else (values, reference), out, length):
+            subtracted = 0 if reference is None else reference.data_ptr()
+            passes.encode(passes.ZERO[values.dtype], self.bits, size, values.data_ptr(), subtracted, out.data_ptr())
+        elif size:
+            out[:length].copy_(self._encode_by_torch(values if reference is None else values - reference))
+
+    def add_(self, target: Tensor, packed: Tensor, factor: float = 1.0) -> None:
+        """Compute `target += factor * decoded`, where `packed` begins with a message of `len(target)` numbers."""
+        size = target.numel()
+        length = self.count_bytes(size)
+        if self._has_pass((target,), packed, length):
+            passes.add(passes.ZERO[target.dtype], self.bits, size, target.data_ptr(), packed.data_ptr(), float(factor))
+            torch.autograd.graph.increment_version(target)  # torch did not see the write
+        elif size:
+            decoded = self._decode_by_torch(packed[:length].to(target.device, non_blocking=True), size)
+            target.add_(decoded.to(target.dtype).mul_(factor))
+
+    def _has_pass(self, vectors: tuple[Tensor, ...], message: Tensor, length: int) -> bool:
+        assert message.dtype is torch.uint8
+        assert message.numel() >= length
+        return message.is_cpu and message.is_contiguous() and is_fusible(vectors)
+
+    def _encode_by_torch(self, values: Tensor) -> Tensor:
+        size, bits = values.numel(), self.bits
+        blocks = pad(values.float(), (0, -size % self._block)).view(-1, self._block)
+        if bits == 1:
+            levels = torch.where(blocks > 0, 0.5, -0.5).float()
+            counts = (size - torch.arange(0, size, self._block, device=values.device)).clamp(max=self._block)
+            scales = _round_scales(_sum_halves(blocks.abs()) / counts[:, None] * 2)
+        elif bits == 2:
+            least, most = blocks.amin(1, keepdim=True), blocks.amax(1, keepdim=True)
+            first = _round_scales(torch.where(-least >= most, least, most) * passes.TWO_BIT_UNIT)
+            levels = _round_levels(blocks, first).clamp(-1, 2)
+            scales = _round_scales(_sum_halves(levels * blocks) / _sum_halves(levels * levels).clamp(min=1))
+        else:
+            scales = _round_scales(blocks.abs().amax(1, keepdim=True) * (1 / passes.OFFSETS[bits]))
+            levels = _round_levels(blocks, scales)
+        codes = (levels + passes.OFFSETS[bits]).int().view(-1)[:size]
+        if bits == 16:
+            codes = _split_bits(codes, 16, 8)
+        elif bits < 8:
+            codes = _join_bits(pad(codes, (0, -size % (8 // bits))), bits, 8)
+        return torch.cat([_split_bits(scales.view(torch.int32).view(-1) >> 16, 16, 8), codes]).to(torch.uint8)
+
+    def _decode_by_torch(self, message: Tensor, size: int) -> Tensor:
+        head = 2 * -(-size // self._block)
+        scales = (_join_bits(message[:head].int(), 8, 16) << 16).view(torch.float32)
+        codes = message[head:].int()
+        codes = _join_bits(codes, 8, 16) if self.bits == 16 else _split_bits(codes, 8, self.bits)[:size]
+        levels = pad(codes.float() - passes.OFFSETS[self.bits], (0, -size % self._block))
+        return (levels.view(-1, self._block) * scales[:, None]).view(-1)[:size]
+
+
+def _round_scales(scales: Tensor) -> Tensor:
+    rounded = ((scales.view(torch.int32) + 0xFFFF) & ~0xFFFF).view(torch.float32)
+    rounded = torch.where(scales.abs() < passes.LEAST_SCALE, 0.0, rounded)
+    return torch.where(scales.abs() < passes.MOST_SCALE, rounded, torch.nan)
+
+
+def _round_levels(blocks: Tensor, scales: Tensor) -> Tensor:
+    return torch.where(scales.abs() > 0, (blocks * scales.reciprocal()).round(), 0.0)
+
+
+def _sum_halves(blocks: Tensor) -> Tensor:
+    """Return the sum of each row, `(n, 1)`, in the order of the compiled pass."""
+    while (half := blocks.shape[1] // 2) > 0:
+        blocks = blocks[:, :half] + blocks[:, half:]
+    return blocks
+
+
+def _split_bits(words: Tensor, wide: int, narrow: int) -> Tensor:
+    shifts = torch.arange(0, wide, narrow, dtype=torch.int32, device=words.device)
+    return ((words[:, None] >> shifts) & ((1 << narrow) - 1)).view(-1)
+
+
+def _join_bits(parts: Tensor, narrow: int, wide: int) -> Tensor:
+    shifts = torch.arange(0, wide, narrow, dtype=torch.int32, device=parts.device)
+    return (parts.view(-1, wide // narrow) << shifts).sum(1, dtype=torch.int32)
