@@ -67,6 +67,16 @@ class MNIST(Images):
     """Split of EMNIST, if the folder holds several."""
 
 
+class FashionMNIST(Images):
+    """Fashion-MNIST from Debian's package dataset-fashion-mnist: 70,000 images of clothes, 28 by 28, ten classes."""
+
+    name: Literal["fashion-mnist"]
+    root: Path = Path("/usr/share/datasets/fashion-mnist")
+    """Folder with the files."""
+    size: Literal[7, 14, 28] = 28
+    """Height and width to which images are reduced, by means of squares of pixels."""
+
+
 class CIFAR10(Images):
     """CIFAR-10 from a local folder, in its python or binary version."""
 
@@ -179,14 +189,30 @@ class PydocTopics(Section):
     """Share of each topic's windows, its last ones, that is held out for testing."""
 
 
+class GCIDE(Section):
+    """Characters of an English dictionary, from Debian's package dict-gcide.
+
+    Its first 12 MB, in small letters and with single spaces; the 47 most frequent characters, and one for all others.
+    The last 400,000 characters are held out, and 2,000 windows of them are the test samples.
+    """
+
+    name: Literal["gcide"]
+    root: Path = Path("/usr/share/dictd")
+    """Folder with gcide.dict.dz."""
+    context: int = Field(64, ge=2, le=4096)
+    """Characters of a sample; the target of each is the character after it."""
+
+
 Data = Annotated[
     Annotated[Digits, Tag("digits")]
     | Annotated[MNIST5k, Tag("mnist-5k")]
     | Annotated[MNIST, Tag("mnist")]
+    | Annotated[FashionMNIST, Tag("fashion-mnist")]
     | Annotated[CIFAR10, Tag("cifar10")]
     | Annotated[CIFAR100, Tag("cifar100")]
     | Annotated[Quadratics, Tag("quadratics")]
     | Annotated[PydocTopics, Tag("pydoc-topics")]
+    | Annotated[GCIDE, Tag("gcide")]
     | Annotated[TableFile, Tag(TABLE_FILE)]
     | Annotated[DataFolder, Tag(DATA_FOLDER)]
     | Annotated[OwnCode, Tag(OWN_CODE)],

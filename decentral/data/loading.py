@@ -21,10 +21,10 @@ from torch import Tensor
 
 from decentral import config
 from decentral.data import text
-from decentral.data.data_files import resolve_path
+from decentral.data.data_files import digest_files, resolve_path
 from decentral.data.dataset import Data, half_mean_squared_error
 from decentral.data.digits import read_digits, read_mnist_5k
-from decentral.data.raw_images import standardize_images
+from decentral.data.raw_images import shrink_images, standardize_images
 from decentral.data.readers.cifar import CIFAR10, CIFAR100, read_cifar
 from decentral.data.readers.mnist import read_mnist
 from decentral.data.targets import TargetKind
@@ -83,6 +83,21 @@ def _mnist_5k(section: config.MNIST5k, *, dtype: torch.dtype, **_: Any) -> Data:
 def _mnist(section: config.MNIST, *, folder: Path, dtype: torch.dtype, **_: Any) -> Data:
     raw = read_mnist(resolve_path(folder, section.root), section.split)
     return standardize_images(raw, dtype, section.standardize_by)
+
+
+def _fashion_mnist(section: config.FashionMNIST, *, folder: Path, dtype: torch.dtype, **_: Any) -> Data:
+    raw = read_mnist(_find_packaged(section, folder, "dataset-fashion-mnist"))
+    return standardize_images(shrink_images(raw, section.size), dtype, section.standardize_by)
+
+
+def _find_packaged(section: config.FashionMNIST | config.GCIDE, folder: Path, package: str, file: str = "") -> Path:
+    """Return the section's folder, or a file in it, which a package of Debian installs."""
+    path = resolve_path(folder, section.root) / file
+    if not path.exists():
+        raise ConfigError(
+            f"{path}: not found; run `apt install {package}` (Debian, Ubuntu), or set root to a folder with its files"
+        )
+    return path
 
 
 def _cifar10(section: config.CIFAR10, *, folder: Path, dtype: torch.dtype, **_: Any) -> Data:
@@ -151,6 +166,15 @@ def _pydoc_topics(section: config.PydocTopics, **_: Any) -> Data:
         windows = text.cut_windows(texts, section.context, section.test_fraction)
     except ValueError as error:
         raise ConfigError(f"{error}; lower context", (*section.path, "context")) from error
+    return _build_text_data(windows, {"pydoc_data.topics": f"sha256 {text.compute_digest(texts)}"}, list(texts))
+
+
+def _gcide(section: config.GCIDE, *, folder: Path, **_: Any) -> Data:
+    path = _find_packaged(section, folder, "dict-gcide", "gcide.dict.dz")
+    return _build_text_data(text.read_dictionary(path, section.context), {path.name: digest_files([path])})
+
+
+def _build_text_data(windows: text.TextWindows, versions: dict[str, str], names: list[str] | None = None) -> Data:
     return Data(
         windows.train[:, :-1].contiguous(),
         windows.train[:, 1:].contiguous(),
@@ -160,8 +184,8 @@ def _pydoc_topics(section: config.PydocTopics, **_: Any) -> Data:
         classes=len(windows.vocabulary),
         origins=windows.origins,
         class_names=["space" if character == " " else repr(character)[1:-1] for character in windows.vocabulary],
-        origin_names=list(texts),
-        versions={"pydoc_data.topics": f"sha256 {text.compute_digest(texts)}"},
+        origin_names=names,
+        versions=versions,
     )
 
 
@@ -180,10 +204,12 @@ LOADERS: dict[str, Callable[..., Data]] = {
     "digits": _digits,
     "mnist-5k": _mnist_5k,
     "mnist": _mnist,
+    "fashion-mnist": _fashion_mnist,
     "cifar10": _cifar10,
     "cifar100": _cifar100,
     "quadratics": _quadratics,
     "pydoc-topics": _pydoc_topics,
+    "gcide": _gcide,
     config.TABLE_FILE: _load_path,
     config.DATA_FOLDER: _load_path,
     config.OWN_CODE: load_user_data,

@@ -1,13 +1,13 @@
 """Images as files have them, and their conversion to training data."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import adaptive_avg_pool2d, cross_entropy
 
 from decentral.data.dataset import Data
 from decentral.data.standardization import apply_standardization, compute_channel_statistics
@@ -25,6 +25,15 @@ class RawImages:
     classes: int = 10
     class_names: Sequence[str] | None = None
     versions: Mapping[str, str] = field(default_factory=dict)  # as in Data
+
+
+def shrink_images(raw: RawImages, size: int) -> RawImages:
+    """Reduce images to `size` by `size` pixels, each the rounded mean of those that it covers."""
+    train, test = (
+        torch.cat([adaptive_avg_pool2d(part.float(), size).round_().byte() for part in torch.split(images, 1024)])
+        for images in (raw.train_images, raw.test_images)
+    )
+    return replace(raw, train_images=train, test_images=test)
 
 
 def standardize_images(raw: RawImages, dtype: torch.dtype, by: str = "training") -> Data:

@@ -1,18 +1,26 @@
-"""Python's own help texts as windows of characters; the target of each character is the next one.
+"""Python's own help texts, and a dictionary, as windows of characters; the target of each character is the next one.
 
 `pydoc_data.topics` has one text for each topic of `help()`. Topics quote each other, so a paragraph is kept only where
 it occurs first, with topics in alphabetical order: otherwise test samples would also occur in the training text.
 """
 
+import zlib
 from collections.abc import Iterator, Mapping
 from hashlib import sha256
+from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
+from decentral.data.data_files import open_unpacked, unreadable_error
+from decentral.errors import ConfigError
+
 PARAGRAPH = "\n\n"
+DICTIONARY_BYTES, DICTIONARY_SYMBOLS = 12_000_000, 48
+HELD_OUT_CHARACTERS, TEST_WINDOWS = 400_000, 2000
 
 
 class TextWindows(NamedTuple):
@@ -20,8 +28,8 @@ class TextWindows(NamedTuple):
 
     train: Tensor  # (N, context + 1) int64
     test: Tensor  # (M, context + 1) int64
-    origins: Tensor  # (N,) int64, index of each training window's text
-    vocabulary: str  # all characters of the texts, ascending
+    origins: Tensor | None  # (N,) int64, index of each training window's text
+    vocabulary: str  # the character of each index
 
 
 def load_pydoc_topics() -> dict[str, str]:
@@ -72,6 +80,28 @@ def remove_repetitions(texts: Mapping[str, str]) -> Iterator[str]:
         kept = [part for part in dict.fromkeys(text.split(PARAGRAPH)) if part not in seen]
         seen.update(kept)
         yield PARAGRAPH.join(kept)
+
+
+def read_dictionary(path: Path, context: int) -> TextWindows:
+    """Read the beginning of a file of dictd, in small letters and with single spaces; its end is for testing.
+
+    Raises:
+        ConfigError: the file cannot be read, or is too short.
+    """
+    try:
+        with open_unpacked(path) as file:
+            codes = np.frombuffer(b" ".join(file.read(DICTIONARY_BYTES).lower().split()), np.uint8)
+    except (OSError, EOFError, zlib.error) as error:
+        raise unreadable_error(path, error) from error
+    if len(codes) < 2 * HELD_OUT_CHARACTERS:
+        raise ConfigError(f"{path}: found {len(codes):,} characters; a dictionary has millions: fetch it again")
+    frequent = np.argsort(-np.bincount(codes, minlength=256), kind="stable")[: DICTIONARY_SYMBOLS - 1]
+    indices = np.full(256, len(frequent))
+    indices[frequent] = np.arange(len(frequent))
+    characters = torch.from_numpy(indices[codes])
+    train = characters[:-HELD_OUT_CHARACTERS].unfold(0, context + 1, context)
+    test = characters[-HELD_OUT_CHARACTERS:].unfold(0, context + 1, HELD_OUT_CHARACTERS // TEST_WINDOWS)
+    return TextWindows(train, test, None, "".join(map(chr, frequent)) + "\N{REPLACEMENT CHARACTER}")
 
 
 def next_character_loss(outputs: Tensor, targets: Tensor) -> Tensor:

@@ -35,8 +35,8 @@ ALIAS_BOMB = SMALL + "compare: [&a [x, x], &b [*a, *a], &c [*b, *b], *c]\n"
 @pytest.mark.parametrize(
     "name",
     [
-        # It searches the consensus steps of many compressors.
-        pytest.param(name, marks=pytest.mark.long if name == "compressors" else ())
+        # These search the consensus steps of many compressors, or read large data.
+        pytest.param(name, marks=pytest.mark.long if name == "compressors" or "streaming" in name else ())
         for name in list_shipped_experiments()
     ],
 )
@@ -45,6 +45,8 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
     if name == "optimizers" and "muon" not in OPTIMIZERS:
         pytest.skip("Muon needs torch 2.9")
     result = decentral("check", name, "--json")
+    if "apt install" in result.out + result.complaints:
+        pytest.skip("its data is not installed")
     assert (result.code, result.json["ok"]) == (0, True)
     told = [line.partition(": nodes hold different data")[0] for line in result.complaints.splitlines()]
     if name == "skewed_compressed":

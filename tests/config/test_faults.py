@@ -25,8 +25,8 @@ from decentral.config.strict_yaml import parse_yaml
 NEEDED = {"nodes": 8, "rounds": 9, "data": "digits", "model": "linear", "algorithm": "dsgd", "topology": "ring"}
 METHODS = ", ".join(sorted([*ALGORITHMS, "ddp"]))
 DATA = (
-    "one of digits, mnist-5k, mnist, cifar10, cifar100, quadratics, pydoc-topics, or ./table.csv, ./folder or "
-    "module:function"
+    "one of digits, mnist-5k, mnist, fashion-mnist, cifar10, cifar100, quadratics, pydoc-topics, gcide, or "
+    "./table.csv, ./folder or module:function"
 )
 
 
@@ -100,8 +100,8 @@ METHODS = ", ".join(sorted(registry.METHODS))
         ("data: {name: digit}", "3:8: data.name: unknown name 'digit'; did you mean 'digits'?"),
         (
             "data: zzz",
-            "3:1: data.name: unknown name 'zzz'; known: cifar10, cifar100, digits, mnist, mnist-5k, "
-            "pydoc-topics, quadratics, or ./table.csv, ./folder or module:function",
+            "3:1: data.name: unknown name 'zzz'; known: cifar10, cifar100, digits, fashion-mnist, gcide, mnist, "
+            "mnist-5k, pydoc-topics, quadratics, or ./table.csv, ./folder or module:function",
         ),
         (
             "algorithm: zzz",
