@@ -19,6 +19,7 @@ from decentral.runtime.transport.channel import Channel
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.messages import NodeMessages
 from decentral.runtime.transport.pushes import Pushes
+from decentral.runtime.transport.responses import Responses
 
 MAX_SLOWDOWN = 100
 """How many times longer than this node another one may take for its steps before it counts as lost."""
@@ -94,8 +95,10 @@ class TerminationDetector:
 class MessageReceiver:
     """Receives messages and pushes for a node, and ends its waits after `timeout_s` seconds or when the run is over."""
 
-    def __init__(self, channel: Channel, messages: NodeMessages, pushes: Pushes, timeout_s: float) -> None:
-        self._channel = channel
+    def __init__(
+        self, channel: Channel, messages: NodeMessages, pushes: Pushes, responses: Responses, timeout_s: float
+    ) -> None:
+        self._channel, self._responses = channel, responses
         self._messages, self._pushes, self._most_s = messages, pushes, timeout_s
         self._timeout_s = timeout_s
         self._serves = True
@@ -141,11 +144,12 @@ class MessageReceiver:
         sent, read = self._channel.count_frames()
         read += self._pushes.count_unread_windows()  # second, so that a frame taken meanwhile does not count twice
         busy = self._serves and not (self._messages.is_waiting or self._pushes.is_waiting)
-        return MessageCounts(sent, read, int(busy))
+        return MessageCounts(sent, read, int(busy or self._responses.is_busy))
 
     def discard_until_over(self, detector: TerminationDetector) -> None:
-        """Discard messages until all nodes have finished; raises LostNeighborError."""
+        """Discard messages, unless a responder takes them, until all nodes have finished; raises LostNeighborError."""
         self._serves = False
         while not detector.over.wait(COUNT_INTERVAL_S):
             self._messages.discard_all()
             self._pushes.check_neighbors("Poll")
+            self._responses.check()

@@ -26,6 +26,7 @@ from decentral.interface.peer import (
     Post,
     Push,
     Receive,
+    Respond,
     Send,
     Ticket,
 )
@@ -126,6 +127,8 @@ class DryRun:
                     answer = None
                 case Receive(wait=False) | Receive(kinds=(_, *_)):  # as if neighbors sent the same back
                     answer = self._receive(effect)
+                case Respond():  # what a responder sends depends on the links, not on the steps
+                    answer = None
                 case Now():
                     answer = 0.0
                 case _:

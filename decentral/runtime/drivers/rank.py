@@ -25,6 +25,7 @@ from decentral.interface.peer import (
     Post,
     Push,
     Receive,
+    Respond,
     Send,
 )
 from decentral.runtime.drivers.asynchronous import MAX_SLOWDOWN, MessageReceiver, TerminationDetector, TimeOverError
@@ -39,6 +40,7 @@ from decentral.runtime.transport.liveness import Return
 from decentral.runtime.transport.messages import NodeMessages
 from decentral.runtime.transport.neighbors import Neighbors
 from decentral.runtime.transport.pushes import Pushes
+from decentral.runtime.transport.responses import Responses
 from decentral.runtime.transport.surviving_neighbors import SurvivingNeighbors
 from decentral.runtime.transport.transfer_watch import TransferWatch
 
@@ -73,7 +75,8 @@ class RankDriver(Driver):
         self._channel = Channel(self._neighbors)
         self._messages = NodeMessages(self._channel, self.bytes_sent)
         self._pushes = Pushes(self._channel, self.bytes_sent, self.now_s)
-        self._receiver = MessageReceiver(self._channel, self._messages, self._pushes, run.timeout_s)
+        self._responses = Responses(self._channel, self.bytes_sent, self.now_s)
+        self._receiver = MessageReceiver(self._channel, self._messages, self._pushes, self._responses, run.timeout_s)
         self._world_group, build_group = world_group, build_group or (lambda _: world_group)
         on_excluded = partial(self.leave, "the others have measured without it")
         self._collectives = RankCollectives(run, world_group, build_group, self.bytes_sent, on_excluded, self.watch)
@@ -114,6 +117,8 @@ class RankDriver(Driver):
             while not isinstance(effect := advance_step(step, answer), FinishedStep) and not detector.over.is_set():
                 answer = self.answer(effect)
         receiver.discard_until_over(detector)
+        self._responses.stop()
+        self._responses.check()
         self._collectives.run("end", 0, detector.check)
         receiver.end_run()
         self._collectives.gather(torch.zeros(1), kind="end")  # no node sends again before all have discarded pushes
@@ -144,6 +149,7 @@ class RankDriver(Driver):
             return None
         if self.is_left_out:
             self._check_may_hold_tokens()
+            self._responses.stop()
             return self.membership.rejoin()
         self.membership.admit(round, rounds, take_snapshot)
         if rounds is None:
@@ -212,6 +218,9 @@ class RankDriver(Driver):
                 return None
             case Poll():
                 return self._receiver.poll(effect)
+            case Respond(responder=responder):
+                self._responses.respond(responder)
+                return None
             case Now():
                 return self.now_s()
             case _:
@@ -232,6 +241,9 @@ class RankDriver(Driver):
     def _check_communication_kind(self, effect: Effect[Any]) -> None:
         kind = type(effect)
         pushes, messages, exchanges = kind in (Push, Poll), kind in (Send, Receive), kind in (Exchange, Post, Mix)
+        is_other_used = self._pushes.is_used or self._messages.is_used or self._exchanges.is_used
+        if (kind is Respond and is_other_used) or (self._responses.is_used and (pushes or messages or exchanges)):
+            raise mixed_communication_error(self._node, "responds, and pushes, sends messages or exchanges,")
         if (pushes and (self._messages.is_used or self._exchanges.is_used)) or (
             self._pushes.is_used and (messages or exchanges)
         ):
@@ -276,7 +288,9 @@ class RankDriver(Driver):
         self.watch.close()
         if self.membership is not None and self.is_left_out:
             self.membership.drop_all()  # without close frames: to its neighbors it has failed
-        if self._pushes.is_used:
+        if self._responses.is_used:
+            self._responses.close(graceful=not self._failed)
+        elif self._pushes.is_used:
             self._pushes.close(graceful=not self._failed)
         elif self._messages.is_used or (self._run.survive and not self._exchanges.is_used):
             # Also a node that has sent no message, which would otherwise count as failed.

@@ -59,6 +59,9 @@ class TracedLink(Link):
     def check(self, frame: Tensor, expected: Header) -> None:
         self._link.check(frame, expected)
 
+    def deepen(self, size: int, depth: int) -> None:
+        self._link.deepen(size, depth)
+
     def send(self, frame: Tensor) -> Wait | None:
         self._count(frame)
         return self._link.send(frame)

@@ -19,6 +19,7 @@ from decentral.interface.peer import (
     Post,
     Push,
     Receive,
+    Respond,
     Send,
     Ticket,
 )
@@ -95,6 +96,8 @@ class StepTracer:
         match effect:
             case Send() | Receive():
                 self._record_message(effect, answer, began)
+            case Respond():
+                self._timeline.record("mix", began, perf_counter_ns())
             case Push() | Poll():
                 self._record_push(effect, answer or {}, began)
             case _:

@@ -78,6 +78,7 @@ class Receiver(NamedTuple):
     allows_gaps: bool  # whether senders may replace frames that they have not sent yet
     deliver: Callable[[Delivery], None]
     end: Callable[[Connection], None]  # after its close frame or its fault
+    depth: int = 0  # frames that a link must take before the first is read; 0 if senders wait for each
 
 
 class Channel:
@@ -120,19 +121,24 @@ class Channel:
         for connection in self.connections.values():
             self._start_reader(connection)
 
-    def start_thread(self, name: str, work: Callable[[], None]) -> None:
+    def start_thread(self, name: str, work: Callable[[], None]) -> Thread:
         """Start a thread for which `join` waits."""
         assert self._receiver is not None
         thread = Thread(target=work, name=f"{self._receiver.name}-{self.neighbors.run.node}-{name}", daemon=True)
         thread.start()
         self._threads = [*filter(Thread.is_alive, self._threads), thread]
+        return thread
 
     def _start_reader(self, connection: Connection) -> None:
         def read() -> None:
             while connection.is_open:
                 self._take_frame(connection, connection.link.receive)
 
-        if self._receiver is not None and not connection.link.needs_polling:
+        if self._receiver is None:
+            return
+        if self._receiver.depth:
+            connection.link.deepen(self.size, self._receiver.depth)
+        if not connection.link.needs_polling:
             self.start_thread(f"from-{connection.neighbor}", read)
 
     def poll(self) -> bool:

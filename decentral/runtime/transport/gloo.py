@@ -63,6 +63,8 @@ class GlooLink(Link):
         self._outgrown: list[tuple[Tensor, Any]] = []  # posted for smaller frames; gloo cannot cancel them
         self._buffers = FramePool(pinned)
         self._in_use: dict[int, Tensor] = {}  # buffers of the frames in use, by address
+        self._posted: deque[tuple[Tensor, Any]] = deque()  # receives of messages
+        self._depth, self._message_bound = 1, 0  # how many of them; their bytes, if the link is deepened
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  gloo has threads of its own
         if self._incoming.fit(incoming):
@@ -85,17 +87,31 @@ class GlooLink(Link):
         buffer = self._buffers.acquire(max(size, bound))
         return buffer, self._group.recv([buffer], self._other, _choose_tag(bound))
 
+    def deepen(self, size: int, depth: int) -> None:
+        self._depth, self._message_bound = depth, size
+
     def send(self, frame: Tensor) -> Wait:
-        with LinkErrors():
-            return partial(self._wait, self._group.send([frame], self._other, 0))
+        with self._use_group() as group:
+            return partial(self._wait, group.send([frame], self._other, _choose_tag(self._message_bound)))
 
     def receive(self, size: int) -> Tensor:
         self._posts_ahead = False  # reader threads post each receive themselves
-        with LinkErrors():
-            buffer, receive = self._receive(size)
+        posted = self._posted
+        with self._use_group() as group:
+            while len(posted) < self._depth:
+                buffer = self._buffers.acquire(size)
+                posted.append((buffer, group.recv([buffer], self._other, _choose_tag(self._message_bound))))
+        buffer, receive = posted.popleft()
         self._wait(receive, _FOR_EVER_S)
         self._in_use[buffer.data_ptr()] = buffer
         return buffer
+
+    @contextmanager
+    def _use_group(self) -> Iterator[Any]:
+        if (group := self._group) is None:
+            raise BrokenLinkError(CLOSED)
+        with LinkErrors():
+            yield group
 
     @staticmethod
     def _wait(transfer: Any, timeout_s: float) -> None:
@@ -121,12 +137,14 @@ class GlooLink(Link):
         self._group = None
         self._ahead.clear()  # a posted receive keeps the connection open
         self._outgrown.clear()
+        self._posted = deque()  # a new one, since a reader may be at the old one
 
 
 class GuardedGlooLink(GlooLink):
     """A link of a run that survives failures: no frame can end the receiving process, and closing ends all waits.
 
-    Each frame follows its size, and has that size as its tag. So it can only meet a buffer into which it fits.
+    Each frame follows its size, and has that size as its tag. So it can only meet a buffer into which it fits. On a
+    deepened link, whose receives are posted ahead, the tag is the bound that the sender keeps, to the same effect.
     """
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002
@@ -148,6 +166,8 @@ class GuardedGlooLink(GlooLink):
         return finish
 
     def send(self, frame: Tensor) -> Wait:
+        if self._message_bound:
+            return super().send(frame)
         with self._use_group() as group:
             transfers = self._send_with_size(group, frame)
 
@@ -157,6 +177,8 @@ class GuardedGlooLink(GlooLink):
         return wait
 
     def receive(self, size: int) -> Tensor:
+        if self._message_bound:
+            return super().receive(size)
         self._posts_ahead = False
         with self._use_group() as group:
             if not 0 < (found := self._receive_size(group)(_FOR_EVER_S)) <= size:
@@ -164,13 +186,6 @@ class GuardedGlooLink(GlooLink):
             buffer = self._buffers.acquire(found)
             self._finish([group.recv([buffer], self._other, _choose_tag(found))], buffer, found, _FOR_EVER_S)
         return buffer
-
-    @contextmanager
-    def _use_group(self) -> Iterator[Any]:
-        if (group := self._group) is None:
-            raise BrokenLinkError(CLOSED)
-        with LinkErrors():
-            yield group
 
     def _send_with_size(self, group: Any, frame: Tensor) -> list[Any]:
         size = frame.numel()
@@ -190,6 +205,7 @@ class GuardedGlooLink(GlooLink):
         group, self._group = self._group, None
         if group is not None:
             abort_gloo_group(group)
+        self._posted = deque()
 
 
 def _choose_tag(size: int) -> int:

@@ -94,6 +94,14 @@ class Link(ABC):
             FrameError: a frame is not the expected one.
         """
 
+    def deepen(self, size: int, depth: int) -> None:
+        """Let `depth` messages of at most `size` bytes travel at once, each way; both ends call it before the first.
+
+        Raises:
+            ConfigError: the link cannot take so many.
+        """
+        raise NotImplementedError(f"{self.name} links do not support messages")
+
     def send(self, frame: Tensor) -> Wait | None:
         """Begin to send a message, a frame of the node's pool; return None if the frame may be released at once."""
         raise NotImplementedError(f"{self.name} links do not support messages")

@@ -46,7 +46,8 @@ class MPILink(Link):
         self._free: dict[int, list[int]] = {}  # by size, buffers that nothing is received into
         self._ahead: deque[int] = deque()  # buffers posted before their exchange began
         self._active: set[int] = set()  # buffers that MPI may write to
-        self._pending_receive: int | None = None  # the buffer that waits for a message
+        self._posted: deque[int] = deque()  # buffers that wait for messages
+        self._depth = 1  # how many of them
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
         requests, address = [], None
@@ -62,6 +63,9 @@ class MPILink(Link):
         if overlapped:
             self._context.overlap(+1)
         return partial(self._finish, requests, address, incoming, overlapped)
+
+    def deepen(self, size: int, depth: int) -> None:  # noqa: ARG002
+        self._depth = depth
 
     def send(self, frame: Tensor) -> Wait:
         with self._context.translate_errors():
@@ -95,13 +99,12 @@ class MPILink(Link):
     def poll(self, size: int) -> Tensor | None:
         self._incoming = FrameBound(0)  # messages are received one by one
         with self._context.translate_errors():
-            if self._pending_receive is None:
-                self._pending_receive = self._receive(size)
-            buffer, request = self._receives[self._pending_receive]
+            while len(self._posted) < self._depth:
+                self._posted.append(self._receive(size))
+            buffer, request = self._receives[self._posted[0]]
             if not request.Test():
                 return None
-        self._active.discard(self._pending_receive)
-        self._pending_receive = None
+        self._active.discard(self._posted.popleft())
         return buffer
 
     def _choose_tag(self, bound: FrameBound) -> int:

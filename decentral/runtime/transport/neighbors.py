@@ -37,6 +37,11 @@ class Neighbors:
         self.lost: set[int] = set()
         self.round = 0
 
+    @property
+    def is_excluded(self) -> bool:
+        """Whether the others go on without this node."""
+        return False
+
     def lose(self, neighbor: int, reason: str, operation: Operation) -> None:
         """Handle a link that has broken.
 

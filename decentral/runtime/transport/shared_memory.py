@@ -21,6 +21,7 @@ from uuid import uuid4
 
 from torch import Tensor
 
+from decentral.errors import ConfigError
 from decentral.interface.peer import Payload
 from decentral.runtime.transport.active_waiting import wait_actively
 from decentral.runtime.transport.frames import HEADER_BYTES, Header, check_header, copy_payload, padded_size
@@ -38,6 +39,7 @@ from decentral.runtime.transport.shared_slots import REMOVED, MappedSlot, OwnSlo
 
 _NOTIFICATION = Struct("<IIQ")  # slot, the reader's flag, bytes of the frame
 _EMPTY_NOTIFICATION = _NOTIFICATION.pack(0, 0, 0)
+_NOTIFICATION_SPACE = 1024  # of a socket's buffer, at most; a send waits if that is full
 _FILE = Struct("i")
 _FILE_SPACE = socket.CMSG_LEN(_FILE.size)
 _NO_WAIT = int(socket.MSG_DONTWAIT)
@@ -196,6 +198,16 @@ class SharedLink(Link):
                 slot.readers.append(self._reader)
         except OSError as error:
             raise BrokenLinkError(describe_socket_error(error)) from error
+
+    def deepen(self, size: int, depth: int) -> None:  # noqa: ARG002
+        option, needed = (socket.SOL_SOCKET, socket.SO_SNDBUF), (depth + 1) * _NOTIFICATION_SPACE
+        with suppress(OSError):  # the link is closed
+            self._connection.setsockopt(*option, max(needed, self._connection.getsockopt(*option)))
+            if (space := self._connection.getsockopt(*option)) < needed:
+                raise ConfigError(
+                    f"found up to {depth} messages at once on a link of shared memory, which takes "
+                    f"{space // _NOTIFICATION_SPACE - 1}; use a smaller window, or transport: gloo"
+                )
 
     def send(self, frame: Tensor) -> None:
         self.announce(self.frame_pool.slot_of(frame), 0)

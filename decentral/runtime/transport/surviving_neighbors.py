@@ -60,7 +60,6 @@ class SurvivingNeighbors(Neighbors):
 
     @property
     def is_excluded(self) -> bool:
-        """Whether the others go on without this node."""
         return self._membership.is_left_out
 
     def _tick(self) -> None:
