@@ -154,7 +154,7 @@ SYNONYMS: dict[str, tuple[str, ...]] = {
 MISSING: dict[str, tuple[str, ...]] = {
     # methods
     "fedavg": ("FedProx", "FedNova", "FedBN", "FedPer", "FedRep", "FedSGD", "FedMix", "FedLC", "MOON", "Ditto"),
-    "diloco": ("FedAvgM", "FedOpt", "Streaming DiLoCo"),
+    "diloco": ("FedAvgM", "FedOpt"),
     "mime-lite": ("FedAdam", "FedYogi", "FedAdagrad", "FedAMS", "FedCM"),
     "fedspeed": ("FedDyn", "FedADMM", "FedPD", "FedSAM", "FedFA"),
     "scaffold": ("FedDANE", "FedLin", "FedDC", "ProxSkip", "Scaffnew"),

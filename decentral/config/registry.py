@@ -8,6 +8,7 @@ from typing import Any
 
 METHODS: dict[str, str] = {
     "dsgd": "decentral.algorithms.gossip.dsgd:DSGD",
+    "streaming": "decentral.algorithms.gossip.streaming:Streaming",
     "hierarchical": "decentral.algorithms.gossip.hierarchical:Hierarchical",
     "choco": "decentral.algorithms.compressed.choco:Choco",
     "lead": "decentral.algorithms.compressed.lead:LEAD",
@@ -37,6 +38,7 @@ METHODS: dict[str, str] = {
     "sparta": "decentral.algorithms.gossip.sparta:Sparta",
     "epidemic": "decentral.algorithms.gossip.epidemic:EpidemicLearning",
     "diloco": "decentral.algorithms.centralized.diloco:DiLoCo",
+    "streaming-diloco": "decentral.algorithms.centralized.streaming_diloco:StreamingDiLoCo",
     "fedavg": "decentral.algorithms.centralized.fedavg:FedAvg",
     "trust-distillation": "decentral.algorithms.distillation.trust_distillation:TrustDistillation",
     "feddf": "decentral.algorithms.distillation.feddf:FedDF",
@@ -87,6 +89,7 @@ MIXERS: dict[str, str] = {
     "public-copies": "decentral.algorithms.mixers.public_copies:PublicCopies",
     "pairwise": "decentral.algorithms.mixers.pairwise:Pairwise",
     "newest-value": "decentral.algorithms.mixers.newest_value:NewestValue",
+    "streams": "decentral.algorithms.mixers.streams.free_running:Streams",
 }
 """What the option `mixer` of a method may name; no mixer has the name of a method."""
 

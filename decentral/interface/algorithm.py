@@ -108,6 +108,10 @@ class Algorithm(Traits, ABC):
             )
         return ""
 
+    def describe_changes(self, name: str, nodes: int) -> str:  # noqa: ARG002
+        """Return a notice of the optimizer's settings that the method, which is called `name`, changes; or nothing."""
+        return ""
+
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         """Return the topology as this method uses it, and a warning for the user; empty if the topology is unchanged.
 
@@ -177,6 +181,9 @@ class Algorithm(Traits, ABC):
         If the edge comes back, what both ends hold of each other starts anew. The neighbor has then either called
         `forget` too, and may have skipped rounds; or it has a state from `init` with another node's `x` and `local`.
         """
+
+    def follow_jump(self, state: Any) -> None:
+        """Adapt the state to a neighbor's model in `state.x`, which a node of an asynchronous simulation has taken."""
 
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:  # noqa: ARG002
         """Return the numbers that a payload stands for, to be checked; the payload itself unless it is compressed.

@@ -30,6 +30,10 @@ class NodeOptimizer(Protocol):
     def settings(self) -> Mapping[str, Any]:
         """The present options of the first parameter group, such as `momentum`."""
 
+    @property
+    def groups(self) -> list[dict[str, Any]]:
+        """The parameter groups, whose options a method may change for a step."""
+
     def begin_round(self, round: int) -> None:
         """Set the learning rate of a round, if there is a schedule."""
 
@@ -122,6 +126,10 @@ class FlatOptimizer:
     @property
     def settings(self) -> Mapping[str, Any]:
         return self.optimizer.param_groups[0]
+
+    @property
+    def groups(self) -> list[dict[str, Any]]:
+        return self.optimizer.param_groups
 
     def begin_round(self, round: int) -> None:
         self.factory.begin_round(self.optimizer, round)

@@ -70,4 +70,6 @@ def _observe(value: Any) -> object:
             return [_observe(item) for item in value]
         case None | bool() | int() | float() | str():
             return value
-    return [_observe(getattr(value, part.name)) for part in fields(value)] if is_dataclass(value) else id(value)
+    if is_dataclass(value) and not getattr(value, "is_volatile", False):
+        return [_observe(getattr(value, part.name)) for part in fields(value)]
+    return id(value)

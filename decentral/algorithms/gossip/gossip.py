@@ -103,7 +103,11 @@ class Gossip(Algorithm):
     def parts(self) -> tuple[UpdateRule, Mixer]:
         """The update rule and the mixer."""
         mixer = self.build_mixer()
-        return self.build_part(self.rule_class), mixer.for_topology(self.bound_graph) if self.bound_graph else mixer
+        return self.build_rule(), mixer.for_topology(self.bound_graph) if self.bound_graph else mixer
+
+    def build_rule(self) -> UpdateRule:
+        """Build the update rule."""
+        return self.build_part(self.rule_class)
 
     def build_mixer(self) -> Mixer:
         """Build the mixer, before it knows the graph."""
@@ -166,6 +170,13 @@ class Gossip(Algorithm):
 
     def resume(self, state: GossipState, peer: Peer) -> None:
         self.parts[1].resume(state.mixer, peer)
+
+    def follow_jump(self, state: GossipState) -> None:
+        self.parts[1].follow_jump(state.mixer, state.x)
+
+    def weighted_model(self, state: GossipState, peer: Peer) -> tuple[Tensor, float] | None:  # noqa: ARG002
+        weight = self.parts[1].weigh_model(state.mixer)
+        return None if weight is None else (state.x if weight == 1 else state.x * weight, weight)
 
     def staleness(self, state: GossipState) -> list[int]:
         return self.parts[1].staleness(state.mixer)

@@ -70,6 +70,13 @@ class Mixer(ABC):
     def resume(self, state: Any, peer: Peer) -> None:  # noqa: B027
         pass
 
+    def follow_jump(self, state: Any, x: Tensor) -> None:  # noqa: B027
+        pass
+
+    def weigh_model(self, state: Any) -> float | None:  # noqa: ARG002
+        """Return the node's weight in the averaged model; None if all nodes always weigh the same."""
+        return None
+
     def staleness(self, state: Any) -> list[int]:  # noqa: ARG002
         return []
 

@@ -239,6 +239,7 @@ class AsynchronousTraining(AsynchronousRun):
         if node in self._driver.lost_neighbors:  # its neighbors have forgotten it
             self._nodes[node].reset()
         x = self._nodes[node].x.copy_(self._nodes[neighbor].x)
+        self._nodes[node].algorithm.follow_jump(self._nodes[node].state)
         return neighbor, HEADER_BYTES + x.nbytes
 
     def _evaluation_interval_s(self) -> float:

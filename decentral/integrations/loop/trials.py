@@ -83,6 +83,7 @@ class _Recorder:
 class _RecordingOptimizer:
     def __init__(self, x: Tensor, recorder: _Recorder) -> None:
         self._x, self._recorder, self.settings = x, recorder, recorder.example.param_groups[0]
+        self.groups = [dict(self.settings)]
 
     @property
     def lr(self) -> float:

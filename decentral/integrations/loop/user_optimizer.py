@@ -80,6 +80,10 @@ class UserOptimizer:
     def settings(self) -> Mapping[str, Any]:
         return self._optimizer.param_groups[0]
 
+    @property
+    def groups(self) -> list[dict[str, Any]]:
+        return self._optimizer.param_groups
+
     def check_one_rate(self, algorithm: str) -> None:
         """Raise ConfigError if the groups have several learning rates."""
         if len(rates := self.list_rates()) > 1:

@@ -213,7 +213,8 @@ def plan_node(
         >>> state = plan.algorithm.init(x, plan.build_peer(0, layout))
     """
     if algorithm is not None:
-        for notice in filter(None, (check_optimizer(algorithm, keys.name, keys.optimizer), _label(algorithm, keys))):
+        taken = check_optimizer(algorithm, keys.name, keys.optimizer)
+        for notice in filter(None, (taken, algorithm.describe_changes(keys.name, nodes), _label(algorithm, keys))):
             if warns:
                 warnings.warn(notice, Notice, stacklevel=2)
     check_survival(algorithm, transport, nodes, keys.name)

@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from decentral.interface.peer import AllReduce, Computation, Effect, Message, Now, Poll, Push, Receive, Send
+from decentral.interface.peer import AllReduce, Computation, Effect, Message, Now, Poll, Push, Receive, Respond, Send
 from decentral.runtime.drivers.driver import (
     AsynchronousRun,
     FinishedStep,
@@ -26,6 +26,7 @@ from decentral.runtime.simulator.durations import VirtualTime
 from decentral.runtime.simulator.event_queue import EventQueue, Phase
 from decentral.runtime.simulator.outages import Outages
 from decentral.runtime.simulator.pushes import SimulatedPushes
+from decentral.runtime.simulator.responders import SimulatedResponders
 from decentral.runtime.simulator.watchdog import StarvationWatchdog, describe_waiting
 
 _PENDING = object()
@@ -44,6 +45,7 @@ class AsynchronousSimulator(Simulator):
         self._deliveries = Deliveries(time, self._queue, self.bytes_sent, self._duplicate)
         self._messages = SimulatedMessages(self.hosted_nodes)
         self._pushes = SimulatedPushes(len(gradients), self._deliveries, self._wake)
+        self._responders = SimulatedResponders(self._deliveries, self._queue)
         self._starving = starving
         self._steps: dict[int, Step] = {}
         self._waiting: dict[int, tuple[Effect[Any], float]] = {}  # what for, and since when
@@ -162,6 +164,9 @@ class AsynchronousSimulator(Simulator):
                 message, nbytes = self._messages.build_message(node, effect)
                 self._deliveries.send(node, effect.to, nbytes, at_s, partial(self._deliver, effect.to, message))
                 return None
+            case Respond():
+                self._responders.settle(node, effect.responder, at_s)
+                return None
             case AllReduce():
                 self._all_reduce(node, effect, at_s)
             case Now():
@@ -235,6 +240,7 @@ class AsynchronousSimulator(Simulator):
             self._progress.record_outage(node, at_s)
         self._down.add(node)
         self._waiting.pop(node, None)
+        self._responders.suspend(node)
         self._queue.incarnations[node] += 1
         if node in self._steps:
             self._steps[node].close()
@@ -275,4 +281,5 @@ class AsynchronousSimulator(Simulator):
         self._queue.clear()
         self._waiting.clear()
         self._messages.clear()
+        self._responders.clear()
         self._pushes.discard_all()

@@ -39,6 +39,12 @@ class OuterMomentum:
         anchor.add_(way.add_(velocity, alpha=momentum), alpha=rate)
         return anchor - snapshot
 
+    def rest_at(self, part: slice, values: Tensor) -> None:
+        """Forget the way of a fragment, which now has these values."""
+        self.anchor[part].copy_(values)
+        if self.velocity is not None:
+            self.velocity[part].zero_()
+
     def follow(self, part: slice, change: Tensor) -> None:
         """Take note of a change by averaging, which is no part of the node's own way."""
         self.anchor[part].add_(change)

@@ -1,0 +1,49 @@
+"""Streaming DiLoCo: DiLoCo's outer step, fragment by fragment, while training goes on; an all-reduce in pieces.
+
+With z the fragment after its last outer step, and s_i node i's snapshot of it:
+
+    Delta = z - (1/n) sum_i s_i;   m+ = beta m + Delta;   z+ = z - gamma (Delta + beta m+);   x_i += z+ - s_i
+
+This is `streaming` with one group of all nodes, and with the optimizer as it is. The outer step is linear, so each node
+takes it on its own way before the mean. Unlike in the paper, nodes step at their own speeds, keep all steps that they
+make while a fragment is in flight, and need no coordinator.
+
+Reference: Douillard et al. 2025 (arXiv:2501.18512), Algorithm 2, whose gamma and beta are the defaults.
+"""
+
+from dataclasses import dataclass
+from typing import Annotated, Any, ClassVar
+
+import networkx as nx
+from pydantic import Field
+
+from decentral.algorithms.gossip.gossip import Gossip
+from decentral.algorithms.mixers.mixer import Mixer
+from decentral.algorithms.mixers.streams.free_running import PacingOptions, Streams
+from decentral.algorithms.mixers.streams.stream_options import StreamOptions
+from decentral.config.options import Internal
+from decentral.config.resolved_methods import given
+from decentral.topology.topology import Topology
+
+
+@dataclass(frozen=True, kw_only=True)
+class StreamingDiLoCo(PacingOptions, StreamOptions, Gossip):
+    """Centralized baseline: Streaming DiLoCo (Douillard et al. 2025), an all-reduce in fragments behind the steps."""
+
+    mixer_class: ClassVar[type[Mixer]] = Streams
+
+    groups: Internal[str] = "cliques"
+    outer_lr: Annotated[float, Field(gt=0)] = 0.4
+    """gamma: size of the outer steps."""
+    outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
+    """beta: Nesterov momentum of the outer steps."""
+
+    @classmethod
+    def label(cls, options: Any, graph: str) -> list[str]:  # noqa: ARG003
+        return [options.name, "all-reduce", *given(options, "bits")]
+
+    def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
+        if len(graph.edges) == graph.nodes * (graph.nodes - 1) // 2:
+            return graph, ""
+        complete = Topology.static("complete", nx.complete_graph(graph.nodes), "metropolis")
+        return complete, f"an all-reduce links all nodes, so Streaming DiLoCo does not keep to {graph.name}"

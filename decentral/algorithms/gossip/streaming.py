@@ -1,0 +1,85 @@
+"""Streaming: groups of neighbors average the model fragment by fragment, while training goes on.
+
+A stream is a group of k nodes that are all neighbors. It walks through the model as fast as its links carry it. For a
+fragment f, with Q a quantizer, r the stream's last mean of f (0 at 16 bits), and u_i the outer step:
+
+    each member takes a snapshot, and trains on     s_i = x_i[f];   q_i = Q(s_i + u_i - r)
+    the owner of f, whose q is exact, replies       m = Q((1/k) sum_i q_i)
+    between two steps, once that has come           x_i[f] += u_i + m - q_i;   r += m
+
+The owner adds u and minus the sum of the others' m - q_i, so averaging keeps the mean of all models, and the steps made
+meanwhile. What Q loses stays in x - r, as error feedback. u_i is Nesterov's momentum on the node's own way since its
+last snapshot of f (`outer_momentum`), and takes the place of the optimizer's (`inner_step`).
+
+No paper has the whole, and no proof covers it. References for the parts: Lian et al. 2018 (arXiv:1710.06952) for pairs
+in the background; Ryabinin et al. 2021 (arXiv:2103.03239) for groups; Douillard et al. 2025 (arXiv:2501.18512) for
+fragments; Koloskova et al. 2019 (arXiv:1902.00340) for compressed differences.
+"""
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Annotated, Any, ClassVar
+
+from pydantic import Field
+
+from decentral.algorithms.gossip.gossip import Gossip
+from decentral.algorithms.mixers.mixer import Mixer
+from decentral.algorithms.mixers.streams.free_running import PacingOptions, Streams
+from decentral.algorithms.mixers.streams.stream_options import StreamOptions
+from decentral.algorithms.updates.inner_step import InnerStep, compute_inner_settings, has_known_momentum
+from decentral.algorithms.updates.update_rule import UpdateRule
+from decentral.config.options import Internal
+from decentral.config.resolved_methods import given
+
+OUTER_MOMENTUM = 0.8
+
+
+@dataclass(frozen=True, kw_only=True)
+class Streaming(PacingOptions, StreamOptions, Gossip):
+    """Groups of neighbors average the model in fragments while training goes on, each at the pace of its links."""
+
+    mixer_class: ClassVar[type[Mixer]] = Streams
+
+    outer_momentum: Annotated[float | None, Field(ge=0, lt=1)] = None  # type: ignore[assignment]
+    """mu: Nesterov's momentum on a node's own way between two averages of a fragment. By default 0.8, in place of the
+    momentum of SGD, Adam or AdamW; 0 for other optimizers, and with `keep_optimizer`."""
+    outer_lr: Internal[float] = 1.0
+    keep_optimizer: bool = False
+    """Leave the optimizer's momentum and learning rate as they are."""
+
+    @classmethod
+    def label(cls, options: Any, graph: str) -> list[str]:
+        is_listed = not isinstance(options.groups, str)
+        is_all = len(options.groups) == 1 if is_listed else (options.groups, graph) == ("cliques", "complete")
+        layout = f"{len(options.groups)} groups" if is_listed else f"{graph} {options.groups}".removesuffix(" cliques")
+        return [options.name, "all-reduce" if is_all else layout, *given(options, "bits")]
+
+    @cached_property
+    def _moves_momentum(self) -> bool:
+        return not self.keep_optimizer and self.outer_momentum != 0 and has_known_momentum(self.local.example)
+
+    @property
+    def _momentum(self) -> float:
+        return OUTER_MOMENTUM * self._moves_momentum if self.outer_momentum is None else self.outer_momentum
+
+    def build_rule(self) -> UpdateRule:
+        return InnerStep(outer_momentum=self._momentum) if self._moves_momentum else UpdateRule()
+
+    def build_mixer(self) -> Mixer:
+        return self.build_part(self.mixer_class, outer_momentum=self._momentum)
+
+    def describe_changes(self, name: str, nodes: int) -> str:
+        optimizer = self.local.example
+        kind = type(optimizer).__name__
+        if self._moves_momentum:
+            factor = compute_inner_settings({**optimizer.param_groups[0], "lr": 1}, self._momentum, nodes)["lr"]
+            return (
+                f"{name} steps {kind} without momentum and at {factor:.3g} times its learning rate, below an outer "
+                f"momentum of {self._momentum:g}; `keep_optimizer: true` leaves the optimizer alone"
+            )
+        if self.keep_optimizer or self.outer_momentum is not None:
+            return ""
+        return (
+            f"{name} knows no learning rate for {kind} below an outer momentum, so it has none, and gains less; try "
+            "`outer_momentum: 0.8` with a smaller rate"
+        )

@@ -1,0 +1,223 @@
+"""Streams that run as fast as their links allow, while the nodes compute; `streaming` has the equations.
+
+Each fragment of a stream has an owner, which runs its exchanges, a window of them at a time:
+
+    owner -> members    request
+    member -> owner     offer of a snapshot; or it wishes to copy; or it declines
+    owner -> members    reply with the mean
+
+A node has a fragment in flight in one exchange at a time. So each exchange is a plain average of some nodes, and no
+order or delay of messages can make models diverge. A request for a fragment in flight waits, or is declined.
+
+No exchange depends on an agreement. An owner goes on without members that take much longer than usual, and asks them
+again once they have answered. Meanwhile it owns a share of their fragments. If two nodes own one, both are right.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache, cached_property
+from math import inf
+from typing import Annotated, ClassVar
+
+import torch
+from pydantic import Field
+from torch import Tensor
+
+from decentral.algorithms.mixers.mixer import LOCAL_STEP
+from decentral.algorithms.mixers.streams.groups import Stream
+from decentral.algorithms.mixers.streams.member import answer_requests, end_offer, take_reply
+from decentral.algorithms.mixers.streams.messages import LEVELS, Act, Head, Numbers, list_kinds
+from decentral.algorithms.mixers.streams.owner import begin_polls, end_poll, take_answer
+from decentral.algorithms.mixers.streams.state import Hold, Offer, Poll, StreamsState
+from decentral.algorithms.mixers.streams.stream_options import StreamMixer
+from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+from decentral.interface.effects import Outgoing
+from decentral.interface.guarantees import Guarantee, Limits
+from decentral.interface.peer import SENDER_DIED, Message, Payload, Peer
+from decentral.topology.topology import Topology
+
+OUTDATED_WEIGHT = 1e-6
+"""Of a node that is out of date, in the merged model; not 0, since all may be."""
+
+
+@dataclass(slots=True)
+class StreamResponder:
+    """The `Responder` of a node; it keeps nothing but in the node's state."""
+
+    node: StreamingNode
+    kinds: tuple[Payload, ...]
+    depth: int
+    budget: float
+    has_stepped: bool = False
+    is_last: bool = False
+    wake_s: float = inf
+
+    def settle(self, now_s: float) -> Outgoing:
+        node, pace = self.node, self.node.state.pace
+        node.now_s = now_s
+        if not node.state.streams:
+            pace.steps = node.peer.round
+            node.set_up()
+        if node.state.has_jumped:
+            node.state.averaged_s, node.state.has_jumped = [now_s] * len(node.parts), False
+        for number, neighbor in pace.neighbors.items():
+            neighbor.is_dead = number in node.peer.lost
+        node.apply_pending_()
+        if self.has_stepped:
+            pace.count_step(now_s)
+        elif pace.stepped_s == -inf:
+            pace.mark_active(now_s)
+        if self.is_last:
+            pace.is_done = True
+            for number in sorted(pace.neighbors.keys() - node.peer.lost):
+                node.send(number, Head(Act.NEWS))
+        return self._go_on()
+
+    def respond(self, message: Message | None, now_s: float) -> Outgoing:
+        node = self.node
+        node.now_s = now_s
+        if message is not None and message.sender in node.state.pace.neighbors:
+            if message.kind == SENDER_DIED:
+                forget_member(node, message.sender)
+            else:
+                self._handle(message.sender, Head.read(message.payload[0]), *message.payload[1:])
+        return self._go_on()
+
+    def _handle(self, sender: int, head: Head, packed: Tensor | None = None) -> None:
+        node, pace = self.node, self.node.state.pace
+        pace.hear(sender, head, node.now_s)
+        if head.act == Act.REQUEST:
+            node.state.waiting.append(Hold(sender, head, node.now_s, pace.steps))
+        elif head.act in (Act.REPLY, Act.NO_LEADER):
+            take_reply(node, sender, head, packed)
+        elif head.act != Act.NEWS:
+            take_answer(node, sender, head, packed)
+
+    def _go_on(self) -> Outgoing:
+        """Do all that can be done now, and find the time of the next deadline."""
+        node, state = self.node, self.node.state
+        for poll in [hold for hold in state.holds.values() if isinstance(hold, Poll) and hold.deadline_s <= node.now_s]:
+            end_poll(node, poll)
+        self.wake_s = answer_requests(node) if state.waiting else inf
+        for index in sorted(state.streams, key=self._count_turns):
+            begin_polls(node, index)
+        if state.pace.is_done:
+            node.apply_pending_()
+        self.wake_s = min([self.wake_s, *(hold.deadline_s for hold in state.holds.values() if isinstance(hold, Poll))])
+        outgoing, node.outgoing = node.outgoing, []
+        return outgoing
+
+    def _count_turns(self, index: int) -> int:
+        stream = self.node.state.streams[index]
+        return stream.turns[stream.queue[0]] if stream.queue else 0
+
+
+def forget_member(node: StreamingNode, member: int) -> None:
+    """End all exchanges with a neighbor that is gone."""
+    state = node.state
+    state.pace.meet(member)
+    state.pace.neighbors[member].is_dead = True
+    state.waiting = [request for request in state.waiting if request.owner != member]
+    for holds in (state.holds, state.overdue):
+        for fragment, hold in [*holds.items()]:
+            if isinstance(hold, Offer) and hold.owner == member:
+                del holds[fragment]
+                end_offer(node, hold, None)
+            elif isinstance(hold, Poll) and member in hold.awaited:
+                hold.awaited.remove(member)
+                if not hold.awaited:
+                    end_poll(node, hold)
+
+
+@dataclass(frozen=True, kw_only=True)
+class PacingOptions:
+    """Options of the mixer, and of `streaming`."""
+
+    window: Annotated[int, Field(ge=1)] = 2
+    """Fragments that each owner has in flight in a stream. Raise it if a round trip takes longer than sending one."""
+    budget: Annotated[float, Field(gt=0, le=1)] = 0.1
+    """Share of a processor core that a node's messages may take; it slows the streams on fast links."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Streams(PacingOptions, StreamMixer):
+    """Groups of neighbors average the model fragment by fragment, each at the pace of its links, as in streaming."""
+
+    guarantees: ClassVar[Guarantee] = Guarantee.SURVIVAL | Guarantee.KEPT_MEAN
+    limits: ClassVar[Limits] = dict.fromkeys((Guarantee.ROUNDING, Guarantee.ERROR_FEEDBACK), "has `bits` instead")
+    is_asynchronous: ClassVar[bool] = True
+    staleness_counts: ClassVar[str] = "a node's own steps while a fragment is in flight"
+
+    def init(self, x: Tensor, peer: Peer) -> StreamsState:  # noqa: ARG002
+        return StreamsState([], {})
+
+    async def start(self, state: StreamsState, x: Tensor, peer: Peer, turn: int) -> None:  # noqa: ARG002
+        if state.pending or state.has_jumped or state.pace.stepped_s == -inf:
+            await peer.respond(self.build_responder(state, x, peer))
+
+    async def apply_(self, state: StreamsState, x: Tensor, pending: None, peer: Peer, turn: int) -> None:  # noqa: ARG002
+        await peer.respond(self.build_responder(state, x, peer, has_stepped=turn != LOCAL_STEP))
+
+    async def serve(self, state: StreamsState, x: Tensor, peer: Peer) -> None:
+        await peer.respond(self.build_responder(state, x, peer, is_last=True))
+
+    def build_responder(self, state: StreamsState, x: Tensor, peer: Peer, **events: bool) -> StreamResponder:
+        """Return the responder of a node, which knows whether that `has_stepped`, or the step `is_last`."""
+        streams, parts, kinds, depth = self._plan(peer.node, len(x))
+        node = StreamingNode(self, streams, parts, self.window, state, x, peer)
+        return StreamResponder(node, kinds, depth, self.budget, **events)
+
+    @cached_property
+    def _plan(self) -> Callable[[int, int], tuple[dict[int, Stream], list[slice], tuple[Payload, ...], int]]:
+        @cache
+        def plan(node: int, size: int) -> tuple[dict[int, Stream], list[slice], tuple[Payload, ...], int]:
+            own = {index: stream for index, stream in enumerate(self.streams) if node in stream.members}
+            parts, shared = self.split_model(size), Counter(j for s in own.values() for j in s.members if j != node)
+            kinds = list_kinds(parts[0].stop, {stream.bits for stream in self.streams})
+            # A window each of requests, offers and replies; and the news of the last step.
+            return own, parts, kinds, 3 * self.window * max(shared.values(), default=0) + 1
+
+        return plan
+
+    def resume(self, state: StreamsState, peer: Peer) -> None:  # noqa: ARG002
+        state.pace.is_done, state.pace.stepped_s = False, -inf
+        for stream in state.streams.values():
+            stream.tried.clear()
+        for neighbor in state.pace.neighbors.values():
+            neighbor.is_done = False
+
+    def follow_jump(self, state: StreamsState, x: Tensor) -> None:
+        state.pending.clear()
+        state.has_jumped = True
+        for offer in (*state.holds.values(), *state.overdue.values()):
+            if isinstance(offer, Offer):
+                offer.is_void = True
+        if state.momentum is not None:
+            state.momentum.rest_at(slice(None), x)
+
+    def weigh_model(self, state: StreamsState) -> float:
+        return OUTDATED_WEIGHT if state.is_outdated else 1.0
+
+    def staleness(self, state: StreamsState) -> list[int]:
+        return [*state.staleness]
+
+    def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
+        if len(payload) == 1:
+            return payload
+        bits, length = Head.read(payload[0]).bits, self._plan(peer.node, len(x))[1][0].stop
+        if bits not in LEVELS or LEVELS[bits].count_bytes(length) != len(payload[1]):
+            raise ValueError(f"its {len(payload[1])} bytes are not {length} numbers of {bits} bits")
+        return (Numbers(bits, False, payload[1]).add_to_(torch.zeros(length)),)
+
+    def describe_traffic(self) -> str:
+        return ": one pass over the model in each stream, which is the most; on slow links a pass takes many steps"
+
+    def list_messages(self, x: Tensor, graph: Topology, node: int) -> list[tuple[float, Payload]]:  # noqa: ARG002
+        streams, parts, _, _ = self._plan(node, len(x))
+        messages = []
+        for stream in streams.values():
+            share = len(parts) * (1 - 1 / len(stream.members))
+            request, numbers, *_ = list_kinds(parts[0].stop, {stream.bits})
+            messages += [(share, request), (2 * share, numbers)]
+        return messages

@@ -1,0 +1,93 @@
+"""A member's part of an exchange: it answers the owner's request with a snapshot, and takes the reply."""
+
+from math import inf
+
+from torch import Tensor
+
+from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers
+from decentral.algorithms.mixers.streams.state import Hold, Offer
+from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+
+
+def answer_requests(node: StreamingNode) -> float:
+    """Answer the requests that need not wait; return the time at which to try again, if nothing happens before."""
+    state, again_s = node.state, inf
+    requests, state.waiting = sorted(state.waiting, key=lambda request: request.rank), []
+    for request in requests:
+        fragment = request.request.fragment
+        holder = _find_holder(node, fragment)
+        if holder is None and node.has_room(fragment):
+            _offer(node, request)
+        elif holder is None and node.now_s < state.pace.outrun_s:
+            state.waiting.append(request)
+            again_s = state.pace.outrun_s
+        # An exchange waits only for one that comes after it in one order of all, so there is no cycle.
+        elif holder is not None and request.rank < holder.rank and not node.is_absent(holder.owner):
+            state.waiting.append(request)
+        else:
+            _decline(node, request.owner, request.request)
+    return again_s
+
+
+def _find_holder(node: StreamingNode, fragment: int) -> Hold | None:
+    """Return the exchange that has a fragment in flight, unless the node can go on without its late owner."""
+    release_overdue(node, fragment)
+    return node.state.holds.get(fragment)
+
+
+def release_overdue(node: StreamingNode, fragment: int) -> None:
+    """Free a fragment that waits for a late owner. Only once: several late replies could add up to a divergence."""
+    state = node.state
+    hold = state.holds.get(fragment)
+    if isinstance(hold, Offer) and fragment not in state.overdue and node.is_absent(hold.owner):
+        state.overdue[fragment] = hold
+        del state.holds[fragment]
+
+
+def _offer(node: StreamingNode, request: Hold) -> None:
+    head, state = request.request, node.state
+    snapshot, leap, copies = node.take_snapshot(head.fragment)
+    numbers = node.encode(snapshot, head.stream, None if copies else node.get_reference(head))
+    state.holds[head.fragment] = Offer(request.owner, head, node.now_s, state.pace.steps, numbers, leap, copies)
+    node.send(request.owner, head._replace(act=Act.COPY if copies else Act.OFFER), None if copies else numbers)
+
+
+def _decline(node: StreamingNode, owner: int, head: Head) -> None:
+    # With its own tag, the member says whether it can follow the reference.
+    node.send(owner, head._replace(act=Act.DECLINE, tag=node.state.streams[head.stream].tags[head.fragment]))
+
+
+def take_reply(node: StreamingNode, owner: int, head: Head, packed: Tensor | None) -> None:
+    """End an exchange: the model gets the mean minus what the node has offered."""
+    state, fragment = node.state, head.fragment
+    mean = None if packed is None else Numbers(head.bits, bool(head.is_relative), packed.to(node.x.device))
+    for offers in (state.holds, state.overdue):
+        offer = offers.get(fragment)
+        if isinstance(offer, Offer) and (offer.owner, offer.request.number) == (owner, head.number):
+            del offers[fragment]
+            end_offer(node, offer, mean)
+            if head.act == Act.NO_LEADER:
+                state.averaged_s[fragment] = node.now_s
+    if mean is not None:
+        _move_reference(node, owner, head, mean)
+
+
+def end_offer(node: StreamingNode, offer: Offer, mean: Numbers | None) -> None:
+    """Keep the change that follows from an offer; without a mean, that is only the outer step."""
+    if offer.is_void:
+        return
+    change = mean and mean.add_to_(offer.numbers.add_to_(node.create_zeros(offer.request.fragment), -1.0))
+    node.add_change(offer, change, offer.leap)
+
+
+def _move_reference(node: StreamingNode, owner: int, head: Head, mean: Numbers) -> None:
+    stream, holder = node.state.streams[head.stream], node.state.holds.get(head.fragment)
+    if stream.reference is None or (holder is not None and holder.request.stream == head.stream):
+        return
+    if not mean.is_relative:
+        mean.add_to_(stream.reference[node.parts[head.fragment]].zero_())
+    elif (reference := node.get_reference(head)) is not None:
+        mean.add_to_(reference)
+    else:
+        return
+    stream.tags[head.fragment] = head.derive_tag(owner)

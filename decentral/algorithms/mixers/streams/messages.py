@@ -1,0 +1,81 @@
+"""The messages of free-running streams: a short head, and in offers and replies the numbers of a fragment."""
+
+from enum import IntEnum
+from struct import Struct
+from typing import NamedTuple, Self
+from zlib import crc32
+
+import torch
+from torch import Tensor
+
+from decentral.compression.block_levels import BlockLevels
+from decentral.interface.peer import Payload
+
+_HEAD = Struct("<3B?HxxIIIIIf")
+_TAG = Struct("<III")
+HEAD_BYTES = _HEAD.size
+LEVELS = {bits: BlockLevels(bits) for bits in (16, 8, 4, 2, 1)}  # type: ignore[arg-type]
+
+
+class Act(IntEnum):
+    """What a message does. A request gets one of the next three; an offer or a wish to copy, one of the next two."""
+
+    REQUEST = 0
+    OFFER = 1
+    COPY = 2  # the member has stood still, and takes the others' mean
+    DECLINE = 3
+    REPLY = 4  # without numbers: nothing was averaged
+    NO_LEADER = 5  # all who took part wished to copy
+    NEWS = 6  # only the sender's pace
+
+
+class Head(NamedTuple):
+    act: int
+    bits: int = 0  # of the numbers; 0 if there are none
+    is_relative: int = False  # whether they are differences to the stream's reference
+    is_done: bool = False  # whether the sender has taken its last step of the segment
+    stream: int = 0
+    fragment: int = 0
+    number: int = 0  # of the exchange, as its owner counts
+    tag: int = 0  # names the owner's reference of the fragment
+    turn: int = 0  # how often the owner has averaged the fragment in this stream
+    steps: int = 0  # of the sender
+    step_s: float = 0.0  # duration of one
+
+    @classmethod
+    def read(cls, tensor: Tensor) -> Self:
+        return cls._make(_HEAD.unpack(tensor.numpy()))
+
+    def to_tensor(self) -> Tensor:
+        return torch.frombuffer(bytearray(_HEAD.pack(*self)), dtype=torch.uint8)
+
+    def derive_tag(self, owner: int) -> int:
+        """Return the tag of the reference after this exchange."""
+        return crc32(_TAG.pack(self.tag, owner, self.number))
+
+
+class Numbers(NamedTuple):
+    """An encoded fragment."""
+
+    bits: int
+    is_relative: bool
+    packed: Tensor  # (bytes,) uint8, on the model's device
+
+    @classmethod
+    def encode(cls, values: Tensor, length: int, bits: int, reference: Tensor | None = None) -> Self:
+        """Encode `values: (n,)` minus the reference, padded to the size of a message of `length` numbers."""
+        packed = torch.zeros(LEVELS[bits].count_bytes(length), dtype=torch.uint8, device=values.device)
+        LEVELS[bits].encode(values, packed, reference)
+        return cls(bits, reference is not None, packed)
+
+    def add_to_(self, target: Tensor, factor: float = 1.0) -> Tensor:
+        """Add a multiple of the decoded numbers to `target: (n,)`, and return that."""
+        LEVELS[self.bits].add_(target, self.packed, factor)
+        return target
+
+
+def list_kinds(length: int, widths: set[int]) -> tuple[Payload, ...]:
+    """Return an example of each payload, for fragments of `length` numbers in streams of these bits."""
+    head = torch.empty(HEAD_BYTES, dtype=torch.uint8)
+    sizes = sorted({LEVELS[bits].count_bytes(length) for bits in widths | {16}})
+    return (head,), *((head, torch.empty(size, dtype=torch.uint8)) for size in sizes)

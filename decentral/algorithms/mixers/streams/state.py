@@ -1,0 +1,83 @@
+"""What a node of free-running streams keeps. Between two segments no fragment is in flight, and no change pending."""
+
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from torch import Tensor
+
+from decentral.algorithms.asynchronous.asynchronous_method import Arrivals
+from decentral.algorithms.mixers.streams.messages import Head, Numbers
+from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
+from decentral.algorithms.mixers.streams.pace import Pace
+
+
+@dataclass(slots=True)
+class Hold:
+    """An exchange that has a fragment of the node in flight."""
+
+    owner: int
+    request: Head
+    began_s: float
+    steps: int  # of the node, at that time
+
+    @property
+    def rank(self) -> tuple[int, int, int]:
+        """The place in the order of all exchanges; those of streams that are behind come first."""
+        return self.request.turn, self.request.stream, self.owner
+
+
+@dataclass(slots=True)
+class Offer(Hold):
+    """At a member: the snapshot that awaits the owner's reply."""
+
+    numbers: Numbers  # q_i
+    leap: Tensor | None  # (n,) the outer step, which reaches the model with the reply
+    copies: bool
+    is_void: bool = False  # whether the model has been replaced since
+
+
+@dataclass(slots=True)
+class Poll(Hold):
+    """At the owner: the members' answers so far."""
+
+    awaited: list[int]
+    deadline_s: float
+    total: Tensor  # (n,) sum of the offers
+    answers: dict[int, Head] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class StreamState:
+    """Of one stream. Lists have an entry for each fragment."""
+
+    reference: Tensor | None  # (d,) r; None at 16 bits
+    tags: list[int]  # two members have the same reference if they have the same tag
+    turns: list[int]  # exchanges so far
+    present: list[int] = field(default_factory=list)  # the members that were neither late nor dead when last seen
+    queue: list[int] = field(default_factory=list)  # the fragments that the node then owns, the next one first
+    tried: dict[int, tuple[int, float]] = field(default_factory=dict)  # `Pace.news` and time of their last requests
+    polls: int = 0  # under way
+
+
+@dataclass(slots=True)
+class StreamsState(Arrivals):
+    """Of the node. Dicts are by fragment, unless they say otherwise."""
+
+    pace: Pace = field(default_factory=Pace)
+    momentum: OuterMomentum | None = None
+    streams: dict[int, StreamState] = field(default_factory=dict)  # by index; empty until the first step
+    averaged_s: list[float] = field(default_factory=list)  # when each fragment was last averaged
+    pending: dict[int, Tensor] = field(default_factory=dict)  # (n,) changes that the model gets after the step
+    holds: dict[int, Hold] = field(default_factory=dict)
+    overdue: dict[int, Offer] = field(default_factory=dict)  # offers to owners that are late, which hold nothing up
+    waiting: list[Hold] = field(default_factory=list)  # requests that are not answered yet
+    requests: int = 0  # made so far
+    averages: int = 0  # of fragments, in which the node has taken part
+    has_jumped: bool = False  # to a neighbor's model, since the last step
+
+    is_volatile: ClassVar[bool] = True  # another thread changes it
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether most fragments have yet to catch up after a standstill."""
+        return 2 * sum(map(self.pace.is_outdated, self.averaged_s)) > len(self.averaged_s)

@@ -1,0 +1,126 @@
+"""A node's model as its streams see it, and what it does alike as an owner and as a member."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from math import inf
+from zlib import crc32
+
+import torch
+from torch import Tensor
+
+from decentral.algorithms.mixers.streams.groups import Stream
+from decentral.algorithms.mixers.streams.messages import Head, Numbers
+from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
+from decentral.algorithms.mixers.streams.state import Hold, StreamsState, StreamState
+from decentral.algorithms.mixers.streams.stream_options import StreamOptions
+from decentral.interface.algorithm import buffer
+from decentral.interface.effects import Outgoing
+from decentral.interface.peer import Peer
+
+PENDING_SHARE, PENDING_NUMBERS = 0.25, 1 << 20
+"""Changes that wait for the end of a step take at most this share of the model, or as many numbers."""
+
+
+@dataclass(slots=True)
+class StreamingNode:
+    """Everything that the protocol works on. Only `apply_pending_` writes to `x: (d,)`.
+
+    Args:
+        streams: those that the node is in, by index.
+        parts: the fragments.
+        window: exchanges that the node may own at a time, in each stream.
+    """
+
+    options: StreamOptions
+    streams: Mapping[int, Stream]
+    parts: Sequence[slice]
+    window: int
+    state: StreamsState
+    x: Tensor
+    peer: Peer
+    now_s: float = 0.0
+    outgoing: Outgoing = field(default_factory=list)
+
+    def set_up(self) -> None:
+        """Start from the present model, which after a failure is not the one that `init` saw."""
+        state, start = self.state, buffer(self.x).copy_(self.x)
+        state.momentum = OuterMomentum.start_at(start, self.options.outer_momentum, self.options.outer_lr)
+        state.averaged_s = [-inf] * len(self.parts)
+        for index, stream in self.streams.items():
+            reference = start.clone() if stream.bits < 16 and len(stream.members) > 1 else None
+            tags = [0 if reference is None else crc32(reference[part].cpu().numpy()) for part in self.parts]
+            state.streams[index] = StreamState(reference, tags, [0] * len(self.parts))
+            for member in {*stream.members} - {self.peer.node}:
+                state.pace.meet(member)
+
+    def send(self, to: int, head: Head, numbers: Numbers | None = None) -> None:
+        """Queue a message, with the news of the node's pace."""
+        pace = self.state.pace
+        bits, is_relative = numbers[:2] if numbers else (0, False)
+        tensor = Head(head.act, bits, is_relative, pace.is_done, *head[4:-2], pace.steps, pace.own_step_s).to_tensor()
+        self.outgoing.append((to, (tensor, numbers.packed.cpu()) if numbers else (tensor,)))
+
+    def is_absent(self, node: int) -> bool:
+        """Whether a member is dead, or late."""
+        neighbor = self.state.pace.neighbors.get(node)
+        return neighbor is not None and (neighbor.is_dead or bool(neighbor.overdue))
+
+    def has_room(self, fragment: int) -> bool:
+        """Whether a change of the fragment could wait for the end of the step."""
+        pending = self.state.pending
+        most = max(PENDING_SHARE * len(self.x), PENDING_NUMBERS)
+        return fragment in pending or len(pending) * self.parts[0].stop < most
+
+    def get_reference(self, head: Head) -> Tensor | None:
+        """Return the node's reference `(n,)` for an exchange, if it is the owner's."""
+        stream = self.state.streams[head.stream]
+        if stream.reference is None or stream.tags[head.fragment] != head.tag:
+            return None
+        return stream.reference[self.parts[head.fragment]]
+
+    def create_zeros(self, fragment: int) -> Tensor:
+        """Return a vector `(n,)` for a sum or a change of a fragment."""
+        part, x = self.parts[fragment], self.x
+        return torch.zeros(part.stop - part.start, dtype=torch.promote_types(x.dtype, torch.float32), device=x.device)
+
+    def encode(self, values: Tensor, stream: int, reference: Tensor | None, *, is_wide: bool = False) -> Numbers:
+        """Encode a fragment; in 16 bits if it `is_wide`, or has no reference."""
+        bits = 16 if is_wide or reference is None else self.streams[stream].bits
+        return Numbers.encode(values, self.parts[0].stop, bits, reference)
+
+    def take_snapshot(self, fragment: int) -> tuple[Tensor, Tensor | None, bool]:
+        """Return what the node offers `(n,)`, the outer step in that, and whether the fragment is out of date.
+
+        The optimizer may be writing to the model meanwhile. That does no harm: all changes follow from this copy.
+        """
+        state, part = self.state, self.parts[fragment]
+        snapshot = self.x[part].to(torch.promote_types(self.x.dtype, torch.float32), copy=True)
+        if fragment in state.pending:  # without them, the same difference would be corrected again
+            snapshot.add_(state.pending[fragment])
+        is_outdated = state.pace.is_outdated(state.averaged_s[fragment])
+        if state.momentum is None:
+            return snapshot, None, is_outdated
+        if is_outdated:
+            state.momentum.rest_at(part, snapshot)
+            return snapshot, None, True
+        leap = state.momentum.leap(part, snapshot, self.options.outer_momentum, self.options.outer_lr)
+        return snapshot.add_(leap), leap, False
+
+    def add_change(self, hold: Hold, change: Tensor | None, leap: Tensor | None) -> None:
+        """Keep for the end of the step what an exchange adds by averaging and by the outer step, `(n,)` each."""
+        state, fragment = self.state, hold.request.fragment
+        if change is not None:
+            state.record_staleness(state.pace.steps - hold.steps)
+            state.streams[hold.request.stream].turns[fragment] += 1
+            state.averaged_s[fragment], state.averages = self.now_s, state.averages + 1
+            if state.momentum is not None:
+                state.momentum.follow(self.parts[fragment], change)
+        for term in (change, leap):
+            if term is not None and state.pending.setdefault(fragment, term) is not term:
+                state.pending[fragment].add_(term)
+
+    def apply_pending_(self) -> None:
+        """Add the changes to the model."""
+        for fragment, change in self.state.pending.items():
+            self.x[self.parts[fragment]].add_(change)
+        self.state.pending.clear()

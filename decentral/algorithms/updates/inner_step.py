@@ -1,0 +1,50 @@
+"""The local step below an outer momentum mu: the optimizer's, without its own momentum, and at a smaller rate.
+
+Outer momentum makes each step count 1 / (1 - mu) times. So that a rate that suits all-reduce on n nodes suits here:
+
+    SGD with momentum beta     lr (1 - mu) / (1 - beta)       the same way for each gradient, in the end
+    Adam and AdamW             lr (1 - mu) n^(1/3)            a node's gradient is noisier than the mean of n, so Adam
+                                                              takes shorter steps along it; the power is fitted
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+from torch.optim import SGD, Adam, AdamW, Optimizer
+
+from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
+from decentral.interface.peer import Peer
+
+
+def has_known_momentum(optimizer: Optimizer) -> bool:
+    """Whether an optimizer's momentum can move to the outer step."""
+    return isinstance(optimizer, SGD | Adam | AdamW)
+
+
+def compute_inner_settings(group: Mapping[str, Any], outer_momentum: float, nodes: int) -> dict[str, Any]:
+    """Return the settings that replace those of a parameter group during a step."""
+    if "betas" in group:
+        return {"lr": group["lr"] * ((1 - outer_momentum) * nodes ** (1 / 3)), "betas": (0.0, group["betas"][1])}
+    reach = (1 - group["dampening"]) / (1 - group["momentum"]) if 0 < group["momentum"] < 1 else 1
+    return {"lr": group["lr"] * ((1 - outer_momentum) * reach), "momentum": 0}
+
+
+@dataclass(frozen=True, kw_only=True)
+class InnerStep(UpdateRule):
+    """Changes the settings for the step only, so that schedulers and checkpoints see the user's."""
+
+    outer_momentum: float
+
+    def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
+        groups = state.local.groups
+        inner = [compute_inner_settings(group, self.outer_momentum, peer.nodes) for group in groups]
+        given = [{key: group[key] for key in settings} for group, settings in zip(groups, inner, strict=True)]
+        try:
+            for group, settings in zip(groups, inner, strict=True):
+                group.update(settings)
+            state.local.step(gradient)
+        finally:
+            for group, settings in zip(groups, given, strict=True):
+                group.update(settings)
