@@ -40,7 +40,9 @@ def build_streams(topology: Topology, groups: str | Sequence[Any], bits: Bits) -
         found = topology.edges if groups == "edges" else cover_with_cliques(topology)
         return tuple(Stream(members, bits) for members in found or [(0,)])
     sections = [Group.model_validate(group) if isinstance(group, Mapping) else group for group in groups]
-    listed = [(group.nodes, group.bits) if isinstance(group, Group) else (group, bits) for group in sections]
+    listed: list[tuple[Any, Bits]] = [
+        (group.nodes, group.bits) if isinstance(group, Group) else (group, bits) for group in sections
+    ]
     streams = tuple(Stream(tuple(sorted(nodes)), own_bits) for nodes, own_bits in listed)
     for stream in streams:
         _check_members(stream.members, topology)

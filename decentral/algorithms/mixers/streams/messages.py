@@ -14,7 +14,7 @@ from decentral.interface.peer import Payload
 _HEAD = Struct("<3B?HxxIIIIIf")
 _TAG = Struct("<III")
 HEAD_BYTES = _HEAD.size
-LEVELS = {bits: BlockLevels(bits) for bits in (16, 8, 4, 2, 1)}  # type: ignore[arg-type]
+LEVELS = {bits: BlockLevels(bits) for bits in (16, 8, 4, 2, 1)}
 
 
 class Act(IntEnum):
@@ -44,7 +44,7 @@ class Head(NamedTuple):
 
     @classmethod
     def read(cls, tensor: Tensor) -> Self:
-        return cls._make(_HEAD.unpack(tensor.numpy()))
+        return cls._make(_HEAD.unpack(tensor.numpy().data))
 
     def to_tensor(self) -> Tensor:
         return torch.frombuffer(bytearray(_HEAD.pack(*self)), dtype=torch.uint8)

@@ -48,7 +48,7 @@ class StreamingNode:
         state.averaged_s = [-inf] * len(self.parts)
         for index, stream in self.streams.items():
             reference = start.clone() if stream.bits < 16 and len(stream.members) > 1 else None
-            tags = [0 if reference is None else crc32(reference[part].cpu().numpy()) for part in self.parts]
+            tags = [0 if reference is None else crc32(reference[part].cpu().numpy().data) for part in self.parts]
             state.streams[index] = StreamState(reference, tags, [0] * len(self.parts))
             for member in {*stream.members} - {self.peer.node}:
                 state.pace.meet(member)
