@@ -78,6 +78,20 @@ def add(like: Any, bits: Any, size: Any, target_at: Any, packed_at: Any, factor:
 
 
 @jit
+def add_difference(like: Any, size: Any, target_at: Any, packed_at: Any, subtracted_at: Any, factor: Any) -> None:
+    """Compute `target += factor * (decoded - subtracted)` at 16 bits, without differences that may be rounding."""
+    target, blocks = carray(_to_pointer(target_at), size, like.dtype), -(-size // WIDE_BLOCK)
+    one = carray(_to_pointer(packed_at), blocks + size, np.uint16)
+    other = carray(_to_pointer(subtracted_at), blocks + size, np.uint16)
+    weight, offset, head = like.dtype.type(factor), np.float32(OFFSETS[16]), np.uint64(blocks)
+    for b in range(blocks):
+        u, v = _widen(one[b]), _widen(other[b])
+        for i in range(np.uint64(b * WIDE_BLOCK), np.uint64(min((b + 1) * WIDE_BLOCK, size))):
+            difference = (np.float32(one[head + i]) - offset) * u - (np.float32(other[head + i]) - offset) * v
+            target[i] += weight * (np.float32(0) if abs(difference) <= (u + v) * np.float32(2) else difference)
+
+
+@jit
 def _add_blocks(target: Any, codes: Any, scales: Any, block: Any, offset: Any, weight: Any) -> None:
     for b in range(-(-target.size // block)):
         scale, first = _widen(scales[b]), np.uint64(b * block)
@@ -113,7 +127,7 @@ def _round_to_four(work: Any, scales: Any) -> None:
             work[i + np.uint64(CHUNK)] = level * work[i]
             work[i] = level
             squares = np.int32(squares + np.int32(level * level))
-        scales[b] = _narrow(_sum_halves(work, first + np.uint64(CHUNK)) / np.float32(max(squares, 1)))
+        scales[b] = _narrow(_sum_halves(work, first + np.uint64(CHUNK)) / np.float32(squares or 1))
 
 
 @jit

@@ -51,7 +51,7 @@ class BlockLevels:
         if self._has_pass((values,) if reference is None else (values, reference), out, length):
             subtracted = 0 if reference is None else reference.data_ptr()
             passes.encode(passes.ZERO[values.dtype], self.bits, size, values.data_ptr(), subtracted, out.data_ptr())
-        elif size:
+        elif size and not out.is_meta:
             out[:length].copy_(self._encode_by_torch(values if reference is None else values - reference))
 
     def add_(self, target: Tensor, packed: Tensor, factor: float = 1.0) -> None:
@@ -61,9 +61,30 @@ class BlockLevels:
         if self._has_pass((target,), packed, length):
             passes.add(passes.ZERO[target.dtype], self.bits, size, target.data_ptr(), packed.data_ptr(), float(factor))
             torch.autograd.graph.increment_version(target)  # torch did not see the write
-        elif size:
-            decoded = self._decode_by_torch(packed[:length].to(target.device, non_blocking=True), size)
-            target.add_(decoded.to(target.dtype).mul_(factor))
+        elif size and not target.is_meta:
+            target.add_(self._decode_by_torch(packed, target)[0].view(-1)[:size].to(target.dtype).mul_(factor))
+
+    def add_difference_(self, target: Tensor, packed: Tensor, subtracted: Tensor, factor: float = 1.0) -> None:
+        """Compute `target += factor * (decoded - subtracted)` of two messages.
+
+        At 16 bits a difference of up to twice the sum of both scales counts as 0. It may be rounding alone, and a
+        number that is the same at all nodes must keep its bits.
+        """
+        size = target.numel()
+        length = self.count_bytes(size)
+        if self.bits < 16:
+            self.add_(target, packed, factor)
+            self.add_(target, subtracted, -factor)
+        elif self._has_pass((target,), packed, length) and self._has_pass((target,), subtracted, length):
+            addresses = target.data_ptr(), packed.data_ptr(), subtracted.data_ptr()
+            passes.add_difference(passes.ZERO[target.dtype], size, *addresses, float(factor))
+            torch.autograd.graph.increment_version(target)
+        elif size and not target.is_meta:
+            first, scales = self._decode_by_torch(packed, target)
+            second, more = self._decode_by_torch(subtracted, target)
+            difference = first.sub_(second)
+            difference = torch.where(difference.abs() <= (scales + more) * 2, 0.0, difference)
+            target.add_(difference.view(-1)[:size].to(target.dtype).mul_(factor))
 
     def _has_pass(self, vectors: tuple[Tensor, ...], message: Tensor, length: int) -> bool:
         assert message.dtype is torch.uint8
@@ -92,13 +113,15 @@ class BlockLevels:
             codes = _join_bits(pad(codes, (0, -size % (8 // bits))), bits, 8)
         return torch.cat([_split_bits(scales.view(torch.int32).view(-1) >> 16, 16, 8), codes]).to(torch.uint8)
 
-    def _decode_by_torch(self, message: Tensor, size: int) -> Tensor:
-        head = 2 * -(-size // self._block)
-        scales = (_join_bits(message[:head].int(), 8, 16) << 16).view(torch.float32)
+    def _decode_by_torch(self, packed: Tensor, like: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the numbers of a message by block, the last one padded, and the scales `(blocks, 1)`."""
+        size = like.numel()
+        message, head = packed[: self.count_bytes(size)].to(like.device), 2 * -(-size // self._block)
+        scales = (_join_bits(message[:head].int(), 8, 16) << 16).view(torch.float32)[:, None]
         codes = message[head:].int()
         codes = _join_bits(codes, 8, 16) if self.bits == 16 else _split_bits(codes, 8, self.bits)[:size]
         levels = pad(codes.float() - passes.OFFSETS[self.bits], (0, -size % self._block))
-        return (levels.view(-1, self._block) * scales[:, None]).view(-1)[:size]
+        return levels.view(-1, self._block) * scales, scales
 
 
 def _round_scales(scales: Tensor) -> Tensor:

@@ -57,6 +57,9 @@ def test_torch_operations_for_other_devices_give_the_same_bits(dtype):
             compiled, by_torch = draw(size, dtype), with_stride(draw(size, dtype))
             levels.add_(compiled, message, 1 / 3)
             levels.add_(by_torch, message, 1 / 3)
+            near = encode(levels, values * (1 + 1e-3 * draw(size, dtype).flip(0)))
+            levels.add_difference_(compiled, message, near, -0.7)
+            levels.add_difference_(by_torch, message, near, -0.7)
             np.testing.assert_array_equal(compiled.numpy(), by_torch.numpy())
 
 
@@ -77,6 +80,14 @@ def test_zeros_stay_zeros_and_what_is_not_finite_shows():
             decoded = round_trip(bits, values)
             assert decoded[300].isnan()
             assert decoded[:256].isfinite().all()
+
+
+def test_equal_numbers_beside_others_do_not_differ_at_16_bits():
+    levels, one, difference = BlockLevels(16), draw(256), torch.zeros(256)
+    other = torch.cat([one[:100] * 1.7, one[100:]])
+    levels.add_difference_(difference, encode(levels, other), encode(levels, one))
+    assert not difference[100:].any()
+    torch.testing.assert_close(difference, other - one, rtol=0, atol=2e-4 * other.abs().max().item())
 
 
 def test_scales_add_little():
