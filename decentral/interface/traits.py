@@ -108,6 +108,11 @@ class Traits:
         return False
 
     @property
+    def reads_gradient(self) -> bool:
+        """Whether a step does more with its gradient than pass it to `state.local.step`; if not, `wrap` copies none."""
+        return True
+
+    @property
     def needs_whole_model(self) -> bool:
         """Whether a step needs whole parameters, which no rank has if FSDP divides the model over several."""
         return False

@@ -125,6 +125,11 @@ class Gossip(Algorithm):
         return {**super().list_limits(), **of_mixer, **rule.limits, **mixer.limits}
 
     @property
+    def reads_gradient(self) -> bool:
+        found = type(self).step, type(self).compute_gradient, type(self.parts[0]).update_
+        return found != (Gossip.step, Gossip.compute_gradient, UpdateRule.update_)
+
+    @property
     def mixing_period(self) -> int:
         """Number of rounds from one mixing to the next."""
         return self.every

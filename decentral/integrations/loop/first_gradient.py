@@ -1,15 +1,17 @@
 """Checks the first gradient of a wrapped training loop for two common mistakes that training would hide."""
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from math import isfinite, sqrt
 
+import torch
 from torch import Tensor
 
 from decentral.interface.double_precision import copy_to_host, squared_norm
 from decentral.runtime.launch.world import World
 
 NO_GRADIENT = "the first optimizer.step() found no gradient; call loss.backward() before it and zero_grad() after"
+_PIECE = 1 << 18  # numbers; a copy of a whole model in float64 would be the peak of the memory
 
 
 class FirstGradientCheck:
@@ -25,11 +27,11 @@ class FirstGradientCheck:
         self._own: str | None = None
         self._is_compared = world.rank > 0 or not neighbors
 
-    def record(self, gradient: Tensor) -> None:
-        """Record the gradient `(d,)` of the node's own loss; only the first call has an effect."""
+    def record(self, gradient: Iterable[Tensor]) -> None:
+        """Record the gradient of the node's own loss, in parts; only the first call has an effect."""
         if self._own is not None:
             return
-        total, norm = fingerprint(gradient)
+        total, norm = fingerprint(*gradient)
         self._own = f"{total!r} {norm!r}"
         self._store.set(str(self._node), self._own)
         self._is_compared |= norm == 0 or not isfinite(norm)
@@ -50,6 +52,7 @@ class FirstGradientCheck:
             )
 
 
-def fingerprint(vector: Tensor) -> tuple[float, float]:
-    """Return the sum and the norm of a vector `(d,)`, which identify the vector in practice."""
-    return float(copy_to_host(vector).sum()), sqrt(squared_norm(vector))
+def fingerprint(*vectors: Tensor) -> tuple[float, float]:
+    """Return the sum and the norm of a vector, or of its parts, which identify it in practice."""
+    pieces = [piece for vector in vectors for piece in torch.split(vector, _PIECE)]
+    return sum(float(copy_to_host(piece).sum()) for piece in pieces), sqrt(sum(map(squared_norm, pieces)))

@@ -135,14 +135,16 @@ class FlatModel:
                 parameter.data = memory
             self.point_at(before)
 
-    @torch.no_grad()
-    def write_gradient(self, out: Tensor) -> None:
-        """Write the parameters' gradients to `out: (d,)`, with zeros for missing gradients."""
-        parts = []
+    def iterate_gradients(self) -> Iterator[Tensor]:
+        """Yield each parameter's gradient as a vector, with zeros for a missing one."""
         for parameter in self.parameters:
             gradient = get_shard(torch.zeros_like(parameter) if parameter.grad is None else parameter.grad)
-            parts.append((gradient.to_dense() if gradient.is_sparse else gradient).reshape(-1))
-        torch.cat(parts, out=out)
+            yield (gradient.to_dense() if gradient.is_sparse else gradient).reshape(-1)
+
+    @torch.no_grad()
+    def write_gradient(self, out: Tensor) -> None:
+        """Write the parameters' gradients to `out: (d,)`."""
+        torch.cat([*self.iterate_gradients()], out=out)
 
     def step_with(self, gradient: Tensor, may_lack: Sequence[bool]) -> None:
         """Step the optimizer with `gradient: (d,)` in place of the parameters' gradients, and update the vector.

@@ -59,7 +59,7 @@ class RoundRunner(RoundProgress):
         self.needs_equal_models = algorithm.needs_equal_models
         self.needs_one_start = algorithm.needs_common_init or algorithm.needs_equal_models
         self._gradients: list[Tensor] = []  # by Gradient effect of a step
-        self._answer_count = 0
+        self._answer_count, self._reads_gradient = 0, algorithm.reads_gradient
         self._before: list[object] = []  # what `observe_state` returned when the step began
 
     @property
@@ -201,11 +201,10 @@ class RoundRunner(RoundProgress):
         assert self.is_running
         self._model.read_parameters()  # the forward pass may have changed them, as by a limit on their norm
         gradient = self._next_gradient()
-        if skip:
-            gradient.zero_()
-        else:
-            self._model.write_gradient(gradient)
-            self._first_gradient.record(gradient)
+        if self._reads_gradient:
+            gradient.zero_() if skip else self._model.write_gradient(gradient)
+        if not skip:
+            self._first_gradient.record(self._model.iterate_gradients())
         loss = torch.zeros((), dtype=gradient.dtype) if loss is None else loss.detach()
         self._local.answer = GradientAnswer(gradient, gradient._version, skip, loss, closure)
         self._advance(partial(self.node.answer, LossAndGradient(loss, gradient)))
@@ -268,6 +267,7 @@ class RoundRunner(RoundProgress):
 
     def _next_gradient(self) -> Tensor:
         if self._answer_count == len(self._gradients):
-            self._gradients.append(torch.empty_like(self._model.x))
+            x = self._model.x  # an unread gradient only stands for the parameters' `grad`, and needs no memory
+            self._gradients.append(torch.empty_like(x) if self._reads_gradient else x.new_zeros(()).expand_as(x))
         self._answer_count += 1
         return self._gradients[self._answer_count - 1]

@@ -25,7 +25,7 @@ Closure = Callable[[], Tensor]
 class GradientAnswer:
     """The latest gradients of the user's loop, which are also still in the parameters' `grad`."""
 
-    gradient: Tensor  # (d,), the copy that the algorithm received
+    gradient: Tensor  # (d,), the copy that the algorithm received; a stand-in if it reads none
     version: int  # of that copy; a higher one means that the algorithm has changed the copy
     has_overflowed: bool  # under GradScaler, so that there is no gradient for a step
     loss: Tensor | None  # that the closure returned, if there is one
