@@ -1,0 +1,208 @@
+"""Time to the same loss on slow lines, in virtual time: `python -m tests.streaming_study --help`.
+
+Every method gets the time of 1,000 steps, and then a last merge that costs all the same. Its efficiency is the time in
+which all-reduce over a free network reaches the test loss of its merged model, over the time that it used. Settings
+are chosen at seed 0, by equally many trials for each method; the table has seeds 1 to 3. No run is made twice.
+"""
+
+# ruff: noqa: T201
+
+import json
+import sys
+from argparse import ArgumentParser
+from collections.abc import Callable, Iterator
+from contextlib import redirect_stderr
+from dataclasses import dataclass
+from io import StringIO
+from itertools import cycle, pairwise, product
+from math import inf, isfinite
+from pathlib import Path
+from statistics import geometric_mean
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import decentral
+from decentral.errors import DivergedError
+
+Settings = dict[str, Any]  # keys of an experiment, as `decentral.simulate` takes them
+
+STEPS, STEP_S, SEEDS, TRIALS = 1000, 0.01, (1, 2, 3), 8
+PARAMETERS = {"images": 29_194, "text": 16_352}
+DECAY = 1e-3  # AdamW's in a step at the full rate, whatever that is
+LR, EVERY, OUTER = "optimizer.lr", "algorithm.every", "algorithm.outer_momentum"
+NO_MOMENTUM: dict[str, Settings] = {"images": {"optimizer.momentum": 0}, "text": {"optimizer.betas": [0.0, 0.99]}}
+LIMIT_LR = {
+    "images": {125: 0.16, 250: 0.16, 500: 0.16, 1000: 0.113},
+    "text": {125: 0.04, 250: 0.028, 500: 0.02, 1000: 0.02},
+}
+
+
+@dataclass(frozen=True)
+class Network:
+    """The steps that a model of 16 bits takes over each node's line, and over each link between the two halves."""
+
+    lines: tuple[float, ...]
+    across: float = 0.0
+
+    @property
+    def merge_steps(self) -> float:
+        """Time of an all-reduce in which each node owns an equal part, and which uses all links at once."""
+        return 2 * max((len(self.lines) - 1) * max(self.lines), self.across) / len(self.lines)
+
+    def build_rates(self, task: str) -> list[list[float | None]]:
+        nodes = range(len(self.lines))
+        sites = [2 * node // len(nodes) for node in nodes]
+        steps = [[self.lines[i] if i == j else self.across * (sites[i] != sites[j]) for j in nodes] for i in nodes]
+        return [[compute_rate(task, each) if each else None for each in row] for row in steps]
+
+
+NETWORKS = {
+    "equal-8": Network((8,) * 8),
+    "equal-100": Network((100,) * 8),
+    "slow-node": Network((100,) + (2,) * 7),
+    "left-out": Network((2,) * 7),
+    "two-sites": Network((2,) * 8, across=400),  # 100 for the four links of a host together
+    "two-sites-100": Network((2,) * 8, across=100),
+}
+
+
+@dataclass(frozen=True)
+class Method:
+    """A method, with the values from which its tuning starts: `start(task, network)`; those with `every` block."""
+
+    algorithm: Settings
+    start: Callable[[str, Network], Settings]
+    has_inner_momentum: bool = True
+
+
+def start_local_sgd(task: str, network: Network) -> Settings:
+    return {LR: {"images": 0.056, "text": 0.02}[task], EVERY: 32 if network.merge_steps < 50 else 200}
+
+
+def start_diloco(task: str, network: Network) -> Settings:
+    fast, slow = {"images": ((0.256, 32, 0.8), (0.3, 200, 0.6)), "text": ((0.008, 32, 0.6), (0.012, 200, 0.5))}[task]
+    return dict(zip((LR, EVERY, OUTER), fast if network.merge_steps < 50 else slow, strict=True))
+
+
+METHODS = {
+    "local-sgd": Method({"name": "fedavg", "compression": "bf16"}, start_local_sgd),
+    "diloco": Method({"name": "diloco", "compression": "bf16", "outer_lr": 1}, start_diloco, has_inner_momentum=False),
+}
+
+
+def compute_rate(task: str, steps: float) -> float:
+    """Return the bits per second at which a model of 16 bits takes so many steps."""
+    return 16 * PARAMETERS[task] / (steps * STEP_S)
+
+
+def move(key: str, value: float, direction: int) -> float:
+    """Return the next larger (1) or smaller (-1) value to try."""
+    if "momentum" in key:
+        return max(0.0, round(1 - (1 - value) / 1.4**direction, 2))
+    return max(1, round(value * 1.5**direction)) if isinstance(value, int) else float(f"{value * 1.4**direction:.3g}")
+
+
+def tune(compute_loss: Callable[[Settings], float], start: Settings, trials: int) -> Settings:
+    """Return the best of so many settings: each value in turn is moved up, or down if that does not help."""
+    best, tried = start, [(compute_loss(start), start)]
+    for _, key in zip(range(trials * len(start)), cycle(start), strict=False):
+        for direction in (1, -1):
+            trial = best | {key: move(key, best[key], direction)}
+            if len(tried) < trials and all(trial != other for _, other in tried):
+                tried.append((compute_loss(trial), trial))
+                best = min(tried, key=lambda pair: pair[0])[1]
+            if best == trial:
+                break
+    return best
+
+
+def interpolate_steps(losses: dict[int, float], loss: float) -> float:
+    """Return the steps that reach a loss, which is taken as linear in their logarithm between runs, and beyond them."""
+    pairs = list(pairwise(sorted(losses.items())))
+    (short, above), (long, below) = next((pair for pair in pairs if loss >= pair[1][1]), pairs[-1])
+    return float(short * (long / short) ** ((above - loss) / (above - below)))
+
+
+@dataclass(frozen=True)
+class Study:
+    """Runs of one task, kept in a file that several processes may share."""
+
+    task: str
+    cache: Path
+
+    def run(self, settings: Settings, seed: int) -> tuple[float, float]:
+        """Return the merged model's test loss, and the virtual time in steps."""
+        key = {"task": self.task, "seeds": [seed], **settings}
+        lines = map(json.loads, self.cache.read_text().splitlines() if self.cache.exists() else ())
+        if (found := next((line for line in lines if line["key"] == key), None)) is None:
+            found = {"key": key, **self._simulate(settings, seed)}
+            self.cache.parent.mkdir(parents=True, exist_ok=True)
+            with self.cache.open("a") as file:
+                file.write(json.dumps(found) + "\n")
+            print(json.dumps(found), file=sys.stderr)
+        return found["loss"], found["seconds"] / STEP_S
+
+    def _simulate(self, settings: Settings, seed: int) -> dict[str, float]:
+        decay: Settings = {"optimizer.weight_decay": DECAY / settings[LR]} if self.task == "text" else {}
+        with TemporaryDirectory() as folder, redirect_stderr(StringIO()):
+            try:
+                run = decentral.simulate(f"streaming_{self.task}", out=folder, seeds=[seed], **settings, **decay)
+            except DivergedError:
+                return {"loss": inf, "seconds": 0.0}
+        return {"loss": run.evaluations[-1].test_loss or inf, "seconds": run.evaluations[-1].seconds}
+
+    def measure_limit(self, steps: int, seed: int) -> float:
+        """Return the loss of all-reduce after so many steps, with the best of three rates."""
+        fixed = {"algorithm": "allreduce", "rounds": steps, "clock.node_rate_bit_s": None}
+        best = tune(lambda trial: self.run(fixed | trial, 0)[0], {LR: LIMIT_LR[self.task][steps]}, 3)
+        return self.run(fixed | best, seed)[0]
+
+    def measure(self, method: Method, network: Network, values: Settings, seed: int) -> tuple[float, float]:
+        """Return the merged model's test loss, and the time in steps with the last merge."""
+        nodes, merge = len(network.lines), network.merge_steps
+        settings = {"algorithm": method.algorithm, "nodes": nodes}
+        settings |= {} if method.has_inner_momentum else NO_MOMENTUM[self.task]
+        if every := values.get(EVERY):
+            times = {steps: steps + (steps - 1) // every * merge for steps in range(1, STEPS + 1)}
+            steps = max(steps for steps, time in times.items() if time <= STEPS)
+            # A ring would wait for the slowest link; on these lines it takes as long as the best use of all links.
+            line = compute_rate(self.task, merge * nodes / (2 * (nodes - 1)))
+            settings, used = settings | {"rounds": steps, "clock.node_rate_bit_s": line}, times[steps]
+        else:
+            settings, used = settings | {"clock.rates": network.build_rates(self.task)}, STEPS
+        loss, simulated = self.run(settings | values, seed)
+        return loss, max(used + merge, simulated)
+
+    def compute_efficiency(self, loss: float, used: float, seed: int) -> float:
+        limit = {steps: self.measure_limit(steps, seed) for steps in LIMIT_LR[self.task]}
+        return interpolate_steps(limit, loss) / used if isfinite(loss) else 0.0
+
+    def describe(self, method: Method, network: Network, seeds: list[int]) -> Iterator[str]:
+        """Tune a method, and yield the cells of its row."""
+        best = tune(lambda trial: self.measure(method, network, trial, 0)[0], method.start(self.task, network), TRIALS)
+        runs = [self.measure(method, network, best, seed) for seed in seeds]
+        found = [self.compute_efficiency(*run, seed) for run, seed in zip(runs, seeds, strict=True)]
+        mean = geometric_mean(found) if all(found) else 0.0
+        yield ", ".join(f"{key.rpartition('.')[2]} {value}" for key, value in best.items())
+        yield " ".join(f"{loss:.3f}" for loss, _ in runs)
+        yield " ".join(f"{each:.2f}" for each in found)
+        yield f"{mean:.3f}"
+        yield f"{mean * runs[0][1] / (runs[0][1] - network.merge_steps):.3f}"
+
+
+def main() -> None:
+    parser = ArgumentParser(description=__doc__)
+    for option, names in (("--tasks", PARAMETERS), ("--networks", NETWORKS), ("--methods", METHODS)):
+        parser.add_argument(option, nargs="+", choices=list(names), default=list(names))
+    parser.add_argument("--seeds", nargs="+", type=int, default=list(SEEDS))
+    parser.add_argument("--cache", type=Path, default=Path("runs/streaming-study.jsonl"), help="a line for each run")
+    asked = parser.parse_args()
+    print("| task | network | method | tuned | test loss | efficiency | mean | with a free last merge |")
+    print("|---" * 8 + "|")
+    for network, task, method in product(asked.networks, asked.tasks, asked.methods):
+        cells = Study(task, asked.cache).describe(METHODS[method], NETWORKS[network], asked.seeds)
+        print("|", " | ".join([task, network, method, *cells]), "|", flush=True)
+
+
+if __name__ == "__main__":
+    main()
