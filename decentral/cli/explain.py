@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from decentral.cli import gradient_noise, predicted_steps, privacy
+from decentral.cli import gradient_noise, link_matrices, predicted_steps, privacy
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, File, LinkLatency, Overrides
 from decentral.cli.refine import print_refinement, write_refined_schedule
@@ -90,6 +90,7 @@ def explain(
         "rounds": experiment.rounds,
         "parameters": first.parameter_count,
         "samples_per_node": [len(shard) for shard in first.shards],
+        "network": link_matrices.describe_network(experiment, first.parameter_count),
         "methods": plans,
         "launch": commands,
         "prediction": prediction,
@@ -161,6 +162,8 @@ def _print(document: dict[str, Any], prepared: "list[PreparedRun]") -> None:
         local = "; ".join(f"{key} {text}" for key, text in row["local_training"].items())
         for text in filter(None, (row["control"], row["free_run"], row["participation"], local)):
             out.print(f"{row['name']}: {text}")
+    if document["network"] is not None:
+        link_matrices.print_network(document["network"])
     privacy.print_statements(document["privacy"])
     if document["prediction"] is not None:
         predicted_steps.print_prediction(document["prediction"])

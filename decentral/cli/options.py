@@ -73,9 +73,15 @@ Netlab = Annotated[
     typer.Option("--netlab", min=2, metavar="HOSTS", help="Hosts of a network lab to run in, one per node (root)."),
 ]
 Rate = Annotated[
-    str | None, typer.Option("--rate", metavar="RATE", help="Rate of each lab host's link, both ways: 100mbit.")
+    str | None,
+    typer.Option(
+        "--rate", metavar="RATE", help="Rate of each lab host's link, both ways: 100mbit; or a matrix or CSV file."
+    ),
 ]
-Latency = Annotated[str | None, typer.Option("--latency", metavar="TIME", help="One-way latency in the lab: 10ms.")]
+Latency = Annotated[
+    str | None,
+    typer.Option("--latency", metavar="TIME", help="One-way latency in the lab: 10ms; or a matrix or CSV file."),
+]
 Jitter = Annotated[str | None, typer.Option("--jitter", metavar="TIME", help="Variation of latency, plus or minus.")]
 Loss = Annotated[str | None, typer.Option("--loss", metavar="SHARE", help="Packet loss in the lab, such as 0.1%.")]
 LinkLatency = Annotated[

@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from decentral.config.link_matrices import MatrixSource
 from decentral.config.section import ByName, NameShorthand, Section
 
 
@@ -117,6 +118,11 @@ class Clock(Section):
     """Bits per second of each link in each direction; null for no limit."""
     node_rate_bit_s: float | None = Field(None, gt=0)
     """Bits per second of each node in each direction, shared by all its links; null for no limit."""
+    rates: MatrixSource | None = None
+    """Matrix of rates such as 100mbit, or its CSV file: a row for each sender, a column for each receiver. The diagonal
+    has the nodes' own lines, which their links share. Empty cells have the opposite direction's, or the rates above."""
+    latencies: MatrixSource | None = None
+    """Matrix of one-way latencies such as 10ms, or its CSV file, in the same form."""
     links: list[LinkTime] = Field([])
     """Links with other values."""
     all_reduce: Literal["ring", "fastest"] = "ring"

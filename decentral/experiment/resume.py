@@ -23,6 +23,7 @@ from decentral.experiment.results.run_folder import (
     write_metrics,
     write_run_description,
 )
+from decentral.experiment.simulator_setup import fingerprint_link_matrices
 from decentral.synonyms import MOVED_OPTIMIZERS
 from decentral.topology import gallery
 
@@ -76,6 +77,7 @@ def validate_checkpoint(origin: ResumePoint, prepared: PreparedRun, nodes: Itera
     checkpoints = CheckpointStore(origin.run_folder)
     manifest = checkpoints.read_manifest(checkpoints.select_round(origin.checkpoint))
     _check_same(manifest, prepared)
+    _check_same_matrices(manifest, prepared.experiment)
     checkpoints.verify(manifest, {manifest.find_source(node) for node in nodes})
     _warn_of_changes(manifest, prepared)
 
@@ -122,6 +124,7 @@ def build_checkpoint_policy(
         data=prepared.task.fingerprint,
         graph=prepared.topology.fingerprint if prepared.topology else None,
         schedule=prepared.method.optimizer.schedule.fingerprint,
+        matrices=fingerprint_link_matrices(experiment) if clock == "virtual" else {},
         versions=collect_versions(),
         device=prepared.task.device.type,
         code=_digest_user_code(prepared),
@@ -274,6 +277,13 @@ def _check_same(manifest: Manifest, prepared: PreparedRun) -> None:
         if (section := prepared.method.participation) and section.trace:
             raise ConfigError(f"{section.trace} or the graph has changed since the checkpoint", section.path)
         raise ConfigError("the graph or its weights are not those that the checkpoint was trained on", ("topology",))
+
+
+def _check_same_matrices(manifest: Manifest, experiment: Experiment) -> None:
+    for key, checksum in fingerprint_link_matrices(experiment).items():
+        if manifest.matrices.get(key, checksum) != checksum and manifest.nodes == experiment.nodes:
+            found = f"the {key} in {getattr(experiment.clock, key)} have changed since the checkpoint"
+            raise ConfigError(f"{found}; restore them, or start a new run", ("clock", key))
 
 
 def _is_default(experiment: Experiment, path: KeyPath) -> bool:

@@ -1,11 +1,14 @@
 """Simulator of an experiment: in rounds only, or with the virtual time of its `clock:` section."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import permutations
 from math import inf
 from pathlib import Path
+from zlib import crc32
 
 from decentral import config
+from decentral.config.link_matrices import LATENCIES, RATES, Matrix, read_matrix
 from decentral.errors import ConfigError, locate_at
 from decentral.experiment.gradient_times import (
     build_intervals,
@@ -15,6 +18,7 @@ from decentral.experiment.gradient_times import (
 )
 from decentral.experiment.results.comparison import ClockKind
 from decentral.runtime.simulator import EventLog, Outages, RecordedRun, SimulatedLink, Slowdowns, VirtualTime
+from decentral.runtime.simulator.lines import SimulatedLine
 from decentral.seeding import build_generator
 
 EVENT_LOG_FILE = "events.jsonl"
@@ -46,24 +50,51 @@ def build_virtual_time(
     for index, crash in enumerate(section.crashes):
         intervals = build_intervals(crash, nodes, seed, (*section.path, "crashes", index))
         outages.setdefault(crash.node, []).append(Outages(intervals, crash.rejoin))
-    links, rest = _build_links(section, nodes)
+    matrices = read_link_matrices(section, nodes, folder)
+    line_bit_s = section.node_rate_bit_s or inf
+    lines_bytes_s = [(row[node] or line_bit_s) / 8 for node, row in enumerate(matrices.get("rates", ()))]
     return VirtualTime(
         read_gradient_seconds(section, nodes),
-        (lambda i, j: links.get((min(i, j), max(i, j)), rest)) if links else (lambda i, j: rest),  # noqa: ARG005
+        _build_links(section, nodes, matrices),
         factors=build_time_factors(section, nodes, seed, folder),
         slowdowns=slowdowns,
         outages=outages,
         loss_generator=lambda i, j: build_generator(seed, i, f"losses to {j}"),
-        node_bytes_s=inf if section.node_rate_bit_s is None else section.node_rate_bit_s / 8,
+        node_bytes_s=line_bit_s / 8,
+        lines={node: (SimulatedLine(rate), SimulatedLine(rate)) for node, rate in enumerate(lines_bytes_s)},
         fastest_all_reduce=section.all_reduce == "fastest",
         log=log,
         recorded=_read_replay_log(section, nodes, folder),
     )
 
 
-def _build_links(section: config.Clock, nodes: int) -> tuple[dict[tuple[int, int], SimulatedLink], SimulatedLink]:
-    """Return the links that differ from the rest, and the link of the rest."""
+def read_link_matrices(section: config.Clock | None, nodes: int, folder: Path) -> dict[str, Matrix]:
+    """Read those of the matrices `rates` and `latencies` that a clock has.
+
+    Raises:
+        ConfigError: one is invalid, or not of so many nodes.
+    """
+    matrices = {}
+    for key, quantity in (("rates", RATES), ("latencies", LATENCIES)):
+        if section is not None and (source := getattr(section, key)) is not None:
+            with locate_at((*section.path, key)):
+                matrices[key] = read_matrix(source, quantity, nodes, folder)
+    return matrices
+
+
+def fingerprint_link_matrices(experiment: config.Experiment) -> dict[str, int]:
+    """Return a checksum of the values of each of the clock's matrices."""
+    matrices = read_link_matrices(experiment.clock, experiment.nodes, experiment.folder)
+    return {key: crc32(repr(matrix).encode()) for key, matrix in matrices.items()}
+
+
+def _build_links(section: config.Clock, nodes: int, matrices: dict[str, Matrix]) -> Callable[[int, int], SimulatedLink]:
+    """Return the link by sender and receiver: that of `links`, or else of the matrices, or else the common one."""
     links = {}
+    for i, j in permutations(range(nodes), 2) if matrices else ():
+        rate, latency = (matrices[key][i][j] if key in matrices else None for key in ("rates", "latencies"))
+        latency = section.latency_s if latency is None else latency
+        links[i, j] = _build_link(section, latency, rate or section.rate_bit_s, section.loss)
     for index, link in enumerate(section.links):
         low, high = sorted(link.between)
         if not 0 <= low < high < nodes:
@@ -72,8 +103,9 @@ def _build_links(section: config.Clock, nodes: int) -> tuple[dict[tuple[int, int
                 (*section.path, "links", index, "between"),
             )
         loss = section.loss if link.loss is None else link.loss
-        links[low, high] = _build_link(section, link.latency_s, link.rate_bit_s, loss)
-    return links, _build_link(section, section.latency_s, section.rate_bit_s, section.loss)
+        links[low, high] = links[high, low] = _build_link(section, link.latency_s, link.rate_bit_s, loss)
+    rest = _build_link(section, section.latency_s, section.rate_bit_s, section.loss)
+    return lambda sender, receiver: links.get((sender, receiver), rest)
 
 
 def _build_link(section: config.Clock, latency_s: float, rate_bit_s: float | None, loss: float) -> SimulatedLink:

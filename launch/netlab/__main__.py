@@ -7,7 +7,8 @@
     python launch/netlab clean                                                remove what a killed lab has left
 
 Hosts are network namespaces, named host0, host1, ... and joined by one shaped link each to a switch. Needs root and
-Linux with `ip` and `tc` (Debian's iproute2); netem is neither needed nor used. Standard library alone.
+Linux with `ip` and `tc` (Debian's iproute2); netem is neither needed nor used. Standard library alone, but
+decentral reads a matrix of rates or latencies.
 
 Exit codes: the command's own (of the host that failed first), 2 bad input, 3 the machine cannot make a lab, 130
 interrupted.
@@ -113,12 +114,14 @@ _VERBS = {"run": _run, "torchrun": _torchrun, "mpirun": _mpirun, "check": _check
 def _link(asked: Namespace) -> Link:
     if not 2 <= asked.hosts <= MOST_HOSTS:
         raise LabError(f"--hosts {asked.hosts}: must be 2 to {MOST_HOSTS}", BAD_INPUT)
-    times = {name: getattr(asked, name) for name in ("latency", "jitter")}
-    read = {name: None if text is None else link.duration(f"--{name}", text) for name, text in times.items()}
+    rates = link.matrix("--rate", asked.rate, asked.hosts) if link.is_matrix(asked.rate) else None
+    latencies = link.matrix("--latency", asked.latency, asked.hosts) if link.is_matrix(asked.latency) else None
     return Link(
-        rate_bit_s=None if asked.rate is None else link.rate(asked.rate),
-        latency_s=read["latency"],
-        jitter_s=read["jitter"],
+        rate_bit_s=None if asked.rate is None or rates else link.rate(asked.rate),
+        latency_s=None if asked.latency is None or latencies else link.duration("--latency", asked.latency),
+        rates=rates,
+        latencies=latencies,
+        jitter_s=None if asked.jitter is None else link.duration("--jitter", asked.jitter),
         loss=None if asked.loss is None else link.share(asked.loss),
         cuts=tuple(link.cut(text) for text in asked.cut),
     ).checked(asked.hosts)
@@ -164,8 +167,8 @@ _HELP = {
 def _add_link(verb: ArgumentParser) -> None:
     few = 2 if verb.prog.endswith("check") else 4
     verb.add_argument("--hosts", type=int, default=few, help="how many (%(default)s)")
-    verb.add_argument("--rate", help="of each host's link, in each direction, such as 100mbit; unlimited unless given")
-    verb.add_argument("--latency", help="one way, from host to host, such as 10ms")
+    verb.add_argument("--rate", help="of each host's link, in each direction, such as 100mbit, or a matrix or CSV file")
+    verb.add_argument("--latency", help="one way, from host to host, such as 10ms, or a matrix or CSV file")
     verb.add_argument("--jitter", help="the latency varies by plus or minus this")
     verb.add_argument("--loss", help="of packets, such as 0.1%%")
     verb.add_argument(

@@ -1,7 +1,8 @@
 """A lab: hosts in network namespaces, each on one shaped link to a switch, itself in a namespace of its own.
 
-Without latency, jitter, loss and cuts the switch is a kernel bridge, and tbf shapes both ends of each link: what leaves
-the host, and what leaves the switch toward it. With any of them the switch is `router.py`, which joins TUN devices.
+Without latency, jitter, loss, cuts and rates between two hosts the switch is a kernel bridge, and tbf shapes both ends
+of each link: what leaves the host, and what leaves the switch toward it. With any of them the switch is `router.py`,
+which joins TUN devices.
 """
 
 import json
@@ -160,7 +161,7 @@ class Lab:
             iproute.ip(*route, namespace=namespace)
 
     def _shape(self, host: int) -> None:
-        rate = self.link.rate_bit_s
+        rate = self.link.get_rate(host, host)
         if rate is None:
             return
         namespace = self.names.namespace(host)

@@ -1,7 +1,10 @@
 """What every host's cable does: rate, latency, jitter, loss, and when it is pulled. Units as `tc` writes them."""
 
+import os
 import re
 from dataclasses import dataclass, field
+from itertools import permutations
+from math import inf
 
 from faults import BAD_INPUT, LabError
 
@@ -10,6 +13,8 @@ _SECONDS = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
 _SLOWEST_BIT_S, _FASTEST_BIT_S = 8e3, 1e11
 _LONGEST_S = 60.0
 _NUMBER = r"(\d+(?:\.\d+)?)"
+
+Matrix = list[list[float | None]]
 
 
 @dataclass(frozen=True)
@@ -33,21 +38,34 @@ class Link:
     jitter_s: float | None = None
     loss: float | None = None  # of packets, from host to host
     cuts: tuple[Cut, ...] = field(default=())
+    rates: Matrix | None = None  # in place of rate_bit_s: by sender and receiver; the diagonal has the hosts' own
+    latencies: Matrix | None = None  # in place of latency_s
+
+    def get_rate(self, sender: int, receiver: int) -> float | None:
+        """From one host to another; from a host to itself, that of its own link to the switch."""
+        if self.rates is not None:
+            return self.rates[sender][receiver]
+        return self.rate_bit_s if sender == receiver else None
+
+    def get_latency(self, sender: int, receiver: int) -> float:
+        return (self.latency_s if self.latencies is None else self.latencies[sender][receiver]) or 0.0
 
     @property
     def routed(self) -> bool:
         """Whether packets have to pass the user-space router; the kernel's tbf keeps a rate alone."""
-        return bool(self.cuts) or any(value is not None for value in (self.latency_s, self.jitter_s, self.loss))
+        limits_pairs = any(rate for i, row in enumerate(self.rates or ()) for j, rate in enumerate(row) if i != j)
+        delays = (self.latency_s, self.latencies, self.jitter_s, self.loss)
+        return limits_pairs or bool(self.cuts) or any(value is not None for value in delays)
 
     def checked(self, hosts: int) -> "Link":
         """Raises LabError where a part does not fit the others, or the number of hosts."""
-        if self.jitter_s and self.jitter_s > (self.latency_s or 0):
+        if self.jitter_s and self.jitter_s > min(self.get_latency(*pair) for pair in permutations(range(hosts), 2)):
             raise LabError("--jitter is larger than --latency; a packet cannot arrive before it was sent", BAD_INPUT)
         if missing := [cut.host for cut in self.cuts if cut.host >= hosts]:
             raise LabError(f"--cut {missing[0]}@...: there is no such host; they are 0 to {hosts - 1}", BAD_INPUT)
         return self
 
-    def as_dict(self, hosts: int) -> dict[str, int | float | None]:
+    def as_dict(self, hosts: int) -> dict[str, int | float | Matrix | None]:
         """As the environment variable NETLAB_LINK tells it to the programs in the lab."""
         return {
             "hosts": hosts,
@@ -55,12 +73,14 @@ class Link:
             "latency_s": self.latency_s,
             "jitter_s": self.jitter_s,
             "loss": self.loss,
-        }
+        } | {name: rows for name, rows in (("rates", self.rates), ("latencies", self.latencies)) if rows}
 
     def told(self) -> str:
         """In words, such as `100 Mbit/s, 10 ms one way`."""
         parts = [] if self.rate_bit_s is None else [f"{self.rate_bit_s / 1e6:g} Mbit/s each way"]
         parts += [] if self.latency_s is None else [f"{1e3 * self.latency_s:g} ms one way"]
+        parts += [] if self.rates is None else ["a matrix of rates"]
+        parts += [] if self.latencies is None else ["a matrix of latencies"]
         parts += [] if self.jitter_s is None else [f"jitter {1e3 * self.jitter_s:g} ms"]
         parts += [] if self.loss is None else [f"{100 * self.loss:g}% of packets lost"]
         parts += [f"host {cut.host} cut at {cut.at_s:g} s" for cut in self.cuts]
@@ -81,6 +101,34 @@ def duration(option: str, text: str) -> float:
     if value > _LONGEST_S:
         raise LabError(f"{option} {text}: at most {_LONGEST_S:g}s", BAD_INPUT)
     return value
+
+
+def is_matrix(text: str | None) -> bool:
+    """Whether an option has lists in brackets or a path, and not one value."""
+    return text is not None and (re.search(r"^\s*\[|\.[a-zA-Z]+$", text) is not None or os.path.isfile(text))
+
+
+def matrix(option: str, text: str, hosts: int) -> Matrix:
+    """`--rate` or `--latency` as `[[1gbit, 10mbit], [10mbit, 1gbit]]`, as the diagonal alone, or as a CSV file."""
+    try:
+        from decentral.config.link_matrices import LATENCIES, RATES, MatrixSource, read_matrix
+        from decentral.errors import ConfigError
+    except ImportError as error:
+        raise LabError(f"{option}: decentral reads matrices; run the lab with the Python that has it") from error
+    source: MatrixSource = text
+    if text.lstrip().startswith("["):
+        rows = [[cell.strip(" \n'\"") for cell in row.split(",")] for row in re.findall(r"\[([^][]*)\]", text)]
+        source = [*rows[0]] if len(rows) == 1 else [[*row] for row in rows]
+    try:
+        values = read_matrix(source, RATES if option == "--rate" else LATENCIES, hosts)
+    except ConfigError as error:
+        raise LabError(f"{option}: {error}", BAD_INPUT) from error
+    for value in (value for row in values for value in row if value is not None and value < inf):
+        if option == "--rate":  # the same bounds as for one value
+            rate(f"{value:.0f}bit")
+        else:
+            duration(option, f"{value:.6f}s")
+    return [[None if value == inf else value for value in row] for row in values]
 
 
 def share(text: str) -> float:

@@ -1,9 +1,10 @@
 """The switch of a lab whose links have latency, jitter, loss or cuts: a process that joins the hosts' TUN devices.
 
-A packet leaves its sender's queue at the link's rate, travels for the latency (plus or minus the jitter), and enters
-its receiver's link at the same rate, behind whatever still waits there. What would wait longer than the queue holds is
-dropped. Packets are never reordered, so a late one holds up those behind it. Large segments of the kernel's offload
-pass whole; where packets are to be lost, every one comes by itself, so that one loss is one packet.
+A packet leaves its sender's queue at the link's rate, passes that of the two hosts if they have a rate, travels for the
+latency (plus or minus the jitter), and enters its receiver's link, behind whatever still waits there. What would wait
+longer than a queue holds is dropped. Packets are never reordered, so a late one holds up those behind it. Large
+segments of the kernel's offload pass whole; where packets are to be lost, every one comes by itself, so that one loss
+is one packet.
 """
 
 import ctypes
@@ -74,18 +75,38 @@ def _be_prompt() -> None:
         os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(_PRIORITY))
 
 
+class _Queue:
+    """What waits in front of a rate; None is no limit."""
+
+    def __init__(self, rate_bit_s: float | None) -> None:
+        self.bytes_s, self._free = rate_bit_s and rate_bit_s / 8, 0.0
+
+    def carry(self, size: int, first: float, last: float) -> tuple[float, float] | None:
+        """When the first and the last byte of a packet leave, which come at these times; None if it is dropped."""
+        if not self.bytes_s:
+            return first, last
+        lasts = size / self.bytes_s
+        comes = max(first, last - lasts)  # from a slower link, it takes up this one only at its end
+        if self._free - comes > _QUEUE_S:
+            return None
+        self._free = max(comes, self._free) + lasts
+        return self._free - lasts, self._free
+
+
 class Router:
     """Carries packets between TUN devices; device i belongs to the host with the address 10.77.0.(i + 1)."""
 
     def __init__(self, tuns: list[int], link: Link) -> None:
         self._tuns, self._link = tuns, link
         self._random = Random(0)
-        self._bytes_s = None if link.rate_bit_s is None else link.rate_bit_s / 8
-        self._latency_s, self._jitter_s = link.latency_s or 0.0, link.jitter_s or 0.0
-        self._loss, self._start = link.loss or 0.0, monotonic()
-        self._sent_by = [0.0] * len(tuns)  # when a host's outgoing link is free again
-        self._received_by = [0.0] * len(tuns)
-        self._on_the_way: list[tuple[float, int, int, bytes]] = []
+        self._jitter_s, self._loss, self._start = link.jitter_s or 0.0, link.loss or 0.0, monotonic()
+        hosts = range(len(tuns))
+        self._outgoing, self._incoming = ([_Queue(link.get_rate(host, host)) for host in hosts] for _ in range(2))
+        self._between = [[_Queue(link.get_rate(sender, receiver)) for receiver in hosts] for sender in hosts]
+        self._is_uniform = link.rates is None and link.latencies is None
+        self._arrived: dict[tuple[int, int], float] = {}  # when the last packet of two hosts is at the receiver's link
+        # By time: a packet for a receiver, and when its first byte came if it has yet to pass that one's link.
+        self._on_the_way: list[tuple[float, int, int, bytes, float | None]] = []
         self._count = 0
 
     def run(self, control: int) -> None:
@@ -111,7 +132,10 @@ class Router:
     def _deliver(self) -> None:
         waiting, now = self._on_the_way, monotonic()
         while waiting and waiting[0][0] <= now:
-            _, _, receiver, packet = heapq.heappop(waiting)
+            last, _, receiver, packet, first = heapq.heappop(waiting)
+            if first is not None:
+                self._receive(receiver, packet, first, last)
+                continue
             with suppress(OSError):  # the host's own queue is full, or its device is going away: a lost packet
                 os.write(self._tuns[receiver], packet)
 
@@ -121,19 +145,26 @@ class Router:
         receiver = packet[ip + 19] - 1 if packet[ip] >> 4 == 4 else -1
         if not 0 <= receiver < len(self._tuns) or self._lost(sender, receiver):
             return
-        now, delay = monotonic(), self._latency_s
+        now, size, delay = monotonic(), wire_bytes(packet), self._link.get_latency(sender, receiver)
         if self._jitter_s:
             delay += self._random.uniform(-self._jitter_s, self._jitter_s)
-        lasts = wire_bytes(packet) / self._bytes_s if self._bytes_s else 0.0
-        leaves = max(now, self._sent_by[sender])
-        arrives, free = leaves + delay, self._received_by[receiver]
-        if leaves - now > _QUEUE_S or (lasts and free - arrives > _QUEUE_S):
+        if (left := self._outgoing[sender].carry(size, now, now)) is None:
             return
-        self._sent_by[sender] = leaves + lasts
-        # The last byte is there when it was sent and traveled, and the receiver's link has carried all before it.
-        self._received_by[receiver] = done = max(arrives, free) + lasts
-        self._count += 1
-        heapq.heappush(self._on_the_way, (done, self._count, receiver, packet))
+        if (passed := self._between[sender][receiver].carry(size, *left)) is None:
+            return
+        first, last = passed[0] + delay, max(passed[1] + delay, self._arrived.get((sender, receiver), 0.0))
+        self._arrived[sender, receiver] = last
+        if self._is_uniform or self._incoming[receiver].bytes_s is None:
+            self._receive(receiver, packet, first, last)
+        else:  # the receiver's link is not kept waiting for a packet from afar
+            self._count += 1
+            heapq.heappush(self._on_the_way, (last, self._count, receiver, packet, first))
+
+    def _receive(self, receiver: int, packet: bytes, first: float, last: float) -> None:
+        """Passes a packet through its receiver's link."""
+        if (passed := self._incoming[receiver].carry(wire_bytes(packet), first, last)) is not None:
+            self._count += 1
+            heapq.heappush(self._on_the_way, (passed[1], self._count, receiver, packet, None))
 
     def _lost(self, sender: int, receiver: int) -> bool:
         if self._loss and self._random.random() < self._loss:

@@ -45,6 +45,10 @@ VARIATIONS: dict[str, dict[str, Any]] = {
         "algorithm": {"name": "async-gradient-push", "max_delay": 1},
         "clock": {**CLOCK, "node_rate_bit_s": 3e5},
     },
+    "async-gradient-push, rates by link": {
+        "algorithm": "async-gradient-push",
+        "clock": {**CLOCK, "rates": [["1mbit", "100kbit", None], [None, "300kbit", None], [None, None, "50kbit"]]},
+    },
     "async-gradient-push down": {"algorithm": "async-gradient-push", "clock": {**CLOCK, **DOWN}},
     "swift down, for a time": {"algorithm": "swift", "clock": {**CLOCK, **DOWN}, **TIME, "duration_s": 7.0},
     "ad-psgd, one down for ever": {

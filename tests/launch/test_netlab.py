@@ -88,6 +88,18 @@ def test_tcp_runs_at_the_rate_and_the_latency_shows(options: tuple[str, ...]) ->
         assert found["switch"] == "bridge"
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("rates", "back", "switch"),
+    [("[1gbit, 20mbit]", RATE, "bridge"), ("[[1gbit, 10mbit], [20mbit, 1gbit]]", RATE / 2, "router")],
+)
+def test_tcp_runs_at_the_rates_of_a_matrix(rates: str, back: float, switch: str) -> None:
+    found = json.loads(netlab("check", "--rate", rates, "--seconds", "1", "--json").stdout)
+    assert found["switch"] == switch
+    assert 0.6 * RATE < found["tcp_forward_bit_s"] < 1.05 * RATE, found
+    assert 0.6 * back < found["tcp_backward_bit_s"] < 1.05 * back, found
+
+
 def test_hosts_have_names_addresses_ranks_and_shared_memory_of_their_own() -> None:
     program = (
         'echo "$(hostname) $RANK/$WORLD_SIZE $NETLAB_HOST $(getent hosts host2 | cut -d" " -f1) $NETLAB_ADDRESS_1 '
@@ -166,7 +178,7 @@ def test_train_in_a_lab_gives_the_models_of_simulate_and_says_the_link(tmp_path:
         assert (tmp_path / "train" / name).read_bytes() == (tmp_path / "simulate" / name).read_bytes()
     document = json.loads((tmp_path / "train" / "comparison.json").read_text())
     link = {"hosts": 2, "rate_bit_s": 50e6, "latency_s": 0.001, "jitter_s": None, "loss": None}
-    assert document["network"] == link
+    assert document["network"] == link | {"rates": None, "latencies": None}
     assert document["command"] == "decentral train tiny.yaml -s nodes=2 --netlab 2 --rate 50mbit --latency 1ms"
 
 

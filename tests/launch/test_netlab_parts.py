@@ -11,6 +11,8 @@ from types import ModuleType
 
 import pytest
 
+from decentral.experiment.jobs.netlab import lab_options
+from decentral.experiment.results.comparison import Network
 from tests.launch.conftest import netlab
 
 Part = Callable[[str], ModuleType]
@@ -57,6 +59,7 @@ def test_a_cut_has_a_host_a_time_and_an_end(part: Part, text: str) -> None:
         (["run", "--cut", "9@2s", "--", "true"], "--cut 9@...: there is no such host; they are 0 to 3"),
         (["run", "--jitter", "2ms", "--", "true"], "--jitter is larger than --latency; a packet cannot arrive before"),
         (["run", "--env", "A", "--", "true"], "--env A: must be NAME=VALUE"),
+        (["run", "--rate", "[1gbit, 5mbit]", "--", "true"], "--rate: found a list of 2; required: a row for each of"),
         (["fly"], "argument VERB: invalid choice: 'fly'"),
         (["enter", "host1", "true"], "`netlab enter` is for programs inside a lab"),
     ],
@@ -159,6 +162,28 @@ def test_two_senders_share_the_receivers_link(part: Part) -> None:
         for _ in range(6):
             cables[2].recv(2000)
         assert time.monotonic() - began >= 0.048
+
+
+@pytest.mark.parametrize(
+    "link",
+    [
+        {"rates": [[1e8, None, 1e5], [None, 1e8, None], [None, None, 1e8]]},
+        {"rate_bit_s": 1e8, "latencies": [[None, 0, 0.1], [0, None, 0], [0, 0, None]]},
+    ],
+    ids=["slow", "far"],
+)
+def test_a_packet_on_a_slow_link_holds_up_no_other(part: Part, link: dict[str, object]) -> None:
+    with routed(part, 3, **link) as cables:
+        cables[0].send(packet(0, 2, 1400, mark=1))
+        cables[1].send(packet(1, 2, 1400, mark=2))
+        assert [cables[2].recv(2000)[31] for _ in range(2)] == [2, 1]
+
+
+def test_the_options_of_a_recorded_lab_make_the_same_matrices(part: Part) -> None:
+    rates, latencies = [[1e9, None], [2.5e6, None]], [[None, 0.01], [0.0, None]]
+    unset = dict.fromkeys(("rate_bit_s", "latency_s", "jitter_s", "loss"))
+    words = lab_options(Network(hosts=2, **unset, rates=rates, latencies=latencies))
+    assert [part("link").matrix(*words[at : at + 2], 2) for at in (2, 4)] == [rates, latencies]
 
 
 def test_jitter_never_reorders(part: Part) -> None:

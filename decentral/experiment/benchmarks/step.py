@@ -187,9 +187,9 @@ def _measure_ring_rate(driver: RankDriver, node: int, ring: Topology) -> float:
 def _setting(
     world: World, prepared: PreparedRun, machine: Machine, compute_s: float, carried: float | None
 ) -> Setting | None:
-    """Return the input of the prediction; None if the network between the hosts is unknown."""
+    """Return the input of the prediction; None if the network between the hosts is unknown, or has unequal links."""
     lab = read_network()
-    if lab is None and not world.one_machine:
+    if (lab is None and not world.one_machine) or (lab is not None and lab.matrices):
         return None
     link = None if lab is None else Link(lab.rate_bit_s, lab.latency_s or 0.0, carried)
     shares_memory = world.transport.name in ("auto", "shared-memory")

@@ -56,6 +56,8 @@ class Manifest(Document):
     """`Topology.fingerprint`; None without a graph, and in checkpoints of earlier versions."""
     schedule: int = 0
     """CRC of the learning rate's factors if they come from a file, else 0."""
+    matrices: dict[str, int] = Field(default_factory=dict)
+    """CRC of the clock's `rates` and `latencies`, if the run is in virtual time."""
     versions: dict[str, str]
     device: str | None = None
     """Type of the device of node 0, such as cuda; None in checkpoints of earlier versions."""

@@ -117,6 +117,8 @@ def lab_options(network: "Network") -> list[str]:
         ("--loss", network.loss, 100, "%"),
     ):
         options += [] if value is None else [option, f"{value * scale:.12g}{unit}"]
+    for key, rows in network.matrices.items():
+        options += ["--rate" if key == "rates" else "--latency", json.dumps(rows, separators=(",", ":"))]
     return options
 
 

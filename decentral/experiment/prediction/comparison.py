@@ -53,7 +53,7 @@ def _apply_network(experiment: Experiment, network: Network | None) -> Experimen
     """Set the clock's links to those of the network lab, except for values that the experiment gives."""
     if network is None or experiment.clock is None:
         return experiment
-    links = {"latency_s": network.latency_s or 0.0, "node_rate_bit_s": network.rate_bit_s}
+    links = {"latency_s": network.latency_s or 0.0, "node_rate_bit_s": network.rate_bit_s, **network.matrices}
     given = experiment.clock.model_fields_set
     clock = experiment.clock.model_copy(update={key: link for key, link in links.items() if key not in given})
     return experiment.model_copy(update={"clock": clock})

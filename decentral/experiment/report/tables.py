@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
+from decentral.config.link_matrices import LATENCIES, RATES, describe_matrix
 from decentral.experiment.report.missing_values import count_missing, describe_failures, describe_missing
 from decentral.experiment.report.privacy_texts import (
     describe_delta,
@@ -213,6 +214,8 @@ def describe_network(network: Network) -> str:
     parts = [f"{network.hosts} hosts"]
     parts += [] if network.rate_bit_s is None else [f"{network.rate_bit_s / 1e6:g} Mbit/s each way"]
     parts += [] if network.latency_s is None else [f"{1e3 * network.latency_s:g} ms one way"]
+    parts += [] if network.rates is None else [describe_matrix(network.rates, RATES)]
+    parts += [] if network.latencies is None else [describe_matrix(network.latencies, LATENCIES)]
     parts += [] if network.jitter_s is None else [f"jitter {1e3 * network.jitter_s:g} ms"]
     parts += [] if network.loss is None else [f"{100 * network.loss:g}% of packets lost"]
     return ", ".join(parts)

@@ -327,7 +327,7 @@ class TopologySummary(Document):
 
 
 class Network(Document):
-    """Links of the network lab that the ranks ran in, the same at every host; null if not limited."""
+    """Links of the network lab that the ranks ran in; null if not limited."""
 
     hosts: int
     rate_bit_s: float | None
@@ -337,6 +337,19 @@ class Network(Document):
     jitter_s: float | None
     loss: float | None
     """Share of packets."""
+    rates: list[list[float | None]] | None = None
+    """In place of rate_bit_s: by sender and receiver, with the hosts' own lines on the diagonal."""
+    latencies: list[list[float | None]] | None = None
+    """In place of latency_s: by sender and receiver."""
+
+    @property
+    def matrices(self) -> dict[str, list[list[float | str]]]:
+        """Those that the lab had, without empty cells, as a clock takes them."""
+        both: tuple[tuple[str, list[list[float | None]] | None, float | str], ...] = (
+            ("rates", self.rates, "inf"),
+            ("latencies", self.latencies, 0.0),
+        )
+        return {key: [[value or empty for value in row] for row in rows] for key, rows, empty in both if rows}
 
 
 class Comparison(Document):

@@ -1,6 +1,7 @@
 """Durations in virtual time: of gradients at their nodes, of messages on their links, of all-reduces."""
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any
@@ -11,6 +12,7 @@ from decentral.interface.effects import Computation
 from decentral.runtime.drivers.lockstep import DeadlockError
 from decentral.runtime.simulator.all_reduces import compute_halving_s, compute_ring_s
 from decentral.runtime.simulator.event_log import EventLog, RecordedRun, Transfer
+from decentral.runtime.simulator.lines import SimulatedLine
 from decentral.runtime.simulator.outages import Outages, Slowdowns, compute_end_s, next_up_s
 from decentral.runtime.simulator.saved_state import SimulatedLinkState, SimulatedNodeState
 from decentral.runtime.simulator.sequence_numbers import SequenceNumbers
@@ -42,6 +44,8 @@ class VirtualTime:
         loss_generator: returns the generator that decides which messages of a link are lost.
         node_bytes_s: rate of each node's own connection, in each direction, which all its links share; it sends one
             message after the other, and receives one after the other.
+        lines: in place of that, each node's outgoing and incoming line. A message takes only its share of them, so one
+            that is slow elsewhere holds up no others.
         fastest_all_reduce: whether an all-reduce uses the faster of two algorithms, and not always a ring.
         recorded: log of an earlier run, whose times replace all of the above.
         work: for nodes whose batches grow, returns how many times `gradient_s` a computation takes.
@@ -59,6 +63,7 @@ class VirtualTime:
     log: EventLog | None = None
     recorded: RecordedRun | None = None
     work: Mapping[int, Callable[[Computation[Any]], int]] = field(default_factory=dict)
+    lines: dict[int, tuple[SimulatedLine, SimulatedLine]] = field(default_factory=dict)
     now_s: list[float] = field(init=False)
     _free_s: dict[tuple[int, int], float] = field(default_factory=dict)  # when each link is free
     _up_s: dict[int, float] = field(default_factory=dict)  # when a node's connection can send the next message
@@ -133,9 +138,19 @@ class VirtualTime:
         link, at_s = self.link(sender, receiver), next_up_s(at_s, self.outages.get(sender, ()))
         if link.loss:
             return self._until_acknowledged(edge, link, nbytes, at_s)
-        sent_s = self._sent_s(edge, link, nbytes, at_s)
-        arrival_s = self._came_s(edge, link, nbytes, sent_s)
+        sent_s, arrival_s = self._carry(edge, link, nbytes, at_s)
         return Transfer((next_up_s(arrival_s, self.outages.get(receiver, ())),), sent_s, 1)
+
+    def _carry(self, edge: tuple[int, int], link: SimulatedLink, nbytes: int, at_s: float) -> tuple[float, float]:
+        """Return when the last byte of a message has left its sender, and when it has arrived."""
+        if not self.lines:
+            sent_s = self._sent_s(edge, link, nbytes, at_s)
+            return sent_s, self._came_s(edge, link, nbytes, sent_s)
+        outgoing, incoming = self.lines[edge[0]][0], self.lines[edge[1]][1]
+        sent_s = max(outgoing.carry(nbytes, at_s), at_s + nbytes / link.bytes_s)
+        # The receiver's line is needed as late as it can be, and one that lags holds the sender back, as in TCP.
+        arrival_s = incoming.carry(nbytes, max(at_s, sent_s - nbytes / incoming.bytes_s) + link.latency_s)
+        return max(sent_s, arrival_s - link.latency_s), arrival_s
 
     def _sent_s(self, edge: tuple[int, int], link: SimulatedLink, nbytes: int, at_s: float) -> float:
         """Return when the last byte of a message leaves its sender, which first sends all earlier messages."""
@@ -159,8 +174,7 @@ class VirtualTime:
         arrivals, tries = [], 0
         while True:
             tries += 1
-            sent_s = self._sent_s(edge, link, nbytes, at_s)
-            arrival_s = self._came_s(edge, link, nbytes, sent_s)
+            sent_s, arrival_s = self._carry(edge, link, nbytes, at_s)
             if self._draw(edge) >= link.loss and next_up_s(arrival_s, receiver_outages) == arrival_s:
                 arrivals.append(arrival_s)
                 acknowledged_s = arrival_s + link.latency_s
@@ -184,7 +198,13 @@ class VirtualTime:
         logged = 0 if self.log is None else self.log.length()
         return {
             node: SimulatedNodeState(
-                gradients, links[node], self._up_s.get(node, 0.0), self._down_s.get(node, 0.0), node in down, logged
+                gradients,
+                links[node],
+                self._up_s.get(node, 0.0),
+                self._down_s.get(node, 0.0),
+                node in down,
+                logged,
+                deepcopy(self.lines.get(node)),
             )
             for node, gradients in enumerate(self._gradients)
         }
@@ -202,6 +222,8 @@ class VirtualTime:
                 if self.recorded is None and node in self.factors:
                     next(self.factors[node])
             self._up_s[node], self._down_s[node] = state.up_s, state.down_s
+            if state.lines is not None:
+                self.lines[node] = deepcopy(state.lines)
             for receiver, link in state.links.items():
                 edge = node, receiver
                 self._sent[edge], self._free_s[edge] = link.sent, link.free_s
@@ -210,12 +232,14 @@ class VirtualTime:
         if self.log is not None and states:
             self.log.truncate(next(iter(states.values())).logged)
 
+    def compute_message_s(self, sender: int, receiver: int, nbytes: float) -> float:
+        """Return the seconds of a message that has its link and both nodes' lines to itself."""
+        link = self.link(sender, receiver)
+        ends = [self.lines[node][0].bytes_s for node in (sender, receiver)] if self.lines else [self.node_bytes_s]
+        return link.latency_s + nbytes / min(link.bytes_s, *ends)
+
     def all_reduce_s(self, members: Sequence[int], nbytes: int) -> float:
         """Return the seconds of an all-reduce; a node sends to one other at a time, so links do not share its rate."""
-
-        def send_s(sender: int, receiver: int, part: float) -> float:
-            link = self.link(sender, receiver)
-            return link.latency_s + part / min(link.bytes_s, self.node_bytes_s)
-
+        send_s = self.compute_message_s
         ring_s = compute_ring_s(members, nbytes, send_s)
         return min(ring_s, compute_halving_s(members, nbytes, send_s)) if self.fastest_all_reduce else ring_s

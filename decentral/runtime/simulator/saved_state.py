@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from decentral.runtime.simulator.lines import SimulatedLine
+
 
 @dataclass(frozen=True)
 class SimulatedLinkState:
@@ -23,3 +25,4 @@ class SimulatedNodeState:
     down_s: float  # when its connection has received the last one
     is_down: bool
     logged: int  # length of the event log
+    lines: tuple[SimulatedLine, SimulatedLine] | None = None  # outgoing and incoming, with a matrix of rates
