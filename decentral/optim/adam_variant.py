@@ -9,9 +9,12 @@ from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
 from decentral.optim.base import DenseOptimizer, Group
+from decentral.optim.options import OptionError
 
 _GROUP_OPTIONS = {"fixed_decay": False, "ams_bound": False, "foreach": None}
 """Options that only a group can set, as in the package pytorch-optimizer."""
+_MISSING_OPTIONS = ("adanorm", "adanorm_r", "adam_debias")
+"""Further ones of that package, which are refused."""
 
 _MIN_AVERAGE_LENGTH = 5
 """With `rectify`, steps are those of SGD with momentum while the second moment averages fewer gradients than this."""
@@ -28,6 +31,10 @@ class AdamVariant(DenseOptimizer):
 
     def __init__(self, params: ParamsT, defaults: Group) -> None:
         super().__init__(params, _GROUP_OPTIONS | defaults)
+
+    def _check(self, options: Group) -> None:
+        for name in filter(options.get, _MISSING_OPTIONS):
+            raise OptionError(f"found {name}, which only the package pytorch-optimizer has; leave it out")
 
     def _update(self) -> None:
         for group in self.param_groups:

@@ -83,6 +83,14 @@ def test_options_of_a_group_work_as_in_pytorch_optimizer(name: str, option: str,
     assert_close(descend(build, lr=0.01, betas=(0.9, 0.9), weight_decay=0.02, weight_decouple=True)[-1].sum(), total)
 
 
+@pytest.mark.parametrize("name", ["AdaBelief", "DiffGrad"])
+def test_the_other_options_of_a_group_in_pytorch_optimizer_are_refused(name: str) -> None:
+    for option, value in {"adanorm": True, "adanorm_r": 0.95, "adam_debias": True}.items():
+        with pytest.raises(ValueError, match=f"found {option}, which only the package"):
+            getattr(optim, name)([{"params": [torch.zeros(1)], option: value}])
+    getattr(optim, name)([{"params": [torch.zeros(1)], "adanorm": False}])
+
+
 def test_adabelief_takes_a_huge_but_finite_step_if_the_gradient_is_its_mean() -> None:
     path = descend(optim.AdaBelief, constant, lr=1.0, betas=(0.0, 0.999))
     assert np.allclose(np.diff(path, axis=0), -NOISE[0] / np.sqrt(1e-16 / 0.001))
