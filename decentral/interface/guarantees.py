@@ -3,7 +3,7 @@
 Parts are a method's update rule, mixer, timing and compression, a method that wraps it, and settings such as `survive`.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Flag, auto
 from itertools import permutations
@@ -62,6 +62,7 @@ class Part:
         name: for messages.
         remedy: what to do if this part's needs are not met.
         at: key path of the part.
+        if_exact: returns what the part would guarantee with exact mixing; called for a refusal only.
     """
 
     name: str
@@ -70,6 +71,7 @@ class Part:
     limits: Limits = field(default_factory=dict)
     remedy: str = "leave one of them out"
     at: KeyPath | None = None
+    if_exact: Callable[[], Guarantee] = lambda: NOTHING
 
 
 def check_parts(*parts: Part) -> None:
@@ -82,6 +84,5 @@ def check_parts(*parts: Part) -> None:
         for missing in part.needs & ~other.guarantees:
             need, lack = WORDS[missing]
             reason = other.limits.get(missing, lack)
-            raise ConfigError(
-                f"{part.name} needs {need}, but {other.name} {reason}; {part.remedy}", part.at or other.at
-            )
+            remedy = "use `mixer: exact` without compression" if part.needs in other.if_exact() else part.remedy
+            raise ConfigError(f"{part.name} needs {need}, but {other.name} {reason}; {remedy}", part.at or other.at)

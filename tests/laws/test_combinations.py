@@ -23,7 +23,7 @@ from tests.laws import test_half_precision as half_precision
 from tests.laws import test_paused_node as paused_node
 from tests.laws import test_rising_rate as rising_rate
 from tests.laws.combinations import Section, build_combination, choose_topology, describe, draw_all, prepare_or_refuse
-from tests.laws.methods import prepare_run
+from tests.laws.methods import build_settings, prepare_run
 from tests.wrapping.every_method import in_sessions
 from tests.wrapping.test_saved_state import write_and_read
 from tests.wrapping.test_whole_registry import ROUNDS, SAVED_AT, WIRE, Script
@@ -222,12 +222,30 @@ def test_a_paused_node_does_not_undo_the_progress_of_the_others(name: str, mixer
 
 
 @pytest.mark.parametrize(
+    ("inner", "advice"),
+    [
+        ({"name": "qg-dsgdm", "compression": "sign", "consensus_step": 0.4}, "use `mixer: exact`"),
+        ({"name": "dsgd", "mixer": "pairwise"}, "use `mixer: exact`"),
+        ({"name": "hierarchical", "group": 1, "mixer": "pairwise"}, "another method"),  # which no mixer would help
+    ],
+)
+def test_a_refusal_that_the_mixer_causes_advises_another_mixer(inner: Section, advice: str) -> None:
+    for wrapper in ("robust", "consensus-control"):
+        section = build_settings(wrapper)["algorithm"] | {"of": inner}
+        assert advice in str(prepare_or_refuse(section))
+
+
+@pytest.mark.parametrize(
     ("mixer", "compression", "added"),
     [
         ("damped", "none", ["mixer=damped"]),
         ({"name": "pairwise", "max_delay": 2}, "none", []),
+        ("public-copies", "sign", []),
         ("pairwise", "bf16", ["mixer=pairwise", "compression=bf16"]),
     ],
 )
-def test_dsgd_counts_as_published_only_with_a_published_mixer(mixer: Any, compression: str, added: list[str]) -> None:
+def test_dsgd_counts_as_published_only_with_a_published_mixer(
+    mixer: Any, compression: str, added: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(MIXERS, "damped", "decentral.algorithms.mixers.mixer:MessageMixer")  # which says nothing
     assert DSGD.list_additions(SimpleNamespace(mixer=mixer, compression=compression)) == added

@@ -1,7 +1,8 @@
 """The options by which a user gives a method another mixer, or another timing."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Annotated, Any, ClassVar
 
 from pydantic import Field, TypeAdapter
@@ -15,6 +16,7 @@ from decentral.config import algorithms as config
 from decentral.config.options import InFile
 from decentral.config.section import Section
 from decentral.errors import ConfigError
+from decentral.interface.guarantees import Part
 
 _SECTIONS: TypeAdapter[Any] = TypeAdapter(config.Mixer)
 
@@ -50,6 +52,10 @@ class GossipWithAnyMixer(Gossip):
     @classmethod
     def list_additions(cls, options: Any) -> list[str]:
         return [added for added in super().list_additions(options) if added != "mixer=exact"]
+
+    def to_part(self, name: str) -> Part:
+        exact = partial(replace, self, mixer=None, compression="none", consensus_step=type(self).consensus_step)
+        return replace(super().to_part(name), if_exact=lambda: Gossip.to_part(exact(), name).guarantees)
 
     def choose_mixer(self, compression: str) -> str:
         """Return the name of the mixer for a compressor's name, if the user gives none."""

@@ -23,6 +23,7 @@ from pydantic import Field
 from decentral.algorithms.gossip.any_mixer import GossipWithAnyMixer
 from decentral.algorithms.gossip.gossip import Order
 from decentral.compression import CompressorSpec
+from decentral.config.registry import class_of
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,9 +40,8 @@ class DSGD(GossipWithAnyMixer):
     @classmethod
     def list_additions(cls, options: Any) -> list[str]:
         added = super().list_additions(options)
-        if not added or not added[0].startswith("mixer=") or added[0] in ("mixer=rounded", "mixer=public-copies"):
-            return []
-        return [] if added in (["mixer=pairwise"], ["mixer=newest-value"]) else added  # ad-psgd and swift
+        given = dict(addition.split("=", 1) for addition in added)
+        return added if "mixer" in given and given.keys() - class_of(given["mixer"]).published else []
 
     def choose_mixer(self, compression: str) -> str:
         return "exact" if compression == "none" else "rounded"  # with public copies, the method is choco

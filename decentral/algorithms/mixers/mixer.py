@@ -26,6 +26,8 @@ class Mixer(ABC):
 
     guarantees: ClassVar[Guarantee] = Guarantee.ROUNDS
     """What other parts may rely on."""
+    published: ClassVar[tuple[str, ...]] = ()
+    """Which of the options `mixer` and `compression` a paper covers, if `dsgd` has this mixer."""
     limits: ClassVar[Limits] = {}
     mixing: ClassVar[MatrixKind] = "doubly-stochastic"
     is_asynchronous: ClassVar[bool] = False

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 
 import torch
 from pydantic import Field
@@ -45,6 +45,8 @@ class NewestValueOptions:
 @dataclass(frozen=True, kw_only=True)
 class NewestValue(NewestValueOptions, AsynchronousMixer):
     """Wait-free gossip with the last models that neighbors have sent, as in swift."""
+
+    published: ClassVar[tuple[str, ...]] = ("mixer",)
 
     @property
     def uses_weights(self) -> bool:  # type: ignore[override]

@@ -46,6 +46,7 @@ class Pairwise(AsynchronousMixer):
     """
 
     guarantees: ClassVar[Guarantee] = AsynchronousMixer.guarantees | Guarantee.KEPT_MEAN
+    published: ClassVar[tuple[str, ...]] = ("mixer",)
     mixing: ClassVar[MatrixKind] = "symmetric"
     uses_weights: ClassVar[bool] = False
     staleness_counts: ClassVar[str] = "a node's own steps until its request is answered"

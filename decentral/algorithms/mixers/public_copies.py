@@ -39,6 +39,7 @@ class PublicCopies(Mixer):
     """Public copies of the models, updated by compressed differences, as in choco; for any contractive compressor."""
 
     guarantees: ClassVar[Guarantee] = COMPRESSED_GUARANTEES | Guarantee.ROUNDING | Guarantee.ERROR_FEEDBACK
+    published: ClassVar[tuple[str, ...]] = ("mixer", "compression")
     limits: ClassVar[Limits] = COMPRESSED_LIMITS
     mixing: ClassVar[MatrixKind] = "symmetric"
 

@@ -32,6 +32,7 @@ class Rounded(MessageMixer):
     """Models that are rounded to 16 bits, without error feedback."""
 
     guarantees: ClassVar[Guarantee] = COMPRESSED_GUARANTEES | Guarantee.ROUNDING
+    published: ClassVar[tuple[str, ...]] = ("mixer", "compression")
     limits: ClassVar[Limits] = COMPRESSED_LIMITS
     has_memory: ClassVar[bool] = False
 
