@@ -67,14 +67,15 @@ class Topology:
 
     @cached_property
     def directed_graph(self) -> nx.DiGraph:
-        """The links in the directions in which they are used; in both if the schedule has no period."""
+        """The links in the directions in which they are used; in both without a weight, or without a period."""
         if self.schedule.period is None:
             return self.graph.to_directed()
         graph = nx.empty_graph(self.nodes, nx.DiGraph)
         for turn in range(self.schedule.period):
             used = self.schedule.matrix(turn).sparse.tocoo()
             graph.add_edges_from(zip(used.col.tolist(), used.row.tolist(), strict=True))
-        return graph
+        without_weight = nx.difference(self.graph, graph.to_undirected())
+        return nx.compose(graph, without_weight.to_directed())
 
     def row(self, node: int, turn: int = 0) -> Row:
         """Return the row of `node` in the mixing matrix of a turn."""
