@@ -127,7 +127,7 @@ def _build_simulator(prepared: PreparedRun, objectives: Mapping[int, Objective],
     time = build_virtual_time(clock, prepared.nodes, prepared.task.seed, prepared.experiment.folder, log)
     time.work = {n: own.adaptive_batches.count_work for n, own in objectives.items() if own.adaptive_batches}
     if prepared.is_asynchronous:
-        return AsynchronousSimulator(gradients, time, clock.starving)
+        return AsynchronousSimulator(gradients, time, clock.starving, prepared.survives)
     if prepared.algorithm and prepared.algorithm.sends_messages:
         return MessageSimulator(gradients, time)
     if prepared.survives and topology is not None and time.outages:

@@ -267,7 +267,8 @@ class Now(Effect[float]):
 class AllReduce(Effect[Tensor]):
     """Compute the mean of `x` over all nodes (for centralized baselines only), or over the nodes of a group.
 
-    Every node of the group must request the mean, with the same `among`.
+    Every node of the group must request the mean, with the same `among`. In an asynchronous run that survives failures,
+    the mean is over those that live and still step.
     """
 
     x: Tensor  # (d,)

@@ -1,7 +1,7 @@
 """Run an asynchronous method in virtual time, with nothing of the training loop but the steps."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from io import StringIO
 from math import inf
 from typing import Any
@@ -98,14 +98,15 @@ def play_freely(
     rounds: int | None = None,
     duration_s: float = inf,
     starving: int = 1000,
+    survives: bool = False,
 ) -> tuple[Steps, AsynchronousSimulator]:
     """Run all nodes, node i from row i of `starts: (n, d)`."""
     algorithm = algorithm.for_topology(topology)
-    peers = [peer_at(topology, node, LAYOUTS["one block"]) for node in range(topology.nodes)]
+    peers = [replace(peer_at(topology, n, LAYOUTS["one block"]), survives=survives) for n in range(topology.nodes)]
     states = [algorithm.init(torch.from_numpy(np.array(starts[peer.node])), peer) for peer in peers]
     run = Steps(algorithm, peers, states, rounds, duration_s)
     run.models, run.seconds = [[state.x.clone()] for state in states], [[] for _ in states]
-    driver = AsynchronousSimulator(gradients, time, starving)
+    driver = AsynchronousSimulator(gradients, time, starving, survives)
     driver.run_asynchronous(run)
     return run, driver
 

@@ -150,6 +150,18 @@ def test_a_killed_script_returns_under_each_launcher(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("mixer", "victim", "event"), [("pairwise", 0, "kill"), ("newest-value", 3, "freeze")])
+def test_a_member_of_an_asynchronous_group_fails(tmp_path: Path, mixer: str, victim: int, event: str) -> None:
+    section = repr({"name": "hierarchical", "group": 2, "mixer": mixer})
+    (tmp_path / "train.py").write_text(SCRIPT.replace("algorithm=algorithm", f"algorithm={section}"))
+    returns = event == "kill"
+    supervise = (sys.executable, *SUPERVISE, "--nproc", 4, "--restarts", int(returns))
+    code, log = run(tmp_path, *supervise, "train.py", "", STEPS, victim, "wait" if returns else event)
+    assert code == 0, log
+    check_return(tmp_path, victim, 4) if returns else check_results(tmp_path, range(3))
+
+
+@pytest.mark.long
 def test_a_killed_script_returns_under_srun(slurm: SlurmLab, tmp_path: Path) -> None:
     script = ("train.py", "dsgd", str(STEPS), "0", "wait")
     done = slurm.run("srun", "-N2", "-n2", "decentral", "supervise", *script, cwd=tmp_path, seconds=PATIENCE_S)

@@ -23,7 +23,8 @@ the last change by mixing, and steps that they take after the leader's last one 
 
 No all-reduce outlives a member. So in a run that survives failures, members are linked to each other and average the
 living ones' gradients over these links; groups exchange as `ranks`, and their members then average their models, which
-a failure may have left different.
+a failure may have left different. Asynchronous groups exchange as `ranks` too, so that none depends on a leader; in
+each step the members agree through the store on who lives, and average gradients and models in a group of those.
 
 Reference: Lin, Stich, Patel and Jaggi 2020 (arXiv:1808.07217), whose hierarchical local SGD averages inside a host more
 often than between hosts; there all hosts average, here they gossip.
@@ -65,7 +66,7 @@ class Hierarchical(GossipWithAnyMixer):
     every: Annotated[int, Field(ge=1)] = 1
     """tau: groups mix in every tau-th round only; inside a group, gradients are averaged in every round."""
     survive: Internal[bool] = False
-    """Whether members average over links of their own, set by `for_survival`."""
+    """Whether members are linked, and all of them exchange; set by `for_survival`."""
 
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:

@@ -9,14 +9,17 @@ from torch import Tensor
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.errors import ConfigError
 from decentral.interface.fused import discard_rounding
-from decentral.interface.guarantees import Guarantee
-from decentral.interface.peer import Peer
+from decentral.interface.guarantees import NOTHING, Guarantee
+from decentral.interface.peer import Payload, Peer
 from decentral.topology.topology import Topology
 
 
 @dataclass(frozen=True, kw_only=True)
 class AsynchronousGroups(Mixer):
-    """Runs `inner` at the first node of each `group`, whose model the others take when they average gradients."""
+    """Runs `inner` at the first node of each `group`, whose model the others take when they average gradients.
+
+    In a run that survives failures it runs at all members, which average their models with their gradients.
+    """
 
     inner: Mixer
     group: int
@@ -24,8 +27,9 @@ class AsynchronousGroups(Mixer):
     def __post_init__(self) -> None:
         for trait in ("is_asynchronous", "staleness_counts", "mixing", "uses_weights"):
             object.__setattr__(self, trait, getattr(self.inner, trait))
-        object.__setattr__(self, "guarantees", self.inner.guarantees & ~Guarantee.SURVIVAL)
-        object.__setattr__(self, "limits", {Guarantee.SURVIVAL: "needs an all-reduce in each asynchronous group"})
+        lacks = NOTHING if getattr(self.inner, "max_delay", None) is None else Guarantee.SURVIVAL
+        object.__setattr__(self, "guarantees", self.inner.guarantees & ~lacks)
+        object.__setattr__(self, "limits", dict.fromkeys(lacks, "has max_delay, with which groups could deadlock"))
 
     def init(self, x: Tensor, peer: Peer) -> Any:
         return self.inner.init(x, peer)
@@ -42,26 +46,33 @@ class AsynchronousGroups(Mixer):
 
     async def serve(self, state: Any, x: Tensor, peer: Peer) -> None:
         # Members may stop at different steps, so each stays in the all-reduces until none has a gradient.
-        while await self._share_(x, torch.zeros_like(x), 0, peer):
+        while not peer.survives and await self._share_(x, torch.zeros_like(x), 0, peer):
             pass
         if self._leads(peer):
             await self.inner.serve(state, x, peer)
 
     async def average_gradient(self, gradient: Tensor, x: Tensor, peer: Peer) -> Tensor:
-        """Overwrite `gradient: (d,)` with the mean of the members that still step, and x with the leader's model."""
+        """Overwrite `gradient: (d,)` with the mean of the members that still step, and x with the group's model."""
         return gradient.div_(await self._share_(x, gradient, 1, peer))
 
     async def _share_(self, x: Tensor, gradient: Tensor, steps: int, peer: Peer) -> float:
         """Average `gradient` and `steps` over the group, and spread x, in one all-reduce; return the second mean."""
         first = peer.node - peer.node % self.group
-        term = torch.cat([x * (self.group * self._leads(peer)), gradient, x.new_full((1,), steps)])
+        weight = 1 if peer.survives else self.group * self._leads(peer)
+        term = torch.cat([x * weight, gradient, x.new_full((1,), steps)])
         mean = await peer.all_reduce(term, tuple(range(first, first + self.group)))
-        discard_rounding(mean[: len(x)], x, 0, out=x)
+        discard_rounding(mean[: len(x)], x, self.group * peer.survives, out=x)
         gradient.copy_(mean[len(x) : -1])
         return steps if x.is_meta else float(mean[-1])
 
     def _leads(self, peer: Peer) -> bool:
-        return peer.node % self.group == 0
+        return peer.survives or peer.node % self.group == 0
+
+    def forget(self, state: Any, neighbor: int) -> None:
+        self.inner.forget(state, neighbor)
+
+    def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
+        return self.inner.decode_payload(payload, x, peer)
 
     def resume(self, state: Any, peer: Peer) -> None:
         self.inner.resume(state, peer)
@@ -81,4 +92,6 @@ class AsynchronousGroups(Mixer):
         return self.inner.adapt_topology(graph)
 
     def for_topology(self, graph: Topology) -> Self:
-        return replace(self, inner=self.inner.for_topology(graph))
+        between = graph.graph.copy()
+        between.remove_edges_from((i, j) for i, j in graph.edges if i // self.group == j // self.group)
+        return replace(self, inner=self.inner.for_topology(Topology(graph.name, between, graph.schedule)))

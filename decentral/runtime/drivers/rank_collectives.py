@@ -1,6 +1,7 @@
 """Collective operations of one rank: those that centralized methods await, and those of measurement."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from time import monotonic, perf_counter
 from typing import TypeVar
@@ -69,7 +70,8 @@ class RankCollectives:
         self.transports.add(group.name)
         out = self._next_sum(effect.x, group)
         self._bytes_sent[self._node] += all_reduce_bytes(effect.x, len(members))
-        self.run("AllReduce", effect.x.nbytes, partial(group.average, effect.x, out, len(members)), members)
+        with suppress(ExcludedNodeError, LostMeetingError):  # a member of a `SteppingGroup` then takes this step alone
+            self.run("AllReduce", effect.x.nbytes, partial(group.average, effect.x, out, len(members)), members)
         self._watch_transfer("AllReduce", effect.x.nbytes, members)
         return out.to(effect.x.device)
 

@@ -14,6 +14,7 @@ from torch.distributed import HashStore, PrefixStore, Store  # type: ignore[attr
 from decentral.config import Transport
 from decentral.errors import ConfigError, DecentralError, LostNeighborError
 from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.drivers.rank_collectives import BuildGroup
 from decentral.runtime.drivers.traced_links import trace_links
 from decentral.runtime.events import log_membership
 from decentral.runtime.launch.admission import admit
@@ -54,6 +55,7 @@ from decentral.runtime.transport.mpi import MPIGroup, MPILink
 from decentral.runtime.transport.mpi_context import MPIContext
 from decentral.runtime.transport.process_group_links import Backend, StreamGroup
 from decentral.runtime.transport.shared_memory_group import SeparateHostsError, SharedMemoryGroup, connect_host_group
+from decentral.runtime.transport.stepping_group import SteppingGroup
 from decentral.runtime.transport.transfer_watch import TransferWatch
 from decentral.topology.edge_coloring import split_into_matchings
 from decentral.topology.topology import Topology
@@ -252,11 +254,13 @@ class World:
         info = RunInfo(run, epoch, self.rank, self.size, transport.timeout_s, transport.survive)
         if transport.survive and topology is not None:
             survival = self.build_survival(epoch)  # one for both, so that collectives find what was decided
-            world_group: WorldGroup = survival.build_group(self.run_store(epoch, "all"))
+            world_group: WorldGroup = (living := survival.build_group(self.run_store(epoch, "all")))
             membership = survival.build_membership(info, topology, links, returns)
         else:
             world_group = self.build_world_group(epoch)
-        build_group = partial(world.build_group, epoch, world_group)
+        build_group: BuildGroup = partial(world.build_group, epoch, world_group)
+        if membership is not None and not waits:
+            build_group = partial(SteppingGroup, living)
         stream = None if world.backend is None else world.backend.stream
         watch = TransferWatch(info, stream, partial(end_rank, self.store, epoch, self.rank))
         return RankDriver(info, links, world_group, build_group, membership, watch)

@@ -37,16 +37,19 @@ class AsynchronousSimulator(Simulator):
 
     Args:
         starving: a node that waits while the others make so many steps on average is an error.
+        survives: whether an all-reduce goes on without the members that are down or have made their steps.
     """
 
-    def __init__(self, gradients: Sequence[GradientFunction], time: VirtualTime, starving: int = 1000) -> None:
+    def __init__(
+        self, gradients: Sequence[GradientFunction], time: VirtualTime, starving: int = 1000, survives: bool = False
+    ) -> None:
         super().__init__(gradients)
         self._time, self._queue = time, EventQueue(len(gradients))
         self._deliveries = Deliveries(time, self._queue, self.bytes_sent, self._duplicate)
         self._messages = SimulatedMessages(self.hosted_nodes)
         self._pushes = SimulatedPushes(len(gradients), self._deliveries, self._wake)
         self._responders = SimulatedResponders(self._deliveries, self._queue)
-        self._starving = starving
+        self._starving, self._survives = starving, survives
         self._steps: dict[int, Step] = {}
         self._waiting: dict[int, tuple[Effect[Any], float]] = {}  # what for, and since when
         self._serving: set[int] = set()
@@ -121,6 +124,7 @@ class AsynchronousSimulator(Simulator):
         if step is None:
             self._serving.add(node)
             step = self._run.serve(node)
+            self._retry_all_reduces(at_s)
         self._steps[node] = step
         self._queue.schedule(at_s, Phase.RESUME, node, partial(self._resume, node, None))
 
@@ -179,6 +183,7 @@ class AsynchronousSimulator(Simulator):
         """Let a node wait until all members of its group have asked for the mean."""
         self._waiting[node] = effect, at_s
         members = resolve_members(effect, node, len(self.hosted_nodes))
+        members = tuple(j for j in members if not (self._survives and (j in self._down or j in self._serving)))
         awaited = [self._waiting[member][0] for member in members if member in self._waiting]
         vectors = [request.x for request in awaited if isinstance(request, AllReduce)]
         if len(vectors) < len(members):
@@ -188,6 +193,11 @@ class AsynchronousSimulator(Simulator):
             del self._waiting[member]
             self.bytes_sent[member] += all_reduce_bytes(mean, len(members))
             self._queue.schedule(end_s, Phase.RESUME, member, partial(self._resume, member, mean.clone()))
+
+    def _retry_all_reduces(self, at_s: float) -> None:
+        for node, (effect, _) in [*self._waiting.items()]:
+            if isinstance(effect, AllReduce) and node in self._waiting:
+                self._all_reduce(node, effect, at_s)
 
     def _check_one_way(self, node: int, other_way: bool) -> None:
         if other_way:
@@ -244,6 +254,7 @@ class AsynchronousSimulator(Simulator):
         self._queue.incarnations[node] += 1
         if node in self._steps:
             self._steps[node].close()
+        self._retry_all_reduces(at_s)
         self._schedule_up(node, outages, at_s)
 
     def _schedule_up(self, node: int, outages: Outages, at_s: float) -> None:

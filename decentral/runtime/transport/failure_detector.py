@@ -1,6 +1,6 @@
 """Lets a rank that waits in a collective ask why another one is late, which need not be its neighbor.
 
-The questions pass through the store, as the collectives' agreements do. Steps depend on neither.
+The questions pass through the store, as the collectives' agreements do. Steps can do without both.
 """
 
 from collections.abc import Iterable

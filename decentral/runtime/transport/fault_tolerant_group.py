@@ -71,6 +71,7 @@ class FaultTolerantGroup(WorldGroup):
     """
 
     name = "gloo, survivors"
+    _scope = ""  # of the keys of operations, if groups share a store
 
     def __init__(
         self,
@@ -132,12 +133,9 @@ class FaultTolerantGroup(WorldGroup):
             LostStoreError: the store is gone.
         """
         with self._translate_store_errors():
-            candidates = self.members if self._number else tuple(range(self._size))
-            self._number += 1
-            self._published_keys.append([])
-            self._delete_old_keys()
+            candidates = self._begin_operation()
             for attempt in range(self._size + SPARE_ATTEMPTS):
-                prefix = f"{self._round}/{self._number}/{attempt}"
+                prefix = f"{self._scope}{self._round}/{self._number}/{attempt}"
                 self._agree_on_members(prefix, candidates, timeout_s)
                 candidates = self.members
                 found = self._try(begin, prefix, timeout_s, timeout_factor=2**attempt)
@@ -147,11 +145,25 @@ class FaultTolerantGroup(WorldGroup):
                 self._group = None
         raise BrokenLinkError(f"the operation failed {attempt + 1} times")
 
+    def _begin_operation(self) -> Collection[int]:
+        """Count an operation; return the ranks that may take part."""
+        self._number += 1
+        self._published_keys.append([])
+        self._delete_old_keys()
+        return self.members if self._number > 1 else range(self._size)
+
+    def _find_absent(self, ranks: Collection[int]) -> set[int]:
+        return self._liveness.find_absent(ranks, self._round)
+
+    def name_next_arrival(self, rank: int) -> str:
+        """Return the key that a rank has set if it waits in the operation that this one will begin next."""
+        return f"{self._round}/{self._number + 1}/0/here/{rank}"
+
     def _agree_on_members(self, prefix: str, candidates: Collection[int], timeout_s: float) -> None:
         """Agree on the members of an attempt."""
         self._publish(f"{prefix}/here/{self._rank}", "none" if self._group is None else self._group_name)
         present = self._wait_for_ranks(f"{prefix}/here", candidates, timeout_s)
-        present -= self._liveness.find_absent(present, self._round)
+        present -= self._find_absent(present)
         agreed = self._agree(f"{prefix}/members", ",".join(map(str, sorted(present))))
         members = tuple(int(rank) for rank in agreed.split(",") if rank)
         if self._rank not in members:
@@ -190,7 +202,7 @@ class FaultTolerantGroup(WorldGroup):
     def _wait_while_all_live(self, is_done: Callable[[], bool]) -> bool:
         """Wait for something that has its own timeout; return False if a member fails before."""
         for _ in self._keep_waiting({*self.members} - {self._rank}):
-            if is_done() or self._liveness.find_absent(self.members, self._round):
+            if is_done() or self._find_absent(self.members):
                 break
         return is_done()
 
@@ -211,7 +223,7 @@ class FaultTolerantGroup(WorldGroup):
             if detector is None or waited_s < detector.first_question_s or monotonic() - asked < waited_s / 8:
                 continue
             late = {rank: self._liveness.read(rank).number for rank in ranks}
-            answers = detector.ask(ranks - self._liveness.find_absent(ranks, self._round), waited_s)
+            answers = detector.ask(ranks - self._find_absent(ranks), waited_s)
             asked, are_coming = monotonic(), Status.STUCK not in answers.values()
             for rank, status in answers.items():
                 if status is Status.SILENT and not self._liveness.is_dead(self._rank):
@@ -231,7 +243,7 @@ class FaultTolerantGroup(WorldGroup):
             if self._store.check([f"{prefix}/{rank}" for rank in sorted(silent)]):
                 break
             # In this order, so that what a rank published before it failed still counts.
-            dead = self._liveness.find_absent({self._rank, *silent}, self._round)
+            dead = self._find_absent({self._rank, *silent})
             silent -= {rank for rank in silent if self._store.check([f"{prefix}/{rank}"])}
             if self._rank in dead:
                 raise ExcludedRankError(_EXCLUDED)
