@@ -19,18 +19,17 @@ whose code has the correction in units of parameters.
 """
 
 from dataclasses import dataclass, field
-from typing import ClassVar, Literal
+from typing import Literal
 
 import torch
 from torch import Tensor
 
-from decentral.algorithms.tracking.laplacian_update import Flows, add_correction_, correction_buffer, take_back_flow_
+from decentral.algorithms.tracking.exact_diffusion import CorrectedGossip
+from decentral.algorithms.tracking.laplacian_update import Flows, add_correction_, correction_buffer
 from decentral.errors import ConfigError
-from decentral.interface.algorithm import Algorithm, State, buffer
-from decentral.interface.guarantees import Guarantee, Limits
+from decentral.interface.algorithm import State, buffer
 from decentral.interface.peer import Peer
 from decentral.topology.lazy_mixing import EIGENVALUE_TOLERANCE, check_static_mixing, least_eigenvalue, make_lazy
-from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.topology import Topology
 
 MIN_EIGENVALUE = -1 / 3
@@ -45,15 +44,8 @@ class D2State(State):
 
 
 @dataclass(frozen=True, kw_only=True)
-class D2(Algorithm):
+class D2(CorrectedGossip):
     """D2 (Tang et al. 2018): D-SGD with a correction that removes the bias of heterogeneous data, at no more bytes."""
-
-    needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
-    limits: ClassVar[Limits] = {
-        Guarantee.EXTRA_GOSSIP: "sums the changes by its own mixing, and would miss those by extra gossip"
-    }
-    mixing: ClassVar[MatrixKind] = "symmetric"
-    survives: ClassVar[bool] = True
 
     lazy: Literal["auto", "never"] = "auto"
     """What to do if W has eigenvalues of -1/3 or below, for which D2 diverges. auto: use (I+W)/2, with a notice; never:
@@ -71,9 +63,6 @@ class D2(Algorithm):
 
     def init(self, x: Tensor, peer: Peer) -> D2State:
         return D2State(x=x, local=self.local.bind(x, peer.layout), correction=correction_buffer(x), half=buffer(x))
-
-    def forget(self, state: D2State, neighbor: int) -> None:
-        take_back_flow_(state.correction, state.flows, neighbor)
 
     async def step(self, state: D2State, peer: Peer) -> Tensor:
         loss, gradient = await peer.gradient(state.x)

@@ -13,7 +13,7 @@ whose NIDS with equal learning rates is the same. It is D2 with (I + A)/2.
 """
 
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -35,8 +35,8 @@ class ExactDiffusionState(State):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ExactDiffusion(Algorithm):
-    """Exact Diffusion (Yuan et al. 2019): adapt, correct, combine with (I+W)/2; exact with heterogeneous data."""
+class CorrectedGossip(Algorithm):
+    """What D2 shares with this method: a `correction` in the State, which sums the changes by mixing."""
 
     needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
     limits: ClassVar[Limits] = {
@@ -45,6 +45,14 @@ class ExactDiffusion(Algorithm):
     mixing: ClassVar[MatrixKind] = "symmetric"
     survives: ClassVar[bool] = True
 
+    def forget(self, state: Any, neighbor: int) -> None:
+        take_back_flow_(state.correction, state.flows, neighbor)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExactDiffusion(CorrectedGossip):
+    """Exact Diffusion (Yuan et al. 2019): adapt, correct, combine with (I+W)/2; exact with heterogeneous data."""
+
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_static_mixing(graph, "Exact Diffusion")
         return graph, ""
@@ -52,9 +60,6 @@ class ExactDiffusion(Algorithm):
     def init(self, x: Tensor, peer: Peer) -> ExactDiffusionState:
         local = self.local.bind(x, peer.layout)
         return ExactDiffusionState(x=x, local=local, correction=correction_buffer(x), phi=buffer(x))
-
-    def forget(self, state: ExactDiffusionState, neighbor: int) -> None:
-        take_back_flow_(state.correction, state.flows, neighbor)
 
     async def step(self, state: ExactDiffusionState, peer: Peer) -> Tensor:
         loss, gradient = await peer.gradient(state.x)

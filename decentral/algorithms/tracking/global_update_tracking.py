@@ -45,8 +45,8 @@ class UpdateTrackingState(State):
 
 
 @dataclass(frozen=True, kw_only=True)
-class GlobalUpdateTracking(Rescaling, Algorithm):
-    """Global update tracking, GUT (Aketi, Hashemi and Roy 2023): tracks the mean update from the models alone."""
+class UpdateTracking(Rescaling, Algorithm):
+    """The traits of GUT, with and without momentum."""
 
     needs_equal_models: ClassVar[bool] = True  # the correction would repeat a jump of one model in the following rounds
     needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
@@ -56,6 +56,11 @@ class GlobalUpdateTracking(Rescaling, Algorithm):
     }
     replaces_optimizer: ClassVar[bool] = True
     survives: ClassVar[bool] = True
+
+
+@dataclass(frozen=True, kw_only=True)
+class GlobalUpdateTracking(UpdateTracking):
+    """Global update tracking, GUT (Aketi, Hashemi and Roy 2023): tracks the mean update from the models alone."""
 
     mu: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """Factor of the correction; 0 is D-SGD, combine-then-adapt."""

@@ -25,17 +25,15 @@ Reference: Aketi, Hashemi and Roy 2023 (arXiv:2305.04792), as in their code with
 """
 
 from dataclasses import dataclass
-from typing import Annotated, ClassVar
+from typing import Annotated
 
 import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.rising_rate import Rescaling
-from decentral.algorithms.tracking.global_update_tracking import keep_eigenvalues_above
+from decentral.algorithms.tracking.global_update_tracking import UpdateTracking, keep_eigenvalues_above
 from decentral.errors import ConfigError
-from decentral.interface.algorithm import Algorithm, State, buffer
-from decentral.interface.guarantees import Guarantee, Limits
+from decentral.interface.algorithm import State, buffer
 from decentral.interface.peer import Peer
 from decentral.topology.topology import Topology
 
@@ -49,17 +47,8 @@ class QuasiGlobalTrackingState(State):
 
 
 @dataclass(frozen=True, kw_only=True)
-class QuasiGlobalUpdateTracking(Rescaling, Algorithm):
+class QuasiGlobalUpdateTracking(UpdateTracking):
     """QG-GUTm (Aketi, Hashemi and Roy 2023): global update tracking with quasi-global momentum."""
-
-    needs_equal_models: ClassVar[bool] = True  # the correction would repeat a jump of one model in the following rounds
-    needs_of_mixing: ClassVar[Guarantee] = Guarantee.LINEAR | Guarantee.KEPT_MEAN
-    limits: ClassVar[Limits] = {
-        Guarantee.EXTRA_GOSSIP: "would count extra gossip as a difference from its last round",
-        Guarantee.OWN_RATES: "needs the same rate at all nodes",
-    }
-    replaces_optimizer: ClassVar[bool] = True
-    survives: ClassVar[bool] = True
 
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """beta: weight of the last round's direction in a step."""
