@@ -16,6 +16,7 @@ FAMILIES = {
     "SERVER_METHODS": "decentral.algorithms.federated.server_method:ServerMethod",
     "HUB_METHODS": "decentral.algorithms.hub.hub_method:HubMethod",
     "ASYNCHRONOUS_METHODS": "decentral.algorithms.asynchronous.asynchronous_method:AsynchronousMethod",
+    "STREAMING_METHODS": "decentral.algorithms.gossip.streaming_method:StreamingMethod",
     "SEPARATE_MODELS_METHODS": "decentral.algorithms.distillation.separate_models_method:SeparateModelsMethod",
     "PRIVATE_METHODS": "decentral.algorithms.private.private_method:PrivateMethod",
     "ALGORITHMS": "decentral.interface.algorithm:Algorithm",

@@ -27,7 +27,14 @@ from decentral.experiment.training.scoring import Score, score
 from decentral.experiment.training.task import Task
 from decentral.interface.absence import average_losses, read_loss
 from decentral.interface.double_precision import squared_norm
-from decentral.runtime.averaged_model import StateDict, average_buffers, average_vectors, copy_state_dict, load_buffers
+from decentral.runtime.averaged_model import (
+    StateDict,
+    average_buffers,
+    average_vectors,
+    copy_state_dict,
+    load_buffers,
+    merge_models,
+)
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.matched_models import match_models
 from decentral.topology.topology import Topology
@@ -60,6 +67,7 @@ class Evaluator:
     Attributes:
         averaged_model: final averaged model, in the process that recorded it; None if the mean of the nodes' own models
             is the same to the bit.
+        counts_merge: whether the time and the bytes of the last averaged model are those of the run.
     """
 
     def __init__(
@@ -76,6 +84,7 @@ class Evaluator:
     ) -> None:
         self._training_schedule, self._serving = schedule, hub
         self.averaged_model: StateDict | None = None
+        self.counts_merge, self._merge_bytes = False, 0
         self._task, self._data = task, task.data.with_test_samples_on(task.device)
         self._driver, self._modules, self._observe = driver, modules, observe
         self._probe = Objective(task.build_module(), task.data.loss, task.build_batches(driver.hosted_nodes[0]))
@@ -120,7 +129,14 @@ class Evaluator:
                 matching, self._task.layout, self._driver, models, shares or {}
             )
             buffers = {node: matching.permute(buffers[node], orders.get(node, {})) for node in buffers}
-        average = self._compute_average(models, shares)
+        vectors = {node: vector for node, (vector, _) in shares.items()} if shares else models
+        weights = {node: weight for node, (_, weight) in shares.items()} if shares else None
+        if self.counts_merge and self._is_last(round, seconds, free):
+            average, merge_s, self._merge_bytes = merge_models(self._driver, vectors, weights)
+            seconds += merge_s
+        else:
+            average = average_vectors(self._driver, vectors, weights)
+        average = average.to(next(iter(models.values())).dtype)
         self._buffers = average_buffers(self._driver, buffers, self._serving)
         self._buffers |= self._estimator.estimate_for_average(average, round) if self._estimator else {}
         began = perf_counter()
@@ -146,7 +162,8 @@ class Evaluator:
                 control = {"control": to_control_statistics(notes)} if notes else {}
                 row = self._evaluation(round, average, average_score, nodes, living)
                 self._observe(row.model_copy(update=further | control | {"free_run": free, "tokens": tokens}))
-                is_plain_mean = not (shares or matching or self._task.sparsity) and len(models) == len(nodes)
+                is_own_mean = shares or matching or self._task.sparsity or self.counts_merge
+                is_plain_mean = not is_own_mean and len(models) == len(nodes)
                 if not is_plain_mean and self._is_last(round, seconds, free):
                     self.averaged_model = copy_state_dict(self._build_averaged_module(average))
             # Here all nodes learn whether the recorder has failed.
@@ -159,15 +176,6 @@ class Evaluator:
             for node in models.keys() - {self._serving}:
                 buffers[node] |= self._estimator.estimate_for_node(node, models[node], round)
         return buffers
-
-    def _compute_average(
-        self, models: Mapping[int, Tensor], shares: Mapping[int, tuple[Tensor, float]] | None
-    ) -> Tensor:
-        if not shares:
-            return average_vectors(self._driver, models)
-        vectors = {node: vector for node, (vector, _) in shares.items()}
-        average = average_vectors(self._driver, vectors, {node: weight for node, (_, weight) in shares.items()})
-        return average.to(next(iter(models.values())).dtype)
 
     def _is_last(self, round: int, seconds: float, free: AsynchronousProgress | None) -> bool:
         """Whether the run ends here; in a run of `duration_s`, an evaluation just before the end may count, too."""
@@ -197,7 +205,7 @@ class Evaluator:
         if self._predictions and average_score is not None:
             disagreement = (own.predictions != average_score.predictions).cpu().double().mean().item()
         training_loss = read_loss(loss) if loss is not None else torch.nan
-        sent = self._driver.bytes_sent[node]
+        sent = self._driver.bytes_sent[node] + self._merge_bytes
         distance2 = squared_norm(offset)
         return [own.loss, own.accuracy, distance2, training_loss, seconds, float(sent), disagreement, own.metric]
 

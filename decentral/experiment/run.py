@@ -269,6 +269,7 @@ def _train_and_evaluate(
         prepared.task, driver, modules, observe, prepared.diagnostics, prepared.topology, schedule, hub, estimator
     )
     evaluator.leave_out(algorithm.liars)
+    evaluator.counts_merge = algorithm.ends_with_merge
     evaluate: EvaluateFunction = evaluator
     if has_averaged_model(algorithm, prepared.task):
         estimator.attach()

@@ -18,6 +18,9 @@ from decentral.topology.topology import Topology
 ORDERS = {"combine-then-adapt": "cta", "adapt-while-communicate": "awc"}
 """Abbreviations in labels for the order of the local step and the mixing."""
 
+OUTDATED_WEIGHT = 1e-6
+"""Of a node that is out of date, in a merged model; not 0, since all may be."""
+
 NAMES_IN_0_1 = {
     "adapt_topology": "suited",
     "allows_extra_gossip": "bears_gossip",

@@ -75,6 +75,9 @@ class Traits:
     has_averaged_model: ClassVar[bool] = True
     """Whether the mean of all nodes' parameters is a trained model, if all have the same shapes."""
 
+    ends_with_merge: ClassVar[bool] = False
+    """Whether the last averaged model is a part of the method, so that its all-reduce counts in time and bytes."""
+
     steps_like_adam: ClassVar[bool] = False
     """Whether the method's own step is Adam's, whatever the local optimizer."""
 

@@ -12,25 +12,19 @@ Reference: Douillard et al. 2025 (arXiv:2501.18512), Algorithm 2, whose gamma an
 """
 
 from dataclasses import dataclass
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any
 
 import networkx as nx
 from pydantic import Field
 
-from decentral.algorithms.gossip.gossip import Gossip
-from decentral.algorithms.mixers.mixer import Mixer
-from decentral.algorithms.mixers.streams.free_running import PacingOptions, Streams
-from decentral.algorithms.mixers.streams.stream_options import StreamOptions
+from decentral.algorithms.gossip.streaming_method import ALL_REDUCE, StreamingMethod
 from decentral.config.options import Internal
-from decentral.config.resolved_methods import given
 from decentral.topology.topology import Topology
 
 
 @dataclass(frozen=True, kw_only=True)
-class StreamingDiLoCo(PacingOptions, StreamOptions, Gossip):
+class StreamingDiLoCo(StreamingMethod):
     """Centralized baseline: Streaming DiLoCo (Douillard et al. 2025), an all-reduce in fragments behind the steps."""
-
-    mixer_class: ClassVar[type[Mixer]] = Streams
 
     groups: Internal[str] = "cliques"
     outer_lr: Annotated[float, Field(gt=0)] = 0.4
@@ -39,8 +33,8 @@ class StreamingDiLoCo(PacingOptions, StreamOptions, Gossip):
     """beta: Nesterov momentum of the outer steps."""
 
     @classmethod
-    def label(cls, options: Any, graph: str) -> list[str]:  # noqa: ARG003
-        return [options.name, "all-reduce", *given(options, "bits")]
+    def describe_groups(cls, options: Any, graph: str) -> str:  # noqa: ARG003
+        return ALL_REDUCE
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         if len(graph.edges) == graph.nodes * (graph.nodes - 1) // 2:

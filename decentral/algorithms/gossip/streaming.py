@@ -18,27 +18,22 @@ fragments; Koloskova et al. 2019 (arXiv:1902.00340) for compressed differences.
 
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Annotated, Any, ClassVar
+from typing import Annotated
 
 from pydantic import Field
 
-from decentral.algorithms.gossip.gossip import Gossip
+from decentral.algorithms.gossip.streaming_method import StreamingMethod
 from decentral.algorithms.mixers.mixer import Mixer
-from decentral.algorithms.mixers.streams.free_running import PacingOptions, Streams
-from decentral.algorithms.mixers.streams.stream_options import StreamOptions
 from decentral.algorithms.updates.inner_step import InnerStep, compute_inner_settings, has_known_momentum
 from decentral.algorithms.updates.update_rule import UpdateRule
 from decentral.config.options import Internal
-from decentral.config.resolved_methods import given
 
 OUTER_MOMENTUM = 0.8
 
 
 @dataclass(frozen=True, kw_only=True)
-class Streaming(PacingOptions, StreamOptions, Gossip):
+class Streaming(StreamingMethod):
     """Groups of neighbors average the model in fragments while training goes on, each at the pace of its links."""
-
-    mixer_class: ClassVar[type[Mixer]] = Streams
 
     outer_momentum: Annotated[float | None, Field(ge=0, lt=1)] = None  # type: ignore[assignment]
     """mu: Nesterov's momentum on a node's own way between two averages of a fragment. By default 0.8, in place of the
@@ -46,13 +41,6 @@ class Streaming(PacingOptions, StreamOptions, Gossip):
     outer_lr: Internal[float] = 1.0
     keep_optimizer: bool = False
     """Leave the optimizer's momentum and learning rate as they are."""
-
-    @classmethod
-    def label(cls, options: Any, graph: str) -> list[str]:
-        is_listed = not isinstance(options.groups, str)
-        is_all = len(options.groups) == 1 if is_listed else (options.groups, graph) == ("cliques", "complete")
-        layout = f"{len(options.groups)} groups" if is_listed else f"{graph} {options.groups}".removesuffix(" cliques")
-        return [options.name, "all-reduce" if is_all else layout, *given(options, "bits")]
 
     @cached_property
     def _moves_momentum(self) -> bool:

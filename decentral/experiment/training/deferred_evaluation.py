@@ -14,6 +14,7 @@ from decentral.algorithms.asynchronous.asynchronous_method import STALENESS_BINS
 from decentral.experiment.results.comparison import AsynchronousProgress
 from decentral.experiment.training.loop import EvaluateFunction
 from decentral.experiment.training.objective import Objective
+from decentral.interface.algorithm import OUTDATED_WEIGHT
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.node import Node
 
@@ -59,6 +60,8 @@ class DeferredEvaluation:
     def _copy_node(self, node: int, seconds: float) -> ModelSnapshot:
         hosted, batches = self.nodes[node], self.objectives[node].adaptive_batches
         share = hosted.algorithm.weighted_model(hosted.state, hosted.peer)
+        if hosted.algorithm.ends_with_merge and node in self.driver.down_nodes:  # it cannot know how far behind it is
+            share = hosted.x * OUTDATED_WEIGHT, OUTDATED_WEIGHT
         return ModelSnapshot(
             x=hosted.x.clone(),
             share=None if share is None else (share[0].clone(), share[1]),

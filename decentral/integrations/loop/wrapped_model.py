@@ -3,6 +3,7 @@
 import logging
 import sys
 import warnings
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -37,7 +38,7 @@ from decentral.integrations.loop.step_guard import StepGuard
 from decentral.integrations.loop.weight_matching import check_same_matching, fit_matching, match_summand
 from decentral.nn.weight_matching import WeightMatching
 from decentral.optim.state import iterate_state_tensors
-from decentral.runtime.averaged_model import average_vectors, to_summation_dtype
+from decentral.runtime.averaged_model import average_vectors, merge_models, to_summation_dtype
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.step_counts import SAME_NUMBER, StepCounts, poll
@@ -73,6 +74,7 @@ class WrappedModel:
     matching: WeightMatching | None = None  # that `wrap` was given
     _handles: list[ModuleHooks | RemovableHandle] = field(default_factory=list)
     _average_count: int = 0  # number of calls of `use_average`
+    _merges: dict[str, Any] = field(default_factory=Counter)  # their share of the statistics
     join_count: int = 0  # number of calls of `decentral.finish_steps`
     _loaded: set[str] = field(default_factory=set)  # "optimizer" and "algorithm", if loaded since the last round
 
@@ -179,7 +181,7 @@ class WrappedModel:
             values = buffers = dict(self.model.module.named_buffers())
             if matching is not None:
                 summand, values = match_summand(matching, self.model, self.driver, summand, weight)
-            average = self._compute_mean(summand, weight)
+            average = self._merge(summand, weight)
             if self.buffers == "average":
                 # A hub has seen no sample, and so has no statistics.
                 share = max(self.rounds.answer_total, 1e-6) if self.rounds.works_on_request else None
@@ -187,6 +189,15 @@ class WrappedModel:
                 values = {name: self._average_buffer(b, share) for name, b in floating.items()}
             changed = [name for name in values if values[name] is not buffers[name]]
             return average.to(self.model.x.dtype), [buffers[n] for n in changed], [values[n] for n in changed]
+
+    def _merge(self, summand: Tensor, weight: float | None) -> Tensor:
+        """Return the averaged parameters `(d,)`; count the cost in the statistics, if it is a part of the method."""
+        if not self.rounds.node.algorithm.ends_with_merge:
+            return self._compute_mean(summand, weight)
+        node, wide = self.world.rank, to_summation_dtype(summand).contiguous()
+        model, seconds, nbytes = merge_models(self.driver, {node: wide}, None if weight is None else {node: weight})
+        self._merges.update(waited_s=seconds, bytes_sent=nbytes)
+        return model
 
     def _average_buffer(self, buffer: Tensor, weight: float | None) -> Tensor:
         vector = to_summation_dtype(buffer.reshape(-1))
@@ -242,7 +253,8 @@ class WrappedModel:
         """See `decentral.stats`."""
         rounds, graph, rank = self.rounds, self.plan.node_plan.topology, self.world.rank
         if isinstance(rounds, RoundRunner):
-            return read_statistics(rounds.node, () if graph is None else graph.neighbors(rank))
+            of_steps = read_statistics(rounds.node, () if graph is None else graph.neighbors(rank))
+            return {key: value + self._merges.get(key, 0) for key, value in of_steps.items()}
         neighbors = self.world.size - 1 if rounds.has_one_model else 0
         return build_statistics(rounds.round, self.driver.bytes_sent[rank], rounds.waited_s, neighbors)
 

@@ -105,6 +105,10 @@ class Driver(ABC):
     bytes_sent: dict[int, int]  # by each hosted node so far, headers included
     lost_neighbors: Mapping[int, Collection[int]] = MappingProxyType({})
     """By hosted node, the neighbors that it goes on without at present, if the run survives failures."""
+    down_nodes: Collection[int] = ()
+    """Hosted nodes that are in an outage of an asynchronous simulation."""
+    time_all_reduce: Callable[[Sequence[int], int], float] | None = None
+    """Returns the seconds of an all-reduce, given its members and bytes, if the driver's time is virtual."""
     _unmeasured: Collection[int] = ()
 
     def take_losses(self, node: int) -> list[int]:  # noqa: ARG002

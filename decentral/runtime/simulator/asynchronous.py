@@ -45,6 +45,7 @@ class AsynchronousSimulator(Simulator):
     ) -> None:
         super().__init__(gradients)
         self._time, self._queue = time, EventQueue(len(gradients))
+        self.time_all_reduce = time.all_reduce_s
         self._deliveries = Deliveries(time, self._queue, self.bytes_sent, self._duplicate)
         self._messages = SimulatedMessages(self.hosted_nodes)
         self._pushes = SimulatedPushes(len(gradients), self._deliveries, self._wake)
@@ -53,7 +54,7 @@ class AsynchronousSimulator(Simulator):
         self._steps: dict[int, Step] = {}
         self._waiting: dict[int, tuple[Effect[Any], float]] = {}  # what for, and since when
         self._serving: set[int] = set()
-        self._down: set[int] = set()
+        self.down_nodes: set[int] = set()
 
     def read_clock(self) -> float:
         return self._queue.now_s
@@ -77,7 +78,7 @@ class AsynchronousSimulator(Simulator):
                 self._process_next()
             self._check_all_through()
             run.elapsed_s = self._queue.now_s
-            run.simulator_state = self._time.capture_state(self._deliveries.numbers, self._down)
+            run.simulator_state = self._time.capture_state(self._deliveries.numbers, self.down_nodes)
         finally:
             self.close()
 
@@ -87,23 +88,23 @@ class AsynchronousSimulator(Simulator):
         self._progress = StarvationWatchdog(len(self.hosted_nodes), self._starving)
         self._serving.clear()
         states = run.simulator_state or {}
-        self._down = {node for node, state in states.items() if state.is_down}
+        self.down_nodes = {node for node, state in states.items() if state.is_down}
         self._time.restore_state(states)
         for node, state in states.items():
             for receiver, link in state.links.items():
                 self._deliveries.numbers.restore(node, receiver, link.numbers)
         for node in self.hosted_nodes:
-            if node not in self._down:
+            if node not in self.down_nodes:
                 self._begin(node, at_s)
             for outages in self._time.outages.get(node, ()):
-                if node in self._down and outages.intervals.contains(at_s):
+                if node in self.down_nodes and outages.intervals.contains(at_s):
                     self._schedule_up(node, outages, at_s)
                 else:
                     self._schedule_down(node, outages, at_s)
 
     def _somebody_comes_back(self) -> bool:
         """Whether a node is down that still has steps to make and will return."""
-        return any(self._comes_back(node) for node in self._down - self._serving)
+        return any(self._comes_back(node) for node in self.down_nodes - self._serving)
 
     def _comes_back(self, node: int) -> bool:
         return any(
@@ -145,7 +146,7 @@ class AsynchronousSimulator(Simulator):
         if self._time.log is not None:
             self._time.log.write_step(node, at_s)
         self._run.end_step(node, loss, at_s)
-        self._progress.record_step(node, self._down | self._serving, at_s, self._waiting)
+        self._progress.record_step(node, self.down_nodes | self._serving, at_s, self._waiting)
         self._begin(node, at_s)
 
     def _answer(self, node: int, effect: Effect[Any], at_s: float) -> object:
@@ -183,7 +184,7 @@ class AsynchronousSimulator(Simulator):
         """Let a node wait until all members of its group have asked for the mean."""
         self._waiting[node] = effect, at_s
         members = resolve_members(effect, node, len(self.hosted_nodes))
-        members = tuple(j for j in members if not (self._survives and (j in self._down or j in self._serving)))
+        members = tuple(j for j in members if not (self._survives and (j in self.down_nodes or j in self._serving)))
         awaited = [self._waiting[member][0] for member in members if member in self._waiting]
         vectors = [request.x for request in awaited if isinstance(request, AllReduce)]
         if len(vectors) < len(members):
@@ -248,7 +249,7 @@ class AsynchronousSimulator(Simulator):
         self._log("down", node, at_s, rejoin=outages.rejoin)
         if node not in self._serving:
             self._progress.record_outage(node, at_s)
-        self._down.add(node)
+        self.down_nodes.add(node)
         self._waiting.pop(node, None)
         self._responders.suspend(node)
         self._queue.incarnations[node] += 1
@@ -267,7 +268,7 @@ class AsynchronousSimulator(Simulator):
         self._schedule_down(node, outages, at_s)
         if any(other.intervals.contains(at_s) for other in self._time.outages[node]):
             return
-        self._down.discard(node)
+        self.down_nodes.discard(node)
         found = self._run.rejoin(node, at_s) if outages.rejoin == "neighbor" else None
         if found is None:
             self._begin(node, at_s)
@@ -284,7 +285,7 @@ class AsynchronousSimulator(Simulator):
     def _check_all_through(self) -> None:
         left = [node for node in self.hosted_nodes if node not in self._serving]
         if left and not self._run.is_timed:
-            raise DeadlockError(f"no node can go on: {describe_waiting(left, self._waiting, self._down)}")
+            raise DeadlockError(f"no node can go on: {describe_waiting(left, self._waiting, self.down_nodes)}")
 
     def close(self) -> None:
         for step in self._steps.values():

@@ -30,7 +30,7 @@ class ExchangeSimulator(Simulator):
 
     def __init__(self, driver: LockstepDriver, time: VirtualTime) -> None:
         self.hosted_nodes, self.bytes_sent = driver.hosted_nodes, driver.bytes_sent
-        self._driver, self._time = driver, time
+        self._driver, self._time, self.time_all_reduce = driver, time, time.all_reduce_s
         self._began: dict[int, int] = {}  # exchanges by each node, in this round
         self._arrivals: dict[tuple[int, int, tuple[int, int]], float] = {}  # by sender, receiver, (round, exchange)
         self._posted: dict[Ticket, tuple[ExchangeMessages, tuple[int, int]]] = {}

@@ -55,6 +55,7 @@ class SurvivingRoundSimulator(Simulator):
         self.cluster = Cluster(scenario, time, self._wake, self._stop)
         self.lost_neighbors = self.cluster.lost
         self._time, self._queue = self.cluster.time, self.cluster.queue
+        self.time_all_reduce = time.all_reduce_s
         self._round, self._tickets = -1, 0
         self._timeout_s = scenario.transport.timeout_s
         self._exchanges: Counter[int] = Counter()  # begun by each node in this round

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, cached_property
 from math import inf
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, NamedTuple
 
 import torch
 from pydantic import Field
@@ -32,13 +32,11 @@ from decentral.algorithms.mixers.streams.owner import begin_polls, end_poll, tak
 from decentral.algorithms.mixers.streams.state import Hold, Offer, Poll, StreamsState
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+from decentral.interface.algorithm import OUTDATED_WEIGHT
 from decentral.interface.effects import Outgoing
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import SENDER_DIED, Message, Payload, Peer
 from decentral.topology.topology import Topology
-
-OUTDATED_WEIGHT = 1e-6
-"""Of a node that is out of date, in the merged model; not 0, since all may be."""
 
 
 @dataclass(slots=True)
@@ -130,12 +128,23 @@ def forget_member(node: StreamingNode, member: int) -> None:
                     end_poll(node, hold)
 
 
+class _Plan(NamedTuple):
+    """What never changes at a node."""
+
+    streams: dict[int, Stream]
+    parts: list[slice]
+    window: int
+    kinds: tuple[Payload, ...]
+    depth: int
+
+
 @dataclass(frozen=True, kw_only=True)
 class PacingOptions:
     """Options of the mixer, and of `streaming`."""
 
-    window: Annotated[int, Field(ge=1)] = 2
-    """Fragments that each owner has in flight in a stream. Raise it if a round trip takes longer than sending one."""
+    window: Annotated[int | None, Field(ge=1)] = None
+    """Fragments that each owner has in flight in a stream: by default 2, or 1 if that were over a quarter of its own.
+    Raise it if a round trip takes longer than sending one."""
     budget: Annotated[float, Field(gt=0, le=1)] = 0.1
     """Share of a processor core that a node's messages may take; it slows the streams on fast links."""
 
@@ -164,21 +173,21 @@ class Streams(PacingOptions, StreamMixer):
 
     def build_responder(self, state: StreamsState, x: Tensor, peer: Peer, **events: bool) -> StreamResponder:
         """Return the responder of a node, which knows whether that `has_stepped`, or the step `is_last`."""
-        streams, parts, kinds, depth = self._plan(peer.node, len(x))
-        node = StreamingNode(self, streams, parts, self.window, state, x, peer)
-        return StreamResponder(node, kinds, depth, self.budget, **events)
+        plan = self._plan(peer.node, len(x))
+        node = StreamingNode(self, plan.streams, plan.parts, plan.window, state, x, peer)
+        return StreamResponder(node, plan.kinds, plan.depth, self.budget, **events)
 
     @cached_property
-    def _plan(self) -> Callable[[int, int], tuple[dict[int, Stream], list[slice], tuple[Payload, ...], int]]:
-        @cache
-        def plan(node: int, size: int) -> tuple[dict[int, Stream], list[slice], tuple[Payload, ...], int]:
-            own = {index: stream for index, stream in enumerate(self.streams) if node in stream.members}
-            parts, shared = self.split_model(size), Counter(j for s in own.values() for j in s.members if j != node)
-            kinds = list_kinds(parts[0].stop, {stream.bits for stream in self.streams})
-            # A window each of requests, offers and replies; and the news of the last step.
-            return own, parts, kinds, 3 * self.window * max(shared.values(), default=0) + 1
+    def _plan(self) -> Callable[[int, int], _Plan]:
+        return cache(self._build_plan)
 
-        return plan
+    def _build_plan(self, node: int, size: int) -> _Plan:
+        own = {index: stream for index, stream in enumerate(self.streams) if node in stream.members}
+        parts, shared = self.split_model(size), Counter(j for s in own.values() for j in s.members if j != node)
+        window = self.window or (2 if len(parts) >= 8 * self.largest_group else 1)
+        kinds = list_kinds(parts[0].stop, {stream.bits for stream in self.streams})
+        # A window each of requests, offers and replies; and the news of the last step.
+        return _Plan(own, parts, window, kinds, depth=3 * window * max(shared.values(), default=0) + 1)
 
     def resume(self, state: StreamsState, peer: Peer) -> None:  # noqa: ARG002
         state.pace.is_done, state.pace.stepped_s = False, -inf
@@ -205,7 +214,7 @@ class Streams(PacingOptions, StreamMixer):
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
         if len(payload) == 1:
             return payload
-        bits, length = Head.read(payload[0]).bits, self._plan(peer.node, len(x))[1][0].stop
+        bits, length = Head.read(payload[0]).bits, self._plan(peer.node, len(x)).parts[0].stop
         if bits not in LEVELS or LEVELS[bits].count_bytes(length) != len(payload[1]):
             raise ValueError(f"its {len(payload[1])} bytes are not {length} numbers of {bits} bits")
         return (Numbers(bits, False, payload[1]).add_to_(torch.zeros(length)),)
@@ -214,7 +223,7 @@ class Streams(PacingOptions, StreamMixer):
         return ": one pass over the model in each stream, which is the most; on slow links a pass takes many steps"
 
     def list_messages(self, x: Tensor, graph: Topology, node: int) -> list[tuple[float, Payload]]:  # noqa: ARG002
-        streams, parts, _, _ = self._plan(node, len(x))
+        streams, parts, *_ = self._plan(node, len(x))
         messages = []
         for stream in streams.values():
             share = len(parts) * (1 - 1 / len(stream.members))

@@ -14,7 +14,7 @@ from decentral.topology.topology import Topology
 
 FRAGMENTS = 64
 """Fragments of a model by default, unless they would be smaller or larger than this:"""
-FEWEST_NUMBERS, MOST_BYTES = 256, 1 << 18
+FEWEST_NUMBERS, MOST_BYTES = 1024, 1 << 18
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,7 +27,7 @@ class StreamOptions:
     bits: Bits = 16
     """Bits of a number in a message, besides one scale for each block. Below 16, differences are sent."""
     fragment: Annotated[int | None, Field(ge=1)] = None
-    """Numbers in a fragment; by default a 64th of the model, but 256 at least, and 256 kB of a message at most."""
+    """Numbers in a fragment; by default a 64th of the model, but about 1,000 at least, and 256 kB at most as sent."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """mu: Nesterov's momentum on a node's own way between two averages of a fragment."""
     outer_lr: Annotated[float, Field(gt=0)] = 1.0
@@ -47,9 +47,15 @@ class StreamMixer(StreamOptions, Mixer):
     def for_topology(self, graph: Topology) -> Self:
         return replace(self, streams=build_streams(graph, self.groups, self.bits))
 
+    @property
+    def largest_group(self) -> int:
+        """Its number of members."""
+        return max((len(stream.members) for stream in self.streams), default=1)
+
     def split_model(self, size: int) -> list[slice]:
         """Return the fragments of a model of `size` numbers; only the last one may be shorter than the first."""
         most = MOST_BYTES * 8 // max((stream.bits for stream in self.streams), default=self.bits)
         count = max(min(FRAGMENTS, size // FEWEST_NUMBERS), -(-size // most), 1)
+        count += -count % self.largest_group  # so that its members own equally many
         length = self.fragment or -(-size // count)
         return [slice(start, min(start + length, size)) for start in range(0, size, length)]

@@ -1,0 +1,188 @@
+"""Free-running streams in virtual time: their equations, their groups, the optimizer below them, and the last merge.
+
+What must hold at any delay is in `tests/fault_schedules`.
+"""
+
+from itertools import combinations
+from typing import Any
+
+import networkx as nx
+import numpy as np
+import pytest
+import torch
+
+from decentral.algorithms import STREAMING_METHODS
+from decentral.algorithms.mixers.streams.groups import build_streams
+from decentral.errors import ConfigError, Notice
+from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.run import simulate
+from decentral.interface.optimizer import TorchOptimizerFactory
+from decentral.runtime.simulator import SimulatedLink, VirtualTime
+from decentral.topology.topology import Topology
+from tests.contract.free_runs import play_freely
+from tests.contract.oracle import Gradients, Matrix
+from tests.contract.problems import DIMENSION, LAYOUTS, Quadratics, graph, shipped
+from tests.contract.runs import peer_at, sgd
+from tests.laws.methods import prepare_run
+
+STEPS = 12
+pytestmark = pytest.mark.filterwarnings("ignore:streaming steps", "ignore:an all-reduce links")
+
+
+def step_with_outer_momentum(x: Matrix, gradients: Gradients, lr: float, momentum: float, outer_lr: float) -> Matrix:
+    """Return the models after STEPS steps of one group, whose average of each step arrives during the next."""
+    anchor, velocity, change = x.copy(), np.zeros_like(x), np.zeros_like(x)
+    for _ in range(STEPS):
+        x = x - lr * gradients(x) + change
+        way = x - anchor
+        velocity = momentum * velocity + way
+        anchor = np.broadcast_to((anchor + outer_lr * (way + momentum * velocity)).mean(0), x.shape)
+        change = anchor - x
+    return x
+
+
+ORACLES: dict[str, tuple[dict[str, Any], tuple[float, float, float]]] = {
+    "streaming": ({"momentum": 0.5}, (0.05 * 0.2 / 0.5, 0.8, 1.0)),
+    "streaming-diloco": ({}, (0.05, 0.9, 0.4)),
+}
+"""Options of SGD at the rate 0.05; and the rate, momentum and outer rate that follow."""
+
+
+@pytest.mark.parametrize("name", STREAMING_METHODS)
+@pytest.mark.parametrize("bits", [16, 8])
+def test_on_a_fast_network_a_method_follows_its_equations(name: str, bits: int) -> None:
+    options, settings = ORACLES[name]
+    problem, starts = Quadratics.draw(4, noisy_rounds=STEPS), np.ones((4, DIMENSION))
+    method = STREAMING_METHODS[name](local=sgd(0.05, **options), bits=bits, fragment=2)
+    time = VirtualTime([1.0] * 4, lambda i, j: SimulatedLink(1e-3))
+    run, _ = play_freely(method, graph("complete-4"), problem.answers(), starts, time, rounds=STEPS)
+    expected = step_with_outer_momentum(starts, problem.gradients(), *settings)
+    assert abs(expected - starts).max() > 1
+    assert abs(run.after(STEPS) - expected).max() < (2e-3 if bits == 16 else 2e-2)
+
+
+def test_a_slow_link_or_node_holds_up_no_step() -> None:
+    time = VirtualTime([1.0, 1.0, 1.0, 30.0], lambda i, j: SimulatedLink(20.0 if 0 in (i, j) else 0.1))
+    method, problem = STREAMING_METHODS["streaming"](local=sgd(0.01)), Quadratics.draw(4)
+    run, _ = play_freely(method, graph("complete-4"), problem.answers(), problem.starts(), time, duration_s=90)
+    assert run.made == [90, 90, 90, 3]
+    assert all(state.mixer.averages for state in run.states)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_cliques_cover_every_edge_and_no_other_pair(seed: int) -> None:
+    topology = Topology.static("drawn", nx.connected_watts_strogatz_graph(12, 6, 0.3, seed=seed), "metropolis")
+    groups = [stream.members for stream in build_streams(topology, "cliques", 16)]
+    assert {pair for group in groups for pair in combinations(group, 2)} == {*topology.edges}
+    assert len(groups) < len(topology.edges) / 2
+
+
+def test_listed_groups_may_overlap_and_have_their_own_bits() -> None:
+    streams = build_streams(shipped("complete", 4), [[1, 0], [2, 3], {"nodes": [0, 2], "bits": 2}, [3]], 8)
+    assert streams == (((0, 1), 8), ((2, 3), 8), ((0, 2), 2), ((3,), 8))
+
+
+@pytest.mark.parametrize(
+    ("groups", "message"),
+    [
+        ([[0, 1, 2], [2, 3]], "nodes 0 and 2 are no neighbors in ring"),
+        ([[0, 1], [2, 3]], "no chain of `groups` from node 0 to node 2"),
+        ([[0, 4]], "different nodes from 0 to 3"),
+        ([[1, 1]], "different nodes from 0 to 3"),
+        ([], "no chain of `groups`"),
+    ],
+)
+def test_groups_that_cannot_work_are_refused(groups: list[list[int]], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        build_streams(shipped("ring", 4), groups, 16)
+
+
+@pytest.mark.parametrize(
+    ("kind", "given", "options", "inner", "momentum"),
+    [
+        ("SGD", {"momentum": 0.9, "nesterov": True}, {}, {"lr": 0.2}, 0.8),
+        ("SGD", {}, {"outer_momentum": 0.5}, {"lr": 0.05}, 0.5),
+        ("AdamW", {"betas": (0.9, 0.95)}, {}, {"lr": 0.04, "betas": (0.0, 0.95)}, 0.8),
+        ("SGD", {"momentum": 0.9}, {"keep_optimizer": True}, None, 0),
+        ("Adam", {}, {"keep_optimizer": True, "outer_momentum": 0.3}, None, 0.3),
+        ("RMSprop", {}, {}, None, 0),
+    ],
+)
+def test_the_optimizer_steps_without_momentum_and_keeps_its_settings(
+    kind: str, given: dict[str, Any], options: dict[str, Any], inner: dict[str, Any] | None, momentum: float
+) -> None:
+    constructor, given = getattr(torch.optim, kind), given | {"lr": 0.1}
+    method = STREAMING_METHODS["streaming"](local=TorchOptimizerFactory(constructor, given), **options)
+    peer = peer_at(graph("complete-8"), 0, LAYOUTS["one block"])
+    state, expected = method.init(torch.ones(DIMENSION), peer), torch.nn.Parameter(torch.ones(DIMENSION))
+    optimizer, (rule, mixer) = constructor([expected], **inner or given), method.parts
+    for gradient in torch.randn(3, DIMENSION, generator=torch.Generator().manual_seed(0)):
+        expected.grad = gradient.clone()
+        optimizer.step()
+        rule.update_(state, gradient, peer, True)
+    torch.testing.assert_close(state.x, expected.detach())
+    assert mixer.outer_momentum == momentum
+    assert {key: state.local.settings[key] for key in given} == given
+    assert ("without momentum" in method.describe_changes("streaming", 8)) == (inner is not None)
+
+
+EXPERIMENT = {
+    "nodes": 4,
+    "rounds": 10,
+    "evaluate_every": 5,
+    "diagnostics": [],
+    "data": "digits",
+    "model": "linear",
+    "topology": "complete",
+    "algorithm": "streaming",
+    "clock": {"gradient_s": 0.01, "latency_s": 0, "rate_bit_s": 8e6},
+}
+MODEL_BYTES = 4 * 650
+
+
+def evaluate(**settings: Any) -> list[Evaluation]:
+    evaluations: list[Evaluation] = []
+    simulate(prepare_run(EXPERIMENT | settings), evaluations.append)
+    return evaluations
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "topology", "label"),
+    [
+        ("streaming", "complete", "streaming all-reduce"),
+        ({"name": "streaming", "groups": [[0, 1, 2, 3]], "bits": 4}, "complete", "streaming all-reduce bits=4"),
+        ({"name": "streaming", "groups": "edges"}, "complete", "streaming complete edges"),
+        ({"name": "streaming", "groups": [[0, 1, 2], [2, 3]]}, "complete", "streaming 2 groups"),
+        ("streaming", "ring", "streaming ring"),
+        ("streaming-diloco", "ring", "streaming-diloco all-reduce"),
+    ],
+)
+def test_a_group_of_all_is_called_an_all_reduce(algorithm: Any, topology: str, label: str) -> None:
+    assert prepare_run(EXPERIMENT | {"algorithm": algorithm, "topology": topology}).label == label
+
+
+def test_one_line_says_what_becomes_of_the_optimizer() -> None:
+    with pytest.warns(Notice, match="SGD without momentum and at 2 times its learning rate.*keep_optimizer"):
+        prepare_run(EXPERIMENT | {"optimizer": {"lr": 0.1, "momentum": 0.9}})
+
+
+@pytest.mark.parametrize("name", STREAMING_METHODS)
+def test_the_last_merge_counts_in_time_and_bytes(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    *earlier, last = evaluate(algorithm=name)
+    monkeypatch.setattr(STREAMING_METHODS[name], "ends_with_merge", False)
+    *same, free = evaluate(algorithm=name)
+    assert [row.seconds for row in earlier] == [row.seconds for row in same]
+    assert last.test_loss == pytest.approx(free.test_loss, rel=1e-5)
+    assert last.bytes_per_node - free.bytes_per_node == 2 * 3 / 4 * MODEL_BYTES
+    assert last.seconds - free.seconds == pytest.approx(2 * 3 / 4 * MODEL_BYTES / 1e6)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("until_s", [1.96, 5.0], ids=["has just woken", "is still down"])
+def test_a_node_that_is_out_of_date_is_not_merged(until_s: float) -> None:
+    clock, algorithm = {"gradient_s": 0.01, "latency_s": 0.01}, {"name": "streaming", "fragment": 20}
+    down = [{"node": 3, "from_s": 0.02, "until_s": until_s, "down": True}]
+    last = evaluate(algorithm=algorithm, clock=clock, stragglers=down, duration_s=2.0, evaluate_every_s=2.0)[-1]
+    *others, behind = (node.test_loss for node in last.nodes)
+    assert behind > 2 * max(others)
+    assert last.test_loss < 1.01 * max(others)
