@@ -146,7 +146,7 @@ class Study:
         decay: Settings = {"optimizer.weight_decay": DECAY / settings[LR]} if self.task == "text" else {}
         with TemporaryDirectory() as folder, redirect_stderr(StringIO()):
             try:
-                run = decentral.simulate(f"streaming_{self.task}", out=folder, seeds=[seed], **settings, **decay)
+                run = decentral.simulate(f"streaming_{self.task}", out=folder, seeds=[seed], **decay | settings)
             except DivergedError:
                 return {"loss": inf, "seconds": 0.0}
         return {"loss": run.evaluations[-1].test_loss or inf, "seconds": run.evaluations[-1].seconds}

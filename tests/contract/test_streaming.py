@@ -181,8 +181,8 @@ def test_the_last_merge_counts_in_time_and_bytes(name: str, monkeypatch: pytest.
 @pytest.mark.parametrize("until_s", [1.96, 5.0], ids=["has just woken", "is still down"])
 def test_a_node_that_is_out_of_date_is_not_merged(until_s: float) -> None:
     clock, algorithm = {"gradient_s": 0.01, "latency_s": 0.01}, {"name": "streaming", "fragment": 20}
-    down = [{"node": 3, "from_s": 0.02, "until_s": until_s, "down": True}]
-    last = evaluate(algorithm=algorithm, clock=clock, stragglers=down, duration_s=2.0, evaluate_every_s=2.0)[-1]
-    *others, behind = (node.test_loss for node in last.nodes)
+    down = {"crashes": [{"node": 3, "from_s": 0.02, "until_s": until_s}]}
+    last = evaluate(algorithm=algorithm, clock=clock | down, duration_s=2.0, evaluate_every_s=2.0)[-1]
+    *others, behind = last.node_test_loss
     assert behind > 2 * max(others)
     assert last.test_loss < 1.01 * max(others)
