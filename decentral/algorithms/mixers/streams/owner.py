@@ -59,7 +59,8 @@ def _begin(node: StreamingNode, index: int, fragment: int) -> None:
     head = Head(
         Act.REQUEST, 0, False, False, index, fragment, state.requests, stream.tags[fragment], stream.turns[fragment]
     )
-    awaited = [j for j in stream.present if j != me]
+    # Each owner begins with the member after itself. In one order for all, they would queue at one line after another.
+    awaited = sorted((j for j in stream.present if j != me), key=lambda j: (j < me, j))
     deadline_s = node.now_s + max(map(state.pace.compute_patience_s, awaited), default=0.0)
     poll = Poll(me, head, node.now_s, state.pace.steps, awaited, deadline_s, node.create_zeros(fragment))
     state.holds[fragment], stream.tried[fragment] = poll, (state.pace.news, node.now_s)
