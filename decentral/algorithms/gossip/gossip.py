@@ -126,8 +126,8 @@ class Gossip(Algorithm):
 
     @property
     def reads_gradient(self) -> bool:
-        found = type(self).step, type(self).compute_gradient, type(self.parts[0]).update_
-        return found != (Gossip.step, Gossip.compute_gradient, UpdateRule.update_)
+        has_own_step = (type(self).step, type(self).compute_gradient) != (Gossip.step, Gossip.compute_gradient)
+        return has_own_step or self.parts[0].reads_gradient
 
     @property
     def mixing_period(self) -> int:

@@ -9,7 +9,7 @@ Outer momentum makes each step count 1 / (1 - mu) times. So that a rate that sui
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, ClassVar
 
 from torch import Tensor
 from torch.optim import SGD, Adam, AdamW, Optimizer
@@ -34,6 +34,8 @@ def compute_inner_settings(group: Mapping[str, Any], outer_momentum: float, node
 @dataclass(frozen=True, kw_only=True)
 class InnerStep(UpdateRule):
     """Changes the settings for the step only, so that schedulers and checkpoints see the user's."""
+
+    reads_gradient: ClassVar[bool] = False
 
     outer_momentum: float
 

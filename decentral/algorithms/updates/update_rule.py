@@ -35,6 +35,11 @@ class UpdateRule:
     replaces_optimizer: ClassVar[bool] = False
     observes_mixing: ClassVar[bool] = False
 
+    @property
+    def reads_gradient(self) -> bool:
+        """Whether `update_` does more with the gradient than pass it to the local optimizer."""
+        return type(self).update_ is not UpdateRule.update_
+
     def init(self, x: Tensor, peer: Peer) -> Any:  # noqa: ARG002
         """Return the rule's state: None, or a dataclass of tensors and numbers."""
         return None

@@ -95,10 +95,8 @@ class Responses:
         with self._changed:
             self._budget.exempt()
             self.check()
-            if responder is not self._responder:
-                self._follow_links(tells=False)
             self._responder, self._is_answering = responder, True
-            self._follow_links(tells=True)
+            self._follow_links()
             self._send(responder.settle(self._clock()))
             self._pass_arrived()
             if self._has_answered:  # else steps alone could use up the budget, and no message would be answered
@@ -156,18 +154,18 @@ class Responses:
         self._channel.open(Receiver("responses", kinds, False, self._deliver, self._end, responder.depth))
         self._timer, self.is_used = self._channel.start_thread("timer", self._keep_time), True
 
-    def _follow_links(self, tells: bool) -> None:
+    def _follow_links(self) -> None:
         """Give up the links that the node has dropped, and take up its new ones."""
         for neighbor, sent in [*self._linked.items()]:
             if not self._channel.is_current(sent.connection):
-                self._unlink(neighbor, tells)
+                self._unlink(neighbor)
         for neighbor, connection in self._channel.connections.items():
             if neighbor not in self._linked and self._channel.is_current(connection):
                 self._linked[neighbor] = _SentFrames(connection)
 
-    def _unlink(self, neighbor: int, tells: bool = True) -> None:
+    def _unlink(self, neighbor: int) -> None:
         self._linked.pop(neighbor).abandon()
-        if tells:
+        if self._is_answering:
             self._call(Message(neighbor, SENDER_DIED, ()))
 
     def _deliver(self, delivery: Delivery) -> None:
@@ -257,7 +255,7 @@ class Responses:
             self._is_answering = False
             self._is_closing.set()
             self._changed.notify()
-            self._follow_links(tells=False)
+            self._follow_links()
         self._timer.join()
         unsent = [each for each in self._linked.values() if each.connection.fault is None]
         for sent in unsent:
