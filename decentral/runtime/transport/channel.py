@@ -9,7 +9,7 @@ the node would begin next, or 0 after an error. A link that breaks without one m
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 from threading import Event, Thread
 from time import monotonic
@@ -27,6 +27,7 @@ from decentral.runtime.transport.frames import (
     payload_bytes,
     payload_views,
     read_header,
+    read_header_bytes,
 )
 from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link, WrongSizeError
 from decentral.runtime.transport.neighbors import Neighbors, Operation
@@ -54,6 +55,7 @@ class Connection:
     next_sequence: int = 0  # of the neighbor's next frame
     closed_from_round: float = inf  # as the neighbor's close frame says
     fault: BrokenLinkError | FrameError | None = None
+    views: dict[tuple[int, int], Payload] = field(default_factory=dict)  # by a frame's address and its kind
 
     @property
     def is_open(self) -> bool:
@@ -166,7 +168,7 @@ class Channel:
         assert self._receiver is not None
         kinds, sequence = self._receiver.kinds, connection.next_sequence
         try:
-            header = read_header(frame[:HEADER_BYTES].numpy().tobytes())
+            header = read_header(read_header_bytes(frame))
             kind = header.signature if header.signature in (CLOSE_SIGNATURE, *kinds) else next(iter(kinds))
             sequence = max(header.sequence, sequence) if self._receiver.allows_gaps else sequence
             like = kinds.get(kind, ())
@@ -175,7 +177,9 @@ class Channel:
             )
             if frame.numel() < header.frame_bytes:
                 raise FrameError(f"it is cut off after {frame.numel()} of {header.frame_bytes} bytes")
-            payload = payload_views(frame, like)
+            payload = connection.views.get((frame.data_ptr(), kind)) or payload_views(frame, like)
+            if self._receiver.depth:  # many small frames, in few buffers
+                connection.views[frame.data_ptr(), kind] = payload
             if self.is_asynchronous:  # tokens carry counts and stamps of any size
                 self.neighbors.check_payload(payload, like)
         except FrameError as error:

@@ -5,6 +5,7 @@ buffer ends the receiving process. So sizes come from the receiver's own payload
 states what the sender has sent; both must agree.
 """
 
+from ctypes import memmove, string_at
 from dataclasses import dataclass
 from functools import lru_cache
 from struct import Struct
@@ -113,6 +114,8 @@ def read_header(header: bytes) -> Header:
 
 def check_fields(found: Header, expected: Header) -> None:
     """Raise FrameError for the first field that differs."""
+    if found == expected:
+        return
     for name, value, wanted in zip(Header._fields, found, expected, strict=True):
         if value != wanted:
             raise FrameError(f"{name.replace('_', ' ')} {value}, expected {wanted}")
@@ -151,6 +154,21 @@ def write_frame(frame: Tensor, header: Header, payload: Payload) -> None:
     """Write header and payload into a frame; tensors that already lie in the frame are not copied."""
     frame[:HEADER_BYTES] = torch.frombuffer(bytearray(header.pack()), dtype=torch.uint8)
     copy_payload(payload_views(frame, payload), payload)
+
+
+def write_frame_directly(frame: Tensor, header: Header, payload: Payload) -> None:
+    """Do as `write_frame` in main memory, without torch's operations, which are slow in a thread just woken."""
+    start = frame.data_ptr() + HEADER_BYTES
+    memmove(start - HEADER_BYTES, header.pack(), HEADER_BYTES)
+    for tensor in payload:
+        source = tensor if tensor.is_cpu and tensor.is_contiguous() else tensor.cpu().contiguous()
+        memmove(start, source.data_ptr(), source.nbytes)
+        start += padded_size(source.nbytes)
+
+
+def read_header_bytes(frame: Tensor) -> bytes:
+    """Return the first 64 bytes of a frame in main memory."""
+    return string_at(frame.data_ptr(), min(frame.nbytes, HEADER_BYTES))
 
 
 def copy_payload(views: Payload, payload: Payload) -> None:

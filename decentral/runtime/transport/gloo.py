@@ -10,8 +10,8 @@ import os
 import re
 import socket
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from functools import partial
 from time import monotonic
@@ -91,13 +91,15 @@ class GlooLink(Link):
         self._depth, self._message_bound = depth, size
 
     def send(self, frame: Tensor) -> Wait:
-        with self._use_group() as group:
+        group = self._get_group()
+        with LinkErrors():
             return partial(self._wait, group.send([frame], self._other, _choose_tag(self._message_bound)))
 
     def receive(self, size: int) -> Tensor:
         self._posts_ahead = False  # reader threads post each receive themselves
         posted = self._posted
-        with self._use_group() as group:
+        group = self._get_group()
+        with LinkErrors():
             while len(posted) < self._depth:
                 buffer = self._buffers.acquire(size)
                 posted.append((buffer, group.recv([buffer], self._other, _choose_tag(self._message_bound))))
@@ -106,12 +108,10 @@ class GlooLink(Link):
         self._in_use[buffer.data_ptr()] = buffer
         return buffer
 
-    @contextmanager
-    def _use_group(self) -> Iterator[Any]:
+    def _get_group(self) -> Any:
         if (group := self._group) is None:
             raise BrokenLinkError(CLOSED)
-        with LinkErrors():
-            yield group
+        return group
 
     @staticmethod
     def _wait(transfer: Any, timeout_s: float) -> None:
@@ -150,7 +150,8 @@ class GuardedGlooLink(GlooLink):
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002
         self._posts_ahead = False  # receives cannot be posted ahead
         announced, transfers, buffer = None, [], None
-        with self._use_group() as group:
+        group = self._get_group()
+        with LinkErrors():
             if incoming:
                 announced, buffer = self._receive_size(group), self._buffers.acquire(incoming)
                 transfers.append(group.recv([buffer], self._other, _choose_tag(incoming)))
@@ -168,7 +169,8 @@ class GuardedGlooLink(GlooLink):
     def send(self, frame: Tensor) -> Wait:
         if self._message_bound:
             return super().send(frame)
-        with self._use_group() as group:
+        group = self._get_group()
+        with LinkErrors():
             transfers = self._send_with_size(group, frame)
 
         def wait(timeout_s: float) -> None:
@@ -180,7 +182,8 @@ class GuardedGlooLink(GlooLink):
         if self._message_bound:
             return super().receive(size)
         self._posts_ahead = False
-        with self._use_group() as group:
+        group = self._get_group()
+        with LinkErrors():
             if not 0 < (found := self._receive_size(group)(_FOR_EVER_S)) <= size:
                 raise WrongSizeError(found, size)
             buffer = self._buffers.acquire(found)

@@ -10,6 +10,8 @@ import torch
 
 BURST_S = 0.25
 """Seconds for which an unused share is kept."""
+LEAST_PAUSE_S = 0.05
+"""Shortest pause: a message that follows another one finds the caches warm, and takes a fraction of the time."""
 LONGEST_PAUSE_S = 1.0
 """Longest pause, since gloo takes time even without messages, which a tiny share could never pay for."""
 

@@ -21,10 +21,10 @@ from torch import Tensor
 from decentral.errors import MissingEnvironmentError
 from decentral.interface.effects import SENDER_DIED, Message, Outgoing, Payload, Responder
 from decentral.runtime.transport.channel import POLL_INTERVALS_S, Channel, Connection, Delivery, Receiver
-from decentral.runtime.transport.frames import Header, signature
+from decentral.runtime.transport.frames import Header, signature, write_frame_directly
 from decentral.runtime.transport.links import CLOSED, BrokenLinkError, Wait
 from decentral.runtime.transport.neighbors import Operation
-from decentral.runtime.transport.processor_budget import ProcessorBudget, compute_alone
+from decentral.runtime.transport.processor_budget import LEAST_PAUSE_S, ProcessorBudget, compute_alone
 
 
 class _SentFrames:
@@ -38,7 +38,7 @@ class _SentFrames:
         """Begin to send a frame. If the link is broken, its reader finds that, after the neighbor's last message."""
         link, pool = self.connection.link, self.connection.frame_pool
         frame = pool.acquire(header.frame_bytes)
-        pool.write_frame(frame, header, payload)
+        write_frame_directly(frame, header, payload)
         self.connection.sent_count += 1
         with suppress(BrokenLinkError):
             wait = link.start_send(frame) if link.needs_polling else link.send(frame)  # type: ignore[func-returns-value]
@@ -47,15 +47,15 @@ class _SentFrames:
                 return
         pool.release(frame)
 
-    def take_back(self, read_count: int, timeout_s: float) -> bool:
-        """Release the frames among the connection's first `read_count`; return whether none is left."""
+    def take_back(self, read_count: int, timeout_s: float = 0.0) -> bool:
+        """Release the frames among the first `read_count`, or wait until they are sent; return True if none is left."""
         while len(self._frames) > max(self.connection.sent_count - read_count, 0):
             frame, wait = self._frames[0]
             with suppress(BrokenLinkError):
-                if wait is not None:
-                    wait(timeout_s)
-                elif not self.connection.link.is_sent(frame):
+                if wait is None and not self.connection.link.is_sent(frame):
                     break
+                if wait is not None and timeout_s:
+                    wait(timeout_s)
             self.connection.frame_pool.release(self._frames.popleft()[0])
         return not self._frames
 
@@ -195,7 +195,7 @@ class Responses:
 
     def _pause(self) -> bool:
         """Wait until the budget allows more work; return False if the node closes."""
-        if (pause_s := self._budget.pause_s) > 0:
+        if (pause_s := self._budget.pause_s) > LEAST_PAUSE_S:
             self._is_closing.wait(pause_s)
         return not self._is_closing.is_set()
 
@@ -221,10 +221,10 @@ class Responses:
                     self._unlink(neighbor)
                 if neighbor not in self._linked:
                     self._linked[neighbor] = _SentFrames(connection)
-                self._linked[neighbor].take_back(header.round, self._run.timeout_s)
+                self._linked[neighbor].take_back(header.round)
                 kind = self._signatures.index(header.signature)
-                likes = self._responder.kinds[kind]
-                payload = tuple(view.to(like.device) for view, like in zip(views, likes, strict=True))
+                pairs = zip(views, self._responder.kinds[kind], strict=True)
+                payload = tuple([view if like.is_cpu else view.to(like.device) for view, like in pairs])
                 self._call(Message(neighbor, kind, payload))
             connection.link.release(frame)
             connection.read_count += 1  # last, so that no count misses the answers
