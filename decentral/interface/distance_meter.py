@@ -11,6 +11,7 @@ asks. The sample of a model of up to WHOLE_SIZE numbers is the whole model.
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from math import sqrt
 from typing import Any
 
 import numpy as np
@@ -75,6 +76,7 @@ class DistanceMeter:
         self._x, self._marked, self._marked_scale = x, x, 1.0
         self._samples: dict[int, CoordinateSample] = {}  # by the vector's length
         self._compute: Callable[[], Tensor | float] = lambda: UNKNOWN
+        self._parts: dict[int, tuple[Tensor, float, int]] = {}  # norm, share and length, by fragment
         self._pending: tuple[Tensor, Any] | None = None  # a distance on its way from a GPU, and its CUDA event
         if x is not None and sum(sizes) == len(x):
             self._samples[len(x)] = CoordinateSample(sizes, x.device)
@@ -116,6 +118,18 @@ class DistanceMeter:
         masses = [(factor, mass.clone()) for factor, (_, mass) in others]
         own_sum, own_mass = sample.take(own[0]), own[1].clone()
         self._keep(sample, lambda: _add_up(sums) / _add_up(masses) - own_sum / own_mass, masses)
+
+    def record_part(self, part: int, change: Tensor, share: float) -> None:
+        """Record that a fragment has moved by `change: (n,)`, `share` of the way to its neighbors; from any thread."""
+        if self._x is not None and share > 0:
+            self._parts[part] = torch.linalg.vector_norm(change), share, len(change)
+            self._compute = self._join_parts
+
+    def _join_parts(self) -> float:
+        assert self._x is not None
+        parts = [*self._parts.values()]
+        squares, size = sum((float(norm) / share) ** 2 for norm, share, _ in parts), sum(size for *_, size in parts)
+        return sqrt(squares * len(self._x) / size)
 
     def read(self) -> float:
         """Return the distance; UNKNOWN before the first. On a GPU it is the last one that has reached the host."""

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector
 
 import decentral
-from decentral.algorithms import HUB_METHODS, TOKEN_METHODS
+from decentral.algorithms import HUB_METHODS, STREAMING_METHODS, TOKEN_METHODS
 from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
 from decentral.integrations.loop.round_progress import RoundObserver
@@ -59,6 +59,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "local-descent": {"every": 2},
     "hierarchical": {"group": 1},
     "sparta": {"fraction": 1.0},
+    "streaming-diloco": {"outer_lr": 1.0},
 }
 """With these, the first exchange carries the whole models, and an asynchronous node waits for it."""
 
@@ -135,6 +136,10 @@ def read_after_exchange(nodes: int, rate: float, steps: int, survive: bool = Fal
                 numbers.append(read(session, model))
                 take_step(model, optimizer)
             return Result([*numbers, read(session, model)][1], models, wrapped.plan.node_plan.topology)
+        if arguments["algorithm"] in [{"name": name, **OPTIONS.get(name, {})} for name in STREAMING_METHODS]:
+            take_step(model, optimizer)
+            wrapped.rounds.drain()  # no step waits for an exchange
+            return Result(read(session, model), models, wrapped.plan.node_plan.topology)
         most = steps if wrapped.rounds.is_asynchronous else 4  # the bytes of a push count once a thread has sent it
         while len(numbers) <= steps or (not numbers[-1]["bytes_sent"] and len(numbers) <= most):
             take_step(model, optimizer)

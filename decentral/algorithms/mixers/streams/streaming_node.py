@@ -112,8 +112,7 @@ class StreamingNode:
         if change is not None:
             state.record_staleness(state.pace.steps - hold.steps)
             state.streams[hold.request.stream].turns[fragment] += 1
-            if not state.pending:  # once a step is enough
-                self.peer.meter.record([(1, change)], 1 - 1 / len(self.streams[hold.request.stream].members))
+            self.peer.meter.record_part(fragment, change, 1 - 1 / len(self.streams[hold.request.stream].members))
             state.averaged_s[fragment], state.averages = self.now_s, state.averages + 1
             if state.momentum is not None:
                 state.momentum.follow(self.parts[fragment], change)
