@@ -30,10 +30,14 @@ class Effect(Generic[T]):
         return (yield self)
 
 
-class Ticket(NamedTuple):
-    """The answer to `Post`: identifies the exchange under way, for one `Collect`."""
+@dataclass(slots=True, eq=False)
+class Ticket:
+    """The answer to `Post`: identifies the exchange under way, for one `Collect`, in this round or a later one.
 
-    number: int
+    A State may keep it. Before a checkpoint, the driver waits for the exchange and puts the answer into the ticket.
+    """
+
+    received: dict[int, Payload] | None = None
 
 
 SENDER_DIED = -1

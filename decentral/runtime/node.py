@@ -241,6 +241,7 @@ class Node:
 
     def restart(self, keep: Mapping[str, Any] | None = None) -> None:
         """Make the state that of a run that starts from the present model; or only the fields other than `keep`."""
+        self.driver.finish_exchanges()
         self.peer.round = 0
         self.state = self.algorithm.init(self.x, self.peer)
         for name, value in (keep or {}).items():
@@ -271,6 +272,7 @@ class Node:
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the rounds and of the algorithm's state, without the model and the local optimizer."""
+        self.driver.finish_exchanges()
         return {"round": self.round, "origin": self.origin, **save_fields(self.state)}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> set[str]:
@@ -279,6 +281,7 @@ class Node:
         Raises:
             ConfigError: it has fields that this state has not.
         """
+        self.driver.finish_exchanges()
         names = load_fields(self.state, saved)
         self.round, self.origin = int(saved["round"]), saved.get("origin", 0)
         self._must_resume = self.algorithm.is_asynchronous

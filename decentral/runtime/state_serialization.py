@@ -127,10 +127,8 @@ class _Packer:
         if isinstance(value, list | tuple) and type(value) in (list, tuple):
             items = [self.pack(item, f"{name}.{index}") for index, item in enumerate(value)]
             return {type(value).__name__: items}
-        if isinstance(value, Ticket):
-            raise ConfigError(
-                f"a checkpoint cannot hold {name}: its exchange is under way; collect it in the same step"
-            )
+        if isinstance(value, Ticket) and value.received is None:
+            raise ConfigError(f"a checkpoint cannot hold {name}: its exchange is under way, or has been collected")
         if _is_named_tuple(type(value)):
             items = [self.pack(item, f"{name}.{index}") for index, item in enumerate(value)]  # type: ignore[arg-type, var-annotated]
             return {"named": [*_reference(type(value)), items]}

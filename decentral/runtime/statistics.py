@@ -76,7 +76,7 @@ class MeteredMessages:
             case Post():
                 self._posted[answer] = effect.messages.like
             case Collect():
-                self._compare(self._posted.pop(effect.ticket), answer)
+                self._compare(self._posted.pop(effect.ticket, ()), answer)
             case Poll():
                 self._compare(effect.like, {j: arrival.payload for j, arrival in answer.items()})
         return answer

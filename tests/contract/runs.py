@@ -63,6 +63,7 @@ def play(
         driver.advance(steps, round)
         models.append(_stacked(vectors))
         posted.append(seen)
+    driver.finish_exchanges()
     return Run(states, np.stack(models), posted, dict(driver.bytes_sent))
 
 

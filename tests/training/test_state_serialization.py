@@ -213,7 +213,7 @@ BUFFER = torch.zeros(6)
         (_with(lambda: 3), "state.extra, of type function"),
         (_with({frozenset([1]): 3}), r"state.extra: its key frozenset"),
         (_with([TWICE, TWICE]), "state.extra.1: it is the same object as state.extra.0"),
-        (_with([Ticket(3)]), "state.extra.0: its exchange is under way"),
+        (_with([Ticket()]), "state.extra.0: its exchange is under way"),
         (_with(torch.zeros(2).to_sparse()), "state.extra, a tensor of"),
         (_with(torch.zeros(2, device="meta")), "state.extra, a tensor of"),
         (_with(torch.zeros(2, dtype=torch.complex64)), "state.extra, a tensor of"),

@@ -160,6 +160,7 @@ def _evaluate(
 def _take_snapshots(hosted: HostedNodes, nodes: Mapping[int, Node], clock: _TrainingClock) -> dict[int, Snapshot]:
     """Take snapshots from which all nodes can resume: if some are down, only models and optimizers of the living."""
     driver = hosted.driver
+    driver.finish_exchanges()
     snapshots = {
         number: capture(node.state, hosted.objectives[number], node.round, clock.seconds, driver.bytes_sent[number])
         for number, node in nodes.items()

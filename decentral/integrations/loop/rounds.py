@@ -164,6 +164,7 @@ class RoundRunner(RoundProgress):
     @torch.no_grad()
     def renew_own_model(self) -> None:
         x = self._model.x
+        self.node.driver.finish_exchanges()
         weights = x.clone()
         x.neg_()
         others = list_tensors(self._create_state())

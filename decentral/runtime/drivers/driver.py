@@ -147,6 +147,15 @@ class Driver(ABC):
             LostNeighborError: a neighbor did not answer in time, so the work cannot end.
         """
 
+    def finish_exchanges(self) -> None:  # noqa: B027  some drivers answer no Post
+        """Put the answers of all exchanges under way into their tickets, so that States can be saved; between rounds.
+
+        Neighbors need only reach the same round. No bit of the run changes, and no virtual time passes.
+
+        Raises:
+            LostNeighborError: a neighbor failed or timed out.
+        """
+
     def read_clock(self) -> float:
         """Return the seconds, from an arbitrary start, of the clock that measures training."""
         return perf_counter()

@@ -152,12 +152,12 @@ class DryRun:
 
     def _post(self, messages: ExchangeMessages) -> Ticket:
         exchange = self._record(messages.like, len(messages.to), len(messages.distinct_payloads), len(messages.sources))
-        ticket = Ticket(len(self._posted))
+        ticket = Ticket()
         self._posted[ticket] = messages, exchange, self._gradients
         return ticket
 
     def _collect(self, ticket: Ticket) -> dict[int, Payload]:
-        messages, exchange, gradients = self._posted[ticket]
+        messages, exchange, gradients = self._posted.pop(ticket)
         exchange.overlapped_gradients = self._gradients - gradients
         return dict.fromkeys(messages.sources, messages.like)
 

@@ -84,7 +84,7 @@ class LockstepDriver(Simulator):
         self._round = 0
         self._exchanges: dict[int, int] = {}  # begun by each node in this round
         self._posted: dict[Ticket, _Posted] = {}
-        self._tickets = 0
+        self._has_posted = False
         self._mixing: dict[int, Ticket] = {}  # by node, the exchange of its Mix
         self._messages = SimulatedMessages(self.hosted_nodes, poison)
 
@@ -158,7 +158,7 @@ class LockstepDriver(Simulator):
                 raise TypeError(f"the lockstep driver does not answer {type(effect).__name__}")
 
     def _send(self, node: int, effect: Send) -> None:
-        if self._tickets:
+        if self._has_posted:
             raise mixed_communication_error(node)
         message, nbytes = self._messages.build_message(node, effect)
         self._messages.deliver(effect.to, message)
@@ -173,8 +173,7 @@ class LockstepDriver(Simulator):
             check_alike(payload, messages.like, node, receiver)
             self._in_flight[node, receiver, exchange_id] = tuple(tensor.clone() for tensor in payload)
         self.bytes_sent[node] += len(messages.to) * (HEADER_BYTES + payload_bytes(messages.like))
-        self._tickets += 1
-        ticket = Ticket(self._tickets)
+        ticket, self._has_posted = Ticket(), True
         offered = [
             _SentPayload(payload, versions(payload), copy_views(payload)) for payload in messages.frozen_payloads
         ]
@@ -182,6 +181,8 @@ class LockstepDriver(Simulator):
         return ticket
 
     def _collect(self, node: int, ticket: Ticket) -> Any:
+        if ticket not in self._posted and ticket.received is not None:  # from a checkpoint
+            return ticket.received
         posted = self._posted[ticket]
         if self._missing(node, posted):
             return _PENDING
@@ -195,6 +196,12 @@ class LockstepDriver(Simulator):
         self._track_answers(*(tensor for payload in received.values() for tensor in payload))
         self._given += [(node, payload, versions(payload)) for payload in received.values()]
         return received
+
+    def finish_exchanges(self) -> None:
+        for ticket, posted in self._posted.items():
+            if not self._missing(posted.node, posted):
+                sources = sorted(posted.messages.sources)
+                ticket.received = {j: self._in_flight[j, posted.node, posted.exchange_id] for j in sources}
 
     def _mix(self, node: int, effect: Mix) -> object:
         received = self._collect(node, self._mixing[node])

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from decentral.compression.deferred_checks import check_counts
-from decentral.errors import DivergedError, ExcludedNodeError, LostMeetingError
+from decentral.errors import DivergedError, ExcludedNodeError, LostMeetingError, LostNeighborError
 from decentral.interface.peer import (
     AllReduce,
     Collect,
@@ -256,6 +256,9 @@ class RankDriver(Driver):
         self._exchanges.synchronize()
         self._collectives.synchronize()
 
+    def finish_exchanges(self) -> None:
+        self._exchanges.finish()
+
     def read_clock(self) -> float:
         return perf_counter() - self._collectives.connecting_s
 
@@ -285,6 +288,9 @@ class RankDriver(Driver):
     def close(self, *, graceful: bool = True) -> None:
         """Release links, threads and memory; if `graceful`, after the neighbors that send messages."""
         self._failed |= not graceful
+        if not self._failed and not self.is_left_out:
+            with suppress(LostNeighborError):  # only neighbors need this: they may yet collect what is under way
+                self._exchanges.finish()
         self.watch.close()
         if self.membership is not None and self.is_left_out:
             self.membership.drop_all()  # without close frames: to its neighbors it has failed

@@ -40,6 +40,9 @@ class ExchangeSimulator(Simulator):
     def read_clock(self) -> float:
         return self._time.elapsed_s
 
+    def finish_exchanges(self) -> None:
+        self._driver.finish_exchanges()
+
     def close(self) -> None:
         self._driver.close()
 
@@ -71,7 +74,7 @@ class ExchangeSimulator(Simulator):
                 exchange = self._send(node, effect.messages, round)
                 answer = await effect
                 self._posted[answer] = effect.messages, exchange
-            case Collect():
+            case Collect() if effect.ticket in self._posted:  # else it is from a checkpoint, and has arrived
                 answer = await effect
                 self._wait(node, *self._posted.pop(effect.ticket))
             case AllReduce():

@@ -33,6 +33,7 @@ from decentral.runtime.simulator.durations import VirtualTime
 from decentral.runtime.simulator.event_queue import Event, Phase
 from decentral.runtime.simulator.packets import Packet
 from decentral.runtime.simulator.watchdog import describe_waiting
+from decentral.runtime.transport.edges import Edge
 from decentral.runtime.transport.payload_checks import check_alike
 
 PENDING = object()
@@ -42,6 +43,7 @@ PENDING = object()
 class _Posted(NamedTuple):
     messages: ExchangeMessages
     exchange_id: tuple[int, int]  # round, and number of the exchange in it
+    edges: Mapping[int, Edge]  # over which it began; an exchange does not outlive its link
 
 
 class SurvivingRoundSimulator(Simulator):
@@ -56,7 +58,7 @@ class SurvivingRoundSimulator(Simulator):
         self.lost_neighbors = self.cluster.lost
         self._time, self._queue = self.cluster.time, self.cluster.queue
         self.time_all_reduce = time.all_reduce_s
-        self._round, self._tickets = -1, 0
+        self._round = -1
         self._timeout_s = scenario.transport.timeout_s
         self._exchanges: Counter[int] = Counter()  # begun by each node in this round
         self._posted: list[dict[Ticket | Effect[Any], _Posted]] = [{} for _ in gradients]
@@ -177,15 +179,28 @@ class SurvivingRoundSimulator(Simulator):
         self._waiting.pop(node, None)
         if node in self._steps:
             self._steps.pop(node).close()
+        for key in self._posted[node]:
+            if isinstance(key, Ticket):
+                key.received = {}
         self._posted[node].clear()
+
+    def finish_exchanges(self) -> None:
+        ends = self.cluster.network.ends
+        for node, exchanges in enumerate(self._posted):
+            for key, (messages, exchange_id, _) in exchanges.items():
+                travelling = (packet for j in messages.sources for packet in ends[node, j].expected.values())
+                packets = (*self.cluster.inboxes[node], *travelling)
+                if isinstance(key, Ticket):
+                    key.received = {packet.sender: packet.payload for packet in packets if packet.tag == exchange_id}
 
     def _answer(self, node: int, effect: Effect[Any], at_s: float) -> object:
         """Answer an effect, or return PENDING: then this is called again when something has happened at the node."""
         match effect:
             case Post(messages=messages):
-                self._tickets += 1
-                self._post(node, ticket := Ticket(self._tickets), messages, at_s)
+                self._post(node, ticket := Ticket(), messages, at_s)
                 return ticket
+            case Collect(ticket=key) if key not in self._posted[node] and key.received is not None:  # of a checkpoint
+                return key.received
             case Collect(ticket=key):
                 received = self._collect(node, key)
             case Exchange(messages=messages):
@@ -204,7 +219,8 @@ class SurvivingRoundSimulator(Simulator):
     def _post(self, node: int, key: Ticket | Effect[Any], messages: ExchangeMessages, at_s: float) -> None:
         """Begin an exchange, unless it has begun."""
         if key not in self._posted[node]:
-            posted = self._posted[node][key] = _Posted(messages, (self._round, self._exchanges[node]))
+            edges = dict(self.cluster.memberships[node].edges)
+            posted = self._posted[node][key] = _Posted(messages, (self._round, self._exchanges[node]), edges)
             self._exchanges[node] += 1
             self.cluster.memberships[node].begin_exchange(posted.exchange_id)
             self._send(node, messages.to, posted.exchange_id, at_s)
@@ -216,13 +232,15 @@ class SurvivingRoundSimulator(Simulator):
 
     def _collect(self, node: int, key: Ticket | Effect[Any]) -> dict[int, Payload] | None:
         """End an exchange, or return None if it has to wait. As on ranks, only here does a node lose neighbors."""
-        cluster, (messages, exchange_id) = self.cluster, self._posted[node][key]
+        cluster, (messages, exchange_id, edges) = self.cluster, self._posted[node][key]
+        replaced = {j for j, edge in cluster.memberships[node].edges.items() if edge is not edges.get(j)}
         arrived = {packet.sender: packet for packet in cluster.inboxes[node] if packet.tag == exchange_id}
-        if not self._has_all_arrived(node, [j for j in messages.sources if j not in arrived], exchange_id):
+        missing = [j for j in messages.sources if j not in arrived and j not in replaced]
+        if not self._has_all_arrived(node, missing, exchange_id):
             return None
         del self._posted[node][key]
         received = {}
-        for j in sorted({*messages.sources, *messages.to} - cluster.lost[node]):
+        for j in sorted({*messages.sources, *messages.to} - cluster.lost[node] - replaced):
             if j in messages.sources:
                 check_alike(arrived[j].payload, messages.like, j, node)
             if j in messages.sources and cluster.take(arrived[j], messages.to.get(j, messages.like)):

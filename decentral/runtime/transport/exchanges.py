@@ -41,6 +41,7 @@ class _Posted:
     outgoing: list[_Outgoing] = field(default_factory=list)  # one for each payload and each frame pool
     unsent: tuple[tuple[int, ...], Payload] | None = None  # if there are no receivers: versions, and copies of views
     finishers: dict[int, Finish] = field(default_factory=dict)  # by neighbor
+    links: dict[int, Link] = field(default_factory=dict)  # of those; an exchange does not outlive its link
 
 
 class Exchanges:
@@ -59,15 +60,10 @@ class Exchanges:
         self._pinned_memory = PinnedMemory()
         self._sequence = 0  # exchanges begun in this round
         self._posted: dict[Ticket, _Posted] = {}
-        self._tickets = 0
+        self.is_used = False  # whether the run has had an exchange
         self._sent: list[_Outgoing] = []  # frames of this round's finished exchanges
         self._received_frames: list[tuple[Link, Tensor]] = []  # whose payloads the step may still read
         self._small_mixes: dict[tuple[object, ...], SmallVectorMix] = {}
-
-    @property
-    def is_used(self) -> bool:
-        """Whether the run has had an exchange."""
-        return self._tickets > 0
 
     def begin_round(self) -> None:
         """Number the exchanges of a round from 0."""
@@ -95,8 +91,7 @@ class Exchanges:
             LostNeighborError: a neighbor is gone.
             RuntimeError: the payloads differ in shape or dtype, or the node has no link to another one.
         """
-        self._tickets += 1
-        ticket = Ticket(self._tickets)
+        ticket, self.is_used = Ticket(), True
         for receiver, payload in messages.to.items():
             check_alike(payload, messages.like, self._node, receiver)
         is_in_main_memory = all([tensor.is_cpu for tensor in messages.like])  # noqa: C419  faster than a generator
@@ -127,6 +122,7 @@ class Exchanges:
                 frames[id(payload)] = self._write_frame(payload, link_group.frame_pool, posted)
             frame, began = None if payload is None else frames[id(payload)], monotonic()
             try:
+                posted.links[neighbor] = link
                 posted.finishers[neighbor] = link.start_exchange(frame, size if neighbor in sources else 0, overlapped)
             except BrokenLinkError as error:
                 self._neighbors.lose(neighbor, str(error), Operation("Post", began, size))
@@ -154,11 +150,13 @@ class Exchanges:
             LostNeighborError: a neighbor is gone, did not answer in time, or sent another message.
             RuntimeError: a posted payload has changed since.
         """
+        if ticket.received is not None:
+            return ticket.received
         posted = self._posted[ticket]  # kept if a neighbor is lost: other frames may still be in flight
         like, began = posted.messages.like, monotonic()
         deadline = began + self._run.allowed_s(posted.stamp.frame_bytes * len(posted.finishers))
         received, refused = {}, {}
-        for neighbor in sorted(posted.finishers.keys() - self._lost):
+        for neighbor in sorted(j for j in posted.finishers.keys() - self._lost if posted.links[j] is self.links[j]):
             try:
                 if (payload := self._wait_for_payload(neighbor, posted, (began, deadline))) is not None:
                     received[neighbor] = payload
@@ -181,13 +179,20 @@ class Exchanges:
         self._sent += posted.outgoing
         return received
 
+    def finish(self) -> None:
+        """Collect all exchanges under way, and keep copies of the answers in their tickets; between rounds."""
+        for ticket in [*self._posted]:
+            received = self.collect(ticket, "Collect")
+            ticket.received = {j: tuple(tensor.clone() for tensor in payload) for j, payload in received.items()}
+        self.end_round()
+
     def mix(self, effect: Mix) -> None:
         """Exchange a vector and replace it by the weighted sum; raises what `post` and `collect` raise."""
         x, row = effect.x, effect.row
         if not self._posted and (small := self._find_small_mix(x, row)) is not None:
             small.run(self._sequence)
             self._bytes_sent[self._node] += small.bytes_sent
-            self._tickets, self._sequence = self._tickets + 1, self._sequence + 1
+            self.is_used, self._sequence = True, self._sequence + 1
             return
         messages = ExchangeMessages.broadcast((x,), row.to, row.sources)
         ticket = self.post(messages, overlapped=False, sends_in_place=True)
