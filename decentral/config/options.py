@@ -54,8 +54,9 @@ class MethodSection(Section):
 
     @property
     def is_asynchronous(self) -> bool:
-        """True if the nodes have no common rounds, by the method or by its mixer."""
-        return bool((getattr(self, "mixer", None) or self).method.is_asynchronous)
+        """True if the nodes have no common rounds, by the method or by its mixer, and no fixed `schedule`."""
+        chosen = getattr(self, "mixer", None) or self
+        return bool(chosen.method.is_asynchronous) and getattr(self, "schedule", None) is None
 
     if TYPE_CHECKING:
 

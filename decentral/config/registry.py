@@ -89,6 +89,7 @@ MIXERS: dict[str, str] = {
     "public-copies": "decentral.algorithms.mixers.public_copies:PublicCopies",
     "pairwise": "decentral.algorithms.mixers.pairwise:Pairwise",
     "newest-value": "decentral.algorithms.mixers.newest_value:NewestValue",
+    "scheduled-streams": "decentral.algorithms.mixers.streams.scheduled:ScheduledStreams",
     "streams": "decentral.algorithms.mixers.streams.free_running:Streams",
 }
 """What the option `mixer` of a method may name; no mixer has the name of a method."""

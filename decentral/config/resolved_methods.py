@@ -173,7 +173,7 @@ def _collect_settings(method: ResolvedMethod) -> dict[str, Any]:
     if settings.get("consensus_step", 0) is None:
         del settings["consensus_step"]
     for key in settings:
-        if isinstance(section := getattr(method.algorithm, key), Section):
+        if isinstance(section := getattr(method.algorithm, key), Section) and "name" in type(section).model_fields:
             settings[key] = " ".join(describe_compression(section)) or "none"
     if not method.algorithm.centralized:
         graph = method.topology

@@ -51,6 +51,9 @@ class Traits:
     allows_absence: ClassVar[bool] = False
     """Whether the state stays valid while nodes skip rounds, as `participation` requires."""
 
+    sends_whole_model: ClassVar[bool] = True
+    """Whether messages without `compression` are as long as the model; links then prepare for that size."""
+
     communicates: ClassVar[bool] = True
     """Whether nodes send anything."""
 

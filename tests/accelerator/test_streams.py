@@ -8,15 +8,18 @@ from typing import Any
 import pytest
 import torch
 
+from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Gather
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.streams import CommStream
+from decentral.topology.topology import Topology
 from tests.accelerator.streams import WatchedGPU, build_backend, on_watched_gpu, pretend_gpu, use_stream, watch_gradient
 from tests.contract.problems import LAYOUTS, Quadratics
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import play
 from tests.contract.stepped_rank import build_rank
 from tests.contract.test_algorithms import ALL, CASES, ROUNDS, Case, built, common_start, few
+from tests.contract.test_fixed_schedule import SCHEDULES
 from tests.drivers.test_driver import no_gradient
 
 QUICK = {"dsgd atc", "dsgd awc", "gradient-tracking awc", "choco atc top-k"}
@@ -29,8 +32,11 @@ def _gpu() -> Iterator[None]:
 
 
 def run_watched(name: str, case: Case) -> list[WatchedGPU]:
+    return watch_rounds(built(name, case), few(case))
+
+
+def watch_rounds(algorithm: Algorithm, topology: Topology) -> list[WatchedGPU]:
     """Some rounds on ranks whose GPUs are watched."""
-    algorithm, topology = built(name, case), few(case)
     problem = Quadratics.draw(topology.nodes, noisy_rounds=ROUNDS)
     starts = torch.from_numpy(common_start(problem)).float()
 
@@ -64,6 +70,13 @@ def test_no_two_streams_touch_the_same_bytes_unordered(name: str, case: Case) ->
 def test_the_host_reads_nothing_in_a_step_of_gossip() -> None:
     case = CASES["dsgd"]["cta"]
     assert [gpu.host_reads for gpu in run_watched("dsgd", case)] == [0] * few(case).nodes
+
+
+@pytest.mark.long_except("overlapping")
+@pytest.mark.parametrize("case", SCHEDULES)
+def test_fragments_on_a_fixed_schedule_neither_race_nor_make_the_host_wait(case: str) -> None:
+    for gpu in watch_rounds(*SCHEDULES[case].build()):
+        assert (gpu.races, gpu.host_reads) == ([], 0)
 
 
 def test_gathers_go_over_nccl_without_races() -> None:

@@ -186,13 +186,14 @@ def decoded(c: Compressor, u: Array, key: RandomKey) -> Array:
     return REFERENCES[type(c)](c, u, key)
 
 
+def round_scale(scale: float) -> np.float32:
+    """A scale of `BlockLevels`: it has 8 significant bits, and is rounded away from zero."""
+    significand, exponent = np.frexp(np.float32(scale))
+    return np.float32(np.copysign(np.ldexp(np.ceil(abs(significand) * 256) / 256, exponent), scale))
+
+
 def round_by_blocks(values: np.ndarray, bits: int) -> np.ndarray:
-    """What `BlockLevels` decodes: a scale has 8 significant bits, and is rounded away from zero."""
-
-    def round_scale(scale: float) -> np.float32:
-        significand, exponent = np.frexp(np.float32(scale))
-        return np.float32(np.copysign(np.ldexp(np.ceil(abs(significand) * 256) / 256, exponent), scale))
-
+    """What `BlockLevels` decodes."""
     decoded, length = np.zeros_like(values), 256 if bits == 16 else 64
     for start in range(0, len(values), length):
         block = values[start : start + length].astype(np.float32)

@@ -28,6 +28,7 @@ from tests.contract.problems import LAYOUTS, shipped
 from tests.contract.runs import Run, same
 from tests.contract.stepped_rank import build_rank
 from tests.contract.test_algorithms import CASES, LAST_LAYOUT, OPTIMIZERS, Case, built, few, run_one, simulate_few
+from tests.contract.test_fixed_schedule import SCHEDULES
 from tests.drivers.test_asynchronous import answered, summed
 from tests.drivers.test_rank import gradient
 
@@ -46,7 +47,8 @@ def variations() -> Iterator[tuple[str, Case, str, str, str]]:
 
 
 def further_variations() -> Iterator[tuple[Topology, Algorithm]]:
-    """Each run on a directed graph, and one with two exchanges under way at once."""
+    """Each run on a directed graph, and those with several exchanges under way at once."""
+    yield from (case.build()[::-1] for case in SCHEDULES.values())
     yield shipped("double_binary_trees", NODES, apart=True), RelaySGD(**plain(trees=2))
     for on in (*DOUBLY, *COLUMN):
         if directed(on).nodes != NODES:

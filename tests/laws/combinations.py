@@ -89,4 +89,4 @@ def draw_all() -> list[Section]:
 
 def describe(section: Section) -> str:
     """Return the values of a section, for a test's name."""
-    return " ".join(str(value["name"] if isinstance(value, dict) else value) for value in section.values())
+    return " ".join(str(value.get("name", "") if isinstance(value, dict) else value) for value in section.values())

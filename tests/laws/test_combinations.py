@@ -22,7 +22,15 @@ from tests.laws import test_equal_models as equal_models
 from tests.laws import test_half_precision as half_precision
 from tests.laws import test_paused_node as paused_node
 from tests.laws import test_rising_rate as rising_rate
-from tests.laws.combinations import Section, build_combination, choose_topology, describe, draw_all, prepare_or_refuse
+from tests.laws.combinations import (
+    WITH_ANY_MIXER,
+    Section,
+    build_combination,
+    choose_topology,
+    describe,
+    draw_all,
+    prepare_or_refuse,
+)
 from tests.laws.methods import build_settings, prepare_run
 from tests.wrapping.every_method import in_sessions
 from tests.wrapping.test_saved_state import write_and_read
@@ -47,6 +55,10 @@ PROMISED: list[Section] = [
     {"name": "async-sgd", "compression": "fp16"},
     {"name": "fedasync", "every": 2, "compression": "bf16"},
     {"name": "fedbuff", "every": 2, "buffer": 2, "compression": "bf16"},
+    *({"name": name, "mixer": "scheduled-streams"} for name in WITH_ANY_MIXER if name != "hierarchical"),
+    {"name": "hierarchical", "group": 2, "between": "slices", "mixer": "scheduled-streams"},
+    {"name": "hierarchical", "group": 3, "order": "adapt-while-communicate", "mixer": "scheduled-streams"},
+    {"name": "dsgd", "every": 2, "mixer": {"name": "scheduled-streams", "bits": 4, "outer_momentum": 0.3}},
 ]
 """Combinations that must not be refused."""
 

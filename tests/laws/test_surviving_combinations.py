@@ -33,6 +33,11 @@ OUTER_STEPS = [
     for method in ({"name": "slowmo", "average": "none"}, {"name": "gasloc", "outer_momentum": 0.5}, {"name": "noloco"})
     for messages in MESSAGES
 ]
+SCHEDULED: list[Section] = [
+    {"name": "dsgd", "mixer": "scheduled-streams"},
+    {"name": "streaming", "schedule": {"fragments_per_step": 0.5, "delay": 1}, "bits": 4, "outer_momentum": 0.3},
+    {"name": "hierarchical", "group": 2, "mixer": "scheduled-streams"},
+]
 CRASHES: dict[str, dict[str, Any]] = {
     "leader": {"node": 0, "from_s": 4.5},
     "member": {"node": 1, "from_s": 4.5},
@@ -42,7 +47,7 @@ CRASHES: dict[str, dict[str, Any]] = {
 
 @pytest.mark.long_except(every=13)
 @pytest.mark.parametrize("crash", CRASHES)
-@pytest.mark.parametrize("section", GROUPS + OUTER_STEPS, ids=describe)
+@pytest.mark.parametrize("section", GROUPS + OUTER_STEPS + SCHEDULED, ids=describe)
 def test_the_others_go_on_in_the_simulator(section: Section, crash: str) -> None:
     group, clock = section.get("group", 1), {"gradient_s": 1.0, "crashes": [CRASHES[crash]]}
     settings = {"nodes": 3 * group, "topology": "ring", "rounds": 20, "evaluate_every": 5, "optimizer": {"lr": 0.2}}
@@ -67,7 +72,9 @@ def die(session: Session, loop: Loop) -> None:
 
 @pytest.mark.long_except(every=9)
 @pytest.mark.parametrize("killed", [0, 1], ids=["leader", "member"])
-@pytest.mark.parametrize("section", [GROUPS[11], GROUPS[15], GROUPS[13], *OUTER_STEPS[::4]], ids=describe)
+@pytest.mark.parametrize(
+    "section", [GROUPS[11], GROUPS[15], GROUPS[13], *OUTER_STEPS[::4], *SCHEDULED[:2]], ids=describe
+)
 def test_the_others_go_on_in_their_own_loops(section: Section, killed: int) -> None:
     group = section.get("group", 1)
 

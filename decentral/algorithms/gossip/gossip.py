@@ -71,6 +71,7 @@ class Gossip(Algorithm):
     uses_weights = _of_parts(lambda _, mixer: mixer.uses_weights)
     needs_common_init = _of_parts(lambda _, mixer: mixer.needs_common_init)
     needs_whole_model = _of_parts(lambda _, mixer: mixer.needs_whole_model)
+    sends_whole_model = _of_parts(lambda _, mixer: mixer.sends_whole_model)
     has_memory = _of_parts(lambda rule, mixer: mixer.has_memory or type(rule) is not UpdateRule)
     survives = _if_guaranteed(Guarantee.SURVIVAL)
     allows_absence = _if_guaranteed(Guarantee.ABSENCE)

@@ -18,7 +18,7 @@ fragments; Koloskova et al. 2019 (arXiv:1902.00340) for compressed differences.
 
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Annotated
+from typing import Annotated, Any
 
 from pydantic import Field
 
@@ -53,8 +53,8 @@ class Streaming(StreamingMethod):
     def build_rule(self) -> UpdateRule:
         return InnerStep(outer_momentum=self._momentum) if self._moves_momentum else UpdateRule()
 
-    def build_mixer(self) -> Mixer:
-        return self.build_part(self.mixer_class, outer_momentum=self._momentum)
+    def build_mixer(self, **options: Any) -> Mixer:
+        return super().build_mixer(outer_momentum=self._momentum, **options)
 
     def describe_changes(self, name: str, nodes: int) -> str:
         optimizer = self.local.example

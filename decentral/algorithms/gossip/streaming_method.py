@@ -1,13 +1,17 @@
 """Base of the methods that stream."""
 
-from dataclasses import dataclass
-from typing import Any, ClassVar
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from typing import Annotated, Any, ClassVar
 
 from decentral.algorithms.gossip.gossip import Gossip
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.algorithms.mixers.streams.free_running import PacingOptions, Streams
+from decentral.algorithms.mixers.streams.scheduled import FragmentSchedule, ScheduledStreams
 from decentral.algorithms.mixers.streams.stream_options import StreamOptions
+from decentral.config.options import InFile
 from decentral.config.resolved_methods import given
+from decentral.errors import ConfigError
 
 ALL_REDUCE = "all-reduce"
 """What labels call one group of all nodes."""
@@ -20,9 +24,23 @@ class StreamingMethod(PacingOptions, StreamOptions, Gossip):
     mixer_class: ClassVar[type[Mixer]] = Streams
     ends_with_merge: ClassVar[bool] = True
 
+    schedule: Annotated[Mapping[str, Any] | FragmentSchedule | None, InFile(FragmentSchedule | None)] = None
+    """A fixed schedule, such as `{fragments_per_step: 2, delay: 4}`: nodes then step in rounds, with the same bits on
+    every transport, NCCL included. By default each stream runs as fast as its links."""
+
+    def build_mixer(self, **options: Any) -> Mixer:
+        """Build the mixer that `schedule` chooses; `options` take the place of the method's."""
+        if self.schedule is None:
+            return self.build_part(self.mixer_class, **options)
+        for option in fields(PacingOptions):
+            if getattr(self, option.name) != option.default:
+                raise ConfigError(f"found `{option.name}` with `schedule`, which sets the pace; leave one of them out")
+        return self.build_part(ScheduledStreams, **dict(FragmentSchedule.model_validate(self.schedule)), **options)
+
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
-        return [options.name, cls.describe_groups(options, graph), *given(options, "bits")]
+        fixed = options.schedule and f"{options.schedule.fragments_per_step:g}/step delay={options.schedule.delay}"
+        return [options.name, cls.describe_groups(options, graph), *given(options, "bits"), fixed or ""]
 
     @classmethod
     def describe_groups(cls, options: Any, graph: str) -> str:

@@ -1,10 +1,10 @@
 """A mixer between groups of nodes that hold one model each; `hierarchical` describes the three ways."""
 
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from math import prod
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, Self
 
 import torch
 from torch import Tensor
@@ -15,9 +15,11 @@ from decentral.interface.fused import discard_rounding
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Block, Layout, Payload, Peer
 from decentral.topology.mixing import Row
+from decentral.topology.topology import Topology
 
 GroupExchange = Literal["leaders", "ranks", "slices"]
 _NOT_FOR_GROUPS = Guarantee.WHOLE_MODELS | Guarantee.EXTRA_GOSSIP | Guarantee.ABSENCE
+_TRAITS = ("mixing", "uses_weights", "needs_common_init", "needs_whole_model", "sends_whole_model", "has_memory")
 
 
 @dataclass(slots=True)
@@ -42,7 +44,7 @@ class Grouped(Mixer):
     between: GroupExchange
 
     def __post_init__(self) -> None:
-        for trait in ("mixing", "uses_weights", "needs_common_init", "needs_whole_model", "has_memory"):
+        for trait in _TRAITS:
             object.__setattr__(self, trait, getattr(self.inner, trait))
         object.__setattr__(self, "consensus_step", getattr(self.inner, "consensus_step", None))
         object.__setattr__(self, "guarantees", self.inner.guarantees & ~_NOT_FOR_GROUPS)
@@ -82,6 +84,9 @@ class Grouped(Mixer):
 
     def forget(self, state: GroupedState, neighbor: int) -> None:
         self.inner.forget(state.inner, neighbor)
+
+    def for_topology(self, graph: Topology) -> Self:
+        return replace(self, inner=self.inner.for_topology(graph))
 
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
         is_of_member = len(payload) == 1 and (payload[0].dtype, payload[0].shape) == (x.dtype, x.shape)

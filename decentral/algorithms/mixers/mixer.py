@@ -35,6 +35,7 @@ class Mixer(ABC):
     uses_weights: ClassVar[bool] = True
     needs_common_init: ClassVar[bool] = False
     needs_whole_model: ClassVar[bool] = False
+    sends_whole_model: ClassVar[bool] = True
     has_memory: ClassVar[bool] = True
     """Whether the state carries something from one round to the next."""
 

@@ -144,7 +144,7 @@ class NodePlan:
             return 0
         compression = getattr(algorithm, "compression", None)
         is_compressed = getattr(compression, "name", compression) not in (None, "none")
-        return HEADER_BYTES + (0 if is_compressed else payload_bytes((x,)))
+        return HEADER_BYTES + (0 if is_compressed or not algorithm.sends_whole_model else payload_bytes((x,)))
 
     def connect(
         self,

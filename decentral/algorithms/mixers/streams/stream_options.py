@@ -27,7 +27,8 @@ class StreamOptions:
     bits: Bits = 16
     """Bits of a number in a message, besides one scale for each block. Below 16, differences are sent."""
     fragment: Annotated[int | None, Field(ge=1)] = None
-    """Numbers in a fragment; by default a 64th of the model, but about 1,000 at least, and 256 kB at most as sent."""
+    """Numbers in a fragment; by default a 64th of the model, but about 1,000 at least, and 256 kB at most as sent.
+    A fixed schedule has no such upper limit, and takes smaller fragments if it needs more."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """mu: Nesterov's momentum on a node's own way between two averages of a fragment."""
     outer_lr: Annotated[float, Field(gt=0)] = 1.0

@@ -1,0 +1,78 @@
+"""Which fragment a stream begins in which turn, and who owns it; all nodes compute the same.
+
+Streams that share a node get different colors. With F fragments, C colors and f fragments a turn, the n-th fragment of
+a stream of color c is (n + floor(c F / C)) mod F, and begins in the turn t with floor(f t) <= n < floor(f (t + 1)). So
+the colors follow each other through the model, F / C apart. If that is more than begin in delay + 1 turns, no node has
+a fragment in flight twice, and no stream ever waits.
+"""
+
+from fractions import Fraction
+from itertools import count
+from math import ceil
+from typing import NamedTuple
+
+from decentral.algorithms.mixers.streams.groups import Stream
+from decentral.algorithms.mixers.streams.stream_options import FEWEST_NUMBERS, FRAGMENTS
+from decentral.errors import ConfigError
+
+
+class Booking(NamedTuple):
+    """One fragment in one stream."""
+
+    number: int  # among those of all colors, in the order in which they begin
+    stream: int
+    fragment: int
+    part: slice
+    owner: int
+
+
+class FixedSchedule:
+    """The bookings of all streams, for a model of `size` numbers.
+
+    Args:
+        fragment: numbers in a fragment; by default as for 64 fragments, or for as many as the schedule needs.
+
+    Raises:
+        ConfigError: there are too few fragments to keep the streams of a node apart.
+    """
+
+    def __init__(
+        self, streams: tuple[Stream, ...], size: int, fragment: int | None, per_step: float, delay: int
+    ) -> None:
+        self._streams, self._colors = streams, _color_streams(streams)
+        rate = Fraction(per_step).limit_denominator(10**6)
+        self._begun, self._turns = rate.numerator, rate.denominator
+        needed = max(len(self._colors) * ceil(rate * (delay + 1)), 1)
+        length = fragment or min(max(ceil(size / FRAGMENTS), FEWEST_NUMBERS), max(size // needed, 1))
+        self.parts = [slice(start, min(start + length, size)) for start in range(0, size, length)]
+        if len(self.parts) < needed:
+            raise ConfigError(
+                f"found {len(self.parts)} fragments of {length} numbers; required: {needed}, so that none is in flight "
+                f"twice at a node with fragments_per_step: {per_step:g} and delay: {delay}; lower one of these"
+                + (", or `fragment`" if length > 1 else "")
+            )
+
+    def list_bookings(self, turn: int, node: int) -> list[Booking | None]:
+        """Return what begins in a turn, as many at each node; None for a color in which the node has no stream."""
+        if turn < 0:
+            return []
+        begun = range(turn * self._begun // self._turns, (turn + 1) * self._begun // self._turns)
+        return [self._book(n, color, node) for n in begun for color in range(len(self._colors))]
+
+    def _book(self, n: int, color: int, node: int) -> Booking | None:
+        if (stream := self._colors[color].get(node)) is None:
+            return None
+        fragments, colors, members = len(self.parts), len(self._colors), self._streams[stream].members
+        lap, fragment = divmod(n + color * fragments // colors, fragments)
+        # The owner changes with each pass: others then average a dead node's fragments, without having to agree.
+        owner = members[(fragment + lap) % len(members)]
+        return Booking(n * colors + color, stream, fragment, self.parts[fragment], owner)
+
+
+def _color_streams(streams: tuple[Stream, ...]) -> list[dict[int, int]]:
+    """Return for each color the stream of each node that has one; a stream takes the first color that is free."""
+    colors: dict[int, dict[int, int]] = {}
+    for index, stream in enumerate(streams):
+        color = next(c for c in count() if colors.get(c, {}).keys().isdisjoint(stream.members))
+        colors.setdefault(color, {}).update(dict.fromkeys(stream.members, index))
+    return [*colors.values()]

@@ -1,0 +1,145 @@
+"""One node's part in the average of a fragment on a fixed schedule: two exchanges, each collected some turns later.
+
+If the run survives failures, a node may miss a mean, and then has another reference than the others. So each offer has
+a stamp, the number of the booking that changed its reference last. The owner averages the offers with its own stamp,
+and sends the other members its reference, exactly, in a third exchange.
+"""
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from decentral.algorithms.mixers.streams.fixed_schedule import Booking
+from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
+from decentral.interface.peer import Exchange, ExchangeMessages, Payload, Peer, Post, Ticket
+
+if TYPE_CHECKING:
+    from decentral.compression.block_levels import BlockLevels
+
+NO_MESSAGES = Exchange(ExchangeMessages({}, (), ()))
+"""Takes the place of an exchange in which the node has no part, since all nodes must count the same exchanges."""
+
+
+@dataclass(slots=True)
+class Flight:
+    """A fragment in flight at a node."""
+
+    partners: list[int]  # the others, at the owner; else the owner. Only those whose link has lasted since the offer
+    ticket: Ticket
+    offer: Tensor  # q: (n,) at the owner, else packed
+    leap: Tensor | None  # (n,) the outer step
+    mean: Tensor | None = None  # m at the owner, packed
+    change: Tensor | None = None  # (n,) by averaging, at the owner
+    strayed: list[int] = field(default_factory=list)  # the partners that are to get the owner's reference
+
+
+@dataclass(slots=True)
+class StreamReference:
+    values: Tensor  # (d,) r
+    stamps: list[int]  # by fragment
+
+
+@dataclass(slots=True)
+class ScheduledState:
+    momentum: OuterMomentum | None
+    references: dict[int, StreamReference]  # by stream, below 16 bits
+    flights: dict[int, Flight] = field(default_factory=dict)  # by the number of their booking
+    next_turn: int = 0
+
+
+class Averaging:
+    """The stages of one booking at a node."""
+
+    def __init__(self, state: ScheduledState, booking: Booking, levels: "BlockLevels", peer: Peer) -> None:
+        self._state, self._booking, self._levels, self._peer = state, booking, levels, peer
+        self._is_owner, self._size = booking.owner == peer.node, booking.part.stop - booking.part.start
+        reference = state.references.get(booking.stream)
+        self._reference = None if reference is None else reference.values[booking.part]
+        self._stamps = [] if reference is None else reference.stamps
+        self._has_stamps = peer.survives and reference is not None
+
+    async def offer(self, values: Tensor, leap: Tensor | None, members: tuple[int, ...]) -> None:
+        """Send the owner `values: (n,)`, the snapshot with its outer step `leap`."""
+        booking, peer = self._booking, self._peer
+        linked = members if self._is_owner else (booking.owner,)
+        partners = [j for j in linked if j != peer.node and j not in peer.lost]
+        payload = self._build_payload(values, self._stamps[booking.fragment] if self._stamps else 0)
+        if self._is_owner:
+            offer = values.clone() if self._reference is None else values - self._reference
+            messages = ExchangeMessages({}, tuple(partners), payload)
+        else:
+            self._levels.encode(values, offer := payload[0], self._reference)
+            messages = ExchangeMessages.broadcast(payload, tuple(partners), ())
+        ticket = await Post(messages)
+        self._state.flights[booking.number] = Flight(partners, ticket, offer, leap)
+
+    def _build_payload(self, like: Tensor, stamp: int) -> Payload:
+        packed = like.new_zeros(self._levels.count_bytes(self._size), dtype=torch.uint8)
+        return (packed, _to_tensor(stamp)) if self._has_stamps else (packed,)
+
+    async def reply(self, flight: Flight) -> None:
+        """Send the mean of the offers to the members, or begin to receive it."""
+        received = await self._peer.collect(flight.ticket)
+        if not self._is_owner:
+            like = self._build_payload(flight.offer, 0)
+            flight.ticket = await Post(ExchangeMessages({}, tuple(flight.partners), like))
+            return
+        flight.partners = [j for j in flight.partners if j in received and j not in self._peer.lost]
+        if self._has_stamps:
+            self._find_strayed(flight, {j: int(received[j][1]) for j in flight.partners})
+        payload = self._build_payload(flight.offer, 1)  # in a reply, 0 says that the owner's reference follows
+        if flight.partners:
+            self._average(flight, [received[j][0] for j in flight.partners if j not in flight.strayed], payload[0])
+        to = {j: (payload[0], _to_tensor(0)) if j in flight.strayed else payload for j in flight.partners}
+        flight.ticket = await Post(ExchangeMessages(to, (), payload))
+
+    def _find_strayed(self, flight: Flight, stamps: dict[int, int]) -> None:
+        own = self._stamps[self._booking.fragment]
+        flight.strayed = [j for j, stamp in stamps.items() if stamp != own]
+        if any(stamp > own for stamp in stamps.values()):  # an old reference is far from the models
+            assert self._reference is not None
+            self._reference.add_(flight.offer)
+            flight.offer.zero_()
+            flight.strayed = [*stamps]
+
+    def _average(self, flight: Flight, offers: list[Tensor], mean: Tensor) -> None:
+        total = flight.offer
+        for offer in offers:
+            self._levels.add_(total, offer)
+        self._levels.encode(total.mul_(1 / (1 + len(offers))), mean)
+        flight.mean, flight.change = mean, total.zero_()
+        for offer in offers:
+            self._levels.add_difference_(flight.change, mean, offer, -1.0)
+
+    async def land(self, flight: Flight, x: Tensor) -> Exchange:
+        """Add the changes to `x: (d,)`; return the exchange of references that must follow if nodes can fail."""
+        booking, received = self._booking, await self._peer.collect(flight.ticket)
+        reply = received.get(booking.owner) if flight.partners else None
+        has_strayed = reply is not None and self._has_stamps and not reply[1]
+        if reply is not None and not has_strayed:
+            flight.mean, flight.change = reply[0], x.new_zeros(self._size)
+            self._levels.add_difference_(flight.change, flight.mean, flight.offer)
+        if self._state.momentum is not None and flight.change is not None:
+            self._state.momentum.follow(booking.part, flight.change)
+        for change in (flight.leap, flight.change):
+            if change is not None:
+                x[booking.part].add_(change)
+        if self._reference is None:
+            return NO_MESSAGES
+        if flight.mean is not None:
+            self._levels.add_(self._reference, flight.mean)
+            self._stamps[booking.fragment] = booking.number
+        strayed = tuple(j for j in flight.strayed if j in flight.partners)
+        return Exchange(ExchangeMessages.broadcast((self._reference,), strayed, (booking.owner,) * has_strayed))
+
+    def take_reference(self, payload: Payload) -> None:
+        """Replace the fragment's reference by the owner's."""
+        assert self._reference is not None
+        self._reference.copy_(payload[0])
+        self._stamps[self._booking.fragment] = self._booking.number
+
+
+def _to_tensor(stamp: int) -> Tensor:
+    return torch.tensor([stamp], device="cpu")  # the host reads it, also in a dry run

@@ -1,0 +1,144 @@
+"""Streams on a fixed schedule, in a run with rounds; `streaming` has the equations. A fragment takes these turns:
+
+    t                      each member takes its snapshot and its outer step, and posts its offer to the owner
+    t + floor(delay / 2)   the owner collects the offers, and posts their mean
+    t + delay              all add their changes
+
+Nothing depends on when a message arrives, so all drivers give the same bits. All streams have one pace, so a node takes
+an outer step in each of its own.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache, cached_property, partial
+from typing import TYPE_CHECKING, Annotated, ClassVar
+
+import torch
+from pydantic import Field
+from torch import Tensor
+
+from decentral.algorithms.mixers.streams.fixed_schedule import Booking, FixedSchedule
+from decentral.algorithms.mixers.streams.flights import NO_MESSAGES, Averaging, ScheduledState, StreamReference
+from decentral.algorithms.mixers.streams.groups import Bits
+from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
+from decentral.algorithms.mixers.streams.stream_options import StreamMixer
+from decentral.config.section import Section
+from decentral.errors import ConfigError
+from decentral.interface.guarantees import Guarantee, Limits
+from decentral.interface.peer import Payload, Peer
+
+if TYPE_CHECKING:
+    from decentral.compression.block_levels import BlockLevels
+
+MAX_IN_FLIGHT = 128
+"""Fragments in flight in a stream. Each takes a file and a place in a socket's buffer, if nodes share memory."""
+FragmentsPerStep = Annotated[float, Field(ge=1e-6, le=MAX_IN_FLIGHT)]
+Delay = Annotated[int, Field(ge=0)]
+
+
+class FragmentSchedule(Section):
+    """A fixed schedule of streams; the options are those of the mixer `scheduled-streams`."""
+
+    fragments_per_step: FragmentsPerStep = 2
+    """Fragments that each stream begins in a step."""
+    delay: Delay = 4
+    """Steps from the snapshot of a fragment to its change."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScheduledStreams(StreamMixer):
+    """Streams that begin a fixed number of fragments in each step, and apply them a fixed number of steps later."""
+
+    guarantees: ClassVar[Guarantee] = Guarantee.ROUNDS | Guarantee.KEPT_MEAN | Guarantee.SURVIVAL
+    limits: ClassVar[Limits] = dict.fromkeys((Guarantee.ROUNDING, Guarantee.ERROR_FEEDBACK), "has `bits` instead")
+    sends_whole_model: ClassVar[bool] = False
+
+    fragments_per_step: FragmentsPerStep = 2
+    """Fragments that each stream begins in a step; 0.25 is one in every fourth step."""
+    delay: Delay = 4
+    """Steps from the snapshot of a fragment to its change, during which its messages travel."""
+
+    def __post_init__(self) -> None:
+        if (in_flight := self.fragments_per_step * (self.delay + 1)) > MAX_IN_FLIGHT:
+            raise ConfigError(
+                f"found fragments_per_step x (delay + 1) = {in_flight:g} fragments in flight; required: at most "
+                f"{MAX_IN_FLIGHT}; begin fewer, with a larger `fragment`"
+            )
+        object.__setattr__(self, "needs_common_init", self._has_references)
+
+    @cached_property
+    def _has_references(self) -> bool:
+        return min((stream.bits for stream in self.streams), default=self.bits) < 16
+
+    @cached_property
+    def _find_schedule(self) -> Callable[[int], FixedSchedule]:
+        options = {"fragment": self.fragment, "per_step": self.fragments_per_step, "delay": self.delay}
+        return cache(partial(FixedSchedule, self.streams, **options))  # type: ignore[arg-type]
+
+    def split_model(self, size: int) -> list[slice]:
+        return self._find_schedule(size).parts
+
+    def init(self, x: Tensor, peer: Peer) -> ScheduledState:
+        fragments = len(self.split_model(len(x)))
+        references = {
+            index: StreamReference(x.clone(), [-1] * fragments)
+            for index, (members, bits) in enumerate(self.streams)
+            if peer.node in members and len(members) > 1 and bits < 16
+        }
+        return ScheduledState(OuterMomentum.start_at(x, self.outer_momentum, self.outer_lr), references)
+
+    async def start(self, state: ScheduledState, x: Tensor, peer: Peer, turn: int) -> None:
+        if turn != state.next_turn:  # the node was left out, and may have a neighbor's model now
+            for flight in state.flights.values():
+                await peer.collect(flight.ticket)
+            state.flights.clear()
+            state.momentum = OuterMomentum.start_at(x, self.outer_momentum, self.outer_lr)
+        state.next_turn = turn + 1
+        for booking in self._find_schedule(len(x)).list_bookings(turn, peer.node):
+            if booking is None:
+                await NO_MESSAGES
+                continue
+            snapshot, momentum = x[booking.part], state.momentum
+            leap = momentum.leap(booking.part, snapshot, self.outer_momentum, self.outer_lr) if momentum else None
+            values = snapshot if leap is None else snapshot + leap
+            await self._average(state, booking, peer).offer(values, leap, self.streams[booking.stream].members)
+
+    async def apply_(self, state: ScheduledState, x: Tensor, pending: None, peer: Peer, turn: int) -> None:  # noqa: ARG002
+        schedule, flights = self._find_schedule(len(x)), state.flights
+        for booking in schedule.list_bookings(turn - self.delay // 2, peer.node):
+            flight = flights.get(booking.number) if booking else None
+            await (self._average(state, booking, peer).reply(flight) if booking and flight else NO_MESSAGES)
+        for booking in schedule.list_bookings(turn - self.delay, peer.node):
+            flight = flights.pop(booking.number, None) if booking else None
+            averaging = self._average(state, booking, peer) if booking else None
+            references = await averaging.land(flight, x) if averaging and flight else NO_MESSAGES
+            if peer.survives and self._has_references:
+                for payload in (await references).values():
+                    assert averaging is not None
+                    averaging.take_reference(payload)
+
+    def _average(self, state: ScheduledState, booking: Booking, peer: Peer) -> Averaging:
+        return Averaging(state, booking, _build_levels(self.streams[booking.stream].bits), peer)
+
+    def forget(self, state: ScheduledState, neighbor: int) -> None:
+        for flight in state.flights.values():
+            flight.partners = [j for j in flight.partners if j != neighbor]
+
+    def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
+        if not payload or payload[0].dtype != torch.uint8:
+            return payload
+        parts, widths = self.split_model(len(x)), {bits for members, bits in self.streams if peer.node in members}
+        sizes = {part.stop - part.start for part in (parts[0], parts[-1])}
+        kinds = [(bits, n) for bits in widths for n in sizes if _build_levels(bits).count_bytes(n) == len(payload[0])]
+        if len(kinds) != 1:  # the bytes do not tell
+            return payload
+        ((bits, size),) = kinds
+        _build_levels(bits).add_(numbers := torch.zeros(size), payload[0])
+        return (numbers,)
+
+
+@cache
+def _build_levels(bits: Bits) -> "BlockLevels":
+    from decentral.compression.block_levels import BlockLevels  # which imports numba
+
+    return BlockLevels(bits)

@@ -1,0 +1,65 @@
+"""Streams on a fixed schedule, from their equations; the symbols are those of `oracle`, and of the method's module."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from math import floor
+
+import numpy as np
+
+from tests.compression.reference import round_by_blocks, round_scale
+from tests.contract.oracle import Gradients, Matrix, Sgd
+
+Stream = tuple[Sequence[int], int, int]
+"""Members, bits and color."""
+
+
+def subtract_rounded(mean: Matrix, offer: Matrix, bits: int) -> Matrix:
+    """Q(mean) - Q(offer) of one block; at 16 bits without what may be rounding."""
+    difference = round_by_blocks(mean, bits) - round_by_blocks(offer, bits)
+    if bits < 16:
+        return difference
+    units = sum(round_scale(np.abs(values).max() / 32767) for values in (mean, offer))
+    return np.where(np.abs(difference) <= 2 * units, 0, difference).astype(np.float32).astype(np.float64)
+
+
+def average(offers: dict[int, Matrix], owner: int, bits: int) -> tuple[Matrix, dict[int, Matrix]]:
+    """The mean m, and each member's change; they sum to zero."""
+    mean = sum(q if i == owner else round_by_blocks(q, bits) for i, q in offers.items()) / len(offers)
+    changes = {i: subtract_rounded(mean, q, bits) for i, q in offers.items() if i != owner}
+    return round_by_blocks(mean, bits), changes | {owner: -sum(changes.values(), 0 * mean)}
+
+
+def scheduled_streams(
+    X: Matrix,
+    grad: Gradients,
+    sgd: Sgd,
+    rounds: int,
+    streams: Sequence[Stream],
+    *,
+    fragment: int,
+    fragments_per_step: float,
+    delay: int,
+    outer_momentum: float = 0.0,
+    outer_lr: float = 1.0,
+    overlaps: bool = False,
+) -> Matrix:
+    """A node offers a + eta (w + mu b+), where w = s - a and b+ = mu b + w; a moves with each change by averaging."""
+    A, B, R = X.copy(), np.zeros_like(X), np.stack([X[0] * (bits < 16) for _, bits, _ in streams])
+    fragments, colors, due = -(-X.shape[1] // fragment), 1 + max(color for *_, color in streams), defaultdict(list)
+    for t in range(rounds):
+        before, X = X, X - sgd.step(grad(X), at=X)
+        S = before if overlaps else X.copy()
+        for n in range(floor(fragments_per_step * t), floor(fragments_per_step * (t + 1))):
+            for index, (members, bits, color) in enumerate(streams):
+                lap, f = divmod(n + color * fragments // colors, fragments)
+                at = [*members], slice(f * fragment, (f + 1) * fragment)
+                B[at] = outer_momentum * B[at] + S[at] - A[at]
+                A[at] += outer_lr * (S[at] - A[at] + outer_momentum * B[at])
+                offers = dict(zip(members, A[at] - R[index, at[1]], strict=True))
+                mean, changes = average(offers, members[(f + lap) % len(members)], bits)
+                R[index, at[1]] += mean * (bits < 16)
+                due[t + delay].append((at, A[at] - S[at], np.stack([changes[i] for i in members])))
+        for at, leap, change in due.pop(t, ()):
+            X[at] += leap + change
+            A[at] += change
+    return X
