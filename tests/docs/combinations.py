@@ -37,6 +37,7 @@ FURTHER_KEYS: dict[str, Callable[[Any], Settings]] = {
 VARIANTS: dict[str, list[Settings]] = {
     "dsgd": [{"compression": "bf16"}],
     "qg-dsgdm": [{"compression": "sign"}, {"mixer": "pairwise"}],
+    "hierarchical": [{"mixer": "pairwise"}],
     "slowmo": [{"average": "none"}],
 }
 """Options that change what a method guarantees, and so get entries of their own."""
