@@ -52,6 +52,8 @@ def draw(name: str, mixer: str | None, compression: Any, seed: int = 0) -> Secti
     random, options = Random(f"{name} {mixer} {compression} {seed}"), list_options(name)
     section = {"name": name, "compression": compression, **({"mixer": mixer} if mixer else {})}
     section |= REQUIRED.get(name, {})
+    if name == "gasloc":  # whose default diverges with a mixer that lags, as its warning says
+        section["outer_momentum"] = 0.5
     section |= {key: random.choice(values) for key, values in CHOICES.items() if key in options}
     if section.get("order") == "combine-then-adapt" and "mixer" in options and random.random() < 0.5:
         del section["order"]  # which few methods take
