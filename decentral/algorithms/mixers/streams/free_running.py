@@ -55,7 +55,6 @@ class StreamResponder:
         node, pace = self.node, self.node.state.pace
         node.now_s = now_s
         if not node.state.streams:
-            pace.steps = node.peer.round
             node.set_up()
         if node.state.has_jumped:
             node.state.averaged_s, node.state.has_jumped = [now_s] * len(node.parts), False
@@ -64,6 +63,8 @@ class StreamResponder:
         node.apply_pending_()
         if self.has_stepped:
             pace.count_step(now_s)
+            for number in pace.begin_probes(now_s):
+                node.send(number, Head(Act.PROBE))
         elif pace.stepped_s == -inf:
             pace.mark_active(now_s)
         if self.is_last:
@@ -89,6 +90,10 @@ class StreamResponder:
             node.state.waiting.append(Hold(sender, head, node.now_s, pace.steps))
         elif head.act in (Act.REPLY, Act.NO_LEADER):
             take_reply(node, sender, head, packed)
+        elif head.act == Act.PROBE:
+            node.send(sender, Head(Act.ECHO))
+        elif head.act == Act.ECHO:
+            pace.end_probe(sender, node.now_s)
         elif head.act != Act.NEWS:
             take_answer(node, sender, head, packed)
 
@@ -98,7 +103,7 @@ class StreamResponder:
         for poll in [hold for hold in state.holds.values() if isinstance(hold, Poll) and hold.deadline_s <= node.now_s]:
             end_poll(node, poll)
         self.wake_s = answer_requests(node) if state.waiting else inf
-        for index in sorted(state.streams, key=self._count_turns):
+        for index in sorted(state.streams, key=self._find_turn_s):
             begin_polls(node, index)
         if state.pace.is_done:
             node.apply_pending_()
@@ -106,15 +111,15 @@ class StreamResponder:
         outgoing, node.outgoing = node.outgoing, []
         return outgoing
 
-    def _count_turns(self, index: int) -> int:
+    def _find_turn_s(self, index: int) -> float:
         stream = self.node.state.streams[index]
-        return stream.turns[stream.queue[0]] if stream.queue else 0
+        return stream.turns_s[stream.queue[0]] if stream.queue else 0.0
 
 
 def forget_member(node: StreamingNode, member: int) -> None:
     """End all exchanges with a neighbor that is gone."""
     state = node.state
-    state.pace.meet(member)
+    state.pace.meet(member, node.now_s)
     state.pace.neighbors[member].is_dead = True
     state.waiting = [request for request in state.waiting if request.owner != member]
     for holds in (state.holds, state.overdue):
@@ -186,8 +191,8 @@ class Streams(PacingOptions, StreamMixer):
         parts, shared = self.split_model(size), Counter(j for s in own.values() for j in s.members if j != node)
         window = self.window or (2 if len(parts) >= 8 * self.largest_group else 1)
         kinds = list_kinds(parts[0].stop, {stream.bits for stream in self.streams})
-        # A window each of requests, offers and replies; and the news of the last step.
-        return _Plan(own, parts, window, kinds, depth=3 * window * max(shared.values(), default=0) + 1)
+        # A window each of requests, offers and replies; a probe, an echo, and the news of the last step.
+        return _Plan(own, parts, window, kinds, depth=3 * window * max(shared.values(), default=0) + 3)
 
     def resume(self, state: StreamsState, peer: Peer) -> None:  # noqa: ARG002
         state.pace.is_done, state.pace.stepped_s = False, -inf

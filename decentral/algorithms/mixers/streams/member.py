@@ -15,8 +15,8 @@ def answer_requests(node: StreamingNode) -> float:
     requests, state.waiting = sorted(state.waiting, key=lambda request: request.rank), []
     for request in requests:
         fragment = request.request.fragment
-        holder = _find_holder(node, fragment)
-        if holder is None and node.has_room(fragment):
+        holder = find_holder(node, fragment)
+        if holder is None and node.has_room(request.request.stream, request.owner):
             _offer(node, request)
         elif holder is None and node.now_s < state.pace.outrun_s:
             state.waiting.append(request)
@@ -29,19 +29,16 @@ def answer_requests(node: StreamingNode) -> float:
     return again_s
 
 
-def _find_holder(node: StreamingNode, fragment: int) -> Hold | None:
-    """Return the exchange that has a fragment in flight, unless the node can go on without its late owner."""
-    release_overdue(node, fragment)
-    return node.state.holds.get(fragment)
-
-
-def release_overdue(node: StreamingNode, fragment: int) -> None:
-    """Free a fragment that waits for a late owner. Only once: several late replies could add up to a divergence."""
+def find_holder(node: StreamingNode, fragment: int) -> Hold | None:
+    """Return the exchange that has a fragment in flight; or free the fragment, if it waits for a late owner."""
     state = node.state
     hold = state.holds.get(fragment)
+    # Only once: several late replies could add up to a divergence.
     if isinstance(hold, Offer) and fragment not in state.overdue and node.is_absent(hold.owner):
         state.overdue[fragment] = hold
         del state.holds[fragment]
+        return None
+    return hold
 
 
 def _offer(node: StreamingNode, request: Hold) -> None:
@@ -66,8 +63,9 @@ def take_reply(node: StreamingNode, owner: int, head: Head, packed: Tensor | Non
         if isinstance(offer, Offer) and (offer.owner, offer.request.number) == (owner, head.number):
             del offers[fragment]
             end_offer(node, offer, mean)
+            state.streams[head.stream].turns_s[fragment] = node.now_s
             if head.act == Act.NO_LEADER:
-                state.averaged_s[fragment] = node.now_s
+                node.mark_averaged(offer)
     if mean is not None:
         _move_reference(node, owner, head, mean)
 
@@ -76,7 +74,7 @@ def end_offer(node: StreamingNode, offer: Offer, mean: Numbers | None) -> None:
     """Keep the change that follows from an offer; without a mean, that is only the outer step."""
     if offer.is_void:
         return
-    change = mean and mean.add_to_(offer.numbers.add_to_(node.create_zeros(offer.request.fragment), -1.0))
+    change = mean and mean.add_difference_(node.create_zeros(offer.request.fragment), offer.numbers)
     node.add_change(offer, change, offer.leap)
 
 

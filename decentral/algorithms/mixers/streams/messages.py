@@ -11,7 +11,7 @@ from torch import Tensor
 from decentral.compression.block_levels import BlockLevels
 from decentral.interface.peer import Payload
 
-_HEAD = Struct("<3B?HxxIIIIIf")
+_HEAD = Struct("<3B?IIIIfdf")
 _TAG = Struct("<III")
 HEAD_BYTES = _HEAD.size
 LEVELS = {bits: BlockLevels(bits) for bits in (16, 8, 4, 2, 1)}
@@ -27,6 +27,8 @@ class Act(IntEnum):
     REPLY = 4  # without numbers: nothing was averaged
     NO_LEADER = 5  # all who took part wished to copy
     NEWS = 6  # only the sender's pace
+    PROBE = 7  # of a silent neighbor, which echoes it at once
+    ECHO = 8
 
 
 class Head(NamedTuple):
@@ -38,8 +40,8 @@ class Head(NamedTuple):
     fragment: int = 0
     number: int = 0  # of the exchange, as its owner counts
     tag: int = 0  # names the owner's reference of the fragment
-    turn: int = 0  # how often the owner has averaged the fragment in this stream
-    steps: int = 0  # of the sender
+    turn_s: float = 0.0  # when the fragment last had its turn in this stream, by the owner's clock
+    active_s: float = 0.0  # that the sender has spent in steps
     step_s: float = 0.0  # duration of one
 
     @classmethod
@@ -71,6 +73,13 @@ class Numbers(NamedTuple):
     def add_to_(self, target: Tensor, factor: float = 1.0) -> Tensor:
         """Add a multiple of the decoded numbers to `target: (n,)`, and return that."""
         LEVELS[self.bits].add_(target, self.packed, factor)
+        return target
+
+    def add_difference_(self, target: Tensor, subtracted: Self, factor: float = 1.0) -> Tensor:
+        """The same for the difference to other numbers; at 16 bits, what may be rounding alone counts as 0."""
+        if self.bits != subtracted.bits:
+            return self.add_to_(subtracted.add_to_(target, -factor), factor)
+        LEVELS[self.bits].add_difference_(target, self.packed, subtracted.packed, factor)
         return target
 
 

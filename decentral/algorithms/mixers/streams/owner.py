@@ -2,14 +2,16 @@
 
 from math import inf
 
+from numpy import float32
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.member import release_overdue
+from decentral.algorithms.mixers.streams.member import find_holder
 from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers
-from decentral.algorithms.mixers.streams.state import Poll, StreamState
+from decentral.algorithms.mixers.streams.state import Poll
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 
 _GOLDEN = 0.618  # its multiples spread the first fragments of the streams over the model
+_LOOKAHEAD = 8  # free fragments that an owner considers, so that a message costs the same with thousands
 
 
 def begin_polls(node: StreamingNode, index: int) -> None:
@@ -22,11 +24,12 @@ def begin_polls(node: StreamingNode, index: int) -> None:
         _take_fragments(node, index, present)
     if pace.is_done and all(j == me or pace.neighbors[j].is_done for j in present):
         return
-    for fragment in [*stream.queue]:
-        if _can_begin(node, stream, fragment):
-            _begin(node, index, fragment)
-            if stream.polls >= node.window:
-                return
+    # A node whose step takes long goes on for the sake of the others.
+    serves_others = len(present) > 2 and node.now_s >= pace.outrun_s
+    while stream.polls < node.window and (serves_others or node.has_room(index, me)):
+        if (fragment := _choose_fragment(node, index)) is None:
+            return
+        _begin(node, index, fragment)
 
 
 def _take_fragments(node: StreamingNode, index: int, present: list[int]) -> None:
@@ -39,30 +42,34 @@ def _take_fragments(node: StreamingNode, index: int, present: list[int]) -> None
 
     first = int(index * _GOLDEN * count)
     owned = (fragment for fragment in range(count) if find_owner(fragment) == node.peer.node)
-    stream.present, stream.queue = present, sorted(owned, key=lambda f: (stream.turns[f], (f - first) % count))
+    stream.present, stream.queue = present, sorted(owned, key=lambda f: (stream.turns_s[f], (f - first) % count))
 
 
-def _can_begin(node: StreamingNode, stream: StreamState, fragment: int) -> bool:
-    pace = node.state.pace
-    news, tried_s = stream.tried.get(fragment, (0, -inf))
-    if pace.news == news or node.now_s - tried_s < pace.step_s / 2:  # about once a step at most
-        return False
-    release_overdue(node, fragment)
-    # A node whose step takes long goes on for the sake of the others.
-    serves_others = len(stream.present) > 2 and node.now_s >= pace.outrun_s
-    return fragment not in node.state.holds and (serves_others or node.has_room(fragment))
+def _choose_fragment(node: StreamingNode, index: int) -> int | None:
+    """Return the first fragment of the queue that is free, unless the stream has to wait for one before it."""
+    stream, pace = node.state.streams[index], node.state.pace
+    for fragment in stream.queue[: len(node.state.holds) + _LOOKAHEAD]:
+        news, tried_s = stream.tried.get(fragment, (0, -inf))
+        if pace.news == news or node.now_s - tried_s < pace.step_s / 2:  # about once a step at most
+            continue
+        if (holder := find_holder(node, fragment)) is None:
+            return fragment
+        # A stream that passes over it again and again would never get a fragment that others are busy with.
+        is_overtaken = holder.request.stream != index and holder.request.turn_s > stream.turns_s[fragment]
+        if is_overtaken and not node.is_absent(holder.owner):
+            break
+    return None
 
 
 def _begin(node: StreamingNode, index: int, fragment: int) -> None:
     state, stream, me = node.state, node.state.streams[index], node.peer.node
     state.requests = (state.requests + 1) % (1 << 32)
-    head = Head(
-        Act.REQUEST, 0, False, False, index, fragment, state.requests, stream.tags[fragment], stream.turns[fragment]
-    )
+    turn_s = float(float32(stream.turns_s[fragment]))  # as the members read it: all must agree on the order
+    head = Head(Act.REQUEST, 0, False, False, index, fragment, state.requests, stream.tags[fragment], turn_s)
     # Each owner begins with the member after itself. In one order for all, they would queue at one line after another.
     awaited = sorted((j for j in stream.present if j != me), key=lambda j: (j < me, j))
     deadline_s = node.now_s + max(map(state.pace.compute_patience_s, awaited), default=0.0)
-    poll = Poll(me, head, node.now_s, state.pace.steps, awaited, deadline_s, node.create_zeros(fragment))
+    poll = Poll(me, head, node.now_s, state.pace.steps, awaited, deadline_s)
     state.holds[fragment], stream.tried[fragment] = poll, (state.pace.news, node.now_s)
     stream.polls += 1
     for member in awaited:
@@ -76,15 +83,15 @@ def take_answer(node: StreamingNode, member: int, head: Head, packed: Tensor | N
     pace, poll = node.state.pace, node.state.holds.get(head.fragment)
     if not isinstance(poll, Poll) or poll.request.number != head.number or member not in poll.awaited:
         if (began_s := pace.neighbors[member].overdue.pop(head.number, None)) is not None:
-            pace.record_answer(member, node.now_s - began_s)
+            pace.record_answer(member, began_s, node.now_s)
         if head.act != Act.DECLINE:
             node.send(member, head._replace(act=Act.REPLY))
         return
-    pace.record_answer(member, node.now_s - poll.began_s)
+    pace.record_answer(member, poll.began_s, node.now_s)
     poll.awaited.remove(member)
     poll.answers[member] = head
     if packed is not None:
-        Numbers(head.bits, bool(head.is_relative), packed.to(node.x.device)).add_to_(poll.total)
+        poll.offers.append(Numbers(head.bits, bool(head.is_relative), packed.to(node.x.device, copy=True)))
     if not poll.awaited:
         end_poll(node, poll)
 
@@ -97,6 +104,8 @@ def end_poll(node: StreamingNode, poll: Poll) -> None:
     stream.polls -= 1
     for member in poll.awaited:
         state.pace.neighbors[member].overdue[head.number] = poll.began_s
+    if Act.DECLINE not in acts:  # else the next exchange comes as early in the order, until that member takes part
+        stream.turns_s[head.fragment] = node.now_s
     snapshot, leap, copies = node.take_snapshot(head.fragment)
     if Act.OFFER in acts or (Act.COPY in acts and not copies):
         node.add_change(poll, _average(node, poll, snapshot, copies), leap)
@@ -104,7 +113,7 @@ def end_poll(node: StreamingNode, poll: Poll) -> None:
         node.add_change(poll, None, leap)
         for member in (member for member, answer in poll.answers.items() if answer.act == Act.COPY):
             node.send(member, head._replace(act=Act.NO_LEADER))
-            state.averaged_s[head.fragment] = node.now_s
+            node.mark_averaged(poll)
         if acts:  # all have declined, so the fragment keeps its place
             return
     if head.fragment in stream.queue:
@@ -114,26 +123,27 @@ def end_poll(node: StreamingNode, poll: Poll) -> None:
 
 def _average(node: StreamingNode, poll: Poll, snapshot: Tensor, copies: bool) -> Tensor:
     """Send the mean to the members; return the owner's change `(n,)`, with which the changes of all sum to 0."""
-    head, total, reference = poll.request, poll.total, node.get_reference(poll.request)
-    offers = [answer for answer in poll.answers.values() if answer.act == Act.OFFER]
-    relative = sum(answer.is_relative for answer in offers)
-    absolute, count = len(offers) - relative, len(offers) + (not copies)
-    mean = total.clone() if copies else total + snapshot
+    head, reference = poll.request, node.get_reference(poll.request)
+    relative = sum(offer.is_relative for offer in poll.offers)
+    mean = node.create_zeros(head.fragment) if copies else snapshot
+    for offer in poll.offers:
+        offer.add_to_(mean)
     if reference is not None:
         mean.add_(reference, alpha=relative)
-    mean.div_(count)
-    has_copier = any(answer.act == Act.COPY for answer in poll.answers.values())
-    # An offer of 16 bits comes from a member with another reference, so the owner's may be far from the mean.
-    step = node.encode(mean, head.stream, reference, is_wide=absolute > 0 or copies) if relative else None
-    whole = node.encode(mean, head.stream, None) if absolute or has_copier else None
+    mean.div_(len(poll.offers) + (not copies))
+    needs_whole = any(answer.act != Act.DECLINE and not answer.is_relative for answer in poll.answers.values())
+    # Those who get the whole mean take it as their reference, so the others' must move as far.
+    step = node.encode(mean, head.stream, reference, is_wide=needs_whole or copies) if relative else None
+    whole = node.encode(mean, head.stream, None) if needs_whole else None
     for member, answer in poll.answers.items():
         follows = answer.is_relative or (answer.act == Act.DECLINE and answer.tag == head.tag)
         if (reply := step if follows else whole) and (follows or answer.act != Act.DECLINE):
             node.send(member, head._replace(act=Act.REPLY), reply)
-    for reply, receivers in ((step, relative), (whole, absolute)):
-        if reply and receivers:
-            reply.add_to_(total, -receivers)
     if reference is not None and (moved := step or whole):
         moved.add_to_(reference if step else reference.zero_())
         node.state.streams[head.stream].tags[head.fragment] = head.derive_tag(node.peer.node)
-    return total.add_(mean).sub_(snapshot) if copies else total
+    change = mean.sub_(snapshot) if copies else mean.zero_()
+    for offer in poll.offers:
+        if reply := step if offer.is_relative else whole:
+            reply.add_difference_(change, offer, -1.0)
+    return change

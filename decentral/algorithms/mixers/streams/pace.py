@@ -1,6 +1,10 @@
 """What a node knows of its own pace and its neighbors': who is late, and whether it has stood still itself.
 
 Times are measured in steps of the fastest node nearby, so that no option depends on the model or on the network.
+
+A node's active time is what it has spent in steps, without pauses. It has stood still if a neighbor's active time has
+gained on its own. Unequal speeds and common pauses gain nothing. Nor do delays: a message shows the least that its
+sender is ahead now, and an answer the most that it was ahead when the request left.
 """
 
 from dataclasses import dataclass, field
@@ -14,15 +18,17 @@ LATE = 4
 """How many times longer than usual an answer, or the node's own step, takes if it is late."""
 STANDSTILL = 50
 """Steps of a neighbor, during one pause of the node, after which the node is out of date."""
+_PROBE = -1  # in place of the number of a request
 
 
 @dataclass(slots=True)
 class Neighbor:
-    steps: int  # as it has last said
-    at_step: int  # the same at this node's last step
-    at_pause: int  # and before this node's last pause
+    heard_s: float  # its last message
+    lead_s: float  # the most that its active time was ahead of the node's, before the node's last pause
+    active_s: float = 0.0  # as it has last said
     step_s: float = inf
     answer_s: float = inf  # how long it usually takes to answer a request; infinite before the first answer
+    probed_s: float = inf  # when the node sent the probe that it has yet to echo
     overdue: dict[int, float] = field(default_factory=dict)  # by number, when the requests began that were given up
     is_done: bool = False
     is_dead: bool = False
@@ -34,51 +40,52 @@ class Pace:
 
     neighbors: dict[int, Neighbor] = field(default_factory=dict)
     steps: int = 0
+    active_s: float = 0.0
     news: int = 0  # grows whenever the node or a neighbor has stepped
     own_step_s: float = inf
     step_s: float = inf  # of the fastest of them
     stepped_s: float = -inf  # end of the last step
     pause_end_s: float = -inf
-    pause_steps: int = 0  # the node's steps at that time
     stood_until_s: float = -inf  # end of the last pause in which a neighbor went on
     is_done: bool = False
 
-    def meet(self, node: int) -> None:
-        """Begin anew with a neighbor."""
-        self.neighbors[node] = Neighbor(self.steps, self.steps, self.steps)
+    def meet(self, node: int, now_s: float, *, is_first: bool = False) -> None:
+        """Begin anew with a neighbor. Only at the first meeting is it known that neither has stepped."""
+        self.neighbors[node] = Neighbor(now_s, 0.0 if is_first else inf)
 
     def count_step(self, now_s: float) -> None:
         """Record the end of a step."""
         spent_s, usual_s = now_s - self.stepped_s, self.own_step_s
-        # Clipped, so that an evaluation between two steps hardly counts.
-        self.own_step_s = spent_s if usual_s in (0, inf) else 0.8 * usual_s + 0.2 * min(spent_s, LATE * usual_s)
+        self.mark_active(now_s)
+        if usual_s in (0, inf):
+            self.own_step_s = spent_s
+        else:
+            spent_s = min(spent_s, LATE * usual_s)  # so that an evaluation between two steps hardly counts
+            self.own_step_s, self.active_s = 0.8 * usual_s + 0.2 * spent_s, self.active_s + spent_s
         self.steps, self.news = self.steps + 1, self.news + 1
         self._update_step_s()
-        self.mark_active(now_s)
 
     def mark_active(self, now_s: float) -> None:
         """Record that the node does not stand still at this time."""
-        has_paused = self.stepped_s == -inf or now_s - self.stepped_s > STANDSTILL * self.step_s
-        if has_paused:
-            self.pause_end_s, self.pause_steps = now_s, self.steps
-        for neighbor in self.neighbors.values():
-            neighbor.at_pause = neighbor.at_step if has_paused else neighbor.at_pause
-            neighbor.at_step = neighbor.steps
+        if self._is_pausing(now_s):
+            self.pause_end_s = now_s
         self.stepped_s = now_s
+
+    def _is_pausing(self, now_s: float) -> bool:
+        return now_s - self.stepped_s >= STANDSTILL * self.step_s
 
     def hear(self, sender: int, head: Head, now_s: float) -> None:
         """Record what each message says of its sender's pace."""
         neighbor = self.neighbors[sender]
-        self.news += head.steps != neighbor.steps
-        neighbor.steps, neighbor.is_done, neighbor.is_dead = head.steps, head.is_done, False
+        self.news += (head.active_s, head.step_s) != (neighbor.active_s, neighbor.step_s)
+        neighbor.active_s, neighbor.heard_s = head.active_s, now_s
+        neighbor.is_done, neighbor.is_dead = head.is_done, False
         if neighbor.step_s != head.step_s:
             neighbor.step_s = head.step_s
             self._update_step_s()
-        # Both conditions are needed: all nodes may pause together, and after a jam a link brings many steps at once.
-        if now_s - self.stepped_s > STANDSTILL * self.step_s and head.steps - neighbor.at_step > STANDSTILL:
-            self.stood_until_s = now_s
-        elif head.steps - neighbor.at_pause > STANDSTILL + LEAST_PATIENCE * (self.steps - self.pause_steps):
-            self.stood_until_s = max(self.stood_until_s, self.pause_end_s if not self.is_done else -inf)
+        if (lead_s := head.active_s - self.active_s) - neighbor.lead_s > STANDSTILL * head.step_s:
+            neighbor.lead_s = lead_s
+            self.stood_until_s = max(self.stood_until_s, now_s if self._is_pausing(now_s) else self.pause_end_s)
 
     def _update_step_s(self) -> None:
         self.step_s = min([self.own_step_s, *(neighbor.step_s for neighbor in self.neighbors.values())])
@@ -97,9 +104,33 @@ class Pace:
         answer_s = self.neighbors[node].answer_s
         return FIRST_PATIENCE * self.step_s if answer_s == inf else max(LEAST_PATIENCE * self.step_s, LATE * answer_s)
 
-    def record_answer(self, node: int, spent_s: float) -> None:
+    def record_answer(self, node: int, began_s: float, now_s: float) -> None:
         """Learn how long a neighbor takes; at once if it gets slower, but not all of one long pause."""
-        neighbor = self.neighbors[node]
+        neighbor, spent_s = self.neighbors[node], now_s - began_s
+        if began_s >= self.pause_end_s and now_s - self.stepped_s <= LATE * self.own_step_s:
+            neighbor.lead_s = neighbor.active_s - self.active_s + spent_s
         if neighbor.answer_s != inf:
             spent_s = max(0.9 * neighbor.answer_s, min(spent_s, 2 * self.compute_patience_s(node) or inf))
         neighbor.answer_s = spent_s
+
+    def begin_probes(self, now_s: float) -> list[int]:
+        """Return the neighbors to probe, since they are silent; those that have not echoed in time are late.
+
+        Requests find most late members, but a node may own no fragment, or have all its own in flight to the late one.
+        """
+        silent = []
+        for node, neighbor in self.neighbors.items():
+            patience_s = self.compute_patience_s(node)
+            if now_s - neighbor.probed_s > patience_s:
+                neighbor.overdue[_PROBE] = neighbor.probed_s
+            elif now_s - neighbor.heard_s > patience_s and neighbor.probed_s == inf and not neighbor.is_dead:
+                neighbor.probed_s = now_s
+                silent.append(node)
+        return silent
+
+    def end_probe(self, node: int, now_s: float) -> None:
+        """Record a neighbor's echo."""
+        neighbor = self.neighbors[node]
+        neighbor.overdue.pop(_PROBE, None)
+        self.record_answer(node, neighbor.probed_s, now_s)
+        neighbor.probed_s = inf

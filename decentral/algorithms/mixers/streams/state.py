@@ -21,9 +21,9 @@ class Hold:
     steps: int  # of the node, at that time
 
     @property
-    def rank(self) -> tuple[int, int, int]:
-        """The place in the order of all exchanges; those of streams that are behind come first."""
-        return self.request.turn, self.request.stream, self.owner
+    def rank(self) -> tuple[float, int, int]:
+        """The place in the order of all exchanges; that of the stream which has waited longest comes first."""
+        return self.request.turn_s, self.request.stream, self.owner
 
 
 @dataclass(slots=True)
@@ -42,8 +42,8 @@ class Poll(Hold):
 
     awaited: list[int]
     deadline_s: float
-    total: Tensor  # (n,) sum of the offers
     answers: dict[int, Head] = field(default_factory=dict)
+    offers: list[Numbers] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -52,7 +52,7 @@ class StreamState:
 
     reference: Tensor | None  # (d,) r; None at 16 bits
     tags: list[int]  # two members have the same reference if they have the same tag
-    turns: list[int]  # exchanges so far
+    turns_s: list[float]  # time of the last exchange that no member declined
     present: list[int] = field(default_factory=list)  # the members that were neither late nor dead when last seen
     queue: list[int] = field(default_factory=list)  # the fragments that the node then owns, the next one first
     tried: dict[int, tuple[int, float]] = field(default_factory=dict)  # `Pace.news` and time of their last requests
@@ -66,8 +66,9 @@ class StreamsState(Arrivals):
     pace: Pace = field(default_factory=Pace)
     momentum: OuterMomentum | None = None
     streams: dict[int, StreamState] = field(default_factory=dict)  # by index; empty until the first step
-    averaged_s: list[float] = field(default_factory=list)  # when each fragment was last averaged
+    averaged_s: list[float] = field(default_factory=list)  # when each fragment's last average began
     pending: dict[int, Tensor] = field(default_factory=dict)  # (n,) changes that the model gets after the step
+    sources: dict[tuple[int, int], None] = field(default_factory=dict)  # streams and owners of those, as a set
     holds: dict[int, Hold] = field(default_factory=dict)
     overdue: dict[int, Offer] = field(default_factory=dict)  # offers to owners that are late, which hold nothing up
     waiting: list[Hold] = field(default_factory=list)  # requests that are not answered yet

@@ -49,15 +49,16 @@ class StreamingNode:
         for index, stream in self.streams.items():
             reference = start.clone() if stream.bits < 16 and len(stream.members) > 1 else None
             tags = [0 if reference is None else crc32(reference[part].cpu().numpy().data) for part in self.parts]
-            state.streams[index] = StreamState(reference, tags, [0] * len(self.parts))
+            state.streams[index] = StreamState(reference, tags, [0.0] * len(self.parts))
             for member in {*stream.members} - {self.peer.node}:
-                state.pace.meet(member)
+                state.pace.meet(member, self.now_s, is_first=True)
 
     def send(self, to: int, head: Head, numbers: Numbers | None = None) -> None:
         """Queue a message, with the news of the node's pace."""
         pace = self.state.pace
         bits, is_relative = numbers[:2] if numbers else (0, False)
-        tensor = Head(head.act, bits, is_relative, pace.is_done, *head[4:-2], pace.steps, pace.own_step_s).to_tensor()
+        head = Head(head.act, bits, is_relative, pace.is_done, *head[4:-2], pace.active_s, pace.own_step_s)
+        tensor = head.to_tensor()
         self.outgoing.append((to, (tensor, numbers.packed.cpu()) if numbers else (tensor,)))
 
     def is_absent(self, node: int) -> bool:
@@ -65,11 +66,10 @@ class StreamingNode:
         neighbor = self.state.pace.neighbors.get(node)
         return neighbor is not None and (neighbor.is_dead or bool(neighbor.overdue))
 
-    def has_room(self, fragment: int) -> bool:
-        """Whether a change of the fragment could wait for the end of the step."""
-        pending = self.state.pending
-        most = max(PENDING_SHARE * len(self.x), PENDING_NUMBERS)
-        return fragment in pending or len(pending) * self.parts[0].stop < most
+    def has_room(self, stream: int, owner: int) -> bool:
+        """Whether a change could wait for the end of the step; each owner's first can, lest others take all room."""
+        state, most = self.state, max(PENDING_SHARE * self.parts[-1].stop, PENDING_NUMBERS)
+        return len(state.pending) * self.parts[0].stop < most or (stream, owner) not in state.sources
 
     def get_reference(self, head: Head) -> Tensor | None:
         """Return the node's reference `(n,)` for an exchange, if it is the owner's."""
@@ -97,6 +97,8 @@ class StreamingNode:
         snapshot = self.x[part].to(torch.promote_types(self.x.dtype, torch.float32), copy=True)
         if fragment in state.pending:  # without them, the same difference would be corrected again
             snapshot.add_(state.pending[fragment])
+        if fragment in state.overdue and state.overdue[fragment].copies:  # two copies would add up
+            state.overdue[fragment].is_void = True
         is_outdated = state.pace.is_outdated(state.averaged_s[fragment])
         if state.momentum is None:
             return snapshot, None, is_outdated
@@ -111,17 +113,24 @@ class StreamingNode:
         state, fragment = self.state, hold.request.fragment
         if change is not None:
             state.record_staleness(state.pace.steps - hold.steps)
-            state.streams[hold.request.stream].turns[fragment] += 1
             self.peer.meter.record_part(fragment, change, 1 - 1 / len(self.streams[hold.request.stream].members))
-            state.averaged_s[fragment], state.averages = self.now_s, state.averages + 1
+            self.mark_averaged(hold)
+            state.averages += 1
             if state.momentum is not None:
                 state.momentum.follow(self.parts[fragment], change)
+        state.sources[hold.request.stream, hold.owner] = None
         for term in (change, leap):
             if term is not None and state.pending.setdefault(fragment, term) is not term:
                 state.pending[fragment].add_(term)
+
+    def mark_averaged(self, hold: Hold) -> None:
+        """Record that a fragment is as new as the exchange's beginning; the node may have been frozen since."""
+        averaged_s, fragment = self.state.averaged_s, hold.request.fragment
+        averaged_s[fragment] = max(averaged_s[fragment], hold.began_s)
 
     def apply_pending_(self) -> None:
         """Add the changes to the model."""
         for fragment, change in self.state.pending.items():
             self.x[self.parts[fragment]].add_(change)
         self.state.pending.clear()
+        self.state.sources.clear()
