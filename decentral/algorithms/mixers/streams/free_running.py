@@ -29,7 +29,7 @@ from decentral.algorithms.mixers.streams.groups import Stream
 from decentral.algorithms.mixers.streams.member import answer_requests, end_offer, take_reply
 from decentral.algorithms.mixers.streams.messages import LEVELS, Act, Head, Numbers, list_kinds
 from decentral.algorithms.mixers.streams.owner import begin_polls, end_poll, take_answer
-from decentral.algorithms.mixers.streams.state import Hold, Offer, Poll, StreamsState
+from decentral.algorithms.mixers.streams.state import Hold, Offer, OwnerPoll, StreamsState
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from decentral.interface.algorithm import OUTDATED_WEIGHT
@@ -100,14 +100,18 @@ class StreamResponder:
     def _go_on(self) -> Outgoing:
         """Do all that can be done now, and find the time of the next deadline."""
         node, state = self.node, self.node.state
-        for poll in [hold for hold in state.holds.values() if isinstance(hold, Poll) and hold.deadline_s <= node.now_s]:
+        for poll in [
+            hold for hold in state.holds.values() if isinstance(hold, OwnerPoll) and hold.deadline_s <= node.now_s
+        ]:
             end_poll(node, poll)
         self.wake_s = answer_requests(node) if state.waiting else inf
         for index in sorted(state.streams, key=self._find_turn_s):
             begin_polls(node, index)
         if state.pace.is_done:
             node.apply_pending_()
-        self.wake_s = min([self.wake_s, *(hold.deadline_s for hold in state.holds.values() if isinstance(hold, Poll))])
+        self.wake_s = min(
+            [self.wake_s, *(hold.deadline_s for hold in state.holds.values() if isinstance(hold, OwnerPoll))]
+        )
         outgoing, node.outgoing = node.outgoing, []
         return outgoing
 
@@ -127,7 +131,7 @@ def forget_member(node: StreamingNode, member: int) -> None:
             if isinstance(hold, Offer) and hold.owner == member:
                 del holds[fragment]
                 end_offer(node, hold, None)
-            elif isinstance(hold, Poll) and member in hold.awaited:
+            elif isinstance(hold, OwnerPoll) and member in hold.awaited:
                 hold.awaited.remove(member)
                 if not hold.awaited:
                     end_poll(node, hold)

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from decentral.algorithms.mixers.streams.member import find_holder
 from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers
-from decentral.algorithms.mixers.streams.state import Poll
+from decentral.algorithms.mixers.streams.state import OwnerPoll
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 
 _GOLDEN = 0.618  # its multiples spread the first fragments of the streams over the model
@@ -69,7 +69,7 @@ def _begin(node: StreamingNode, index: int, fragment: int) -> None:
     # Each owner begins with the member after itself. In one order for all, they would queue at one line after another.
     awaited = sorted((j for j in stream.present if j != me), key=lambda j: (j < me, j))
     deadline_s = node.now_s + max(map(state.pace.compute_patience_s, awaited), default=0.0)
-    poll = Poll(me, head, node.now_s, state.pace.steps, awaited, deadline_s)
+    poll = OwnerPoll(me, head, node.now_s, state.pace.steps, awaited, deadline_s)
     state.holds[fragment], stream.tried[fragment] = poll, (state.pace.news, node.now_s)
     stream.polls += 1
     for member in awaited:
@@ -81,7 +81,7 @@ def _begin(node: StreamingNode, index: int, fragment: int) -> None:
 def take_answer(node: StreamingNode, member: int, head: Head, packed: Tensor | None) -> None:
     """Add a member's answer to its exchange, and end that with the last one."""
     pace, poll = node.state.pace, node.state.holds.get(head.fragment)
-    if not isinstance(poll, Poll) or poll.request.number != head.number or member not in poll.awaited:
+    if not isinstance(poll, OwnerPoll) or poll.request.number != head.number or member not in poll.awaited:
         if (began_s := pace.neighbors[member].overdue.pop(head.number, None)) is not None:
             pace.record_answer(member, began_s, node.now_s)
         if head.act != Act.DECLINE:
@@ -96,7 +96,7 @@ def take_answer(node: StreamingNode, member: int, head: Head, packed: Tensor | N
         end_poll(node, poll)
 
 
-def end_poll(node: StreamingNode, poll: Poll) -> None:
+def end_poll(node: StreamingNode, poll: OwnerPoll) -> None:
     """End an exchange with the answers that have come; members that have not answered are late."""
     state, head = node.state, poll.request
     stream, acts = state.streams[head.stream], [answer.act for answer in poll.answers.values()]
@@ -121,7 +121,7 @@ def end_poll(node: StreamingNode, poll: Poll) -> None:
         stream.queue.append(head.fragment)
 
 
-def _average(node: StreamingNode, poll: Poll, snapshot: Tensor, copies: bool) -> Tensor:
+def _average(node: StreamingNode, poll: OwnerPoll, snapshot: Tensor, copies: bool) -> Tensor:
     """Send the mean to the members; return the owner's change `(n,)`, with which the changes of all sum to 0."""
     head, reference = poll.request, node.get_reference(poll.request)
     relative = sum(offer.is_relative for offer in poll.offers)

@@ -37,7 +37,7 @@ class Offer(Hold):
 
 
 @dataclass(slots=True)
-class Poll(Hold):
+class OwnerPoll(Hold):
     """At the owner: the members' answers so far."""
 
     awaited: list[int]
