@@ -8,7 +8,7 @@ evaluate_every: 1000
 diagnostics: []
 
 data: {name: gcide, context: 16}
-model: {name: gpt, width: 32, heads: 2, layers: 1}
+model: streaming_transformer:OneLayer
 optimizer:                                    # the best for all-reduce
   name: torch.optim.AdamW
   lr: 0.02
@@ -23,4 +23,4 @@ clock:
   gradient_s: 0.01
   latency_s: 0
   rate_bit_s: null
-  node_rate_bit_s: 3270400                    # 16,352 parameters of 16 bits in 8 steps
+  node_rate_bit_s: 3187200                    # 15,936 parameters of 16 bits in 8 steps

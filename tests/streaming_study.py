@@ -27,9 +27,10 @@ from decentral.errors import DivergedError
 Settings = dict[str, Any]  # keys of an experiment, as `decentral.simulate` takes them
 
 STEPS, STEP_S, SEEDS, TRIALS = 1000, 0.01, (1, 2, 3), 8
-PARAMETERS = {"images": 29_194, "text": 16_352}
+PARAMETERS = {"images": 29_194, "text": 15_936}
 DECAY = 1e-3  # AdamW's in a step at the full rate, whatever that is
 LR, EVERY, OUTER = "optimizer.lr", "algorithm.every", "algorithm.outer_momentum"
+OUTER_LR = "algorithm.outer_lr"
 NO_MOMENTUM: dict[str, Settings] = {"images": {"optimizer.momentum": 0}, "text": {"optimizer.betas": [0.0, 0.99]}}
 LIMIT_LR = {
     "images": {125: 0.16, 250: 0.16, 500: 0.16, 1000: 0.113},
@@ -43,6 +44,7 @@ class Network:
 
     lines: tuple[float, ...]
     across: float = 0.0
+    groups: Any = "cliques"  # the streams that fit it
 
     @property
     def merge_steps(self) -> float:
@@ -56,13 +58,14 @@ class Network:
         return [[compute_rate(task, each) if each else None for each in row] for row in steps]
 
 
+SITES = [[0, 1, 2, 3], [4, 5, 6, 7], [*range(8)]]
 NETWORKS = {
     "equal-8": Network((8,) * 8),
     "equal-100": Network((100,) * 8),
-    "slow-node": Network((100,) + (2,) * 7),
+    "slow-node": Network((100,) + (2,) * 7, groups=[[*range(1, 8)], [0, 1]]),
     "left-out": Network((2,) * 7),
-    "two-sites": Network((2,) * 8, across=400),  # 100 for the four links of a host together
-    "two-sites-100": Network((2,) * 8, across=100),
+    "two-sites": Network((2,) * 8, across=400, groups=SITES),  # 100 for the four links of a host together
+    "two-sites-100": Network((2,) * 8, across=100, groups=SITES),
 }
 
 
@@ -73,6 +76,8 @@ class Method:
     algorithm: Settings
     start: Callable[[str, Network], Settings]
     has_inner_momentum: bool = True
+    fits_groups: bool = False
+    trials: int = TRIALS
 
 
 def start_local_sgd(task: str, network: Network) -> Settings:
@@ -84,9 +89,25 @@ def start_diloco(task: str, network: Network) -> Settings:
     return dict(zip((LR, EVERY, OUTER), fast if network.merge_steps < 50 else slow, strict=True))
 
 
+def start_streaming_diloco(task: str, network: Network) -> Settings:
+    fast, slow = {"images": ((0.2, 0.8), (0.28, 0.6)), "text": ((0.009, 0.8), (0.009, 0.6))}[task]
+    return dict(zip((LR, OUTER), fast if network.merge_steps < 50 else slow, strict=True)) | {OUTER_LR: 1.0}
+
+
+def start_streaming(task: str, network: Network) -> Settings:
+    if isinstance(network.groups, str) and network.merge_steps > 50:
+        return {LR: {"images": 0.07, "text": 0.0112}[task], OUTER: 0.6}
+    return {LR: LIMIT_LR[task][STEPS], OUTER: 0.8}
+
+
 METHODS = {
     "local-sgd": Method({"name": "fedavg", "compression": "bf16"}, start_local_sgd),
     "diloco": Method({"name": "diloco", "compression": "bf16", "outer_lr": 1}, start_diloco, has_inner_momentum=False),
+    "streaming-diloco": Method({"name": "streaming-diloco"}, start_streaming_diloco, has_inner_momentum=False),
+    "streaming": Method({"name": "streaming"}, start_streaming, fits_groups=True),
+    "streaming-untuned": Method(
+        {"name": "streaming"}, lambda task, _: {LR: LIMIT_LR[task][STEPS]}, fits_groups=True, trials=1
+    ),
 }
 
 
@@ -130,8 +151,8 @@ class Study:
     task: str
     cache: Path
 
-    def run(self, settings: Settings, seed: int) -> tuple[float, float]:
-        """Return the merged model's test loss, and the virtual time in steps."""
+    def run(self, settings: Settings, seed: int) -> float:
+        """Return the merged model's test loss."""
         key = {"task": self.task, "seeds": [seed], **settings}
         lines = map(json.loads, self.cache.read_text().splitlines() if self.cache.exists() else ())
         if (found := next((line for line in lines if line["key"] == key), None)) is None:
@@ -140,7 +161,7 @@ class Study:
             with self.cache.open("a") as file:
                 file.write(json.dumps(found) + "\n")
             print(json.dumps(found), file=sys.stderr)
-        return found["loss"], found["seconds"] / STEP_S
+        return float(found["loss"])
 
     def _simulate(self, settings: Settings, seed: int) -> dict[str, float]:
         decay: Settings = {"optimizer.weight_decay": DECAY / settings[LR]} if self.task == "text" else {}
@@ -154,13 +175,14 @@ class Study:
     def measure_limit(self, steps: int, seed: int) -> float:
         """Return the loss of all-reduce after so many steps, with the best of three rates."""
         fixed = {"algorithm": "allreduce", "rounds": steps, "clock.node_rate_bit_s": None}
-        best = tune(lambda trial: self.run(fixed | trial, 0)[0], {LR: LIMIT_LR[self.task][steps]}, 3)
-        return self.run(fixed | best, seed)[0]
+        best = tune(lambda trial: self.run(fixed | trial, 0), {LR: LIMIT_LR[self.task][steps]}, 3)
+        return self.run(fixed | best, seed)
 
     def measure(self, method: Method, network: Network, values: Settings, seed: int) -> tuple[float, float]:
         """Return the merged model's test loss, and the time in steps with the last merge."""
         nodes, merge = len(network.lines), network.merge_steps
-        settings = {"algorithm": method.algorithm, "nodes": nodes}
+        groups = {"groups": network.groups} if method.fits_groups else {}
+        settings = {"algorithm": method.algorithm | groups, "nodes": nodes}
         settings |= {} if method.has_inner_momentum else NO_MOMENTUM[self.task]
         if every := values.get(EVERY):
             times = {steps: steps + (steps - 1) // every * merge for steps in range(1, STEPS + 1)}
@@ -170,8 +192,7 @@ class Study:
             settings, used = settings | {"rounds": steps, "clock.node_rate_bit_s": line}, times[steps]
         else:
             settings, used = settings | {"clock.rates": network.build_rates(self.task)}, STEPS
-        loss, simulated = self.run(settings | values, seed)
-        return loss, max(used + merge, simulated)
+        return self.run(settings | values, seed), used + merge
 
     def compute_efficiency(self, loss: float, used: float, seed: int) -> float:
         limit = {steps: self.measure_limit(steps, seed) for steps in LIMIT_LR[self.task]}
@@ -179,7 +200,9 @@ class Study:
 
     def describe(self, method: Method, network: Network, seeds: list[int]) -> Iterator[str]:
         """Tune a method, and yield the cells of its row."""
-        best = tune(lambda trial: self.measure(method, network, trial, 0)[0], method.start(self.task, network), TRIALS)
+        best = method.start(self.task, network)
+        if method.trials > 1:
+            best = tune(lambda trial: self.measure(method, network, trial, 0)[0], best, method.trials)
         runs = [self.measure(method, network, best, seed) for seed in seeds]
         found = [self.compute_efficiency(*run, seed) for run, seed in zip(runs, seeds, strict=True)]
         mean = geometric_mean(found) if all(found) else 0.0
