@@ -8,6 +8,7 @@ are chosen at seed 0, by equally many trials for each method; the table has seed
 # ruff: noqa: T201
 
 import json
+import subprocess
 import sys
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
@@ -153,21 +154,52 @@ class Study:
 
     def run(self, settings: Settings, seed: int) -> float:
         """Return the merged model's test loss."""
+        return float(self.look_up(settings, seed, self._simulate)["loss"])
+
+    def look_up(self, settings: Settings, seed: int, make: Callable[[Settings, int], Settings]) -> Settings:
+        """Return the record of a run, which is made if there is none."""
         key = {"task": self.task, "seeds": [seed], **settings}
         lines = map(json.loads, self.cache.read_text().splitlines() if self.cache.exists() else ())
         if (found := next((line for line in lines if line["key"] == key), None)) is None:
-            found = {"key": key, **self._simulate(settings, seed)}
+            found = {"key": key, **make(settings, seed)}
             self.cache.parent.mkdir(parents=True, exist_ok=True)
             with self.cache.open("a") as file:
                 file.write(json.dumps(found) + "\n")
             print(json.dumps(found), file=sys.stderr)
-        return float(found["loss"])
+        return found
+
+    def _add_decay(self, settings: Settings) -> Settings:
+        return ({"optimizer.weight_decay": DECAY / settings[LR]} if self.task == "text" else {}) | settings
+
+    def _train_in_lab(self, settings: Settings, seed: int) -> Settings:
+        """Train on real processes, whose steps are padded by sleep, over links that are slower by the same factor."""
+        scale, line = STEP_S / settings["least_gradient_s"], settings.get("clock.node_rate_bit_s")
+        matrix = [[rate and f"{rate * scale:.0f}bit" for rate in row] for row in settings.get("clock.rates", ())]
+        keys = {key: value for key, value in self._add_decay(settings).items() if not key.startswith("clock.")}
+        keys |= {"seeds": [seed], "transport.timeout_s": 600}
+        with TemporaryDirectory() as folder:
+            lab = [
+                "--netlab",
+                str(settings["nodes"]),
+                "--rate",
+                f"{line * scale:.0f}bit" if line else json.dumps(matrix),
+            ]
+            command = [sys.executable, "-m", "decentral", "train", f"streaming_{self.task}", "--out", folder, *lab]
+            subprocess.run(
+                [*command, *(f"--set={key}={json.dumps(value)}" for key, value in keys.items())],
+                check=True,
+                stdout=sys.stderr,
+            )
+            last = decentral.load_run(folder).evaluations[-1]
+        steps_s = max(last.free_run.seconds) if last.free_run else last.seconds
+        return {"loss": last.test_loss, "seconds": last.seconds, "steps_s": steps_s}
 
     def _simulate(self, settings: Settings, seed: int) -> dict[str, float]:
-        decay: Settings = {"optimizer.weight_decay": DECAY / settings[LR]} if self.task == "text" else {}
         with TemporaryDirectory() as folder, redirect_stderr(StringIO()):
             try:
-                run = decentral.simulate(f"streaming_{self.task}", out=folder, seeds=[seed], **decay | settings)
+                run = decentral.simulate(
+                    f"streaming_{self.task}", out=folder, seeds=[seed], **self._add_decay(settings)
+                )
             except DivergedError:
                 return {"loss": inf, "seconds": 0.0}
         return {"loss": run.evaluations[-1].test_loss or inf, "seconds": run.evaluations[-1].seconds}
@@ -180,6 +212,11 @@ class Study:
 
     def measure(self, method: Method, network: Network, values: Settings, seed: int) -> tuple[float, float]:
         """Return the merged model's test loss, and the time in steps with the last merge."""
+        settings, used = self.plan(method, network, values)
+        return self.run(settings, seed), used
+
+    def plan(self, method: Method, network: Network, values: Settings) -> tuple[Settings, float]:
+        """Return the settings of a run, and its time in steps with the last merge."""
         nodes, merge = len(network.lines), network.merge_steps
         groups = {"groups": network.groups} if method.fits_groups else {}
         settings = {"algorithm": method.algorithm | groups, "nodes": nodes}
@@ -192,17 +229,33 @@ class Study:
             settings, used = settings | {"rounds": steps, "clock.node_rate_bit_s": line}, times[steps]
         else:
             settings, used = settings | {"clock.rates": network.build_rates(self.task)}, STEPS
-        return self.run(settings | values, seed), used + merge
+        return settings | values, used + merge
 
     def compute_efficiency(self, loss: float, used: float, seed: int) -> float:
         limit = {steps: self.measure_limit(steps, seed) for steps in LIMIT_LR[self.task]}
         return interpolate_steps(limit, loss) / used if isfinite(loss) else 0.0
 
+    def choose_values(self, method: Method, network: Network) -> Settings:
+        """Tune a method in virtual time."""
+        start = method.start(self.task, network)
+        if method.trials == 1:
+            return start
+        return tune(lambda trial: self.measure(method, network, trial, 0)[0], start, method.trials)
+
+    def confirm(self, method: Method, network: Network, seed: int, step_s: float) -> Iterator[str]:
+        """Run a tuned method once in the network lab, and yield the cells of its row."""
+        settings, used = self.plan(method, network, self.choose_values(method, network))
+        real, virtual = (
+            self.look_up(settings | {"least_gradient_s": step_s}, seed, self._train_in_lab),
+            self.run(settings, seed),
+        )
+        yield from (f"{real['loss']:.3f}", f"{real['steps_s']:.0f}", f"{real['seconds']:.0f}")
+        yield f"{self.compute_efficiency(real['loss'], real['seconds'] / step_s, seed):.2f}"
+        yield f"{virtual:.3f}, {self.compute_efficiency(virtual, used, seed):.2f}"
+
     def describe(self, method: Method, network: Network, seeds: list[int]) -> Iterator[str]:
         """Tune a method, and yield the cells of its row."""
-        best = method.start(self.task, network)
-        if method.trials > 1:
-            best = tune(lambda trial: self.measure(method, network, trial, 0)[0], best, method.trials)
+        best = self.choose_values(method, network)
         runs = [self.measure(method, network, best, seed) for seed in seeds]
         found = [self.compute_efficiency(*run, seed) for run, seed in zip(runs, seeds, strict=True)]
         mean = geometric_mean(found) if all(found) else 0.0
@@ -219,11 +272,15 @@ def main() -> None:
         parser.add_argument(option, nargs="+", choices=list(names), default=list(names))
     parser.add_argument("--seeds", nargs="+", type=int, default=list(SEEDS))
     parser.add_argument("--cache", type=Path, default=Path("runs/streaming-study.jsonl"), help="a line for each run")
+    parser.add_argument("--lab", type=float, metavar="STEP_S", help="run the first seed on real processes (root)")
     asked = parser.parse_args()
-    print("| task | network | method | tuned | test loss | efficiency | mean | with a free last merge |")
+    virtual = "tuned | test loss | efficiency | mean | with a free last merge"
+    real = "test loss | seconds of steps | with the merge | efficiency | in virtual time"
+    print(f"| task | network | method | {real if asked.lab else virtual} |")
     print("|---" * 8 + "|")
     for network, task, method in product(asked.networks, asked.tasks, asked.methods):
-        cells = Study(task, asked.cache).describe(METHODS[method], NETWORKS[network], asked.seeds)
+        study, case = Study(task, asked.cache), (METHODS[method], NETWORKS[network])
+        cells = study.confirm(*case, asked.seeds[0], asked.lab) if asked.lab else study.describe(*case, asked.seeds)
         print("|", " | ".join([task, network, method, *cells]), "|", flush=True)
 
 

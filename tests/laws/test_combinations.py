@@ -210,7 +210,7 @@ def test_gasloc_warns_of_its_default_momentum_with_a_mixer_that_lags(mixer: Sect
 RULES: dict[str, dict[str, Any]] = {
     "noloco": {"every": 2},
     "qg-dsgdm": {},
-    "dsgd": {"every": 2, "compression": "bf16"},
+    "dsgd": {"every": 2},
     "qg-dadam": {"beta1": 0.5, "beta2": 0.9},
     "gasloc": {"every": 2, "outer_momentum": 0.5},
     "slowmo": {"every": 2, "average": "none"},
@@ -226,8 +226,10 @@ def test_a_paused_node_does_not_undo_the_progress_of_the_others(name: str, mixer
 
     Momentum overshoots without any pause too, so only what the pause adds counts.
     """
-    unpaused = paused_node.measure_errors(name, paused_node.Pauses(nodes=()), mixer=mixer, **RULES[name])[0]
-    others = paused_node.measure_errors(name, paused_node.Pauses(), mixer=mixer, **RULES[name])[0]
+    rounds = name == "dsgd" and Guarantee.ROUNDING in class_of(mixer).guarantees
+    options = RULES[name] | {"mixer": mixer} | ({"compression": "bf16"} if rounds else {})
+    unpaused = paused_node.measure_errors(name, paused_node.Pauses(nodes=()), **options)[0]
+    others = paused_node.measure_errors(name, paused_node.Pauses(), **options)[0]
     assert others[100:].max() <= unpaused[100 // 3 :].max() + paused_node.TOLERANCE
     setback, usual = (paused_node.measure_setback(errors[120:]) for errors in (others, unpaused))
     assert setback <= usual + paused_node.TOLERANCE

@@ -77,6 +77,12 @@ class AsynchronousGroups(Mixer):
     def resume(self, state: Any, peer: Peer) -> None:
         self.inner.resume(state, peer)
 
+    def follow_jump(self, state: Any, x: Tensor) -> None:
+        self.inner.follow_jump(state, x)
+
+    def weigh_model(self, state: Any) -> float | None:
+        return self.inner.weigh_model(state)
+
     def staleness(self, state: Any) -> list[int]:
         return self.inner.staleness(state)
 

@@ -56,13 +56,14 @@ class StreamResponder:
         node.now_s = now_s
         if not node.state.streams:
             node.set_up()
-        if node.state.has_jumped:
-            node.state.averaged_s, node.state.has_jumped = [now_s] * len(node.parts), False
+        if node.state.is_replaced:
+            node.state.averaged_s, node.state.is_replaced = [now_s] * len(node.parts), False
         for number, neighbor in pace.neighbors.items():
             neighbor.is_dead = number in node.peer.lost
         node.apply_pending_()
         if self.has_stepped:
             pace.count_step(now_s)
+            node.state.averages_at_step = node.state.averages
             for number in pace.begin_probes(now_s):
                 node.send(number, Head(Act.PROBE))
         elif pace.stepped_s == -inf:
@@ -171,10 +172,22 @@ class Streams(PacingOptions, StreamMixer):
         return StreamsState([], {})
 
     async def start(self, state: StreamsState, x: Tensor, peer: Peer, turn: int) -> None:  # noqa: ARG002
-        if state.pending or state.has_jumped or state.pace.stepped_s == -inf:
+        if state.pending or state.is_replaced or state.pace.stepped_s == -inf:
             await peer.respond(self.build_responder(state, x, peer))
 
-    async def apply_(self, state: StreamsState, x: Tensor, pending: None, peer: Peer, turn: int) -> None:  # noqa: ARG002
+    async def wait(self, state: StreamsState, x: Tensor, pending: None, peer: Peer, turn: int) -> bool:  # noqa: ARG002
+        if not state.catches_up:
+            return False
+        state.catches_up = False
+        await peer.respond(
+            self.build_responder(state, x, peer)
+        )  # before the step, so that no rule takes it for progress
+        return True
+
+    def has_jumped(self, pending: bool) -> bool:
+        return pending
+
+    async def apply_(self, state: StreamsState, x: Tensor, pending: bool, peer: Peer, turn: int) -> None:  # noqa: ARG002
         await peer.respond(self.build_responder(state, x, peer, has_stepped=turn != LOCAL_STEP))
 
     async def serve(self, state: StreamsState, x: Tensor, peer: Peer) -> None:
@@ -207,7 +220,7 @@ class Streams(PacingOptions, StreamMixer):
 
     def follow_jump(self, state: StreamsState, x: Tensor) -> None:
         state.pending.clear()
-        state.has_jumped = True
+        state.is_replaced = True
         for offer in (*state.holds.values(), *state.overdue.values()):
             if isinstance(offer, Offer):
                 offer.is_void = True

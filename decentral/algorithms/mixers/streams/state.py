@@ -74,7 +74,9 @@ class StreamsState(Arrivals):
     waiting: list[Hold] = field(default_factory=list)  # requests that are not answered yet
     requests: int = 0  # made so far
     averages: int = 0  # of fragments, in which the node has taken part
-    has_jumped: bool = False  # to a neighbor's model, since the last step
+    averages_at_step: int = 0  # the same at the end of the last step
+    catches_up: bool = False  # whether the changes since then bring it far, after a pause
+    is_replaced: bool = False  # by a neighbor's model, since then
 
     is_volatile: ClassVar[bool] = True  # another thread changes it
 

@@ -11,6 +11,7 @@ from torch import Tensor
 from decentral.algorithms.mixers.streams.groups import Stream
 from decentral.algorithms.mixers.streams.messages import Head, Numbers
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
+from decentral.algorithms.mixers.streams.pace import LEAST_PATIENCE
 from decentral.algorithms.mixers.streams.state import Hold, StreamsState, StreamState
 from decentral.algorithms.mixers.streams.stream_options import StreamOptions
 from decentral.interface.algorithm import buffer
@@ -114,8 +115,10 @@ class StreamingNode:
         if change is not None:
             state.record_staleness(state.pace.steps - hold.steps)
             self.peer.meter.record_part(fragment, change, 1 - 1 / len(self.streams[hold.request.stream].members))
-            self.mark_averaged(hold)
             state.averages += 1
+            passes = (state.averages - state.averages_at_step) / (len(self.parts) * len(self.streams))
+            state.catches_up |= passes > LEAST_PATIENCE or state.pace.is_outdated(state.averaged_s[fragment])
+            self.mark_averaged(hold)
             if state.momentum is not None:
                 state.momentum.follow(self.parts[fragment], change)
         state.sources[hold.request.stream, hold.owner] = None
