@@ -190,7 +190,7 @@ class Study:
                 check=True,
                 stdout=sys.stderr,
             )
-            last = decentral.load_run(folder).evaluations[-1]
+            last = decentral.RunResult(folder).evaluations[-1]
         steps_s = max(last.free_run.seconds) if last.free_run else last.seconds
         return {"loss": last.test_loss, "seconds": last.seconds, "steps_s": steps_s}
 

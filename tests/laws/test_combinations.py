@@ -16,6 +16,7 @@ from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
 from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
+from decentral.interface.guarantees import Guarantee
 from tests.experiment.test_asynchronous_resume import stopped
 from tests.experiment.test_resume import Place, metrics
 from tests.laws import test_equal_models as equal_models
