@@ -14,7 +14,6 @@ from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.pace import LEAST_PATIENCE
 from decentral.algorithms.mixers.streams.state import Hold, StreamsState, StreamState
 from decentral.algorithms.mixers.streams.stream_options import StreamOptions
-from decentral.interface.algorithm import buffer
 from decentral.interface.effects import Outgoing
 from decentral.interface.peer import Peer
 
@@ -44,7 +43,7 @@ class StreamingNode:
 
     def set_up(self) -> None:
         """Start from the present model, which after a failure is not the one that `init` saw."""
-        state, start = self.state, buffer(self.x).copy_(self.x)
+        state, start = self.state, self.x.to(torch.promote_types(self.x.dtype, torch.float32))
         state.momentum = OuterMomentum.start_at(start, self.options.outer_momentum, self.options.outer_lr)
         state.averaged_s = [-inf] * len(self.parts)
         for index, stream in self.streams.items():
