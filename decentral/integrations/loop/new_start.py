@@ -99,6 +99,9 @@ class NewStart(RoundObserver):
         if not self._is_first and self._load is Load.NOTHING:
             return False
         self._is_first, self._load = False, Load.NOTHING
+        if self.rounds.is_asynchronous and not self._is_stale:  # a copy of the model would be the peak of the memory
+            self._weights = None
+            return False
         is_changed = self._weights is not None
         weights = self.model.x.clone() if self._weights is None else self._weights
         vote = Vote(self.world.rank, is_changed, self._is_stale, self._can_withdraw, repr(fingerprint(weights)))

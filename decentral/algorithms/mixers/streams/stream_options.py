@@ -12,9 +12,9 @@ from decentral.config.options import InFile, Internal
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.topology import Topology
 
-FRAGMENTS = 64
+FRAGMENTS = 32
 """Fragments of a model by default, unless they would be smaller or larger than this:"""
-FEWEST_NUMBERS, MOST_BYTES = 1024, 1 << 18
+FEWEST_NUMBERS, MOST_BYTES = 1024, 1 << 20
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,7 +27,7 @@ class StreamOptions:
     bits: Bits = 16
     """Bits of a number in a message, besides one scale for each block. Below 16, differences are sent."""
     fragment: Annotated[int | None, Field(ge=1)] = None
-    """Numbers in a fragment; by default a 64th of the model, but about 1,000 at least, and 256 kB at most as sent.
+    """Numbers in a fragment; by default a 32nd of the model, but about 1,000 at least, and 1 MB at most as sent.
     A fixed schedule has no such upper limit, and takes smaller fragments if it needs more."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """mu: Nesterov's momentum on a node's own way between two averages of a fragment."""

@@ -17,7 +17,7 @@ from decentral.algorithms.mixers.streams.stream_options import StreamOptions
 from decentral.interface.effects import Outgoing
 from decentral.interface.peer import Peer
 
-PENDING_SHARE, PENDING_NUMBERS = 0.25, 1 << 20
+PENDING_SHARE, PENDING_NUMBERS = 0.25, 1 << 21
 """Changes that wait for the end of a step take at most this share of the model, or as many numbers."""
 
 
