@@ -18,6 +18,7 @@ from decentral.experiment.report.console import print_table, stdout
 from tests.benchmarks.streaming_rank import Loop
 
 SLEEP_S, PERIOD, LARGE = 0.1, 20, 10_000_000
+OTHER_OPTIONS = ("fragment", 1 << 16), ("fragment", 1 << 19), ("budget", 0.03), ("budget", 1)
 Counts = list[dict[str, float]]
 """What `streaming_rank.measure` has returned, by rank."""
 
@@ -32,9 +33,9 @@ class Network(NamedTuple):
 
 
 NETWORKS = (
-    Network(100, 0, 4_000_000, {2: {"budget": 0.25}, 4: {"budget": 0.25}}),
+    Network(100, 0, 4_000_000, {2: {"budget": 1}, 4: {"budget": 1}}),
     Network(10, 0, 1_000_000, {2: {}, 4: {}}),
-    Network(100, 100, 4_000_000, {2: {"budget": 0.25, "window": 8}, 4: {"budget": 0.25, "window": 4}}),
+    Network(100, 100, 4_000_000, {2: {"budget": 1, "window": 7}, 4: {"budget": 1, "window": 4}}),
 )
 BLOCKING = {
     f"local SGD, every {PERIOD}": ({"name": "fedavg", "every": PERIOD}, PERIOD),
@@ -44,8 +45,8 @@ BLOCKING = {
 
 
 def run_in_lab(ranks: int, mbit_s: int, latency_ms: int, loops: Sequence[Loop]) -> dict[str, list[Counts]]:
-    """Run loops one after the other in one lab; return the repetitions of each, by name."""
-    links = ["--rate", f"{mbit_s}mbit", *(["--latency", f"{latency_ms}ms"] if latency_ms else [])]
+    """Run loops one after the other in one lab, at a rate of 0 unshaped; return the repetitions of each, by name."""
+    links = [f"--rate={mbit_s}mbit"] * bool(mbit_s) + [f"--latency={latency_ms}ms"] * bool(latency_ms)
     lab = [sys.executable, str(find_shipped_folder("launch") / "netlab"), "run", "--hosts", str(ranks), *links]
     rank = ["--env", "OMP_NUM_THREADS=1", "--end-together", "--", sys.executable, "-m", f"{__package__}.streaming_rank"]
     with TemporaryDirectory() as folder:
@@ -118,14 +119,16 @@ def bench_costs(mbit_s: int, variants: dict[str, dict[str, Any]]) -> None:
         )
         for name, repetitions in found.items()
     ]
-    stdout().print(f"\n2 ranks, {mbit_s} Mbit/s; {LARGE:,} parameters; no sleep; {unhindered:.1f} steps/s alone")
+    links = f"{mbit_s} Mbit/s" if mbit_s else "unshaped links"
+    stdout().print(f"\n2 ranks, {links}; {LARGE:,} parameters; no sleep; {unhindered:.1f} steps/s alone")
     print_table(("streaming", "Mbit/s sent", "ms a MB", "% of a core", "share of steps", "more memory"), rows)
 
 
 def main(parts: Sequence[str]) -> None:
     if "costs" in parts:
         variants: dict[str, dict[str, Any]] = {"defaults": {}, "outer_momentum: 0": {"outer_momentum": 0}}
-        bench_costs(1000, variants | {"budget: 0.03": {"budget": 0.03}, "budget: 1": {"budget": 1}})
+        others = {f"{key}: {value}": {key: value} for key, value in OTHER_OPTIONS}
+        bench_costs(0, variants | others)
         bench_costs(100, variants)
     for ranks in (2, 4) if "steps" in parts else ():
         for network in NETWORKS:
