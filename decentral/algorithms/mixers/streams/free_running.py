@@ -6,8 +6,8 @@ Each fragment of a stream has an owner, which runs its exchanges, a window of th
     member -> owner     offer of a snapshot; or it wishes to copy; or it declines
     owner -> members    reply with the mean
 
-A node has a fragment in flight in one exchange at a time. So each exchange is a plain average of some nodes, and no
-order or delay of messages can make models diverge. A request for a fragment in flight waits, or is declined.
+A node has a fragment in flight in one exchange at a time, besides one whose owner is late. So each exchange is a plain
+average of some nodes, whatever the order or delay of messages. A request for a fragment in flight waits, or is declined.
 
 No exchange depends on an agreement. An owner goes on without members that take much longer than usual, and asks them
 again once they have answered. Meanwhile it owns a share of their fragments. If two nodes own one, both are right.

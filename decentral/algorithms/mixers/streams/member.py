@@ -21,11 +21,13 @@ def answer_requests(node: StreamingNode) -> float:
         elif holder is None and node.now_s < state.pace.outrun_s:
             state.waiting.append(request)
             again_s = state.pace.outrun_s
+        elif holder is None or node.is_absent(holder.owner):
+            _decline(node, request, turn_s=inf)
         # An exchange waits only for one that comes after it in one order of all, so there is no cycle.
-        elif holder is not None and request.rank < holder.rank and not node.is_absent(holder.owner):
+        elif request.rank < holder.rank:
             state.waiting.append(request)
         else:
-            _decline(node, request.owner, request.request)
+            _decline(node, request, request.request.turn_s)
     return again_s
 
 
@@ -49,9 +51,11 @@ def _offer(node: StreamingNode, request: Hold) -> None:
     node.send(request.owner, head._replace(act=Act.COPY if copies else Act.OFFER), None if copies else numbers)
 
 
-def _decline(node: StreamingNode, owner: int, head: Head) -> None:
-    # With its own tag, the member says whether it can follow the reference.
-    node.send(owner, head._replace(act=Act.DECLINE, tag=node.state.streams[head.stream].tags[head.fragment]))
+def _decline(node: StreamingNode, request: Hold, turn_s: float) -> None:
+    """The tag says whether the node can follow the reference; a finite turn, that an earlier place would help."""
+    head = request.request
+    tag = node.state.streams[head.stream].tags[head.fragment]
+    node.send(request.owner, head._replace(act=Act.DECLINE, tag=tag, turn_s=turn_s))
 
 
 def take_reply(node: StreamingNode, owner: int, head: Head, packed: Tensor | None) -> None:

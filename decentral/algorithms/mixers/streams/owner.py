@@ -22,6 +22,8 @@ def begin_polls(node: StreamingNode, index: int) -> None:
         return
     if (present := [j for j in node.streams[index].members if not node.is_absent(j)]) != stream.present:
         _take_fragments(node, index, present)
+    if present == [me] and state.momentum is None:  # alone, an exchange is only an outer step
+        return
     if pace.is_done and all(j == me or pace.neighbors[j].is_done for j in present):
         return
     # A node whose step takes long goes on for the sake of the others.
@@ -104,7 +106,8 @@ def end_poll(node: StreamingNode, poll: OwnerPoll) -> None:
     stream.polls -= 1
     for member in poll.awaited:
         state.pace.neighbors[member].overdue[head.number] = poll.began_s
-    if Act.DECLINE not in acts:  # else the next exchange comes as early in the order, until that member takes part
+    # If a member was busy with another stream, the fragment keeps its place in the order, and so comes first in time.
+    if all(answer.act != Act.DECLINE or answer.turn_s == inf for answer in poll.answers.values()):
         stream.turns_s[head.fragment] = node.now_s
     snapshot, leap, copies = node.take_snapshot(head.fragment)
     if Act.OFFER in acts or (Act.COPY in acts and not copies):
@@ -114,7 +117,7 @@ def end_poll(node: StreamingNode, poll: OwnerPoll) -> None:
         for member in (member for member, answer in poll.answers.items() if answer.act == Act.COPY):
             node.send(member, head._replace(act=Act.NO_LEADER))
             node.mark_averaged(poll)
-        if acts:  # all have declined, so the fragment keeps its place
+        if acts:  # all have declined, so the fragment stays first in the queue
             return
     if head.fragment in stream.queue:
         stream.queue.remove(head.fragment)

@@ -52,7 +52,7 @@ class StreamState:
 
     reference: Tensor | None  # (d,) r; None at 16 bits
     tags: list[int]  # two members have the same reference if they have the same tag
-    turns_s: list[float]  # time of the last exchange that no member declined
+    turns_s: list[float]  # time of the last exchange from which no other stream kept a member
     present: list[int] = field(default_factory=list)  # the members that were neither late nor dead when last seen
     queue: list[int] = field(default_factory=list)  # the fragments that the node then owns, the next one first
     tried: dict[int, tuple[int, float]] = field(default_factory=dict)  # `Pace.news` and time of their last requests
