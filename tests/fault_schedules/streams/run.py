@@ -1,0 +1,215 @@
+"""One schedule: the nodes' steps, the faults, the segments, and what must hold."""
+
+from collections import Counter
+from itertools import combinations, pairwise
+from math import inf
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+import torch
+
+from decentral.algorithms.mixers.streams import streaming_node
+from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+from tests.fault_schedules.invariants import require
+from tests.fault_schedules.streams.ledger import find_components
+from tests.fault_schedules.streams.network import Network, Node
+from tests.fault_schedules.streams.schedule import STANDSTILL_S, Fault, Schedule, draw_schedule
+
+LR = 0.15
+BOUNDS = {"still": 3.0, "quadratic": 10.0}
+"""Of any number at any time; first models and optima lie between -1 and 1."""
+ROUNDING, NEAR = 1e-3, 0.05
+"""At the end: the spread of still models, and the distance of those on a quadratic from its optimum."""
+MOST_CALM_S, MOST_MESSAGES = 20_000, 300_000
+MOST_SETBACK = 30
+"""Steps by which a node that has stood still may pull back another."""
+
+
+class Run(Network):
+    """Each node has an optimum of its own, and all the same in the calm."""
+
+    def __init__(self, schedule: Schedule) -> None:
+        super().__init__(schedule)
+        nodes, generator = range(schedule.nodes), np.random.default_rng(schedule.seed)
+        starts, self.optima = generator.uniform(-1, 1, (2, schedule.nodes, schedule.size))
+        self.start, self.ends, self.is_over = starts[0], [*schedule.ends], False
+        self.steps: dict[int, list[tuple[float, float]]] = {node: [(0.0, 0.0)] for node in nodes}  # end and duration
+        self.farthest = dict.fromkeys(nodes, 0.0)
+        self.may_copy: set[int] = set()
+        # 1 and 2 bits take ten times as long to reach the rounding, so only some seeds wait for that.
+        is_slow = any(stream.bits <= 2 for stream in schedule.mixer.streams) and schedule.seed % 16
+        self._most_spread = NEAR if is_slow else ROUNDING
+        self._unmet = "the calm has not begun"
+        self.pairs = {pair for stream in schedule.mixer.streams for pair in combinations(stream.members, 2)}
+        for fault in schedule.faults:
+            self.call_at(fault.from_s, self._begin_fault, fault)
+        for number in nodes:
+            x = torch.tensor(starts[0 if schedule.starts_equal else number])
+            self.call_at(0, self._begin_step, self.add_node(number, x, 0, set()))
+        if schedule.task == "straight":
+            self.call_at(schedule.calm_s - STANDSTILL_S / 2, self.ledger.met.clear)
+            self.call_at(schedule.calm_s - 1, self._check_others_go_on)
+        self.call_at(schedule.calm_s, self.ledger.met.clear)
+        self.call_at(schedule.calm_s + 2, self._look_for_end)
+
+    def finish(self) -> None:
+        while self.nodes:
+            require(self.events, "deadlock: a segment does not end")
+            self.advance()
+            require(self.counts["messages"] < MOST_MESSAGES, f"messages go on for ever; {self._unmet}")
+            if self.ledger.copiers - self.may_copy:
+                self._check_copiers()
+            if (self.ends or self.is_over) and self.is_quiet():
+                self._check_drained()
+                if self.is_over:
+                    return
+                self._resume()
+
+    def _begin_step(self, node: Node) -> None:
+        mixer, now_s = self.schedule.mixer, self.now_s
+        if node.is_dead:
+            return
+        if now_s < node.frozen_until_s:
+            self.call_at(node.frozen_until_s, self._begin_step, node)
+        elif node.responder is not None and (self.is_over or (self.ends and now_s >= self.ends[0][node.number])):
+            node.is_done = True
+            self.settle(node, mixer.serve(node.state, node.x, node.peer))
+        else:
+            self.settle(node, mixer.start(node.state, node.x, node.peer, node.peer.round))
+            step_s = self.schedule.speeds[node.number][min(int(3 * now_s / self.schedule.calm_s), 2)]
+            self.call_at(now_s + step_s * self.random.uniform(0.9, 1.1), self._end_step, node, step_s)
+
+    def _end_step(self, node: Node, step_s: float) -> None:
+        if node.is_dead:
+            return
+        if self.now_s < node.paused_until_s:
+            self.call_at(node.paused_until_s + 0.1 * self.random.random(), self._end_step, node, step_s)
+            return
+        task, x = self.schedule.task, node.x.numpy()
+        if task != "still":
+            optimum = self.optima[node.number if self.now_s < self.schedule.calm_s else 0]
+            change = LR * (optimum - x) if task == "quadratic" else self.optima[0]
+            x += change
+            self.ledger.accounts[node.number].model.numpy()[:] += change
+        self.steps[node.number].append((self.now_s, step_s))
+        self.settle(node, self.schedule.mixer.apply_(node.state, node.x, None, node.peer, node.peer.round))
+        node.peer.round += 1
+        self.counts["steps"] += 1
+        self._check_bounds(node.number, x)
+        self._begin_step(node)
+
+    def _check_bounds(self, number: int, x: Any) -> None:
+        if self.schedule.task != "straight":
+            size = abs(x).max()
+            require(size < BOUNDS[self.schedule.task], f"divergence: node {number} has a number of size {size:.3g}")
+        elif (fault := self.schedule.faults[0]).node != number and fault.kind == "freeze":
+            way = self._measure_way(x)
+            self.farthest[number] = max(self.farthest[number], way)
+            is_behind = way < self.farthest[number] - MOST_SETBACK and self.now_s > fault.until_s
+            require(not is_behind, f"node {number} is pulled back")
+
+    def _measure_way(self, models: Any) -> Any:
+        """Return how many straight steps lead to a model, or to each."""
+        return (models - self.start) @ self.optima[0] / (self.optima[0] @ self.optima[0])
+
+    def _begin_fault(self, fault: Fault) -> None:
+        if (node := self.nodes.get(fault.node)) is None or (fault.kind == "death" and len(self.nodes) == 1):
+            return
+        self.counts[f"{fault.kind}s"] += 1
+        if fault.kind == "death":
+            self.kill(fault.node)
+            if fault.until_s < inf:
+                self.call_at(fault.until_s, self._come_back, fault.node)
+            return
+        node.paused_until_s = max(node.paused_until_s, fault.until_s)
+        if fault.kind == "freeze":
+            node.frozen_until_s = max(node.frozen_until_s, fault.until_s)
+
+    def _come_back(self, number: int) -> None:
+        """Start from another node's model, once all know of the death."""
+        others = [*self.nodes.values()]
+        if self.is_over:
+            return
+        if any(number not in other.lost for other in others) or all(other.is_done for other in others):
+            self.call_at(self.now_s + 3, self._come_back, number)
+            return
+        self.counts["returns"] += 1
+        for other in others:
+            other.lost.remove(number)
+        source, lost = self.random.choice(others), {*range(self.schedule.nodes)} - {number, *self.nodes}
+        self.may_copy.add(number)
+        self._begin_step(self.add_node(number, source.x.clone(), source.peer.round, lost))
+
+    def _check_copiers(self) -> None:
+        """A node may copy once it has had a pause in which a neighbor made steps."""
+        for number in self.ledger.copiers - self.may_copy:
+            times_s = [*(end_s for end_s, _ in self.steps[number]), self.now_s]
+            pauses = [(from_s, until_s) for from_s, until_s in pairwise(times_s) if until_s - from_s > 40]
+            neighbors = [self.steps[sum(pair) - number] for pair in self.pairs if number in pair]
+            worked_s = [sum(s for end_s, s in steps if a < end_s <= b) for a, b in pauses for steps in neighbors]
+            require(max(worked_s, default=0) > 25, f"node {number} copies, though it has not stood still")
+            self.may_copy.add(number)
+
+    def _check_others_go_on(self) -> None:
+        starved = self.ledger.find_starved(self.nodes.keys() - {self.schedule.faults[0].node})
+        require(not starved, f"during the standstill, {starved}")
+
+    def _look_for_end(self) -> None:
+        self._unmet = "a segment goes on" if self.ends else self.ledger.find_starved(self.nodes) or self._find_apart()
+        self.is_over, calm_s = not self._unmet, self.now_s - self.schedule.calm_s
+        require(self.is_over or calm_s < MOST_CALM_S, f"in the calm, {self._unmet}")
+        if not self.is_over:
+            self.call_at(self.now_s + 2 + calm_s / 8, self._look_for_end)
+
+    def _find_apart(self) -> str:
+        for part in find_components(self.nodes, self.pairs):
+            models = np.stack([self.nodes[number].x.numpy() for number in part])
+            if self.schedule.task == "quadratic":
+                apart, most = np.abs(models - self.optima[0]).max(), NEAR
+            elif self.schedule.task == "still":
+                apart, most = np.ptp(models, axis=0).max(), self._most_spread
+            else:
+                apart, most = np.ptp(self._measure_way(models)), MOST_SETBACK
+            if apart > most:
+                return f"no convergence: nodes {part} stay {apart:.2g} apart"
+        return ""
+
+    def _check_drained(self) -> None:
+        for number, node in self.nodes.items():
+            state = node.state
+            left = [name for name in ("holds", "overdue", "waiting", "pending") if getattr(state, name)]
+            left += ["a late member"] * any(neighbor.overdue for neighbor in state.pace.neighbors.values())
+            require(not left, f"deadlock: all is quiet, but node {number} has {left}")
+            self.ledger.check_model(number, node.x, max(1.0, node.x.abs().max().item()))
+
+    def _resume(self) -> None:
+        self.counts["segments"] += 1
+        del self.ends[0]
+        at_s = self.now_s + self.random.choice([0, 100])
+        for node in self.nodes.values():
+            node.is_done = False
+            self.reload(node)
+            self.call_at(at_s + self.random.random(), self._begin_step, node)
+
+
+def run_schedule(seed: int) -> Counter[str]:
+    """Run the faults of a seed, and return the counts of faults and events.
+
+    Raises:
+        InvariantError: an invariant does not hold.
+    """
+    run, take_snapshot = Run(draw_schedule(seed)), StreamingNode.take_snapshot
+
+    def watch_snapshot(node: StreamingNode, fragment: int) -> Any:
+        taken = take_snapshot(node, fragment)
+        run.ledger.see_snapshot(node, fragment, taken)
+        return taken
+
+    room = 0 if run.schedule.has_little_room else streaming_node.PENDING_NUMBERS
+    with (
+        patch.object(StreamingNode, "take_snapshot", watch_snapshot),
+        patch.object(streaming_node, "PENDING_NUMBERS", room),
+    ):
+        run.finish()
+    return run.counts

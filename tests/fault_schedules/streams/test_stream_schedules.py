@@ -1,0 +1,92 @@
+"""Some fixed schedules of streams hold, and each invariant notices the defect that it is there for."""
+
+import shlex
+from collections import Counter
+from math import inf
+from typing import Any
+
+import pytest
+
+from decentral.algorithms.mixers.streams import free_running, member, pace
+from decentral.algorithms.mixers.streams.messages import Numbers
+from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
+from decentral.algorithms.mixers.streams.pace import Pace
+from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+from tests.fault_schedules.invariants import InvariantError
+from tests.fault_schedules.streams.__main__ import COMMAND, main
+from tests.fault_schedules.streams.run import run_schedule
+
+EVENTS = {"steps", "messages", "averages", "declines", "copies", "segments"}
+FAULTS = {"freezes", "evaluations", "deaths", "returns", "replies to the dead"}
+TAKE_SNAPSHOT, ADD_DIFFERENCE = StreamingNode.take_snapshot, Numbers.add_difference_
+
+
+def test_fixed_schedules_hold_and_have_every_kind_of_fault() -> None:
+    assert sum(map(run_schedule, [27, 46, 118, 214, 15]), Counter[str]()).keys() == EVENTS | FAULTS
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", range(0, 300, 50))
+def test_more_schedules_hold(first: int) -> None:
+    assert main(["50", "--seed", str(first)]) == 0
+
+
+def do_nothing(*_: Any) -> None:
+    return None
+
+
+def omit_pending(node: StreamingNode, fragment: int) -> Any:
+    pending, node.state.pending = node.state.pending, {}
+    taken = TAKE_SNAPSHOT(node, fragment)
+    node.state.pending = pending
+    return taken
+
+
+def pay_half(reply: Numbers, target: Any, offer: Numbers, factor: float = 1.0) -> Any:
+    return ADD_DIFFERENCE(reply, target, offer, max(factor, -0.5))
+
+
+def is_dead(node: StreamingNode, other: int) -> bool:
+    return other in node.peer.lost
+
+
+MUTATIONS = {
+    "snapshots omit pending changes": (StreamingNode, "take_snapshot", omit_pending, 12, "divergence"),
+    "averaging counts as the node's own way": (OuterMomentum, "follow", do_nothing, 3, "divergence"),
+    "a fragment is in flight twice": (member, "find_holder", do_nothing, 34, "mean is not kept"),
+    "the owner pays half": (Numbers, "add_difference_", pay_half, 9, "mean is not kept"),
+    "nobody copies": (Pace, "is_outdated", do_nothing, 15, "pulled back"),
+    "short pauses are standstills": (pace, "STANDSTILL", 5, 50, "has not stood still"),
+    "endless patience": (Pace, "compute_patience_s", lambda *_: inf, 15, "during the standstill"),
+    "no probes": (Pace, "begin_probes", lambda *_: [], 360, "during the standstill"),
+    "late members are asked again": (StreamingNode, "is_absent", is_dead, 15, "more than `depth`"),
+    "the dead are not forgotten": (free_running, "forget_member", do_nothing, 9, "deadlock"),
+}
+"""What is replaced and by what, the seed from which to search, and words of the violation."""
+
+
+def find_violation(seed: int) -> str:
+    try:
+        run_schedule(seed)
+    except InvariantError as error:
+        return str(error)
+    return ""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mutation", MUTATIONS)
+def test_a_defect_is_found(mutation: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    *replacement, first, violation = MUTATIONS[mutation]
+    monkeypatch.setattr(*replacement)
+    assert any(violation in find_violation(seed) for seed in range(first, first + 300))
+
+
+@pytest.mark.long
+def test_the_printed_command_replays_a_failure(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(Numbers, "add_difference_", pay_half)
+    assert main(["3", "--seed", "0"]) == 1
+    error, command, *_ = capsys.readouterr().out.splitlines()
+    assert main(shlex.split(command.strip().removeprefix(COMMAND))) == 1
+    assert error in capsys.readouterr().out.splitlines()
