@@ -54,6 +54,7 @@ class Network:
 
     def __init__(self, schedule: Schedule) -> None:
         self.schedule, self.random, self.now_s = schedule, Random(f"times {schedule.seed}"), 0.0
+        self.origin_s = 0.0  # of the nodes' clocks
         self.counts: Counter[str] = Counter()
         self.ledger = Ledger(schedule, self.counts)
         self.nodes: dict[int, Node] = {}
@@ -87,7 +88,7 @@ class Network:
         except StopIteration:
             return
         call.close()
-        self._send(node, responder.settle(self.now_s))
+        self._send(node, responder.settle(self.now_s - self.origin_s))
         self._read_inbox(node)
 
     def reload(self, node: Node) -> None:
@@ -108,8 +109,8 @@ class Network:
                 self._post(node.number, self.nodes[to], Message(node.number, 0, payload), head)
                 unread = self.nodes[to].unread[node.number]
                 require(unread <= node.responder.depth, f"{unread} messages are unread, more than `depth`")
-        if node.responder.wake_s < node.alarm_s:
-            node.alarm_s = node.responder.wake_s
+        if node.responder.wake_s + self.origin_s < node.alarm_s:
+            node.alarm_s = node.responder.wake_s + self.origin_s
             self.call_at(node.alarm_s, self._ring, node, node.alarm_s)
 
     def _post(self, sender: int, node: Node, message: Message, head: Head | None) -> None:
@@ -140,7 +141,7 @@ class Network:
             else:
                 node.lost.add(message.sender)
                 self.ledger.see_loss(node.number, message.sender)
-            self._send(node, node.responder.respond(message, self.now_s))
+            self._send(node, node.responder.respond(message, self.now_s - self.origin_s))
 
     def _ring(self, node: Node, at_s: float) -> None:
         if node.alarm_s != at_s or node.is_dead:
@@ -150,9 +151,9 @@ class Network:
             return
         node.alarm_s = inf
         if node.responder is not None:
-            is_due = node.responder.wake_s <= self.now_s
-            self._send(node, node.responder.respond(None, self.now_s) if is_due else [])
-            require(node.responder.wake_s > self.now_s or not is_due, "a responder wakes for ever at one time")
+            clock_s = self.now_s - self.origin_s + 1e-9  # so that rounding does not put it before the time to wake
+            self._send(node, node.responder.respond(None, clock_s) if node.responder.wake_s <= clock_s else [])
+            require(node.responder.wake_s > clock_s, "a responder wakes for ever at one time")
 
     def is_quiet(self) -> bool:
         """Whether a segment ends: all nodes are done, no message is in flight, and no responder has a time to wake."""

@@ -187,6 +187,7 @@ class Run(Network):
         self.counts["segments"] += 1
         del self.ends[0]
         at_s = self.now_s + self.random.choice([0, 100])
+        self.origin_s = self.random.choice([self.origin_s, at_s])  # as in a new run that loads the state
         for node in self.nodes.values():
             node.is_done = False
             self.reload(node)

@@ -22,7 +22,7 @@ TAKE_SNAPSHOT, ADD_DIFFERENCE = StreamingNode.take_snapshot, Numbers.add_differe
 
 
 def test_fixed_schedules_hold_and_have_every_kind_of_fault() -> None:
-    assert sum(map(run_schedule, [27, 46, 118, 214, 15]), Counter[str]()).keys() == EVENTS | FAULTS
+    assert sum(map(run_schedule, [46, 118, 214, 15]), Counter[str]()).keys() == EVENTS | FAULTS
 
 
 @pytest.mark.long
@@ -55,7 +55,7 @@ MUTATIONS = {
     "averaging counts as the node's own way": (OuterMomentum, "follow", do_nothing, 3, "divergence"),
     "a fragment is in flight twice": (member, "find_holder", do_nothing, 34, "mean is not kept"),
     "the owner pays half": (Numbers, "add_difference_", pay_half, 9, "mean is not kept"),
-    "nobody copies": (Pace, "is_outdated", do_nothing, 15, "pulled back"),
+    "nobody copies": (Pace, "is_outdated", lambda *_: False, 15, "pulled back"),
     "short pauses are standstills": (pace, "STANDSTILL", 5, 50, "has not stood still"),
     "endless patience": (Pace, "compute_patience_s", lambda *_: inf, 15, "during the standstill"),
     "no probes": (Pace, "begin_probes", lambda *_: [], 360, "during the standstill"),

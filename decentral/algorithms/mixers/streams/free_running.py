@@ -7,7 +7,7 @@ Each fragment of a stream has an owner, which runs its exchanges, a window of th
     owner -> members    reply with the mean
 
 A node has a fragment in flight in one exchange at a time, besides one whose owner is late. So each exchange is a plain
-average of some nodes, whatever the order or delay of messages. A request for a fragment in flight waits, or is declined.
+average of some nodes, whatever the order or delay of messages. A request for a fragment in flight waits or is declined.
 
 No exchange depends on an agreement. An owner goes on without members that take much longer than usual, and asks them
 again once they have answered. Meanwhile it owns a share of their fragments. If two nodes own one, both are right.
@@ -67,6 +67,7 @@ class StreamResponder:
             for number in pace.begin_probes(now_s):
                 node.send(number, Head(Act.PROBE))
         elif pace.stepped_s == -inf:
+            node.state.rewind(now_s)
             pace.mark_active(now_s)
         if self.is_last:
             pace.is_done = True

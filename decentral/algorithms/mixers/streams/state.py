@@ -80,6 +80,17 @@ class StreamsState(Arrivals):
 
     is_volatile: ClassVar[bool] = True  # another thread changes it
 
+    def rewind(self, now_s: float) -> None:
+        """Move all times back by as much as the clock has gone back: a loaded state may come from an earlier run."""
+        pace, lists = self.pace, [self.averaged_s, *(stream.turns_s for stream in self.streams.values())]
+        heard_s = [neighbor.heard_s for neighbor in pace.neighbors.values()]
+        if (back_s := max([*heard_s, *map(max, lists)]) - now_s) > 0:
+            for times_s in lists:
+                times_s[:] = [time_s - back_s for time_s in times_s]
+            pace.stood_until_s -= back_s
+            for neighbor in pace.neighbors.values():
+                neighbor.heard_s -= back_s
+
     @property
     def is_outdated(self) -> bool:
         """Whether most fragments have yet to catch up after a standstill."""
