@@ -210,3 +210,9 @@ def test_a_better_link_never_makes_a_step_longer(did: list[RoundRecord], setting
         assert 0 <= now.hidden_s <= min(now.communication_s, now.compute_s) * (1 + 1e-9)
         for better in (quicker, nearer):
             assert cost(better).step_s <= now.step_s * (1 + 1e-9)
+
+
+@pytest.mark.parametrize(("behind", "step_s"), [(8, 0.5), (2, 1.25 / 2)])
+def test_an_exchange_that_outlives_its_round_is_spread_over_the_steps_that_hide_it(behind: int, step_s: float) -> None:
+    rounds = [RoundRecord(1, [ExchangeRecord(1, 1, S, 1, behind, outlives_round=True)]), *[RoundRecord(1)] * 7]
+    assert predict_rounds([rounds], BETWEEN_HOSTS).step_s == pytest.approx(step_s)

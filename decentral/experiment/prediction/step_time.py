@@ -23,7 +23,7 @@ slow start of a TCP connection that was idle for longer than its timeout, at lea
 
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 
 from decentral.runtime.drivers.dry_run import AllReduceRecord, ExchangeRecord, RoundRecord
 
@@ -126,9 +126,24 @@ def predict_rounds(nodes: Iterable[Sequence[RoundRecord]], setting: Setting) -> 
     Args:
         nodes: the same rounds of one or several nodes, from their dry runs; in each round the slowest node counts.
     """
+    nodes = [*nodes]
     rounds = [[_round(one, setting) for one in same] for same in zip(*nodes, strict=True)]
     slowest = [max(same, key=lambda cost: cost.step_s) for same in rounds]
-    return Prediction(*(sum(part) / len(slowest) for part in zip(*map(astuple, slowest), strict=True)))
+    mean = Prediction(*(sum(part) / len(slowest) for part in zip(*map(astuple, slowest), strict=True)))
+    wire_s = max(_predict_background(records, setting) for records in nodes)
+    hidden_s = min(mean.hidden_s + wire_s * (1 - _copying_share(setting)), mean.compute_s)
+    return replace(mean, wire_s=mean.wire_s + wire_s, hidden_s=hidden_s) if wire_s else mean
+
+
+def _predict_background(records: Sequence[RoundRecord], setting: Setting) -> float:
+    """Return the seconds a round of exchanges that outlive theirs: of the busier direction, or of the most urgent."""
+    lasting = [exchange for record in records for exchange in record.exchanges if exchange.outlives_round]
+    if not lasting or setting.needs_no_wire:
+        return 0.0
+    sent = sum(exchange.receivers * exchange.frame_bytes for exchange in lasting)
+    received = sum(exchange.sources * exchange.frame_bytes for exchange in lasting)
+    urgent = (sum(_exchange(one, setting)) / one.overlapped_gradients for one in lasting if one.overlapped_gradients)
+    return max([_predict_transfer(max(sent, received) / len(records), setting), *urgent])
 
 
 def predict_ddp(tensors: Sequence[int], setting: Setting) -> Prediction:
@@ -181,7 +196,7 @@ def _round(record: RoundRecord, setting: Setting) -> Prediction:
     for exchange in record.exchanges:
         if not (exchange.receivers or exchange.sources):
             continue
-        wire, latency = _exchange(exchange, setting)
+        wire, latency = (0.0, 0.0) if exchange.outlives_round else _exchange(exchange, setting)
         touched = (2 * exchange.distinct_messages + exchange.sources) * exchange.frame_bytes + 2 * setting.model_bytes
         overlapped = record.gradients if exchange.overlapped_gradients is None else exchange.overlapped_gradients
         hidden_s += min(wire * (1 - _copying_share(setting)) + latency, overlapped * setting.compute_s)

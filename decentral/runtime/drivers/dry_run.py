@@ -44,6 +44,7 @@ class ExchangeRecord:
     frame_bytes: int  # of each message, header included
     distinct_messages: int  # one message to several nodes is encoded once
     overlapped_gradients: int | None = None  # gradients computed before it is collected; None if it never is
+    outlives_round: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +134,8 @@ class DryRun:
                     answer = 0.0
                 case _:
                     raise TypeError(f"a dry run does not answer {type(effect).__name__}")
+        for _, exchange, _ in self._posted.values():
+            exchange.outlives_round = True
 
     def _receive(self, effect: Receive) -> Message | None:
         if self._echoes:
