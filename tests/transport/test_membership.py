@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from threading import Barrier, Event, Lock
 from time import sleep
-from typing import Any
+from typing import Any, cast
 
 import networkx as nx
 import pytest
@@ -12,13 +12,19 @@ import torch
 
 from decentral.errors import ExcludedNodeError, LostNeighborError
 from decentral.experiment.chaos.invariants import find_one_sided_exchanges
-from decentral.interface.peer import Collect, Exchange, ExchangeMessages, Poll, Post, Push
+from decentral.interface.peer import Collect, Exchange, ExchangeMessages, LossAndGradient, Poll, Post, Push
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
+from decentral.runtime.node import Node
 from decentral.runtime.transport import activity, failure_detector, membership, readmission
 from decentral.runtime.transport.edges import LinkRecord
+from tests.contract.directed import in_lockstep
+from tests.contract.problems import DIMENSION, LAYOUTS
 from tests.contract.ranks import on_ranks
+from tests.contract.runs import peer_at
+from tests.contract.test_fixed_schedule import build_method
 from tests.drivers.test_rank import rank_driver
+from tests.topology.topologies import named
 
 pytestmark = pytest.mark.timeout(60)
 every_wire = pytest.mark.parametrize("wire", ["shared-memory", "gloo"])
@@ -176,6 +182,44 @@ def test_the_others_go_on_while_a_node_lags_and_skipping_keeps_the_mean(wire: st
     assert job.count("node 2 is back, with its own model") == (late == "skip")
     assert (sum(models) == pytest.approx(0 + 1 + 4 + 9, abs=1e-12)) == (late == "skip")
     assert not [*find_one_sided_exchanges(job.records)]
+
+
+@every_wire
+@pytest.mark.parametrize("late", ["skip", "drop"])
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_exchanges_that_outlive_a_round_end_with_their_link(wire: str, late: str) -> None:
+    """Node 2 lags with fragments in flight, and has missed means when it comes back over new links."""
+    job, topology = Job(COMPLETE, wire, {"late": late, "patience_s": 1.0}), named("complete", 4)
+    algorithm = build_method(topology, bits=4, fragments_per_step=3, delay=3)
+    in_lockstep(algorithm, topology)  # so that no rank lags while it loads compiled code
+
+    def work(world: World) -> torch.Tensor:
+        driver = cast(Any, job.link(world)).driver
+        peer = replace(peer_at(topology, world.rank, LAYOUTS["one block"]), survives=True)
+        node = Node(algorithm, torch.zeros(DIMENSION), peer, driver)
+
+        def compute_gradient(x: torch.Tensor) -> LossAndGradient:
+            if (world.rank, node.round) == (2, 7):
+                job.wait_for_others(7)
+            return LossAndGradient(torch.zeros(()), torch.full_like(x, world.rank**2 * (node.round < 9)))
+
+        while node.round < job.last_round:
+            node.prepare()
+            job.rounds[world.rank] = node.round
+            node.run_step(compute_gradient)
+            assert node.round < 400, job.lines
+            if node.round % 5 == 0:
+                node.state_dict()
+            if world.rank == 0:
+                job.finish_if_whole(1)
+        driver.close()
+        return node.x
+
+    models = torch.stack(job.run(work))
+    assert job.count("is left out") == job.count("node 2 is back") == 1
+    assert models.mean() < -1
+    assert models.std(0).max() < 0.02
 
 
 def test_a_node_that_lags_is_waited_for_if_that_is_asked_for() -> None:
