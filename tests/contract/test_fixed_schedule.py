@@ -76,7 +76,7 @@ def test_it_computes_its_equations(case: Schedule) -> None:
     np.testing.assert_allclose(run.final, expected, rtol=0, atol=1e-10)
 
 
-@pytest.mark.diagonal
+@pytest.mark.long_except("all-shared-memory")
 @pytest.mark.parametrize("wire", WIRES)
 @every_schedule
 def test_real_ranks_give_the_same_bits(case: Schedule, wire: str) -> None:
@@ -97,7 +97,8 @@ def test_a_dry_run_counts_the_bytes_of_an_all_reduce() -> None:
     assert a_pass == 2 * 3 / 4 * 8 * (64 + 2 * 512 + 8)  # with a header, and two scales in whole 8 bytes
 
 
-@pytest.mark.parametrize("bits", [16, 4, pytest.param(2, marks=pytest.mark.long), 1])
+@pytest.mark.long_except("4")
+@pytest.mark.parametrize("bits", [16, 4, 2, 1])
 def test_models_meet_at_their_mean(bits: int) -> None:
     """They begin equal, as references do, and the first step takes them apart."""
     topology, random = named("complete", 5), np.random.default_rng(bits)
@@ -155,7 +156,10 @@ def test_messages_travel_behind_the_steps_in_virtual_time(delay: int, seconds: f
     assert driver.read_clock() == pytest.approx(seconds)
 
 
-def check_survivors(seed: int, bits: int) -> None:
+@pytest.mark.long_except("4-3")
+@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("bits", [16, 4])
+def test_the_living_average_all_fragments(seed: int, bits: int) -> None:
     """After the last fault, each part of the graph keeps its mean, and its models meet there."""
     topology = named("complete", 5) if seed % 2 else draw_graph(seed)
     problem, rounds = Quadratics.draw(topology.nodes), 150
@@ -175,10 +179,3 @@ def check_survivors(seed: int, bits: int) -> None:
     for part in parts_of(topology, run):
         np.testing.assert_allclose(run.models[-1, part].mean(0), run.models[60, part].mean(0), rtol=0, atol=1e-10)
         assert run.models[-1, part].std(0).max() <= 0.2 * run.models[0, part].std(0).max() + 1e-3
-
-
-@pytest.mark.long_except("4-3")
-@pytest.mark.parametrize("seed", range(12))
-@pytest.mark.parametrize("bits", [16, 4])
-def test_the_living_average_all_fragments(seed: int, bits: int) -> None:
-    check_survivors(seed, bits)
