@@ -24,18 +24,18 @@ Counts = list[dict[str, float]]
 
 
 class Network(NamedTuple):
-    """The link of each host, and the model and the options of streaming that are measured on it."""
+    """The link of each host, and the model and the window of the streams that are measured on it."""
 
     mbit_s: int
     latency_ms: int
     parameters: int
-    options: dict[int, dict[str, Any]]  # by the number of ranks
+    windows: dict[int, int]  # by the number of ranks
 
 
 NETWORKS = (
-    Network(100, 0, 4_000_000, {2: {"budget": 1}, 4: {"budget": 1}}),
-    Network(10, 0, 1_000_000, {2: {}, 4: {}}),
-    Network(100, 100, 4_000_000, {2: {"budget": 1, "window": 7}, 4: {"budget": 1, "window": 4}}),
+    Network(100, 0, 4_000_000, {2: 2, 4: 2}),
+    Network(10, 0, 1_000_000, {2: 2, 4: 2}),
+    Network(100, 100, 4_000_000, {2: 8, 4: 5}),
 )
 BLOCKING = {
     f"local SGD, every {PERIOD}": ({"name": "fedavg", "every": PERIOD}, PERIOD),
@@ -70,23 +70,24 @@ def describe(values: Sequence[float], factor: float, digits: int = 2) -> str:
 
 
 def bench_steps(ranks: int, network: Network) -> None:
-    size, options = network.parameters, network.options[ranks]
+    size, window = network.parameters, network.windows[ranks]
     warm_up_s = 3.0 if network.latency_ms else 1.0  # TCP's window grows once a round trip
 
-    def stream(name: str, **more: Any) -> Loop:
-        return Loop(name, {"name": name, **options, **more}, size, SLEEP_S, seconds=4.0, warm_up_s=warm_up_s)
+    def stream(label: str, name: str, **options: Any) -> Loop:
+        return Loop(label, {"name": name, "window": window, **options}, size, SLEEP_S, 4.0, warm_up_s=warm_up_s)
 
     alone = Loop("no communication", None, size, SLEEP_S, seconds=2.0)
     blocking = [
         Loop(name, {**algorithm, "compression": "bf16"}, size, SLEEP_S, steps=steps)
         for name, (algorithm, steps) in BLOCKING.items()
     ]
-    loops = [alone, stream("streaming"), *blocking[:2], alone, stream("streaming-diloco"), stream("streaming")]
-    found = run_in_lab(ranks, network.mbit_s, network.latency_ms, [*loops, blocking[2], alone])
+    paced, free = stream("streaming", "streaming"), stream("streaming, budget: 1", "streaming", budget=1)
+    rival = stream("streaming-diloco (all-reduce), budget: 1", "streaming-diloco", budget=1)
+    found = run_in_lab(ranks, network.mbit_s, network.latency_ms, [alone, paced, alone, free, rival, alone, *blocking])
     unhindered = median(compute_ratios(found[alone.name], "steps"))
     rows = [
         (
-            f"{name}, an all-reduce" if name == "streaming-diloco" else name,
+            name,
             describe(compute_ratios(repetitions, "steps"), 1),
             describe(compute_ratios(repetitions, "steps"), 1 / unhindered, 3),
             describe(compute_ratios(repetitions, "averaged_bytes"), 8e-4 / network.mbit_s, 0),
@@ -95,7 +96,7 @@ def bench_steps(ranks: int, network: Network) -> None:
         for name, repetitions in found.items()
     ]
     links = f"{network.mbit_s} Mbit/s, {network.latency_ms} ms one way"
-    stdout().print(f"\n{ranks} ranks, {links}; {size:,} parameters; a step sleeps {SLEEP_S:g} s; streams: {options}")
+    stdout().print(f"\n{ranks} ranks, {links}; {size:,} parameters; a step sleeps {SLEEP_S:g} s; window: {window}")
     print_table(("method", "steps/s", "share of steps", "% of the link", "% of a core"), rows)
 
 

@@ -95,8 +95,8 @@ def test_a_resumed_script_keeps_the_mean_and_comes_to_agree(tmp_path: Path, tran
 @pytest.mark.parametrize("transport", STARTERS)
 def test_an_experiment_is_trained_and_resumed(tmp_path: Path, transport: str) -> None:
     (tmp_path / "digits.yaml").write_text(
-        "{nodes: 3, topology: ring, data: digits, model: {name: mlp, hidden: [64]}, optimizer: {lr: 0.1, momentum: 0.9}, "
-        f"algorithm: {{name: streaming, bits: 4}}, least_gradient_s: 0.02, checkpoint: {{every: 100}}, "
+        "{nodes: 3, topology: ring, data: digits, model: {name: mlp, hidden: [64]}, least_gradient_s: 0.02, "
+        "optimizer: {lr: 0.1, momentum: 0.9}, algorithm: {name: streaming, bits: 4}, checkpoint: {every: 100}, "
         f"transport: {transport}}}"
     )
     python = mpirun.command(3) if transport == "mpi" else [sys.executable]

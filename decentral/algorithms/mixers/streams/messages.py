@@ -8,6 +8,7 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
+from decentral.algorithms.mixers.streams.allocation import allocate
 from decentral.compression.block_levels import BlockLevels
 from decentral.interface.peer import Payload
 
@@ -66,7 +67,9 @@ class Numbers(NamedTuple):
     @classmethod
     def encode(cls, values: Tensor, length: int, bits: int, reference: Tensor | None = None) -> Self:
         """Encode `values: (n,)` minus the reference, padded to the size of a message of `length` numbers."""
-        packed = torch.zeros(LEVELS[bits].count_bytes(length), dtype=torch.uint8, device=values.device)
+        packed = allocate(LEVELS[bits].count_bytes(length), torch.uint8, values.device)
+        if values.numel() < length:
+            packed.zero_()
         LEVELS[bits].encode(values, packed, reference)
         return cls(bits, reference is not None, packed)
 

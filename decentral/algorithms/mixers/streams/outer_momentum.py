@@ -13,6 +13,8 @@ from typing import Self
 import torch
 from torch import Tensor
 
+from decentral.algorithms.mixers.streams.allocation import allocate
+
 
 @dataclass(slots=True)
 class OuterMomentum:
@@ -31,13 +33,13 @@ class OuterMomentum:
     def leap(self, part: slice, snapshot: Tensor, momentum: float, rate: float) -> Tensor:
         """Take the outer step of a fragment; return what it adds to the `snapshot`, and must be added to the model."""
         anchor = self.anchor[part]
-        way = snapshot - anchor
+        way = torch.sub(snapshot, anchor, out=allocate(len(anchor), snapshot.dtype, anchor.device))
         if self.velocity is None:
             anchor.copy_(snapshot)
             return way.mul_(momentum)
         velocity = self.velocity[part].mul_(momentum).add_(way)
         anchor.add_(way.add_(velocity, alpha=momentum), alpha=rate)
-        return anchor - snapshot
+        return torch.sub(anchor, snapshot, out=way)
 
     def rest_at(self, part: slice, values: Tensor) -> None:
         """Forget the way of a fragment, which now has these values."""

@@ -5,6 +5,7 @@ from math import inf
 from numpy import float32
 from torch import Tensor
 
+from decentral.algorithms.mixers.streams.allocation import allocate
 from decentral.algorithms.mixers.streams.member import find_holder
 from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers
 from decentral.algorithms.mixers.streams.state import OwnerPoll
@@ -93,7 +94,9 @@ def take_answer(node: StreamingNode, member: int, head: Head, packed: Tensor | N
     poll.awaited.remove(member)
     poll.answers[member] = head
     if packed is not None:
-        poll.offers.append(Numbers(head.bits, bool(head.is_relative), packed.to(node.x.device, copy=True)))
+        is_kept = bool(poll.awaited) or not node.x.is_cpu  # the message is valid only until the return
+        packed = allocate(len(packed), packed.dtype, node.x.device).copy_(packed) if is_kept else packed
+        poll.offers.append(Numbers(head.bits, bool(head.is_relative), packed))
     if not poll.awaited:
         end_poll(node, poll)
 

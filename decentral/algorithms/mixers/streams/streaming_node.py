@@ -8,6 +8,7 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
+from decentral.algorithms.mixers.streams.allocation import allocate
 from decentral.algorithms.mixers.streams.groups import Stream
 from decentral.algorithms.mixers.streams.messages import Head, Numbers
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
@@ -80,8 +81,11 @@ class StreamingNode:
 
     def create_zeros(self, fragment: int) -> Tensor:
         """Return a vector `(n,)` for a sum or a change of a fragment."""
+        return self._allocate(fragment).zero_()
+
+    def _allocate(self, fragment: int) -> Tensor:
         part, x = self.parts[fragment], self.x
-        return torch.zeros(part.stop - part.start, dtype=torch.promote_types(x.dtype, torch.float32), device=x.device)
+        return allocate(part.stop - part.start, torch.promote_types(x.dtype, torch.float32), x.device)
 
     def encode(self, values: Tensor, stream: int, reference: Tensor | None, *, is_wide: bool = False) -> Numbers:
         """Encode a fragment; in 16 bits if it `is_wide`, or has no reference."""
@@ -94,7 +98,7 @@ class StreamingNode:
         The optimizer may be writing to the model meanwhile. That does no harm: all changes follow from this copy.
         """
         state, part = self.state, self.parts[fragment]
-        snapshot = self.x[part].to(torch.promote_types(self.x.dtype, torch.float32), copy=True)
+        snapshot = self._allocate(fragment).copy_(self.x[part])
         if fragment in state.pending:  # without them, the same difference would be corrected again
             snapshot.add_(state.pending[fragment])
         if fragment in state.overdue and state.overdue[fragment].copies:  # two copies would add up
