@@ -106,7 +106,7 @@ def test_each_allowed_effect_is_named_once(driver: Callable[[], Driver]) -> None
         driver().advance({0: step()}, 0)
     listed = str(caught.value).partition("(")[2].partition(")")[0].split(", ")
     exchanging = ["AllReduce", "Collect", "Exchange", "Gather", "Gradient", "Mix", "Post"]
-    assert listed == sorted([*exchanging, "Computation", "Now", "Poll", "Push", "Receive", "Send"])
+    assert listed == sorted([*exchanging, "Computation", "Now", "Poll", "Push", "Receive", "Respond", "Send"])
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
