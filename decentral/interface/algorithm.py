@@ -186,7 +186,7 @@ class Algorithm(Traits, ABC):
         """
 
     def follow_jump(self, state: Any) -> None:
-        """Adapt the state to a neighbor's model in `state.x`, which a node of an asynchronous simulation has taken."""
+        """Adapt the state of an asynchronous method to other weights in `state.x`: loaded ones, or a neighbor's."""
 
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:  # noqa: ARG002
         """Return the numbers that a payload stands for, to be checked; the payload itself unless it is compressed.

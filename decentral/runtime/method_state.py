@@ -51,8 +51,13 @@ def load_fields(state: State, saved: Mapping[str, Any]) -> set[str]:
 
 
 def list_tensors(state: State) -> dict[str, Tensor]:
-    """Return the tensors of a state by name, without the model's and the local optimizer's."""
-    return pack(get_own_fields(state), "state", state.x.device)[1]
+    """Return the tensors of a state by name, without the model's, the local optimizer's and a responder's."""
+    steady = {name: value for name, value in get_own_fields(state).items() if not _is_volatile(value)}
+    return pack(steady, "state", state.x.device)[1]
+
+
+def _is_volatile(value: object) -> bool:
+    return bool(getattr(value, "is_volatile", False))
 
 
 def observe_state(state: State) -> list[object]:
@@ -70,6 +75,6 @@ def _observe(value: Any) -> object:
             return [_observe(item) for item in value]
         case None | bool() | int() | float() | str():
             return value
-    if is_dataclass(value) and not getattr(value, "is_volatile", False):
+    if is_dataclass(value) and not _is_volatile(value):
         return [_observe(getattr(value, part.name)) for part in fields(value)]
     return id(value)

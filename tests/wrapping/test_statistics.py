@@ -172,6 +172,8 @@ def test_every_method_has_the_keys_and_the_true_distance(name: str) -> None:
         others = [j for j in range(nodes) if j != node]
         if name in WITHOUT_DISTANCE or (name in HUB_METHODS and node == 0):
             assert numbers["neighbor_distance"] == UNKNOWN
+        elif name in STREAMING_METHODS:  # which may have averaged some fragments a second time
+            assert 0 <= numbers["neighbor_distance"] <= 1.02 * compute_distance(models, node, dict.fromkeys(others, 1))
         elif kind is None or (is_central and name not in ("fedavg", "diloco")):
             assert numbers["neighbor_distance"] == 0  # they have one model, as long as nobody replaces it
         else:
@@ -285,3 +287,12 @@ def test_it_takes_the_optimizer_or_the_model(algorithm: str) -> None:
             decentral.stats(plain)
     finally:
         decentral.shutdown()
+
+
+def test_the_distance_of_fragments_is_that_of_their_last_exchanges() -> None:
+    meter = DistanceMeter(torch.zeros(8), [8])
+    meter.record_part(0, torch.ones(4), 0.5)
+    assert meter.read() == pytest.approx(32**0.5)  # as if the other half were alike
+    meter.record_part(1, torch.full((4,), 3.0), 0.75)
+    meter.record_part(0, torch.zeros(4), 0.5)
+    assert meter.read() == pytest.approx(8)

@@ -178,7 +178,7 @@ class Gossip(Algorithm):
         self.parts[1].resume(state.mixer, peer)
 
     def follow_jump(self, state: GossipState) -> None:
-        self.parts[1].follow_jump(state.mixer, state.x)
+        self.parts[1].follow_jump(state.mixer)
 
     def weighted_model(self, state: GossipState, peer: Peer) -> tuple[Tensor, float] | None:  # noqa: ARG002
         weight = self.parts[1].weigh_model(state.mixer)

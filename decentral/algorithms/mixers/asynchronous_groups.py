@@ -77,8 +77,8 @@ class AsynchronousGroups(Mixer):
     def resume(self, state: Any, peer: Peer) -> None:
         self.inner.resume(state, peer)
 
-    def follow_jump(self, state: Any, x: Tensor) -> None:
-        self.inner.follow_jump(state, x)
+    def follow_jump(self, state: Any) -> None:
+        self.inner.follow_jump(state)
 
     def weigh_model(self, state: Any) -> float | None:
         return self.inner.weigh_model(state)

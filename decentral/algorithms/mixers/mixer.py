@@ -73,7 +73,7 @@ class Mixer(ABC):
     def resume(self, state: Any, peer: Peer) -> None:  # noqa: B027
         pass
 
-    def follow_jump(self, state: Any, x: Tensor) -> None:  # noqa: B027
+    def follow_jump(self, state: Any) -> None:  # noqa: B027
         pass
 
     def weigh_model(self, state: Any) -> float | None:  # noqa: ARG002

@@ -173,6 +173,7 @@ class RoundRunner(RoundProgress):
         for name, tensor in list_tensors(self.state).items():
             if name in fresh and not is_bitwise_equal(fresh[name], others[name]):
                 tensor.copy_(fresh[name])
+        self.algorithm.follow_jump(self.state)
 
     @torch.no_grad()
     def _create_state(self) -> State:

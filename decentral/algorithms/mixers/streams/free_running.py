@@ -56,8 +56,7 @@ class StreamResponder:
         node.now_s = now_s
         if not node.state.streams:
             node.set_up()
-        if node.state.is_replaced:
-            node.state.averaged_s, node.state.is_replaced = [now_s] * len(node.parts), False
+        node.follow_replacement()
         for number, neighbor in pace.neighbors.items():
             neighbor.is_dead = number in node.peer.lost
         node.apply_pending_()
@@ -78,6 +77,7 @@ class StreamResponder:
     def respond(self, message: Message | None, now_s: float) -> Outgoing:
         node = self.node
         node.now_s = now_s
+        node.follow_replacement()
         if message is not None and message.sender in node.state.pace.neighbors:
             if message.kind == SENDER_DIED:
                 forget_member(node, message.sender)
@@ -219,14 +219,8 @@ class Streams(PacingOptions, StreamMixer):
         for neighbor in state.pace.neighbors.values():
             neighbor.is_done = False
 
-    def follow_jump(self, state: StreamsState, x: Tensor) -> None:
-        state.pending.clear()
-        state.is_replaced = True
-        for offer in (*state.holds.values(), *state.overdue.values()):
-            if isinstance(offer, Offer):
-                offer.is_void = True
-        if state.momentum is not None:
-            state.momentum.rest_at(slice(None), x)
+    def follow_jump(self, state: StreamsState) -> None:
+        state.is_replaced = True  # for the responder, which may be at work in another thread
 
     def weigh_model(self, state: StreamsState) -> float:
         return OUTDATED_WEIGHT if state.is_outdated else 1.0

@@ -68,7 +68,7 @@ def _begin(node: StreamingNode, index: int, fragment: int) -> None:
     state, stream, me = node.state, node.state.streams[index], node.peer.node
     state.requests = (state.requests + 1) % (1 << 32)
     turn_s = float(float32(stream.turns_s[fragment]))  # as the members read it: all must agree on the order
-    head = Head(Act.REQUEST, 0, False, False, index, fragment, state.requests, stream.tags[fragment], turn_s)
+    head = Head(Act.REQUEST.value, 0, False, False, index, fragment, state.requests, stream.tags[fragment], turn_s)
     # Each owner begins with the member after itself. In one order for all, they would queue at one line after another.
     awaited = sorted((j for j in stream.present if j != me), key=lambda j: (j < me, j))
     deadline_s = node.now_s + max(map(state.pace.compute_patience_s, awaited), default=0.0)

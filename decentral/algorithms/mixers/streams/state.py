@@ -76,7 +76,7 @@ class StreamsState(Arrivals):
     averages: int = 0  # of fragments, in which the node has taken part
     averages_at_step: int = 0  # the same at the end of the last step
     catches_up: bool = False  # whether the changes since then bring it far, after a pause
-    is_replaced: bool = False  # by a neighbor's model, since then
+    is_replaced: bool = False  # whether the model is, and the responder has yet to follow
 
     is_volatile: ClassVar[bool] = True  # another thread changes it
 

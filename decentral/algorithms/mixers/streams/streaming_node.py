@@ -13,7 +13,7 @@ from decentral.algorithms.mixers.streams.groups import Stream
 from decentral.algorithms.mixers.streams.messages import Head, Numbers
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.pace import LEAST_PATIENCE
-from decentral.algorithms.mixers.streams.state import Hold, StreamsState, StreamState
+from decentral.algorithms.mixers.streams.state import Hold, Offer, StreamsState, StreamState
 from decentral.algorithms.mixers.streams.stream_options import StreamOptions
 from decentral.interface.effects import Outgoing
 from decentral.interface.peer import Peer
@@ -53,6 +53,19 @@ class StreamingNode:
             state.streams[index] = StreamState(reference, tags, [0.0] * len(self.parts))
             for member in {*stream.members} - {self.peer.node}:
                 state.pace.meet(member, self.now_s, is_first=True)
+
+    def follow_replacement(self) -> None:
+        """Drop the changes and the momentum of a model that has been replaced, by a neighbor's or by loaded weights."""
+        state = self.state
+        if not state.is_replaced:
+            return
+        state.averaged_s, state.is_replaced = [self.now_s] * len(self.parts), False
+        state.pending.clear()
+        for offer in (*state.holds.values(), *state.overdue.values()):
+            if isinstance(offer, Offer):
+                offer.is_void = True
+        if state.momentum is not None:
+            state.momentum.rest_at(slice(None), self.x)
 
     def send(self, to: int, head: Head, numbers: Numbers | None = None) -> None:
         """Queue a message, with the news of the node's pace."""
