@@ -31,6 +31,13 @@ def test_more_schedules_hold(first: int) -> None:
     assert main(["50", "--seed", str(first)]) == 0
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [1798280947626241, 1798280947626305])
+def test_an_owner_copies_in_16_bits(seed: int) -> None:
+    """It had copied offers of 1 bit, made up only a part of its standstill, and pulled its neighbors back."""
+    run_schedule(seed)
+
+
 def do_nothing(*_: Any) -> None:
     return None
 

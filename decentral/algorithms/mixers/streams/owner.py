@@ -67,6 +67,8 @@ def _choose_fragment(node: StreamingNode, index: int) -> int | None:
 def _begin(node: StreamingNode, index: int, fragment: int) -> None:
     state, stream, me = node.state, node.state.streams[index], node.peer.node
     state.requests = (state.requests + 1) % (1 << 32)
+    if state.pace.is_outdated(state.averaged_s[fragment]):  # without a common reference, members offer 16 bits
+        stream.tags[fragment] = (stream.tags[fragment] + 1) % (1 << 32)
     turn_s = float(float32(stream.turns_s[fragment]))  # as the members read it: all must agree on the order
     head = Head(Act.REQUEST.value, 0, False, False, index, fragment, state.requests, stream.tags[fragment], turn_s)
     # Each owner begins with the member after itself. In one order for all, they would queue at one line after another.
@@ -115,6 +117,8 @@ def end_poll(node: StreamingNode, poll: OwnerPoll) -> None:
     snapshot, leap, copies = node.take_snapshot(head.fragment)
     if Act.OFFER in acts or (Act.COPY in acts and not copies):
         node.add_change(poll, _average(node, poll, snapshot, copies), leap)
+        if copies and any(offer.is_relative for offer in poll.offers):  # few bits cannot bridge a standstill
+            state.averaged_s[head.fragment] = -inf
     else:
         node.add_change(poll, None, leap)
         for member in (member for member, answer in poll.answers.items() if answer.act == Act.COPY):
