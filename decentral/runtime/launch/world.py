@@ -313,10 +313,11 @@ class World:
         if self.compute_device.type != "cpu":
             return None
         group = self._build_host_group(self.run_store(epoch, "gradients"), tuple(range(self.size)))
-        if isinstance(group, GlooGroup):
+        group = group.select() if isinstance(group, SelectedGroup) else group
+        if isinstance(group, GlooGroup):  # not connected: the first rank to drop it would fail those that still connect
             return None
         group.connect()
-        return group if group.name == SharedMemoryGroup.name else None
+        return group
 
     def _get_common_backend(self, epoch: int, among: tuple[int, ...]) -> Backend | None:
         """Return this node's backend if each of these ranks computes on a GPU of its own, as NCCL requires, else None.

@@ -113,7 +113,7 @@ class SelectedGroup(WorldGroup):
 
     def __init__(self, select: Callable[[], WorldGroup], name: str) -> None:
         self.name = name  # until then, for error messages
-        self._select = select
+        self.select = select
         self._group: WorldGroup | None = None
 
     def connect(self) -> None:
@@ -121,7 +121,7 @@ class SelectedGroup(WorldGroup):
 
     def _connected(self) -> WorldGroup:
         if self._group is None:
-            self._group = self._select()
+            self._group = self.select()
             self._group.connect()
             self.name = self._group.name
         return self._group
