@@ -24,18 +24,18 @@ Counts = list[dict[str, float]]
 
 
 class Network(NamedTuple):
-    """The link of each host, and the model and the window of the streams that are measured on it."""
+    """The link of each host, and the model and the options of the streams that are measured on it."""
 
     mbit_s: int
     latency_ms: int
     parameters: int
-    windows: dict[int, int]  # by the number of ranks
+    options: dict[int, dict[str, int]]  # by the number of ranks
 
 
 NETWORKS = (
-    Network(100, 0, 4_000_000, {2: 2, 4: 2}),
-    Network(10, 0, 1_000_000, {2: 2, 4: 2}),
-    Network(100, 100, 4_000_000, {2: 8, 4: 5}),
+    Network(100, 0, 4_000_000, {}),
+    Network(10, 0, 1_000_000, {}),
+    Network(100, 100, 4_000_000, {2: {"window": 8}, 4: {"window": 12, "fragment": 62_592}}),
 )
 BLOCKING = {
     f"local SGD, every {PERIOD}": ({"name": "fedavg", "every": PERIOD}, PERIOD),
@@ -70,11 +70,11 @@ def describe(values: Sequence[float], factor: float, digits: int = 2) -> str:
 
 
 def bench_steps(ranks: int, network: Network) -> None:
-    size, window = network.parameters, network.windows[ranks]
+    size, given = network.parameters, network.options.get(ranks, {"window": 2})
     warm_up_s = 3.0 if network.latency_ms else 1.0  # TCP's window grows once a round trip
 
     def stream(label: str, name: str, **options: Any) -> Loop:
-        return Loop(label, {"name": name, "window": window, **options}, size, SLEEP_S, 4.0, warm_up_s=warm_up_s)
+        return Loop(label, {"name": name, **given, **options}, size, SLEEP_S, 4.0, warm_up_s=warm_up_s)
 
     alone = Loop("no communication", None, size, SLEEP_S, seconds=2.0)
     blocking = [
@@ -83,7 +83,10 @@ def bench_steps(ranks: int, network: Network) -> None:
     ]
     paced, free = stream("streaming", "streaming"), stream("streaming, budget: 1", "streaming", budget=1)
     rival = stream("streaming-diloco (all-reduce), budget: 1", "streaming-diloco", budget=1)
-    found = run_in_lab(ranks, network.mbit_s, network.latency_ms, [alone, paced, alone, free, rival, alone, *blocking])
+    loops = [alone, paced, alone, free, rival, alone, *blocking]
+    if network.latency_ms:  # where each `wrap` takes seconds; local SGD would repeat the row of diloco
+        loops = [alone, free, rival, alone, *blocking[1:]]
+    found = run_in_lab(ranks, network.mbit_s, network.latency_ms, loops)
     unhindered = median(compute_ratios(found[alone.name], "steps"))
     rows = [
         (
@@ -96,7 +99,7 @@ def bench_steps(ranks: int, network: Network) -> None:
         for name, repetitions in found.items()
     ]
     links = f"{network.mbit_s} Mbit/s, {network.latency_ms} ms one way"
-    stdout().print(f"\n{ranks} ranks, {links}; {size:,} parameters; a step sleeps {SLEEP_S:g} s; window: {window}")
+    stdout().print(f"\n{ranks} ranks, {links}; {size:,} parameters; a step sleeps {SLEEP_S:g} s; {given}")
     print_table(("method", "steps/s", "share of steps", "% of the link", "% of a core"), rows)
 
 
