@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from threading import TIMEOUT_MAX, Condition, Event
+from threading import TIMEOUT_MAX, Condition, Event, Lock
 from time import monotonic, sleep
 
 from torch import Tensor
@@ -79,6 +79,7 @@ class Responses:
     def __init__(self, channel: Channel, bytes_sent: dict[int, int], clock: Callable[[], float]) -> None:
         self._channel, self._neighbors, self._run = channel, channel.neighbors, channel.neighbors.run
         self._bytes_sent, self._clock = bytes_sent, clock
+        self._turn = Lock()  # held while the node waits for the lock, which readers would take in turns for a burst
         self._changed, self._is_closing = Condition(), Event()  # the first is the lock of all that follows
         self._responder: Responder | None = None
         self._is_answering = self._has_answered = self.is_used = False
@@ -92,7 +93,7 @@ class Responses:
     def respond(self, responder: Responder) -> None:
         """Answer the effect `Respond`; raises as `check` does, and MissingEnvironmentError for an unfit link."""
         self._ensure_open(responder)
-        with self._changed:
+        with self._turn, self._changed:
             self._budget.exempt()
             self.check()
             self._responder, self._is_answering = responder, True
@@ -170,6 +171,8 @@ class Responses:
 
     def _deliver(self, delivery: Delivery) -> None:
         self._pause()
+        with self._turn:
+            pass
         with self._changed:
             self._arrived.append(delivery)
             self._work(self._pass_arrived)
