@@ -154,5 +154,6 @@ def test_the_others_go_on_while_a_rank_evaluates_is_frozen_or_is_dead(
     own, merged = zip(
         *(map(float, (tmp_path / f"result-{rank}").read_text().split()) for rank in range(3)), strict=True
     )
+    assert "Traceback" not in (tmp_path / "log").read_text()
     assert len({*merged}) == 1
     assert min(*own, *merged) > 0.93

@@ -180,7 +180,7 @@ class Channel:
             payload = connection.views.get((frame.data_ptr(), kind)) or payload_views(frame, like)
             if self._receiver.depth:  # many small frames, in few buffers
                 connection.views[frame.data_ptr(), kind] = payload
-            if self.is_asynchronous:  # tokens carry counts and stamps of any size
+            if self.is_asynchronous and kind != CLOSE_SIGNATURE:  # tokens carry counts and stamps of any size
                 self.neighbors.check_payload(payload, like)
         except FrameError as error:
             self.fail(connection, error)
