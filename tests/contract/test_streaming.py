@@ -13,6 +13,7 @@ import torch
 
 from decentral.algorithms import STREAMING_METHODS
 from decentral.algorithms.mixers.streams.groups import build_streams
+from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
@@ -186,3 +187,14 @@ def test_a_node_that_is_out_of_date_is_not_merged(until_s: float) -> None:
     *others, behind = last.node_test_loss
     assert behind > 2 * max(others)
     assert last.test_loss < 1.01 * max(others)
+
+
+def test_a_run_that_survives_sees_the_numbers_in_a_message() -> None:
+    """It refuses a neighbor whose decoded numbers are not finite, as with every method."""
+    topology = graph("path-2")
+    method = STREAMING_METHODS["streaming"](local=sgd(0.1), fragment=DIMENSION).for_topology(topology)
+    values, peer = torch.full((DIMENSION,), torch.nan), peer_at(topology, 0, LAYOUTS["one block"])
+    payload = Head(Act.OFFER, 16).to_tensor(), Numbers.encode(values, DIMENSION, 16).packed
+    assert method.decode_payload(payload, values, peer)[0].isnan().all()
+    with pytest.raises(ValueError, match="bytes are not 13 numbers of 16 bits"):
+        method.decode_payload((payload[0], payload[1][:-1]), values, peer)
