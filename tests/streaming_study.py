@@ -86,10 +86,8 @@ def start_local_sgd(task: str, network: Network) -> Settings:
 
 
 def start_diloco(task: str, network: Network) -> Settings:
-    if network.merge_steps < 50:  # from an earlier search without `outer_lr`
-        return {LR: {"images": 0.256, "text": 0.0112}[task], OUTER_LR: 1.4, OUTER: 0.72, EVERY: 32}
-    lr, momentum = {"images": (0.3, 0.6), "text": (0.012, 0.5)}[task]  # an `outer_lr` of 1.4 is far worse here
-    return {LR: lr, EVERY: 200, OUTER: momentum}
+    fast, slow = {"images": ((0.256, 32, 0.8), (0.3, 200, 0.6)), "text": ((0.008, 32, 0.6), (0.012, 200, 0.5))}[task]
+    return dict(zip((LR, EVERY, OUTER), fast if network.merge_steps < 50 else slow, strict=True))
 
 
 def start_streaming_diloco(task: str, network: Network) -> Settings:
