@@ -203,8 +203,10 @@ class RoundRunner(RoundProgress):
         assert self.is_running
         self._model.read_parameters()  # the forward pass may have changed them, as by a limit on their norm
         gradient = self._next_gradient()
-        if self._reads_gradient:
-            gradient.zero_() if skip else self._model.write_gradient(gradient)
+        if self._reads_gradient and skip:
+            gradient.zero_()
+        elif self._reads_gradient:
+            self._model.write_gradient(gradient)
         if not skip:
             self._first_gradient.record(self._model.iterate_gradients())
         loss = torch.zeros((), dtype=gradient.dtype) if loss is None else loss.detach()
