@@ -29,6 +29,7 @@ def test_a_gpu_has_those_with_kernels() -> None:
     assert list_subjects(torch.device("cpu")) == list(SUBJECTS)
 
 
+@pytest.mark.long
 def test_compressors_are_timed_beside_a_copy(decentral: Command) -> None:
     some = [word for name in SOME for word in ("--only", name)]
     done = decentral(

@@ -91,6 +91,7 @@ def test_the_loop_of_the_readme_runs(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert float(accuracy) > 0.9
 
 
+@pytest.mark.long
 def test_the_loop_of_parts_trains(tmp_path: Path) -> None:
     (program,) = blocks(combinations.PAGE, "python")
     (tmp_path / "parts.py").write_text(program)

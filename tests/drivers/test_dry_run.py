@@ -137,12 +137,16 @@ def test_each_round_says_what_is_sent_behind_a_gradient() -> None:
     frame = 64 + 16
     assert first == RoundRecord(
         2,
-        [ExchangeRecord(4, 4, frame, 1, 1), ExchangeRecord(4, 4, frame, 1, 0), ExchangeRecord(4, 4, frame, 1, 2)],
+        [ExchangeRecord(4, 4, frame, 1, 1), ExchangeRecord(4, 4, frame, 1, 0), ExchangeRecord(4, 4, frame, 1, 2, True)],
         [AllReduceRecord(16, NODES)],
     )
     assert second == RoundRecord(
         2,
-        [ExchangeRecord(4, 4, frame, 1, 1), ExchangeRecord(4, 4, frame, 1, 0), ExchangeRecord(4, 4, frame, 1, None)],
+        [
+            ExchangeRecord(4, 4, frame, 1, 1),
+            ExchangeRecord(4, 4, frame, 1, 0),
+            ExchangeRecord(4, 4, frame, 1, None, True),
+        ],
         [AllReduceRecord(16, NODES)],
     )
     assert hub.bytes_sent == sum(each.bytes_sent for each in hub.rounds) + 2 * round(1.6 * 16)

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from decentral.algorithms import GradientTracking, MomentumTracking
+from decentral.algorithms import STREAMING_METHODS, GradientTracking, MomentumTracking
 from decentral.algorithms.mixers.newest_value import NewestValue
 from decentral.algorithms.mixers.pairwise import Pairwise
 from decentral.algorithms.tokens.fault_tolerant_round import FaultTolerantRound
@@ -47,6 +47,7 @@ def test_links_that_fail_before_their_first_use_are_noticed() -> None:
 
 def test_seeds_choose_every_method_that_survives() -> None:
     surviving = {name for name in METHODS if name != "ddp" and class_of(name).survives}
+    surviving -= STREAMING_METHODS.keys()  # which have the schedules of `streams/`
     assert {choose_method(seed).split()[0] for seed in range(1000)} == surviving | {"slowmo"}  # by an option
 
 

@@ -131,7 +131,7 @@ def test_mypy_infers_the_answer_of_every_effect_and_refuses_the_wrong_use(tmp_pa
 
 def test_the_vocabulary_is_closed() -> None:
     defined = {name for name, value in vars(waist).items() if inspect.isclass(value) and issubclass(value, Effect)}
-    assert defined - {"Effect"} == VOCABULARY | {"Computation", "RepeatedGradient", "FullGradient"}
+    assert defined - {"Effect"} == VOCABULARY | {"Respond", "Computation", "RepeatedGradient", "FullGradient"}
 
 
 def test_effects_are_frozen_and_without_a_dictionary() -> None:

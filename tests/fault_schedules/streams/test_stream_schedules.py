@@ -97,3 +97,9 @@ def test_the_printed_command_replays_a_failure(
     error, command, *_ = capsys.readouterr().out.splitlines()
     assert main(shlex.split(command.strip().removeprefix(COMMAND))) == 1
     assert error in capsys.readouterr().out.splitlines()
+
+
+@pytest.mark.long
+def test_the_step_under_way_at_a_slow_node_is_no_standstill() -> None:
+    """With a late start and a short evaluation it added up to one, and the node copied."""
+    run_schedule(1798281742062246)

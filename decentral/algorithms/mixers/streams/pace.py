@@ -83,7 +83,9 @@ class Pace:
         if neighbor.step_s != head.step_s:
             neighbor.step_s = head.step_s
             self._update_step_s()
-        if (lead_s := head.active_s - self.active_s) - neighbor.lead_s > STANDSTILL * head.step_s:
+        lead_s, stepping_s = head.active_s - self.active_s, min(now_s - self.stepped_s, LATE * self.own_step_s)
+        # The step under way is no pause yet, which matters at a slow node.
+        if lead_s - neighbor.lead_s > STANDSTILL * head.step_s + (stepping_s if self.steps else 0.0):
             neighbor.lead_s = lead_s
             self.stood_until_s = max(self.stood_until_s, now_s if self._is_pausing(now_s) else self.pause_end_s)
 
