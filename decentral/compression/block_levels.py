@@ -124,6 +124,10 @@ class BlockLevels:
         return levels.view(-1, self._block) * scales, scales
 
 
+LEVELS = {bits: BlockLevels(bits) for bits in (16, 8, 4, 2, 1)}
+"""The quantizer of each width."""
+
+
 def _round_scales(scales: Tensor) -> Tensor:
     rounded = ((scales.view(torch.int32) + 0xFFFF) & ~0xFFFF).view(torch.float32)
     rounded = torch.where(scales.abs() < passes.LEAST_SCALE, 0.0, rounded)

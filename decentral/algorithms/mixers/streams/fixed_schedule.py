@@ -30,7 +30,7 @@ class FixedSchedule:
     """The bookings of all streams, for a model of `size` numbers.
 
     Args:
-        fragment: numbers in a fragment; by default as for 64 fragments, or for as many as the schedule needs.
+        fragment: numbers in a fragment; by default as for FRAGMENTS of them, or for as many as the schedule needs.
 
     Raises:
         ConfigError: there are too few fragments to keep the streams of a node apart.

@@ -6,17 +6,14 @@ and sends the other members its reference, exactly, in a third exchange.
 """
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
 from decentral.algorithms.mixers.streams.fixed_schedule import Booking
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
+from decentral.compression.block_levels import BlockLevels
 from decentral.interface.peer import Exchange, ExchangeMessages, Payload, Peer, Post, Ticket
-
-if TYPE_CHECKING:
-    from decentral.compression.block_levels import BlockLevels
 
 NO_MESSAGES = Exchange(ExchangeMessages({}, (), ()))
 """Takes the place of an exchange in which the node has no part, since all nodes must count the same exchanges."""
@@ -52,7 +49,7 @@ class ScheduledState:
 class Averaging:
     """The stages of one booking at a node."""
 
-    def __init__(self, state: ScheduledState, booking: Booking, levels: "BlockLevels", peer: Peer) -> None:
+    def __init__(self, state: ScheduledState, booking: Booking, levels: BlockLevels, peer: Peer) -> None:
         self._state, self._booking, self._levels, self._peer = state, booking, levels, peer
         self._is_owner, self._size = booking.owner == peer.node, booking.part.stop - booking.part.start
         reference = state.references.get(booking.stream)

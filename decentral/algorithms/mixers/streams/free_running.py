@@ -27,14 +27,15 @@ from torch import Tensor
 from decentral.algorithms.mixers.mixer import LOCAL_STEP
 from decentral.algorithms.mixers.streams.groups import Stream
 from decentral.algorithms.mixers.streams.member import answer_requests, end_offer, take_reply
-from decentral.algorithms.mixers.streams.messages import LEVELS, Act, Head, Numbers, list_kinds
+from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers, list_kinds
 from decentral.algorithms.mixers.streams.owner import begin_polls, end_poll, take_answer
 from decentral.algorithms.mixers.streams.state import Hold, Offer, OwnerPoll, StreamsState
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+from decentral.compression.block_levels import LEVELS
 from decentral.interface.algorithm import OUTDATED_WEIGHT
 from decentral.interface.effects import Outgoing
-from decentral.interface.guarantees import Guarantee, Limits
+from decentral.interface.guarantees import Guarantee
 from decentral.interface.peer import SENDER_DIED, Message, Payload, Peer
 from decentral.topology.topology import Topology
 
@@ -165,7 +166,6 @@ class Streams(PacingOptions, StreamMixer):
     """Groups of neighbors average the model fragment by fragment, each at the pace of its links, as in streaming."""
 
     guarantees: ClassVar[Guarantee] = Guarantee.SURVIVAL | Guarantee.KEPT_MEAN
-    limits: ClassVar[Limits] = dict.fromkeys((Guarantee.ROUNDING, Guarantee.ERROR_FEEDBACK), "has `bits` instead")
     is_asynchronous: ClassVar[bool] = True
     staleness_counts: ClassVar[str] = "a node's own steps while a fragment is in flight"
 
@@ -180,9 +180,8 @@ class Streams(PacingOptions, StreamMixer):
         if not state.catches_up:
             return False
         state.catches_up = False
-        await peer.respond(
-            self.build_responder(state, x, peer)
-        )  # before the step, so that no rule takes it for progress
+        # The changes come before the step, so that no update rule takes them for progress.
+        await peer.respond(self.build_responder(state, x, peer))
         return True
 
     def has_jumped(self, pending: bool) -> bool:

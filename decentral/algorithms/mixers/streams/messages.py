@@ -9,13 +9,12 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.mixers.streams.allocation import allocate
-from decentral.compression.block_levels import BlockLevels
+from decentral.compression.block_levels import LEVELS
 from decentral.interface.peer import Payload
 
 _HEAD = Struct("<3B?IIIIfdf")
 _TAG = Struct("<III")
 HEAD_BYTES = _HEAD.size
-LEVELS = {bits: BlockLevels(bits) for bits in (16, 8, 4, 2, 1)}
 
 
 class Act(IntEnum):

@@ -11,7 +11,7 @@ an outer step in each of its own.
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, cached_property, partial
-from typing import TYPE_CHECKING, Annotated, ClassVar
+from typing import Annotated, ClassVar
 
 import torch
 from pydantic import Field
@@ -19,16 +19,13 @@ from torch import Tensor
 
 from decentral.algorithms.mixers.streams.fixed_schedule import Booking, FixedSchedule
 from decentral.algorithms.mixers.streams.flights import NO_MESSAGES, Averaging, ScheduledState, StreamReference
-from decentral.algorithms.mixers.streams.groups import Bits
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
+from decentral.compression.block_levels import LEVELS
 from decentral.config.section import Section
 from decentral.errors import ConfigError
-from decentral.interface.guarantees import Guarantee, Limits
+from decentral.interface.guarantees import Guarantee
 from decentral.interface.peer import Payload, Peer
-
-if TYPE_CHECKING:
-    from decentral.compression.block_levels import BlockLevels
 
 MAX_IN_FLIGHT = 128
 """Fragments in flight in a stream. Each takes a file and a place in a socket's buffer, if nodes share memory."""
@@ -50,7 +47,6 @@ class ScheduledStreams(StreamMixer):
     """Streams that begin a fixed number of fragments in each step, and apply them a fixed number of steps later."""
 
     guarantees: ClassVar[Guarantee] = Guarantee.ROUNDS | Guarantee.KEPT_MEAN | Guarantee.SURVIVAL
-    limits: ClassVar[Limits] = dict.fromkeys((Guarantee.ROUNDING, Guarantee.ERROR_FEEDBACK), "has `bits` instead")
     sends_whole_model: ClassVar[bool] = False
 
     fragments_per_step: FragmentsPerStep = 2
@@ -118,7 +114,7 @@ class ScheduledStreams(StreamMixer):
                     averaging.take_reference(payload)
 
     def _average(self, state: ScheduledState, booking: Booking, peer: Peer) -> Averaging:
-        return Averaging(state, booking, _build_levels(self.streams[booking.stream].bits), peer)
+        return Averaging(state, booking, LEVELS[self.streams[booking.stream].bits], peer)
 
     def forget(self, state: ScheduledState, neighbor: int) -> None:
         for flight in state.flights.values():
@@ -129,16 +125,9 @@ class ScheduledStreams(StreamMixer):
             return payload
         parts, widths = self.split_model(len(x)), {bits for members, bits in self.streams if peer.node in members}
         sizes = {part.stop - part.start for part in (parts[0], parts[-1])}
-        kinds = [(bits, n) for bits in widths for n in sizes if _build_levels(bits).count_bytes(n) == len(payload[0])]
+        kinds = [(bits, n) for bits in widths for n in sizes if LEVELS[bits].count_bytes(n) == len(payload[0])]
         if len(kinds) != 1:  # the bytes do not tell
             return payload
         ((bits, size),) = kinds
-        _build_levels(bits).add_(numbers := torch.zeros(size), payload[0])
+        LEVELS[bits].add_(numbers := torch.zeros(size), payload[0])
         return (numbers,)
-
-
-@cache
-def _build_levels(bits: Bits) -> "BlockLevels":
-    from decentral.compression.block_levels import BlockLevels  # which imports numba
-
-    return BlockLevels(bits)

@@ -9,6 +9,7 @@ from pydantic import Field
 from decentral.algorithms.mixers.mixer import Mixer
 from decentral.algorithms.mixers.streams.groups import Bits, Groups, Stream, build_streams
 from decentral.config.options import InFile, Internal
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.topology import Topology
 
@@ -39,6 +40,7 @@ class StreamOptions:
 class StreamMixer(StreamOptions, Mixer):
     """Base of the mixers that stream."""
 
+    limits: ClassVar[Limits] = dict.fromkeys((Guarantee.ROUNDING, Guarantee.ERROR_FEEDBACK), "has `bits` instead")
     mixing: ClassVar[MatrixKind] = "symmetric"
     uses_weights: ClassVar[bool] = False
 
