@@ -122,6 +122,7 @@ def _link(asked: Namespace) -> Link:
         rates=rates,
         latencies=latencies,
         jitter_s=None if asked.jitter is None else link.duration("--jitter", asked.jitter),
+        burst_s=None if asked.burst is None else link.duration("--burst", asked.burst),
         loss=None if asked.loss is None else link.share(asked.loss),
         cuts=tuple(link.cut(text) for text in asked.cut),
     ).checked(asked.hosts)
@@ -170,6 +171,7 @@ def _add_link(verb: ArgumentParser) -> None:
     verb.add_argument("--rate", help="of each host's link, in each direction, such as 100mbit, or a matrix or CSV file")
     verb.add_argument("--latency", help="one way, from host to host, such as 10ms, or a matrix or CSV file")
     verb.add_argument("--jitter", help="the latency varies by plus or minus this")
+    verb.add_argument("--burst", help="time at its rate that a link may send at once; longer takes less processor")
     verb.add_argument("--loss", help="of packets, such as 0.1%%")
     verb.add_argument(
         "--cut",

@@ -168,9 +168,9 @@ class Lab:
         queue = max(int(_QUEUE_S * rate / 8), 40 * _FRAME_BYTES)
         if self.link.routed:
             # Room for a whole segment of the kernel's offload; the router's own clock smooths it again.
-            burst = max(int(_ROUTED_BURST_S * rate / 8), 11 * _FRAME_BYTES)
+            burst = max(int((self.link.burst_s or _ROUTED_BURST_S) * rate / 8), 11 * _FRAME_BYTES)
             iproute.shape(namespace, INTERFACE, _ROUTED_SHARE * rate, burst, burst + queue)
             return
-        burst = max(int(_BURST_S * rate / 8), 3 * _FRAME_BYTES)
+        burst = max(int((self.link.burst_s or _BURST_S) * rate / 8), 3 * _FRAME_BYTES)
         iproute.shape(namespace, INTERFACE, rate, burst, burst + queue)
         iproute.shape(self.names.hub, f"port{host}", rate, burst, burst + queue)

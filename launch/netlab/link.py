@@ -40,6 +40,7 @@ class Link:
     cuts: tuple[Cut, ...] = field(default=())
     rates: Matrix | None = None  # in place of rate_bit_s: by sender and receiver; the diagonal has the hosts' own
     latencies: Matrix | None = None  # in place of latency_s
+    burst_s: float | None = None  # what a link may send at once after a pause, as time at its rate
 
     def get_rate(self, sender: int, receiver: int) -> float | None:
         """From one host to another; from a host to itself, that of its own link to the switch."""
