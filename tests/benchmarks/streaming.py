@@ -15,9 +15,11 @@ from typing import Any, NamedTuple
 
 from decentral.config.shipped import find_shipped_folder
 from decentral.experiment.report.console import print_table, stdout
-from tests.benchmarks.streaming_rank import Loop
+from tests.benchmarks.streaming_rank import BARE_TCP, Loop
 
-SLEEP_S, PERIOD, LARGE = 0.1, 20, 10_000_000
+PERIOD, LARGE = 20, 10_000_000
+BURST_MS = 6
+"""Lets whole segments of 64 kB pass at 100 Mbit/s, as a network card does; split, they cost more than the training."""
 OTHER_OPTIONS = ("fragment", 1 << 16), ("fragment", 1 << 19), ("budget", 0.03), ("budget", 1)
 Counts = list[dict[str, float]]
 """What `streaming_rank.measure` has returned, by rank."""
@@ -30,15 +32,16 @@ class Network(NamedTuple):
     latency_ms: int
     parameters: int
     options: dict[int, dict[str, int]]  # by the number of ranks
+    sleep_s: float = 0.25
 
 
 NETWORKS = (
     Network(100, 0, 4_000_000, {}),
     Network(10, 0, 1_000_000, {}),
     Network(100, 100, 4_000_000, {2: {"window": 8}, 4: {"window": 12, "fragment": 62_592}}),
+    Network(100, 0, 4_000_000, {}, sleep_s=0.1),
 )
 BLOCKING = {
-    f"local SGD, every {PERIOD}": ({"name": "fedavg", "every": PERIOD}, PERIOD),
     f"diloco, every {PERIOD}": ({"name": "diloco", "every": PERIOD}, PERIOD),
     "DDP": ({"name": "ddp"}, 1),
 }
@@ -46,7 +49,9 @@ BLOCKING = {
 
 def run_in_lab(ranks: int, mbit_s: int, latency_ms: int, loops: Sequence[Loop]) -> dict[str, list[Counts]]:
     """Run loops one after the other in one lab, at a rate of 0 unshaped; return the repetitions of each, by name."""
-    links = [f"--rate={mbit_s}mbit"] * bool(mbit_s) + [f"--latency={latency_ms}ms"] * bool(latency_ms)
+    links = [f"--rate={mbit_s}mbit", f"--burst={BURST_MS}ms"] * bool(mbit_s) + [f"--latency={latency_ms}ms"] * bool(
+        latency_ms
+    )
     lab = [sys.executable, str(find_shipped_folder("launch") / "netlab"), "run", "--hosts", str(ranks), *links]
     rank = ["--env", "OMP_NUM_THREADS=1", "--end-together", "--", sys.executable, "-m", f"{__package__}.streaming_rank"]
     with TemporaryDirectory() as folder:
@@ -70,22 +75,20 @@ def describe(values: Sequence[float], factor: float, digits: int = 2) -> str:
 
 
 def bench_steps(ranks: int, network: Network) -> None:
-    size, given = network.parameters, network.options.get(ranks, {"window": 2})
+    size, sleep_s, given = network.parameters, network.sleep_s, network.options.get(ranks, {"window": 2})
     warm_up_s = 3.0 if network.latency_ms else 1.0  # TCP's window grows once a round trip
 
     def stream(label: str, name: str, **options: Any) -> Loop:
-        return Loop(label, {"name": name, **given, **options}, size, SLEEP_S, 4.0, warm_up_s=warm_up_s)
+        return Loop(label, {"name": name, **given, **options}, size, sleep_s, 8.0, warm_up_s=warm_up_s)
 
-    alone = Loop("no communication", None, size, SLEEP_S, seconds=2.0)
+    alone = Loop("no communication", None, size, sleep_s, seconds=3.0)
     blocking = [
-        Loop(name, {**algorithm, "compression": "bf16"}, size, SLEEP_S, steps=steps)
+        Loop(name, {**algorithm, "compression": "bf16"}, size, sleep_s, steps=steps)
         for name, (algorithm, steps) in BLOCKING.items()
     ]
     paced, free = stream("streaming", "streaming"), stream("streaming, budget: 1", "streaming", budget=1)
     rival = stream("streaming-diloco (all-reduce), budget: 1", "streaming-diloco", budget=1)
-    loops = [alone, paced, alone, free, rival, alone, *blocking]
-    if network.latency_ms:  # where each `wrap` takes seconds; local SGD would repeat the row of diloco
-        loops = [alone, free, rival, alone, *blocking[1:]]
+    loops = [alone, free, alone, rival, paced, alone, free, *blocking]
     found = run_in_lab(ranks, network.mbit_s, network.latency_ms, loops)
     unhindered = median(compute_ratios(found[alone.name], "steps"))
     rows = [
@@ -99,17 +102,19 @@ def bench_steps(ranks: int, network: Network) -> None:
         for name, repetitions in found.items()
     ]
     links = f"{network.mbit_s} Mbit/s, {network.latency_ms} ms one way"
-    stdout().print(f"\n{ranks} ranks, {links}; {size:,} parameters; a step sleeps {SLEEP_S:g} s; {given}")
+    stdout().print(f"\n{ranks} ranks, {links}; {size:,} parameters; a gradient is padded to {sleep_s:g} s; {given}")
     print_table(("method", "steps/s", "share of steps", "% of the link", "% of a core"), rows)
 
 
 def bench_costs(mbit_s: int, variants: dict[str, dict[str, Any]]) -> None:
     alone = Loop("plain loop", None, LARGE, 0.0, seconds=2.0)
     streams = [
-        Loop(name, {"name": "streaming", **options}, LARGE, 0.0, seconds=4.0, warm_up_s=1.0)
+        Loop(name, {"name": "streaming", **options}, LARGE, 0.0, seconds=6.0, warm_up_s=1.0)
         for name, options in variants.items()
     ]
-    found = run_in_lab(2, mbit_s, 0, [alone, *streams, alone, streams[0]])
+    tcp = Loop(BARE_TCP, None, (mbit_s or 5000) * 250_000, 0.0)
+    found = run_in_lab(2, mbit_s, 0, [alone, *streams, tcp, alone, streams[0]])
+    bare = describe(compute_ratios(found.pop(BARE_TCP), "other_cpu_s", per="sent_bytes"), 1e9, 1)
     unhindered = median(compute_ratios(found[alone.name], "steps"))
     plain_bytes = min(count["peak_bytes"] for counts in found.pop(alone.name) for count in counts)
     rows = [
@@ -125,6 +130,7 @@ def bench_costs(mbit_s: int, variants: dict[str, dict[str, Any]]) -> None:
     ]
     links = f"{mbit_s} Mbit/s" if mbit_s else "unshaped links"
     stdout().print(f"\n2 ranks, {links}; {LARGE:,} parameters; no sleep; {unhindered:.1f} steps/s alone")
+    stdout().print(f"{BARE_TCP} takes {bare} ms a MB")
     print_table(("streaming", "Mbit/s sent", "ms a MB", "% of a core", "share of steps", "more memory"), rows)
 
 
@@ -135,7 +141,7 @@ def main(parts: Sequence[str]) -> None:
         bench_costs(0, variants | others)
         bench_costs(100, variants)
     for ranks in (2, 4) if "steps" in parts else ():
-        for network in NETWORKS:
+        for network in NETWORKS if ranks == 2 else NETWORKS[:-1]:
             bench_steps(ranks, network)
 
 

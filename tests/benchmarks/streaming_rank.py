@@ -5,11 +5,13 @@ import gc
 import json
 import os
 import re
+import socket
 import sys
 import time
 import warnings
 from math import isqrt
 from pathlib import Path
+from threading import Thread
 from typing import Any, NamedTuple
 
 import torch
@@ -18,6 +20,9 @@ from torch import nn
 
 import decentral
 from decentral.integrations.loop import api
+
+BARE_TCP = "bare TCP"
+"""Name of the loop that only sends `parameters` bytes."""
 
 
 class Loop(NamedTuple):
@@ -78,9 +83,10 @@ def measure(loop: Loop) -> dict[str, float]:
     def train(seconds: float, steps: int) -> dict[str, float]:
         end_s, last = time.perf_counter() + seconds, meter.steps + steps
         while meter.steps < last or time.perf_counter() < end_s:
+            padded_s = time.perf_counter() + loop.sleep_s
             optimizer.zero_grad()
             model(torch.randn(2 if loop.sleep_s else 32, width)).square().mean().backward()
-            time.sleep(loop.sleep_s)
+            time.sleep(max(padded_s - time.perf_counter(), 0))
             optimizer.step()
             meter.steps += 1
         return meter.read()
@@ -92,6 +98,23 @@ def measure(loop: Loop) -> dict[str, float]:
     if loop.algorithm is not None:
         api._get_session().find_wrapped(model).close("it is measured")
     return {key: after[key] - before[key] for key in after} | {"peak_bytes": peak_bytes}
+
+
+def measure_tcp(nbytes: int) -> dict[str, float]:
+    """Send and receive so many bytes between two ranks over a bare socket, with nothing else running."""
+    address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]) + 1
+    server = socket.create_server(address) if dist.get_rank() == 0 else None
+    dist.barrier()
+    with server.accept()[0] if server else socket.create_connection(address) as connection:
+        block, blocks = bytearray(1 << 20), nbytes >> 20
+        sender = Thread(target=lambda: [connection.sendall(block) for _ in range(blocks)])
+        began_s, used_s = time.perf_counter(), time.process_time()
+        sender.start()
+        for _ in range(blocks):
+            connection.recv_into(block, flags=socket.MSG_WAITALL)
+        sender.join()
+        seconds, other_cpu_s = time.perf_counter() - began_s, time.process_time() - used_s
+    return {"seconds": seconds, "sent_bytes": blocks << 20, "other_cpu_s": other_cpu_s}
 
 
 def reset_peak() -> int:
@@ -116,7 +139,8 @@ def main(folder: Path) -> None:
     api._get_session()._copy_first_model = lambda *_: None  # type: ignore[method-assign]
     measure(Loop("loads and compiles all code", {"name": "streaming"}, 100_000, 0.01, steps=5))
     loops = [Loop(*fields) for fields in json.loads((folder / "loops.json").read_text())]
-    (folder / f"{rank}.json").write_text(json.dumps([*map(measure, loops)]))
+    found = [measure_tcp(loop.parameters) if loop.name == BARE_TCP else measure(loop) for loop in loops]
+    (folder / f"{rank}.json").write_text(json.dumps(found))
 
 
 if __name__ == "__main__":
