@@ -95,9 +95,7 @@ def start_streaming_diloco(task: str, network: Network) -> Settings:
     return dict(zip((LR, OUTER), fast if network.merge_steps < 50 else slow, strict=True)) | {OUTER_LR: 1.0}
 
 
-def start_streaming(task: str, network: Network) -> Settings:
-    if isinstance(network.groups, str) and network.merge_steps > 50:
-        return {LR: {"images": 0.07, "text": 0.0112}[task], OUTER: 0.6}
+def start_streaming(task: str, _: Network) -> Settings:
     return {LR: LIMIT_LR[task][STEPS], OUTER: 0.8}
 
 

@@ -3,6 +3,7 @@
 What must hold at any delay is in `tests/fault_schedules`.
 """
 
+from collections.abc import Callable
 from itertools import combinations
 from typing import Any
 
@@ -14,6 +15,7 @@ import torch
 from decentral.algorithms import STREAMING_METHODS
 from decentral.algorithms.mixers.streams.groups import build_streams
 from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers
+from decentral.compression.block_levels import LEVELS
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
@@ -42,22 +44,32 @@ def step_with_outer_momentum(x: Matrix, gradients: Gradients, lr: float, momentu
     return x
 
 
-ORACLES: dict[str, tuple[dict[str, Any], tuple[float, float, float]]] = {
-    "streaming": ({"momentum": 0.5}, (0.05 * 0.2 / 0.5, 0.8, 1.0)),
-    "streaming-diloco": ({}, (0.05, 0.9, 0.4)),
+def step_with_growing_momentum(x: Matrix, gradients: Gradients, lr: float, momentum: float) -> Matrix:
+    """The same for Nesterov's method of 1983 on the nodes' mean."""
+    last, change = x.mean(0), np.zeros_like(x)
+    for k in range(1, STEPS + 1):
+        x = x - lr * gradients(x) + change
+        mean = x.mean(0)
+        change, last = mean + min(momentum, k / (k + 3)) * (mean - last) - x, mean
+    return x
+
+
+ORACLES: dict[str, tuple[dict[str, Any], Callable[..., Matrix], tuple[float, ...]]] = {
+    "streaming": ({"momentum": 0.5}, step_with_growing_momentum, (0.05 * 0.2 / 0.5, 0.8)),
+    "streaming-diloco": ({}, step_with_outer_momentum, (0.05, 0.9, 0.4)),
 }
-"""Options of SGD at the rate 0.05; and the rate, momentum and outer rate that follow."""
+"""Options of SGD at the rate 0.05; the equations; and the rate, momentum and outer rate that follow."""
 
 
 @pytest.mark.parametrize("name", STREAMING_METHODS)
 @pytest.mark.parametrize("bits", [16, 8])
 def test_on_a_fast_network_a_method_follows_its_equations(name: str, bits: int) -> None:
-    options, settings = ORACLES[name]
+    options, oracle, settings = ORACLES[name]
     problem, starts = Quadratics.draw(4, noisy_rounds=STEPS), np.ones((4, DIMENSION))
     method = STREAMING_METHODS[name](local=sgd(0.05, **options), bits=bits, fragment=2)
     time = VirtualTime([1.0] * 4, lambda i, j: SimulatedLink(1e-3))
     run, _ = play_freely(method, graph("complete-4"), problem.answers(), starts, time, rounds=STEPS)
-    expected = step_with_outer_momentum(starts, problem.gradients(), *settings)
+    expected = oracle(starts, problem.gradients(), *settings)
     assert abs(expected - starts).max() > 1
     assert abs(run.after(STEPS) - expected).max() < (2e-3 if bits == 16 else 2e-2)
 
@@ -194,7 +206,10 @@ def test_a_run_that_survives_sees_the_numbers_in_a_message() -> None:
     topology = graph("path-2")
     method = STREAMING_METHODS["streaming"](local=sgd(0.1), fragment=DIMENSION).for_topology(topology)
     values, peer = torch.full((DIMENSION,), torch.nan), peer_at(topology, 0, LAYOUTS["one block"])
-    payload = Head(Act.OFFER, 16).to_tensor(), Numbers.encode(values, DIMENSION, 16).packed
+    payload = (
+        Head(Act.OFFER, 16).to_tensor(),
+        Numbers.encode(values, torch.empty(LEVELS[16].count_bytes(DIMENSION), dtype=torch.uint8), 16).packed,
+    )
     assert method.decode_payload(payload, values, peer)[0].isnan().all()
     with pytest.raises(ValueError, match="bytes are not 13 numbers of 16 bits"):
         method.decode_payload((payload[0], payload[1][:-1]), values, peer)

@@ -36,8 +36,9 @@ class Streaming(StreamingMethod):
     """Groups of neighbors average the model in fragments while training goes on, each at the pace of its links."""
 
     outer_momentum: Annotated[float | None, Field(ge=0, lt=1)] = None  # type: ignore[assignment]
-    """mu: Nesterov's momentum on a node's own way between two averages of a fragment. By default 0.8, in place of the
-    momentum of SGD, Adam or AdamW; 0 for other optimizers, and with `keep_optimizer`."""
+    """mu: Nesterov's momentum on a node's own way between two averages of a fragment; the k-th has at most
+    k / (k + 3). By default 0.8, in place of the momentum of SGD, Adam or AdamW; 0 for other optimizers, and with
+    `keep_optimizer`."""
     outer_lr: Internal[float] = 1.0
     keep_optimizer: bool = False
     """Leave the optimizer's momentum and learning rate as they are."""
@@ -54,7 +55,7 @@ class Streaming(StreamingMethod):
         return InnerStep(outer_momentum=self._momentum) if self._moves_momentum else UpdateRule()
 
     def build_mixer(self, **options: Any) -> Mixer:
-        return super().build_mixer(outer_momentum=self._momentum, **options)
+        return super().build_mixer(outer_momentum=self._momentum, grows_momentum=True, **options)
 
     def describe_changes(self, name: str, nodes: int) -> str:
         optimizer = self.local.example

@@ -88,7 +88,8 @@ class GlooLink(Link):
         return buffer, self._group.recv([buffer], self._other, _choose_tag(bound))
 
     def deepen(self, size: int, depth: int) -> None:
-        self._depth, self._message_bound = depth, size
+        # A send never waits for its receive, so the receives need only cover the usual traffic of a round trip.
+        self._depth, self._message_bound = depth - depth // 3, size
 
     def send(self, frame: Tensor) -> Wait:
         group = self._get_group()

@@ -61,12 +61,12 @@ class Ledger:
         for key, (head, _) in [*account.sent.items()]:
             if head.act == Act.COPY and head.fragment == fragment:  # a node copies once
                 del account.sent[key]
-        self._snapshots[len(node.outgoing)] = None
+        self._snapshots[len(node.queued)] = None
         if copies:
             self.copiers.add(node.peer.node)
             streams = node.state.streams.items()
             references = {index: each.reference[part].clone() for index, each in streams if each.reference is not None}
-            self._snapshots[len(node.outgoing)] = Outdated(snapshot.clone(), references)
+            self._snapshots[len(node.queued)] = Outdated(snapshot.clone(), references)
 
     def see_sent(self, node: int, outgoing: Outgoing, heads: list[Head]) -> None:
         account, outdated = self.accounts[node], None

@@ -1,18 +1,28 @@
 """Memory for the short-lived vectors of fragments."""
 
+from collections import defaultdict
+from typing import Any
+from weakref import finalize
+
 import numpy as np
 import torch
 from torch import Tensor
 
-_DTYPES = {torch.uint8: np.uint8, torch.float32: np.float32, torch.float64: np.float64}
 
+class VectorPool:
+    """Takes the memory of a vector back when its last view is gone, and gives it out again first.
 
-def allocate(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Return a vector `(size,)` with any content.
-
-    In main memory NumPy allocates it. torch asks for aligned blocks, for which glibc cannot reuse a free one of the
-    same size; the heap then grows to several times the fragments in flight.
+    That memory is likely still in the cache. The C library would return it to the kernel, and pay for each page again.
     """
-    if device.type == "cpu" and dtype in _DTYPES:
-        return torch.from_numpy(np.empty(size, _DTYPES[dtype]))
-    return torch.empty(size, dtype=dtype, device=device)
+
+    def __init__(self) -> None:
+        self._free: dict[int, list[Any]] = defaultdict(list)  # arrays of bytes, by their size
+
+    def allocate(self, size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+        """Return a vector `(size,)` with any content."""
+        if device.type != "cpu":  # torch has a pool for it
+            return torch.empty(size, dtype=dtype, device=device)
+        free = self._free[size * dtype.itemsize]
+        memory = free.pop() if free else np.empty(size * dtype.itemsize, np.uint8)
+        finalize(lent := memory[:], free.append, memory).atexit = False
+        return torch.frombuffer(lent, dtype=dtype)

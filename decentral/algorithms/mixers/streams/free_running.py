@@ -25,6 +25,7 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.mixers.mixer import LOCAL_STEP
+from decentral.algorithms.mixers.streams.allocation import VectorPool
 from decentral.algorithms.mixers.streams.groups import Stream
 from decentral.algorithms.mixers.streams.member import answer_requests, end_offer, take_reply
 from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers, list_kinds
@@ -73,7 +74,8 @@ class StreamResponder:
             pace.is_done = True
             for number in sorted(pace.neighbors.keys() - node.peer.lost):
                 node.send(number, Head(Act.NEWS))
-        return self._go_on()
+        self._go_on()
+        return node.take_outgoing()
 
     def respond(self, message: Message | None, now_s: float) -> Outgoing:
         node = self.node
@@ -83,8 +85,13 @@ class StreamResponder:
             if message.kind == SENDER_DIED:
                 forget_member(node, message.sender)
             else:
-                self._handle(message.sender, Head.read(message.payload[0]), *message.payload[1:])
-        return self._go_on()
+                head, request = Head.read(message.payload[0]).split()
+                self._handle(message.sender, head, *message.payload[1:])
+                if request is not None:
+                    self._go_on()  # or the sender's requests could keep a fragment from the node's own for ever
+                    self._handle(message.sender, request)
+        self._go_on()
+        return node.take_outgoing()
 
     def _handle(self, sender: int, head: Head, packed: Tensor | None = None) -> None:
         node, pace = self.node, self.node.state.pace
@@ -100,7 +107,7 @@ class StreamResponder:
         elif head.act != Act.NEWS:
             take_answer(node, sender, head, packed)
 
-    def _go_on(self) -> Outgoing:
+    def _go_on(self) -> None:
         """Do all that can be done now, and find the time of the next deadline."""
         node, state = self.node, self.node.state
         for poll in [
@@ -115,8 +122,6 @@ class StreamResponder:
         self.wake_s = min(
             [self.wake_s, *(hold.deadline_s for hold in state.holds.values() if isinstance(hold, OwnerPoll))]
         )
-        outgoing, node.outgoing = node.outgoing, []
-        return outgoing
 
     def _find_turn_s(self, index: int) -> float:
         stream = self.node.state.streams[index]
@@ -148,6 +153,7 @@ class _Plan(NamedTuple):
     window: int
     kinds: tuple[Payload, ...]
     depth: int
+    pool: VectorPool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -196,7 +202,7 @@ class Streams(PacingOptions, StreamMixer):
     def build_responder(self, state: StreamsState, x: Tensor, peer: Peer, **events: bool) -> StreamResponder:
         """Return the responder of a node, which knows whether that `has_stepped`, or the step `is_last`."""
         plan = self._plan(peer.node, len(x))
-        node = StreamingNode(self, plan.streams, plan.parts, plan.window, state, x, peer)
+        node = StreamingNode(self, plan.streams, plan.parts, plan.window, plan.pool, state, x, peer)
         return StreamResponder(node, plan.kinds, plan.depth, self.budget, **events)
 
     @cached_property
@@ -209,7 +215,7 @@ class Streams(PacingOptions, StreamMixer):
         window = self.window or (2 if len(parts) >= 8 * self.largest_group else 1)
         kinds = list_kinds(parts[0].stop, {stream.bits for stream in self.streams})
         # A window each of requests, offers and replies; a probe, an echo, and the news of the last step.
-        return _Plan(own, parts, window, kinds, depth=3 * window * max(shared.values(), default=0) + 3)
+        return _Plan(own, parts, window, kinds, 3 * window * max(shared.values(), default=0) + 3, VectorPool())
 
     def resume(self, state: StreamsState, peer: Peer) -> None:  # noqa: ARG002
         state.pace.is_done, state.pace.stepped_s = False, -inf

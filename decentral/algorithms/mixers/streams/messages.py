@@ -8,11 +8,10 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.allocation import allocate
 from decentral.compression.block_levels import LEVELS
 from decentral.interface.peer import Payload
 
-_HEAD = Struct("<3B?IIIIfdf")
+_HEAD = Struct("<3B?IIIIfdfIIIf")
 _TAG = Struct("<III")
 HEAD_BYTES = _HEAD.size
 
@@ -43,6 +42,10 @@ class Head(NamedTuple):
     turn_s: float = 0.0  # when the fragment last had its turn in this stream, by the owner's clock
     active_s: float = 0.0  # that the sender has spent in steps
     step_s: float = 0.0  # duration of one
+    next_fragment: int = 0  # these four are those of a request that rides along, unless its number is 0
+    next_number: int = 0
+    next_tag: int = 0
+    next_turn_s: float = 0.0
 
     @classmethod
     def read(cls, tensor: Tensor) -> Self:
@@ -50,6 +53,17 @@ class Head(NamedTuple):
 
     def to_tensor(self) -> Tensor:
         return torch.frombuffer(bytearray(_HEAD.pack(*self)), dtype=torch.uint8)
+
+    def carry(self, request: Self) -> Self:
+        """Return this head with a request of the same stream, which so takes no message of its own."""
+        return self._make((*self[:-4], request.fragment, request.number, request.tag, request.turn_s))
+
+    def split(self) -> tuple[Self, Self | None]:
+        """Return this head without the request that it carries, and then that."""
+        if not self.next_number:
+            return self, None
+        request = (Act.REQUEST.value, 0, False, self.is_done, self.stream, *self[-4:], self.active_s, self.step_s)
+        return type(self)(*self[:-4]), type(self)(*request)
 
     def derive_tag(self, owner: int) -> int:
         """Return the tag of the reference after this exchange."""
@@ -64,10 +78,9 @@ class Numbers(NamedTuple):
     packed: Tensor  # (bytes,) uint8, on the model's device
 
     @classmethod
-    def encode(cls, values: Tensor, length: int, bits: int, reference: Tensor | None = None) -> Self:
-        """Encode `values: (n,)` minus the reference, padded to the size of a message of `length` numbers."""
-        packed = allocate(LEVELS[bits].count_bytes(length), torch.uint8, values.device)
-        if values.numel() < length:
+    def encode(cls, values: Tensor, packed: Tensor, bits: int, reference: Tensor | None = None) -> Self:
+        """Encode `values: (n,)` minus the reference into `packed`, and fill the rest of that with zeros."""
+        if LEVELS[bits].count_bytes(values.numel()) < packed.numel():
             packed.zero_()
         LEVELS[bits].encode(values, packed, reference)
         return cls(bits, reference is not None, packed)

@@ -5,7 +5,6 @@ from math import inf
 from numpy import float32
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.allocation import allocate
 from decentral.algorithms.mixers.streams.member import find_holder
 from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers
 from decentral.algorithms.mixers.streams.state import OwnerPoll
@@ -66,7 +65,7 @@ def _choose_fragment(node: StreamingNode, index: int) -> int | None:
 
 def _begin(node: StreamingNode, index: int, fragment: int) -> None:
     state, stream, me = node.state, node.state.streams[index], node.peer.node
-    state.requests = (state.requests + 1) % (1 << 32)
+    state.requests = state.requests % ((1 << 32) - 1) + 1
     if state.pace.is_outdated(state.averaged_s[fragment]):  # without a common reference, members offer 16 bits
         stream.tags[fragment] = (stream.tags[fragment] + 1) % (1 << 32)
     turn_s = float(float32(stream.turns_s[fragment]))  # as the members read it: all must agree on the order
@@ -97,7 +96,7 @@ def take_answer(node: StreamingNode, member: int, head: Head, packed: Tensor | N
     poll.answers[member] = head
     if packed is not None:
         is_kept = bool(poll.awaited) or not node.x.is_cpu  # the message is valid only until the return
-        packed = allocate(len(packed), packed.dtype, node.x.device).copy_(packed) if is_kept else packed
+        packed = node.pool.allocate(len(packed), packed.dtype, node.x.device).copy_(packed) if is_kept else packed
         poll.offers.append(Numbers(head.bits, bool(head.is_relative), packed))
     if not poll.awaited:
         end_poll(node, poll)

@@ -81,22 +81,23 @@ class ScheduledStreams(StreamMixer):
             for index, (members, bits) in enumerate(self.streams)
             if peer.node in members and len(members) > 1 and bits < 16
         }
-        return ScheduledState(OuterMomentum.start_at(x, self.outer_momentum, self.outer_lr), references)
+        return ScheduledState(OuterMomentum.start_at(x, self), references)
 
     async def start(self, state: ScheduledState, x: Tensor, peer: Peer, turn: int) -> None:
         if turn != state.next_turn:  # the node was left out, and may have a neighbor's model now
             for flight in state.flights.values():
                 await peer.collect(flight.ticket)
             state.flights.clear()
-            state.momentum = OuterMomentum.start_at(x, self.outer_momentum, self.outer_lr)
+            state.momentum = OuterMomentum.start_at(x, self)
         state.next_turn = turn + 1
         for booking in self._find_schedule(len(x)).list_bookings(turn, peer.node):
             if booking is None:
                 await NO_MESSAGES
                 continue
-            snapshot, momentum = x[booking.part], state.momentum
-            leap = momentum.leap(booking.part, snapshot, self.outer_momentum, self.outer_lr) if momentum else None
-            values = snapshot if leap is None else snapshot + leap
+            values, leap = x[booking.part], None
+            if state.momentum is not None:
+                snapshot, values, leap = values, torch.empty_like(values), torch.empty_like(values)
+                state.momentum.step(booking.part, snapshot, self, values, leap)
             await self._average(state, booking, peer).offer(values, leap, self.streams[booking.stream].members)
 
     async def apply_(self, state: ScheduledState, x: Tensor, pending: None, peer: Peer, turn: int) -> None:  # noqa: ARG002

@@ -46,6 +46,8 @@ class StreamMixer(StreamOptions, Mixer):
 
     streams: Internal[tuple[Stream, ...]] = field(default=(), repr=False)
     """Those of all nodes, set by `for_topology`."""
+    grows_momentum: Internal[bool] = False
+    """Whether the outer momentum begins smaller, if `outer_lr` is 1."""
 
     def for_topology(self, graph: Topology) -> Self:
         return replace(self, streams=build_streams(graph, self.groups, self.bits))

@@ -8,18 +8,19 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.allocation import allocate
+from decentral.algorithms.mixers.streams.allocation import VectorPool
 from decentral.algorithms.mixers.streams.groups import Stream
-from decentral.algorithms.mixers.streams.messages import Head, Numbers
+from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.pace import LEAST_PATIENCE
 from decentral.algorithms.mixers.streams.state import Hold, Offer, StreamsState, StreamState
-from decentral.algorithms.mixers.streams.stream_options import StreamOptions
+from decentral.algorithms.mixers.streams.stream_options import StreamMixer
+from decentral.compression.block_levels import LEVELS
 from decentral.interface.effects import Outgoing
 from decentral.interface.peer import Peer
 
-PENDING_SHARE, PENDING_NUMBERS = 0.25, 1 << 21
-"""Changes that wait for the end of a step take at most this share of the model, or as many numbers."""
+PENDING_SHARE, PENDING_NUMBERS = 0.125, 1 << 21
+"""Changes that wait for the end of a step take this share of the model and two windows, or as many numbers."""
 
 
 @dataclass(slots=True)
@@ -32,20 +33,21 @@ class StreamingNode:
         window: exchanges that the node may own at a time, in each stream.
     """
 
-    options: StreamOptions
+    options: StreamMixer
     streams: Mapping[int, Stream]
     parts: Sequence[slice]
     window: int
+    pool: VectorPool
     state: StreamsState
     x: Tensor
     peer: Peer
     now_s: float = 0.0
-    outgoing: Outgoing = field(default_factory=list)
+    queued: list[tuple[int, Head, Numbers | None]] = field(default_factory=list)
 
     def set_up(self) -> None:
         """Start from the present model, which after a failure is not the one that `init` saw."""
         state, start = self.state, self.x.to(torch.promote_types(self.x.dtype, torch.float32))
-        state.momentum = OuterMomentum.start_at(start, self.options.outer_momentum, self.options.outer_lr)
+        state.momentum = OuterMomentum.start_at(start, self.options)
         state.averaged_s = [-inf] * len(self.parts)
         for index, stream in self.streams.items():
             reference = start.clone() if stream.bits < 16 and len(stream.members) > 1 else None
@@ -68,12 +70,25 @@ class StreamingNode:
             state.momentum.rest_at(slice(None), self.x)
 
     def send(self, to: int, head: Head, numbers: Numbers | None = None) -> None:
-        """Queue a message, with the news of the node's pace."""
-        pace = self.state.pace
+        """Queue a message, with the news of the node's pace; a request rides on the one before it, if it can."""
+        pace, queued = self.state.pace, self.queued
+        last = next((i for i in reversed(range(len(queued))) if queued[i][0] == to), None)
+        if head.act == Act.REQUEST and last is not None:
+            _, before, carried = queued[last]
+            if before.stream == head.stream and not before.next_number:
+                queued[last] = to, before.carry(head), carried
+                return
         bits, is_relative = numbers[:2] if numbers else (0, False)
-        head = Head(head.act, bits, is_relative, pace.is_done, *head[4:-2], pace.active_s, pace.own_step_s)
-        tensor = head.to_tensor()
-        self.outgoing.append((to, (tensor, numbers.packed.cpu()) if numbers else (tensor,)))
+        head = Head(head.act, bits, is_relative, pace.is_done, *head[4:9], pace.active_s, pace.own_step_s)
+        queued.append((to, head, numbers))
+
+    def take_outgoing(self) -> Outgoing:
+        """Return the queued messages, and forget them."""
+        queued, self.queued = self.queued, []
+        return [
+            (to, (head.to_tensor(), numbers.packed.cpu()) if numbers else (head.to_tensor(),))
+            for to, head, numbers in queued
+        ]
 
     def is_absent(self, node: int) -> bool:
         """Whether a member is dead, or late."""
@@ -82,8 +97,9 @@ class StreamingNode:
 
     def has_room(self, stream: int, owner: int) -> bool:
         """Whether a change could wait for the end of the step; each owner's first can, lest others take all room."""
-        state, most = self.state, max(PENDING_SHARE * self.parts[-1].stop, PENDING_NUMBERS)
-        return len(state.pending) * self.parts[0].stop < most or (stream, owner) not in state.sources
+        state, length = self.state, self.parts[0].stop
+        most = max(PENDING_SHARE * self.parts[-1].stop + 2 * self.window * length, PENDING_NUMBERS)
+        return len(state.pending) * length < most or (stream, owner) not in state.sources
 
     def get_reference(self, head: Head) -> Tensor | None:
         """Return the node's reference `(n,)` for an exchange, if it is the owner's."""
@@ -98,12 +114,13 @@ class StreamingNode:
 
     def _allocate(self, fragment: int) -> Tensor:
         part, x = self.parts[fragment], self.x
-        return allocate(part.stop - part.start, torch.promote_types(x.dtype, torch.float32), x.device)
+        return self.pool.allocate(part.stop - part.start, torch.promote_types(x.dtype, torch.float32), x.device)
 
     def encode(self, values: Tensor, stream: int, reference: Tensor | None, *, is_wide: bool = False) -> Numbers:
         """Encode a fragment; in 16 bits if it `is_wide`, or has no reference."""
         bits = 16 if is_wide or reference is None else self.streams[stream].bits
-        return Numbers.encode(values, self.parts[0].stop, bits, reference)
+        packed = self.pool.allocate(LEVELS[bits].count_bytes(self.parts[0].stop), torch.uint8, values.device)
+        return Numbers.encode(values, packed, bits, reference)
 
     def take_snapshot(self, fragment: int) -> tuple[Tensor, Tensor | None, bool]:
         """Return what the node offers `(n,)`, the outer step in that, and whether the fragment is out of date.
@@ -111,19 +128,19 @@ class StreamingNode:
         The optimizer may be writing to the model meanwhile. That does no harm: all changes follow from this copy.
         """
         state, part = self.state, self.parts[fragment]
-        snapshot = self._allocate(fragment).copy_(self.x[part])
+        values, snapshot = self.x[part], self._allocate(fragment)
         if fragment in state.pending:  # without them, the same difference would be corrected again
-            snapshot.add_(state.pending[fragment])
+            values = torch.add(values, state.pending[fragment], out=snapshot)
         if fragment in state.overdue and state.overdue[fragment].copies:  # two copies would add up
             state.overdue[fragment].is_void = True
         is_outdated = state.pace.is_outdated(state.averaged_s[fragment])
-        if state.momentum is None:
-            return snapshot, None, is_outdated
-        if is_outdated:
+        if state.momentum is not None and not is_outdated:
+            state.momentum.step(part, values, self.options, snapshot, leap := self._allocate(fragment))
+            return snapshot, leap, False
+        snapshot.copy_(values)
+        if state.momentum is not None:
             state.momentum.rest_at(part, snapshot)
-            return snapshot, None, True
-        leap = state.momentum.leap(part, snapshot, self.options.outer_momentum, self.options.outer_lr)
-        return snapshot.add_(leap), leap, False
+        return snapshot, None, is_outdated
 
     def add_change(self, hold: Hold, change: Tensor | None, leap: Tensor | None) -> None:
         """Keep for the end of the step what an exchange adds by averaging and by the outer step, `(n,)` each."""
