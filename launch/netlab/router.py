@@ -32,7 +32,7 @@ _CLONE_NEWNET = 0x40000000
 _OFFLOAD_HEADER = struct.Struct("=BBHHHH")  # virtio_net_hdr
 _LARGEST = 65535 + _OFFLOAD_HEADER.size
 _ETHERNET_BYTES = 14  # counted, so that a rate means what it means on the bridge
-_QUEUE_S = 50e-3
+_QUEUE_S, _QUEUE_BYTES = 50e-3, 40 * 1514  # a queue holds the more of these
 _READ_AT_ONCE = 64
 _PRIORITY = 1
 
@@ -87,7 +87,7 @@ class _Queue:
             return first, last
         lasts = size / self.bytes_s
         comes = max(first, last - lasts)  # from a slower link, it takes up this one only at its end
-        if self._free - comes > _QUEUE_S:
+        if self._free - comes > max(_QUEUE_S, _QUEUE_BYTES / self.bytes_s):
             return None
         self._free = max(comes, self._free) + lasts
         return self._free - lasts, self._free
