@@ -53,6 +53,7 @@ class Ledger:
         self.copiers: set[int] = set()
         self.met: dict[tuple[int, int], set[tuple[int, int]]] = defaultdict(set)
         self._snapshots: dict[int, Outdated | None] = {}  # of this call, by the number of messages before them
+        self._void: set[tuple[int, int]] = set()  # owners and numbers of the wishes to copy that this call takes back
 
     def see_snapshot(self, node: StreamingNode, fragment: int, taken: tuple[Tensor, Tensor | None, bool]) -> None:
         (snapshot, leap, copies), account, part = taken, self.accounts[node.peer.node], self.parts[fragment]
@@ -61,6 +62,7 @@ class Ledger:
         for key, (head, _) in [*account.sent.items()]:
             if head.act == Act.COPY and head.fragment == fragment:  # a node copies once
                 del account.sent[key]
+        self._void |= {(to, h.number) for to, h, _ in node.queued if h.act == Act.COPY and h.fragment == fragment}
         self._snapshots[len(node.queued)] = None
         if copies:
             self.copiers.add(node.peer.node)
@@ -75,7 +77,7 @@ class Ledger:
             outdated = self._snapshots.get(position, outdated)
             if head.act == Act.OFFER:
                 account.sent[to, head.number] = head, payload[1]
-            elif head.act == Act.COPY:
+            elif head.act == Act.COPY and (to, head.number) not in self._void:
                 assert outdated is not None
                 packed = torch.empty(LEVELS[16].count_bytes(len(outdated.snapshot)), dtype=torch.uint8)
                 LEVELS[16].encode(outdated.snapshot, packed)
@@ -88,6 +90,7 @@ class Ledger:
         for outdated, offers in copied.values():
             self._copy_as_owner(account, outdated, offers)
         self._snapshots.clear()
+        self._void.clear()
 
     def _copy_as_owner(self, account: Account, outdated: Outdated, offers: list[Encoded]) -> None:
         self.counts["copies"] += 1
