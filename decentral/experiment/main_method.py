@@ -18,6 +18,7 @@ from decentral.experiment.resume import ResumePoint, build_checkpoint_policy, re
 from decentral.experiment.run import check_simulatable, experiment_digest, run_rank, simulate
 from decentral.experiment.same_inputs import check_all_can_resume
 from decentral.experiment.simulator_setup import clock_kind
+from decentral.experiment.sites import load_own_site
 from decentral.experiment.tracing.recording import TraceSettings
 from decentral.experiment.tuning import Progress
 from decentral.runtime.launch.world import World
@@ -45,7 +46,9 @@ def run_main_method(
     """
     folder, command = recording.folder, recording.command
     experiment = keep_table_rules(experiment, folder)
-    prepared = prepare_main_method(experiment, load_consensus_steps(folder, world, log))
+    prepared = prepare_main_method(
+        experiment, load_consensus_steps(folder, world, log), load_own_site(experiment, world)
+    )
     policy = build_checkpoint_policy(folder, prepared, "wall", command, origin)
     if world.returns:
         trace_rounds = None  # the ranks compare their clocks only at the start

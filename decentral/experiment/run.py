@@ -36,6 +36,7 @@ from decentral.experiment.results.round_log import log_link
 from decentral.experiment.same_inputs import check_same_inputs
 from decentral.experiment.separate_models import has_averaged_model
 from decentral.experiment.simulator_setup import build_virtual_time, open_event_log
+from decentral.experiment.site_evaluation import SiteEvaluator
 from decentral.experiment.stragglers import add_stragglers, find_cpu_share
 from decentral.experiment.token_recovery import build_token_recovery
 from decentral.experiment.tracing.recording import TraceSettings, record_timeline
@@ -270,11 +271,12 @@ def _train_and_evaluate(
     )
     evaluator.leave_out(algorithm.liars)
     evaluator.counts_merge = algorithm.ends_with_merge
+    evaluator.sites = SiteEvaluator(prepared, driver) if prepared.task.data.sites else None
     evaluate: EvaluateFunction = evaluator
     if has_averaged_model(algorithm, prepared.task):
         estimator.attach()
     else:
-        evaluate = NodeEvaluator(prepared.task, driver, objectives, observe, prepared.diagnostics)
+        evaluate = NodeEvaluator(prepared.task, driver, objectives, observe, prepared.diagnostics, evaluator.sites)
     evaluate = meter.gather_before(evaluate)
     if timeline is not None:
         evaluate = timeline.time_calls("evaluate", evaluate)

@@ -42,7 +42,7 @@ def check_same_inputs(world: World, prepared: PreparedRun, epoch: int) -> None:
 def compute_fingerprints(prepared: PreparedRun) -> dict[str, int]:
     """Compute a fingerprint of each input that FAULTS names."""
     task, split = prepared.task, 0
-    for shard in task.shards:
+    for shard in () if task.data.is_local else task.shards:
         split = crc32(shard.contiguous().numpy().tobytes(), split)
     tensors = [named for model in task.initial_models for named in (*model.named_parameters(), *model.named_buffers())]
     kinds = [(name, str(tensor.dtype), tuple(tensor.shape)) for name, tensor in tensors]

@@ -30,6 +30,7 @@ from decentral.experiment.results.comparison import COMPARISON_FILE
 from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
 from decentral.experiment.resume import ResumePoint, select_checkpoint
 from decentral.experiment.run import experiment_digest
+from decentral.experiment.sites import load_present_sites
 from decentral.runtime.launch.admission import admit, check_experiment, check_secret
 from decentral.runtime.launch.detection import BY_HAND, SUPERVISED_ALONE, TORCHRUN, LaunchedRank, count_restarts
 from decentral.runtime.launch.independent_ranks import Supervisor
@@ -76,7 +77,9 @@ def supervise_launched_rank(
     with lock_run_folder(folder), announce_job(job, folder, file, overrides, options, made_secret):
         _run_launched(this, job, node, replace(invocation, more=options), experiment, folder)
         if not (folder / COMPARISON_FILE).exists():
-            prepared = prepare_main_method(keep_table_rules(experiment, folder), load_consensus_steps(folder))
+            prepared = prepare_main_method(
+                keep_table_rules(experiment, folder), load_consensus_steps(folder), load_present_sites(experiment)
+            )
             write_missing_comparison(folder, ranks.format_command("train", file, overrides), prepared)
     return folder
 

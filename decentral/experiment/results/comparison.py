@@ -70,6 +70,27 @@ class TokenLocation(Document):
     """CRC-32 of the token's tensors, in hexadecimal digits."""
 
 
+class Scores(Document):
+    """Scores of a model on the test samples of one site."""
+
+    accuracy: float | None
+    test_loss: float | None
+    metric: float | None
+
+
+class SiteResult(Document):
+    """Result of a node that has test samples of its own."""
+
+    name: str | None
+    """Its file, or its origins; null if all sites call their file alike."""
+    samples: int
+    test_samples: int
+    together: Scores | None
+    """Of the averaged model, or without one of the node's own; null if the node failed."""
+    alone: Scores | None
+    """Of a model that the node has trained on its own samples; null before the run's end, or if there is none."""
+
+
 class Evaluation(Document):
     """Evaluation of a run after a round: one line of `metrics.jsonl`."""
 
@@ -126,6 +147,9 @@ class Evaluation(Document):
     """Batch size of each node in its last step, null if the node failed; null without `adaptive_batch`."""
     samples: list[int | None] | None = None
     """The same of the samples in all of its minibatches so far."""
+    sites: list[SiteResult] | None = None
+    """Null unless nodes have test samples of their own. Each is then tested on these alone, and the scores of the
+    averaged model are means over the sites, weighted by their test samples."""
 
     @property
     def living_nodes(self) -> list[int]:
@@ -208,6 +232,8 @@ class SeedResult(Document):
     samples_to_target: float | None = None
     samples_per_second: float | None = None
     """Of the mean node; null without a clock."""
+    sites: list[SiteResult] | None = None
+    """As in the last evaluation."""
 
 
 class RepulsionSettings(Document):

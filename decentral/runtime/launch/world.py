@@ -202,6 +202,19 @@ class World:
             raise LostNeighborError(f"node {self.rank} waited for the others' {key!r} until the timeout") from error
         return self.broadcast_text(f"{key}/verdict", verdict)
 
+    def gather_texts(self, key: str, value: str) -> list[str]:
+        """Return on all ranks the text of each; a rank that comes to a running job gets those of its start.
+
+        Raises:
+            LostNeighborError: a rank did not send its text in time.
+        """
+        try:
+            if not self.returns:
+                self.store.set(f"{key}/{self.rank}", value)
+            return [self.store.get(f"{key}/{rank}").decode() for rank in range(self.size)]
+        except RuntimeError as error:
+            raise LostNeighborError(f"node {self.rank} waited for the others' {key!r} until the timeout") from error
+
     def open_store(self, name: str) -> Store:
         """Return the part of the store for one purpose of the whole job."""
         return PrefixStore(name, self.store)
