@@ -53,7 +53,7 @@ def choose_columns(
     if not left:
         raise ConfigError(f"{source}: found no column beside {target!r}; expected at least one input")
     readable = [name for name in left if _is_readable(train, name)]
-    useless = {name: reason for name in readable if (reason := _find_no_use(train, test, name, section.is_earlier))}
+    useless = {name: reason for name in readable if (reason := find_no_use(train, test, name, section.is_earlier))}
     if pictures := [name for name in readable if train.columns[name].ndim > 2]:
         useless = {name: "pictures are the only input" for name in left if name != pictures[0]}
     if len(useless) < len(left):
@@ -133,7 +133,7 @@ def _is_readable(table: Table, name: str) -> bool:
     return True
 
 
-def _find_no_use(train: Table, test: Table | None, name: str, is_earlier: bool) -> str | None:
+def find_no_use(train: Table, test: Table | None, name: str, is_earlier: bool) -> str | None:
     """Return why a column is no input, if so. Numbers of rows would tell the class if these are sorted by it."""
     values, plain = train.columns[name], simplify(name)
     if values.ndim > 1:

@@ -75,8 +75,9 @@ def _describe_column(values: Array, *, is_label: bool) -> SiteColumn:
 
 
 def match_names(names: Sequence[str], known: Sequence[str]) -> dict[str, str]:
-    """Return for each name the known one that differs at most in case and spaces, or else itself."""
-    spellings = {simplify_text(name): name for name in known if name not in names}
+    """Return for each name the known one that differs at most as `simplify_text` allows, or else itself."""
+    others = set(known) - set(names)
+    spellings = {simplify_text(name): name for name in known if name in others}
     return {name: name if name in known else spellings.pop(simplify_text(name), name) for name in names}
 
 

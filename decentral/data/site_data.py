@@ -22,7 +22,7 @@ from decentral.data.dataset import Data, Site, build_data
 from decentral.data.encoding import ColumnEncoding, ColumnNotice, Encoding
 from decentral.data.encoding_fit import choose_target_scale
 from decentral.data.site_columns import CommonColumns, Message, SiteColumns, agree_on_columns
-from decentral.data.site_sums import SiteSums, merge_inputs, merge_moments
+from decentral.data.site_sums import SiteSums, merge_inputs, merge_moments, unify_spellings
 from decentral.data.site_table import SiteTable
 from decentral.data.table import list_names
 from decentral.data.table_data import report_encoding
@@ -90,13 +90,14 @@ class Sites:
             columns = self._share(SiteColumns, SiteTable.read, tables, gather)
             self._check_excluded(columns, is_whole=gather is not None or len(tables) == self.nodes)
             common = agree_on_columns(columns, self.section, self.kind)
-            sums = self._share(SiteSums, lambda table: table.sum_up(common), tables, gather)
-            encoding = self._build_encoding(sums, common, tables)
+            sums = unify_spellings(self._share(SiteSums, lambda table: table.sum_up(common), tables, gather))
+            known = {node: sums[node] for node in (range(self.nodes) if gather else tables)}
+            encoding = self._build_encoding(list(known.values()), common, tables)
         except ConfigError as error:
             error.at = error.at or self.section.path
             raise
         report_encoding(encoding)
-        _warn_of_differences({node: sums[node] for node in (range(self.nodes) if gather else tables)}, encoding)
+        _warn_of_differences(known, encoding)
         parts = {node: table.encode(encoding, common.choice.label) for node, table in tables.items()}
         if gather is None:
             parts = {node: parts.get(node, parts[min(parts)]) for node in range(self.nodes)}
@@ -146,7 +147,9 @@ class Sites:
         names = {name for site in sums for name in site.classes}
         scale = choose_target_scale(*merge_moments(sums, label)) if common.targets == "numbers" else (0.0, 1.0)
         rows = sum(site.samples for site in sums), sum(site.test_samples for site in sums)
-        notes = [f"{rows[0]:,} rows for training and {rows[1]:,} for testing at {self.nodes} sites"]
+        notes = [
+            f"{rows[0]:,} rows for training and {rows[1]:,} for testing at {len(sums)} site{'s' * (len(sums) > 1)}"
+        ]
         for table in tables.values():
             for note in table.notes:
                 warnings.warn(f"{table.section.name}: {note}", Notice, stacklevel=2)

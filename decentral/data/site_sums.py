@@ -16,7 +16,7 @@ import numpy as np
 from decentral.data.column_checks import list_categories
 from decentral.data.encoding import ColumnEncoding, arrange_images
 from decentral.data.encoding_fit import are_pixels
-from decentral.data.site_columns import CommonColumns, Message
+from decentral.data.site_columns import CommonColumns, Message, match_names
 from decentral.data.standardization import to_deviation
 from decentral.data.table import Array, Table, convert_to_text, find_missing, is_text
 from decentral.errors import ConfigError
@@ -84,6 +84,25 @@ def _compute_moments(values: Array) -> Moments:
     sums = rows.sum(axis=0)
     squares = np.square(rows - sums / len(rows)).sum(axis=0)
     return Moments(count=len(rows), sums=sums.tolist(), squares=squares.tolist())
+
+
+def unify_spellings(sites: Sequence[SiteSums]) -> list[SiteSums]:
+    """Return the sums with classes and categories spelled as at the first site that has them, such as TRUE as true."""
+    known: dict[str | None, list[str]] = {}
+
+    def respell(column: str | None, texts: list[str]) -> list[str]:
+        spelled = list(match_names(texts, known.get(column, [])).values())
+        known[column] = sorted({*known.get(column, []), *spelled})
+        return spelled
+
+    unified = []
+    for site in sites:
+        categories = {
+            name: dict(zip(respell(name, list(counts)), counts.values(), strict=True))
+            for name, counts in site.categories.items()
+        }
+        unified.append(site.model_copy(update={"categories": categories, "classes": respell(None, site.classes)}))
+    return unified
 
 
 def merge_moments(sites: Sequence[SiteSums], name: str) -> tuple[Array, Array]:

@@ -104,14 +104,25 @@ class SiteTable:
         """Return the training inputs and targets, and the test inputs and targets."""
         assert self._test is not None
         numbers = {str(name): number for number, name in enumerate(encoding.classes or ())}
+        known = {column.name: column.categories for column in encoding.inputs if column.categories}
         parts = []
-        for table in (self._train, self._test):
+        for table in _respell([self._train, self._test], known | ({label: list(numbers)} if numbers else {})):
             inputs, labels = encoding.encode_table(table), table.columns[label]
             if encoding.classes is None:
                 parts += [inputs, scale_targets(labels, encoding).to(inputs.dtype)]
             else:
-                parts += [inputs, torch.from_numpy(index_texts(convert_to_text(labels), numbers))]
+                parts += [inputs, torch.from_numpy(index_texts(labels, numbers))]
         return parts
+
+
+def _respell(tables: list[Table], known: dict[str, list[str]]) -> list[Table]:
+    """Return a site's tables with the texts of some columns as they are known to all sites."""
+    columns = [dict(table.columns) for table in tables]
+    for name, texts in known.items():
+        spellings = match_names(list_categories(each[name] for each in columns), texts) | {"": ""}
+        for each in columns:
+            each[name] = np.array([spellings[text] for text in convert_to_text(each[name]).tolist()], object)
+    return [replace(table, columns=each) for table, each in zip(tables, columns, strict=True)]
 
 
 def _flatten(table: Table, label: str) -> Table:

@@ -115,7 +115,7 @@ def test_a_site_holds_its_own_rows_with_the_bits_of_a_simulation_and_sends_none(
 def test_the_form_of_a_file_changes_nothing(tmp_path: Path) -> None:
     write_sites(tmp_path, sites := draw_sites())
     plain = open_sites(tmp_path).load_all()
-    other = [{key.title(): str(row[key]).replace(".", ",") for key in reversed(row)} for row in sites[1]]
+    other = [{key.title(): str(row[key]).upper().replace(".", ",") for key in reversed(row)} for row in sites[1]]
     write_rows(tmp_path / "site-1.csv", [row | {"Remark": "secret"} for row in other], ";")
     assert all(map(torch.equal, plain.tensors, open_sites(tmp_path, exclude=["remark"]).load_all().tensors))
     assert "secret" not in meet(open_sites(tmp_path, exclude=["remark"]))[1]

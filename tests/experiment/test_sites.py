@@ -72,7 +72,11 @@ def test_the_report_has_the_table_of_sites(file: Path, capsys: pytest.CaptureFix
 
 
 def test_a_column_splits_one_table(file: Path) -> None:
-    rows = [row | {"site": name} for name, rows in zip("cab", draw_sites(), strict=True) for row in rows]
+    rows = [
+        row | {"site": name, "n": n}
+        for name, rows in zip("cab", draw_sites(), strict=True)
+        for n, row in enumerate(rows)
+    ]
     write_rows(file.parent / "all.csv", rows)
     run = simulate(file, data="all.csv", partition={"name": "natural", "column": "site"}, baselines=[])
     found = [(site.name, site.samples, site.test_samples, site.alone) for site in run.evaluations[-1].sites]

@@ -25,18 +25,24 @@ def build_site_table(comparison: Comparison) -> SiteTable | None:
     is_higher = metric.better == "higher" if metric and key == "metric" else key == "accuracy"
     quantity = in_percent if key == "accuracy" else in_loss
     sites = next(run.sites for run in methods[0].per_seed if run.sites)
-    alone = [[_find_median(method, node, "alone", key) for method in methods] for node in range(len(sites))]
+    rivals = [(method, "together" if method.algorithm == "alone" else "alone") for method in methods]
+    alone = [[_find_median(method, node, training, key) for method, training in rivals] for node in range(len(sites))]
+    methods = [method for method, training in rivals if training == "alone"]
     best = [(max if is_higher else min)((each for each in row if each is not None), default=None) for row in alone]
     has_alone, rows = any(value is not None for value in best), []
     for node, (site, rival) in enumerate(zip(sites, best, strict=True)):
         cells = [f"{site.samples:,}", f"{site.test_samples:,}", *[format_value(quantity, rival)] * has_alone]
         for value in (_find_median(method, node, "together", key) for method in methods):
-            change = "" if value is None or rival is None else f" ({_sign(quantity(value - rival)[0])})"
+            change = (
+                "" if value is None or rival is None else f" ({_sign(quantity(round(value - rival, 12) + 0.0)[0])})"
+            )
             cells.append(format_value(quantity, value, NONE) + change)
         rows.append((to_printable(f"{node} {site.name or ''}".strip()), cells))
-    names = ["Together"] if len(comparison.methods) == 1 else [to_printable(method.name) for method in methods]
+    names = ["Together" if len(comparison.methods) == 1 else to_printable(method.name) for method in methods]
     score = to_printable(metric.name) if metric and key == "metric" else key.replace("_", " ")
-    caption = _build_caption(comparison, f"{score} ({'higher' if is_higher else 'lower'} is better)", has_alone)
+    caption = _build_caption(
+        comparison, methods, f"{score} ({'higher' if is_higher else 'lower'} is better)", has_alone
+    )
     return SiteTable(caption, ["Training samples", "Test samples", *["Alone"] * has_alone, *names], rows)
 
 
@@ -51,9 +57,9 @@ def _sign(digits: str) -> str:
     return digits if digits.startswith("-") else f"+{digits}"
 
 
-def _build_caption(comparison: Comparison, score: str, has_alone: bool) -> str:
-    is_averaged = all(method.has_averaged_model for method in comparison.methods)
-    caption = f"Final {score} of the averaged model{'' if is_averaged else ', or without one of its own,'} on each "
+def _build_caption(comparison: Comparison, methods: list[MethodResult], score: str, has_alone: bool) -> str:
+    is_averaged = all(method.has_averaged_model for method in methods)
+    caption = f"Final {score} of the averaged model{'' if is_averaged else ', or else of its own,'} on each "
     caption += f"site's own test samples{'; medians over the seeds' * (len(comparison.seeds) > 1)}."
     if not has_alone:
         return caption
