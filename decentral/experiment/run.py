@@ -281,12 +281,12 @@ def _train_and_evaluate(
     if timeline is not None:
         evaluate = timeline.time_calls("evaluate", evaluate)
     if world and world.transport.survive:
-        evaluate = _evaluate_until_store_lost(evaluate, driver)
+        evaluate = _skip_failed_evaluations(evaluate, driver)
     start, saved = prepared.task.initial_vector(), policy.snapshots if policy else None
-    with open_checkpointer(policy, driver.hosted_nodes, world, epoch) as checkpointer:
+    with open_checkpointer(policy, driver.hosted_nodes, world, epoch, driver) as checkpointer:
         if algorithm.is_asynchronous:
             segments = SegmentCheckpointer(checkpointer) if checkpointer else None
-            report = partial(_report_lost_store, driver)
+            report = partial(_report_skip, driver)
             models = train_asynchronously(hosted, start, schedule, evaluate, segments, saved, report)
         else:
             token_recovery = build_token_recovery(algorithm, driver, peers)
@@ -300,28 +300,23 @@ def _train_and_evaluate(
     return trained
 
 
-def _evaluate_until_store_lost(evaluate: EvaluateFunction, driver: Driver) -> EvaluateFunction:
-    """Let training go on without evaluations while the store is lost, and without one that leaves out this node."""
-    is_reported = False
+def _skip_failed_evaluations(evaluate: EvaluateFunction, driver: Driver) -> EvaluateFunction:
+    """Let training go on without an evaluation that fails, or that leaves out this node."""
 
     def measure(*args: Any, **kwargs: Any) -> None:
-        nonlocal is_reported
         try:
             evaluate(*args, **kwargs)
         except ExcludedNodeError:
             return  # this node comes back before its next round
         except LostMeetingError as error:
-            if not is_reported:
-                _report_lost_store(driver, str(error))
-            is_reported = True
+            _report_skip(driver, str(error))
 
     return measure
 
 
-def _report_lost_store(driver: Driver, text: str) -> None:
-    # Node 0 kept the store, so the first of the other nodes reports the loss.
-    if driver.hosted_nodes[0] == next((node for node in driver.living_nodes if node), None):
-        log_event(WARNING, "store_lost", text)
+def _report_skip(driver: Driver, text: str) -> None:
+    if driver.hosted_nodes[0] == driver.living_nodes[0]:
+        log_event(WARNING, "not_measured", text)
 
 
 def _add_first_cause(error: DecentralError, first: tuple[int, str] | None) -> DecentralError:

@@ -14,7 +14,7 @@ from decentral.experiment.evaluation import Evaluator
 from decentral.experiment.export import find_best_node
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.results.run_folder import MetricsWriter
-from decentral.experiment.run import _evaluate_until_store_lost
+from decentral.experiment.run import _skip_failed_evaluations
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.experiment.test_diagnostics import evaluated, prepared, scattered
 from tests.results.test_summary import row
@@ -98,11 +98,10 @@ def test_the_best_node_lives() -> None:
     assert find_best_node(one) == 2
 
 
-@pytest.mark.parametrize(("node", "lines"), [(1, ["gone"]), (2, [])])
-def test_measurements_without_the_store_are_skipped_with_one_line(
+@pytest.mark.parametrize(("node", "lines"), [(0, ["gone"] * 2), (2, [])])
+def test_measurements_that_fail_are_skipped_with_one_line_each(
     node: int, lines: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A node that was cut off reaches the store again, and the others then wait for it in each evaluation."""
     calls = list[int]()
     driver: Any = SimpleNamespace(hosted_nodes=(node,), living_nodes=(0, 1, 2))
 
@@ -111,7 +110,7 @@ def test_measurements_without_the_store_are_skipped_with_one_line(
             raise LostMeetingError("gone")
         calls.append(round)
 
-    measure = _evaluate_until_store_lost(evaluate, driver)
+    measure = _skip_failed_evaluations(evaluate, driver)
     for round in range(5):
         measure(round)
     assert (calls, caplog.messages) == ([0, 1, 4], lines)

@@ -3,20 +3,24 @@
 import json
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
-import torch
-
-from decentral.errors import ConfigError, LostNeighborError, MissingEnvironmentError, PreemptedError
+from decentral.errors import (
+    ConfigError,
+    ExcludedNodeError,
+    LostMeetingError,
+    LostNeighborError,
+    MissingEnvironmentError,
+    PreemptedError,
+)
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, Signals
 from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore, ManifestEntry
 from decentral.experiment.training.segments import SnapshotFunction
 from decentral.experiment.training.snapshot import Snapshot
+from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
-from decentral.runtime.transport.fault_tolerant_group import ExcludedRankError
-from decentral.runtime.transport.links import BrokenLinkError
 
 Entries = dict[str, ManifestEntry]
 
@@ -25,7 +29,11 @@ _ATTEMPTS = 3
 
 @contextmanager
 def open_checkpointer(
-    policy: CheckpointPolicy | None, hosted: Sequence[int], world: World | None, epoch: int
+    policy: CheckpointPolicy | None,
+    hosted: Sequence[int],
+    world: World | None,
+    epoch: int,
+    driver: Driver | None = None,
 ) -> Iterator["Checkpointer | None"]:
     """Open what the training loop calls between rounds or segments; None without a policy.
 
@@ -39,7 +47,8 @@ def open_checkpointer(
         yield None
         return
     if world is not None and world.transport.survive:
-        survivor = SurvivorCheckpointer(policy, hosted, world, epoch)
+        assert driver is not None
+        survivor = SurvivorCheckpointer(policy, hosted, world, driver)
         try:
             yield survivor
         finally:
@@ -222,32 +231,19 @@ class SurvivorCheckpointer(Checkpointer):
     They meet after the rounds in which a checkpoint is due, which all know beforehand.
     """
 
-    def __init__(self, policy: CheckpointPolicy, hosted: Sequence[int], world: World, epoch: int) -> None:
+    def __init__(self, policy: CheckpointPolicy, hosted: Sequence[int], world: World, driver: Driver) -> None:
         super().__init__(policy, Signals(), hosted)
-        self._rank, self._patience_s = world.rank, world.transport.connect_timeout_s
-        survival, store = world.build_survival(epoch), world.run_store(epoch, "checkpoint")
-        self._store, self._group = survival.guard(store), survival.build_group(store)
+        self._rank, self._patience_s, self._driver = world.rank, world.transport.connect_timeout_s, driver
 
-    def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:
-        report = _format_report(self._checkpoints.write(round, snapshots, None))
-        try:
-            self._store.set(f"written/{round}/{self._rank}", report)
-            self._group.begin_round(number)
-            self._group.all_gather(torch.zeros(1), self._patience_s)
-            if self._rank == self._group.members[0]:
-                self._complete(round, self._group.members)
-        except ExcludedRankError:
-            return  # the others complete it
-        except (BrokenLinkError, RuntimeError) as error:
-            warnings.warn(f"no checkpoint of round {round}: {error}", stacklevel=2)
-
-    def _complete(self, round: int, living: Sequence[int]) -> None:
-        metrics = (self.policy.run_folder / METRICS_FILE).read_bytes()
-        entries = self._checkpoints.write(round, {}, metrics)
-        self._commit(round, entries | _parse_reports(self._store.get(f"written/{round}/{rank}") for rank in living))
-
-    def close(self, succeeded: bool) -> None:  # noqa: ARG002
-        self._group.close()
+    def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:  # noqa: ARG002
+        report, driver = _format_report(self._checkpoints.write(round, snapshots, None)).encode(), self._driver
+        with suppress(ExcludedNodeError, LostMeetingError):  # the others complete it, or nobody
+            sizes = driver.gather({self._rank: [len(report)]}, self._patience_s)
+            longest = max(int(sizes[rank][0]) for rank in driver.living_nodes)
+            rows = driver.gather({self._rank: [*report.ljust(longest)]})
+            if self._rank == driver.living_nodes[0]:
+                entries = self._checkpoints.write(round, {}, (self.policy.run_folder / METRICS_FILE).read_bytes())
+                self._commit(round, entries | _parse_reports(bytes(map(int, rows[j])) for j in driver.living_nodes))
 
 
 def _format_report(entries: Entries) -> str:

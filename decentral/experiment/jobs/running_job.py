@@ -3,8 +3,9 @@
 import shlex
 import socket
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Annotated
 from uuid import uuid4
 
 from pydantic import BaseModel, Field, ValidationError
@@ -34,10 +35,18 @@ class RunningJob(BaseModel):
     overrides: list[str]
     options: list[str]
     secret_file: Path | None
+    stores: list[
+        Annotated[str, Field(pattern=r"^\S+ \d{1,5}$")]
+    ] = []  # addresses of those of all nodes, as far as known
 
     def write(self) -> None:
         """Write this to the run folder."""
         write_json(self.folder / JOB_FILE, self.model_dump(mode="json"))
+
+    def list_stores(self) -> list[tuple[str, int]]:
+        """Return the hosts and ports at which the job may answer."""
+        others = [(host, int(port)) for host, port in map(str.split, self.stores)]
+        return [*dict.fromkeys([(self.host, self.port), *others])]
 
 
 @contextmanager
@@ -69,6 +78,14 @@ def announce_job(
             yield
         finally:
             (folder / JOB_FILE).unlink(missing_ok=True)
+
+
+def list_stores_in(folder: Path, addresses: list[str]) -> None:
+    """Add the addresses of stores to the description in a run folder, so that no single host is needed to join."""
+    with suppress(ConfigError, OSError):
+        running = read_running_job(folder)
+        stores = [*dict.fromkeys([*addresses, *running.stores])]
+        write_json(folder / JOB_FILE, running.model_dump(mode="json") | {"stores": stores})
 
 
 def advise_join(experiment: Experiment, folder: Path) -> str:

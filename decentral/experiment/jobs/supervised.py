@@ -5,6 +5,7 @@ import signal
 import socket
 from contextlib import chdir
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from time import monotonic, sleep
 
@@ -21,6 +22,7 @@ from decentral.experiment.jobs.running_job import (
     RunningJob,
     advise_join,
     announce_job,
+    list_stores_in,
     read_running_job,
 )
 from decentral.experiment.main_method import write_missing_comparison
@@ -62,7 +64,7 @@ def supervise_launched_rank(
         JobFailedError: the job failed.
     """
     job, node = _meet(this, experiment)
-    if node != 0:
+    if not job.is_kept_here:
         running = _receive_job(job, node)
         _run_launched(this, job, node, replace(invocation, more=running.options), experiment, running.folder)
         return running.folder
@@ -113,9 +115,10 @@ def _receive_job(job: JobStore, node: int) -> RunningJob:
         running = RunningJob.model_validate_json(job.store.get(JOB_KEY))
     except RuntimeError as error:
         raise LostNeighborError(f"node {node} got no run folder from node 0; see what rank 0 has printed") from error
+    job.store.check([f"{JOB_KEY}/{running.id}"])  # so that this host's copy of the store has it
     running.folder.mkdir(parents=True, exist_ok=True)
     if running.machine != socket.gethostname() or not (running.folder / JOB_FILE).exists():
-        running.model_copy(update={"host": job.host, "working_folder": Path.cwd()}).write()
+        running.model_copy(update={"host": job.host, "port": job.port, "working_folder": Path.cwd()}).write()
     return running
 
 
@@ -135,6 +138,7 @@ def _run_launched(
 
 def _run(supervisor: Supervisor, invocation: Invocation, experiment: Experiment, folder: Path) -> None:
     variables = ranks.build_rank_variables(experiment) | {SUPERVISED_ALONE: "1"}
+    supervisor.on_linked = partial(list_stores_in, folder)
     ranks.raise_on_failure(supervisor.run(invocation.list_arguments(folder), variables), invocation, folder)
 
 
@@ -151,8 +155,10 @@ def join_job(run: Path, node: int | None) -> int:
     here = running.working_folder if running.working_folder.is_dir() else Path.cwd()
     with use_environment({SECRET_VARIABLE: secret}), chdir(here):
         try:
-            check_secret(job.store, "this process")
             experiment = load_experiment(running.file, running.overrides).experiment
+            job = job.keep_copy(experiment.transport)
+            check_secret(job.store, "this process")
+            job.store.check([JOB_KEY, f"{JOB_KEY}/{running.id}"])  # so that the copy has them
             check_experiment(
                 job.store, f"this process, with {running.file} as it is now,", experiment_digest(experiment)
             )
@@ -173,10 +179,11 @@ def _find_job(running: RunningJob, run: Path) -> JobStore:
         raise ConfigError(
             f"the job in {run} listens on {running.machine} alone; join it there, or start it with transport.interface"
         )
-    job = JobStore.find(running.host, running.port, 6 * ANSWER_S)
-    if job is None or not job.store.check([f"{JOB_KEY}/{running.id}"]):
-        raise _explain_over(run, f", or has lost its store: it does not answer at {running.host}:{running.port}")
-    return job
+    for host, port in (stores := running.list_stores()):
+        job = JobStore.find(host, port, 6 * ANSWER_S)
+        if job is not None and job.store.check([f"{JOB_KEY}/{running.id}"]):
+            return job
+    raise _explain_over(run, f", or does not answer at {', '.join(f'{host}:{port}' for host, port in stores[:4])}")
 
 
 def _wait_for_start(job: JobStore, experiment: Experiment, run: Path) -> None:
