@@ -68,7 +68,8 @@ class Sites:
         """Load the table of one node; all nodes call this together.
 
         Raises:
-            ConfigError: at all nodes, if a table is absent or at fault, or they do not fit together.
+            ConfigError: at all nodes, if a table is absent or at fault, or they do not fit together. An error that
+                may quote a value has a note with what other nodes may learn of it.
         """
         return self._load(self._open([node]), gather)
 
@@ -113,11 +114,12 @@ class Sites:
         ((node, table),), key = tables.items(), f"sites/{kind.__name__}"
         try:
             own = describe(table).model_dump_json()
-        except DecentralError:
+        except DecentralError as own_error:
             fault = f"has no file {table.absent_file}; put it there, or correct the path"
             if table.absent_file is None:
                 fault = f"cannot use its {table.section.name}; it prints why, and does not send what may quote a value"
             gather(key, json.dumps(fault))
+            own_error.add_note(f"node {node} {fault}")
             raise
         texts = gather(key, own)
         if texts[node] != own:

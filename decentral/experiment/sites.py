@@ -8,7 +8,7 @@ import torch
 from torch.nn.modules.batchnorm import _NormBase
 
 from decentral.config import Experiment, TableFile
-from decentral.config.notices import print_warnings
+from decentral.config.notices import print_stderr, print_warnings
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.data.dataset import Data
 from decentral.data.encoding import ColumnNotice
@@ -37,11 +37,16 @@ def load_own_site(experiment: Experiment, world: World) -> Data | None:
             print_warnings()
         try:
             return sites.load_own(world.rank, world.gather_texts)
-        except (ConfigError, MissingEnvironmentError):
+        except (ConfigError, MissingEnvironmentError) as error:
             if not world.returns:
                 with suppress(LostNeighborError):  # ending now might take away what others have yet to read
                     world.gather_texts("sites/end", "")
-            raise
+            if not (world.transport.survive and (notes := getattr(error, "__notes__", None))):
+                raise
+            print_stderr(str(error))  # a supervisor tells all others the error with which its rank ends
+            told = type(error)(notes[-1])
+            told.echo = True
+            raise told from None
 
 
 def load_present_sites(experiment: Experiment) -> Data | None:

@@ -15,8 +15,11 @@ from decentral.cli.explain import explain
 from decentral.cli.speedup import report_comparison
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError, Notice
+from decentral.experiment.sites import load_own_site
 from decentral.experiment.training.task import build_task
 from decentral.runtime.launch.own_files import collect_own_files
+from decentral.runtime.launch.world import World
+from tests.contract.ranks import on_ranks
 from tests.data.test_sites import draw_rows, draw_sites, write_rows, write_sites
 from tests.docs.test_commands import type_commands
 
@@ -69,6 +72,19 @@ def test_the_report_has_the_table_of_sites(file: Path, capsys: pytest.CaptureFix
     assert "2 site-2.csv" in (run.folder / "report.html").read_text()
     report_comparison(run.folder, json=True)
     assert json.loads(capsys.readouterr().out)["methods"][0]["per_seed"][0]["sites"][2] == last.model_dump()
+
+
+def test_the_error_that_a_supervisor_passes_on_quotes_no_value(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    rows = draw_rows(1, 30)
+    write_rows(file.parent / "site-1.csv", [rows[0] | {"age": "secret"}, *rows[1:]])
+    experiment = load_experiment(file).experiment
+
+    def work(world: World) -> None:
+        with pytest.raises(ConfigError, match=r"^node 1 cannot use its site-1.csv; it prints why"):
+            load_own_site(experiment, world)
+
+    on_ranks(3, work, survive=True)
+    assert "secret" in capsys.readouterr().err
 
 
 def test_a_column_splits_one_table(file: Path) -> None:
