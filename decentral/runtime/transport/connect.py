@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -219,13 +219,15 @@ class Connector:
         except RuntimeError as error:
             raise self._connect_error(neighbor, error) from error
 
-    def _between_hosts(self, neighbors: Iterable[int], deadline: float) -> dict[int, Link]:
+    def _between_hosts(self, neighbors: Sequence[int], deadline: float) -> dict[int, Link]:
         if self.transport in ("auto", "mpi") and self.make_mpi_link is not None:
             return {neighbor: self.make_mpi_link(neighbor) for neighbor in neighbors}
         if self.transport == "mpi":
             raise MissingEnvironmentError("transport: mpi needs ranks started by mpirun; start them so, or use auto")
         thread_local = local()
         self.store.set(f"address/{self.node}", self.address)
+        # Now, since the store's host may have given up by the time of an error.
+        addresses = {other: self._read(f"address/{other}", other, deadline) for other in neighbors}
 
         def make_link(neighbor: int) -> Link:
             low, high = sorted((self.node, neighbor))
@@ -239,19 +241,18 @@ class Connector:
                 # gloo tries again and again if packets vanish, far beyond its timeout.
                 return StoreCalls(timeout_s + _GRACE_S).call(link)
             except RuntimeError as error:
-                raise self._connect_error(neighbor, error) from error
+                raise self._connect_error(neighbor, error, addresses[neighbor]) from error
 
         with ThreadPoolExecutor(_CONNECTING_AT_ONCE) as pool:
             return dict(zip(neighbors, pool.map(make_link, neighbors), strict=True))
 
-    def _connect_error(self, neighbor: int, error: Exception) -> LostNeighborError:
-        with suppress(RuntimeError):
-            if self.store.check([key := f"address/{neighbor}"]) and (address := self.store.get(key).decode()):
-                return LostNeighborError(
-                    f"node {self.node} at {self.address} could not connect to node {neighbor} at {address} "
-                    f"({str(error).splitlines()[0]}); neighbors must reach each other at these addresses, on all TCP "
-                    "ports above 1023: check firewalls, NAT and transport.interface"
-                )
+    def _connect_error(self, neighbor: int, error: Exception, address: str = "") -> LostNeighborError:
+        if address:
+            return LostNeighborError(
+                f"node {self.node} at {self.address} could not connect to node {neighbor} at {address} "
+                f"({str(error).splitlines()[0]}); neighbors must reach each other at these addresses, on all TCP "
+                "ports above 1023: check firewalls, NAT and transport.interface"
+            )
         return LostNeighborError(
             f"node {self.node} could not connect to node {neighbor} within {self.timeout_s:g} s "
             f"({describe_error(error)}); check that its process started, or raise transport.connect_timeout_s"
