@@ -79,6 +79,9 @@ def report_run(folder: Path, json: bool) -> None:
     if json:
         print_json(comparison.model_dump(mode="json"))
         return
+    if (failure := comparison.methods[0].per_seed[0].failure) is not None:
+        stdout().print(f"{folder}: {failure}", soft_wrap=True, markup=False)
+        return
     if (sites := build_table_of_sites(comparison)) is not None:
         print_captioned(sites)
     if (folder / LEDGER_FILE).exists():

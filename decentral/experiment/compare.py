@@ -185,16 +185,13 @@ def run_and_record(
 
     The process of the first living node writes the description and the metrics, and each process its nodes' models.
     """
-    experiment, folder, diverged = prepared.experiment, recording.folder / name, None
+    folder, diverged = recording.folder / name, None
     folder.mkdir(parents=True, exist_ok=True)
     metrics = metrics or MetricsWriter(folder)
 
     def observe(row: Evaluation) -> None:
         if row.round == 0:
-            write_run_description(folder, experiment, prepared.method, prepared.task.seed, prepared.experiment_topology)
-        if row.round == 0 and not is_private(prepared):  # the file has exact counts of each node's classes
-            distribution = compute_data_distribution(prepared.task, experiment)
-            write_json(folder / "data.json", distribution.model_dump(mode="json"))
+            describe_run(folder, prepared)
         save_encoding(folder, prepared.task.data.encoding)
         metrics(row)
         recording.progress(prepared.run_name, row)
@@ -211,6 +208,16 @@ def run_and_record(
         diverged = error
     result = prepared.summarize(name, metrics.evaluations, diverged)
     return result.model_copy(update={"transport": transport}), diverged
+
+
+def describe_run(folder: Path, prepared: PreparedRun) -> None:
+    """Write what a run depends on: its settings, its graph and its data."""
+    experiment = prepared.experiment
+    write_run_description(folder, experiment, prepared.method, prepared.task.seed, prepared.experiment_topology)
+    if not is_private(prepared):  # the file has exact counts of each node's classes
+        distribution = compute_data_distribution(prepared.task, experiment)
+        write_json(folder / "data.json", distribution.model_dump(mode="json"))
+    save_encoding(folder, prepared.task.data.encoding)
 
 
 def write_comparison(

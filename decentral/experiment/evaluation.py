@@ -48,6 +48,9 @@ EvaluationCallback = Callable[[Evaluation], None]
 An evaluation may be delivered twice, if the recording process fails before the others learn that it has it.
 """
 
+ShareFunction = Callable[[float], None]
+"""Called by all processes together after an evaluation, with the seconds that the recording one may take longer."""
+
 
 class Evaluator:
     """Evaluator of all nodes of a run, which the driver's `mean` and `gather` bring together.
@@ -67,6 +70,7 @@ class Evaluator:
             is the same to the bit.
         counts_merge: whether the time and the bytes of the last averaged model are those of the run.
         sites: evaluator of nodes that have test samples of their own, if they do.
+        share: gives all processes what the recording one has observed; with it, all keep the averaged model.
     """
 
     def __init__(
@@ -85,6 +89,7 @@ class Evaluator:
         self.averaged_model: StateDict | None = None
         self.sites: SiteEvaluator | None = None
         self.counts_merge, self._merge_bytes = False, 0
+        self.share: ShareFunction | None = None
         self._task, self._data = task, task.data.with_test_samples_on(task.device)
         self._driver, self._modules, self._observe = driver, modules, observe
         self._probe = Objective(task.build_module(), task.data.loss, task.build_batches(driver.hosted_nodes[0]))
@@ -167,12 +172,11 @@ class Evaluator:
                 control = {"control": to_control_statistics(notes)} if notes else {}
                 row = self._evaluation(round, average, average_score, nodes, living)
                 self._observe(row.model_copy(update=further | control | {"free_run": free, "tokens": tokens}))
-                is_own_mean = shares or matching or self._task.sparsity or self.counts_merge
-                is_plain_mean = not is_own_mean and len(models) == len(nodes)
-                if not is_plain_mean and self._is_last(round, seconds, free):
-                    self.averaged_model = copy_state_dict(self._build_averaged_module(average))
             # Here all nodes learn whether the recorder has failed.
-            self._driver.gather({node: [0.0] for node in models}, patience_s)
+            self.share(patience_s) if self.share else self._driver.gather({node: [0.0] for node in models}, patience_s)
+        is_own_mean = shares or matching or self._task.sparsity or self.counts_merge or len(models) < len(nodes)
+        if is_own_mean and (self.share or self._is_recorder(models)) and self._is_last(round, seconds, free):
+            self.averaged_model = copy_state_dict(self._build_averaged_module(average))
 
     def _collect_buffers(self, models: Mapping[int, Tensor], round: int) -> dict[int, dict[str, Tensor]]:
         """Return the buffers of the hosted nodes' models, by node and name."""

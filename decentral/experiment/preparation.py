@@ -12,7 +12,7 @@ from decentral.compression import Space
 from decentral.config import Experiment, OwnCode, Transport
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.data.dataset import Data
-from decentral.errors import ConfigError, DivergedError
+from decentral.errors import ConfigError
 from decentral.experiment.local_training.schedule_file import read_schedule_file
 from decentral.experiment.local_training.setup import build_local_optimizer, set_up_local_training
 from decentral.experiment.participation import adapt_method, add_participation, build_server_graph
@@ -129,7 +129,7 @@ class PreparedRun:
             return max(1, round(self.topology.participation.mean_count))
         return None if self.algorithm is None else self.algorithm.steps_per_round(self.nodes)
 
-    def summarize(self, folder: str, rows: Sequence[Evaluation], failure: DivergedError | None = None) -> SeedResult:
+    def summarize(self, folder: str, rows: Sequence[Evaluation], failure: object = None) -> SeedResult:
         """Summarize the run by its evaluations; `folder` is its own, relative to that of the comparison."""
         target, metric, reason = self.experiment.target, self.experiment.metric, str(failure) if failure else None
         return summarize_run(self.task.seed, folder, rows, target, reason, self.steps_per_round, metric)

@@ -75,22 +75,18 @@ def test_the_first_living_node_observes_and_the_next_one_again_where_that_died_o
     assert len(rows_of(tmp_path, dying=1, at=3)[0]) == 1
 
 
-def test_who_takes_the_record_over_goes_on_after_the_last_whole_line(tmp_path: Path) -> None:
-    first, second = MetricsWriter(tmp_path), MetricsWriter(tmp_path)
+def test_ranks_with_one_disk_write_each_evaluation_once(tmp_path: Path) -> None:
+    first, second, path = MetricsWriter(tmp_path), MetricsWriter(tmp_path), tmp_path / "metrics.jsonl"
     rows = [row(round, 0.1, [0.1, 0.2]) for round in (0, 10, 20, 30)]
-    first(rows[0])
-    first(rows[1])
-    assert (first.has_recorded, second.has_recorded) == (True, False)
-    with (tmp_path / "metrics.jsonl").open("a") as file:
-        file.write('{"round": 20, "sec')
+    for each in rows[:2]:
+        first(each)
+        second(each)
+    with path.open("a") as file:
+        file.write('{"round": 20, "sec')  # the first has died
+    assert second.read_file() == second.content
     second(rows[2])
     second(rows[3])
-    assert second.evaluations == first.evaluations == rows  # both write a comparison, if the first only lagged
-    assert [*map(Evaluation.model_validate_json, (tmp_path / "metrics.jsonl").read_text().splitlines())] == rows
-    third = MetricsWriter(tmp_path)
-    third(rows[3])  # the one before it had written it, and died before anybody knew
-    assert third.evaluations == rows
-    assert len((tmp_path / "metrics.jsonl").read_text().splitlines()) == 4
+    assert [*map(Evaluation.model_validate_json, path.read_text().splitlines())] == second.evaluations == rows
 
 
 def test_the_best_node_lives() -> None:

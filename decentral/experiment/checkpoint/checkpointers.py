@@ -1,73 +1,22 @@
-"""Checkpointers, which write between two rounds what a policy asks for: in one process, on ranks, or on survivors."""
+"""Checkpointers, which write between two rounds what a policy asks for: in one process, or on ranks."""
 
 import json
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Mapping, Sequence
+from socket import gethostname
 from typing import Any
 
-from decentral.errors import (
-    ConfigError,
-    ExcludedNodeError,
-    LostMeetingError,
-    LostNeighborError,
-    MissingEnvironmentError,
-    PreemptedError,
-)
+from decentral.errors import ConfigError, LostNeighborError, MissingEnvironmentError, PreemptedError
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, Signals
 from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore, ManifestEntry
 from decentral.experiment.training.segments import SnapshotFunction
 from decentral.experiment.training.snapshot import Snapshot
-from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
 
 Entries = dict[str, ManifestEntry]
 
 _ATTEMPTS = 3
-
-
-@contextmanager
-def open_checkpointer(
-    policy: CheckpointPolicy | None,
-    hosted: Sequence[int],
-    world: World | None,
-    epoch: int,
-    driver: Driver | None = None,
-) -> Iterator["Checkpointer | None"]:
-    """Open what the training loop calls between rounds or segments; None without a policy.
-
-    Args:
-        policy: checkpoint policy; None for a run that is not checkpointed.
-        hosted: nodes of this process.
-        world: all ranks; None in a simulator.
-        epoch: number of the run in this job.
-    """
-    if policy is None:
-        yield None
-        return
-    if world is not None and world.transport.survive:
-        assert driver is not None
-        survivor = SurvivorCheckpointer(policy, hosted, world, driver)
-        try:
-            yield survivor
-        finally:
-            survivor.close(succeeded=True)
-        return
-    signals = Signals(policy.interval_s if 0 in hosted else None)  # one rank's clock is enough
-    checkpointer = (
-        Checkpointer(policy, signals, hosted)
-        if world is None
-        else RankCheckpointer(policy, signals, hosted, world, world.checkpoint_store(epoch))
-    )
-    with signals.catch():
-        succeeded = False
-        try:
-            yield checkpointer
-            checkpointer.wait_until_complete()
-            succeeded = True
-        finally:
-            checkpointer.close(succeeded)
 
 
 class Checkpointer:
@@ -140,9 +89,9 @@ class Checkpointer:
 
     def _write(self, round: int, snapshots: Mapping[int, Snapshot]) -> Entries:
         folder = self.policy.run_folder
-        if not (folder / METRICS_FILE if 0 in self._hosted else folder).exists():
+        if not folder.exists():
             raise MissingEnvironmentError(f"{folder} is gone: it was deleted or moved during the run")
-        metrics = (folder / METRICS_FILE).read_bytes() if 0 in self._hosted else None
+        metrics = path.read_bytes() if (path := folder / METRICS_FILE).exists() else None
         return self._checkpoints.write(round, snapshots, metrics)
 
     def _commit(self, round: int, entries: Entries) -> bytes:
@@ -165,7 +114,7 @@ class RankCheckpointer(Checkpointer):
         self, policy: CheckpointPolicy, signals: Signals, hosted: Sequence[int], world: World, store: Any
     ) -> None:
         super().__init__(policy, signals, hosted)
-        self._rank = world.rank
+        self._world = world
         self._refused = 0
         patience_s = max(world.transport.timeout_s, world.transport.connect_timeout_s)
         self._coordinator = CheckpointCoordinator(
@@ -203,14 +152,14 @@ class RankCheckpointer(Checkpointer):
 
     def _preemption_error(self, what: str) -> PreemptedError:
         error = super()._preemption_error(what)
-        error.echo = self._rank > 0
+        error.echo = self._world.rank > 0
         return error
 
     def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:  # noqa: ARG002
-        self._coordinator.report_written(round, _format_report(self._write(round, snapshots)))
+        self._coordinator.report_written(round, format_report(self._write(round, snapshots), self._world))
 
     def _complete_checkpoint(self, round: int, reports: Mapping[int, str]) -> str:
-        return self._commit(round, _parse_reports(reports.values())).decode()
+        return self._commit(round, parse_reports(reports.values())).decode()
 
     def _store_manifest(self, round: int, manifest: str) -> None:
         # No effect if the ranks share a disk: node 0 has written the same file.
@@ -225,31 +174,13 @@ class RankCheckpointer(Checkpointer):
         self._coordinator.close(succeeded)
 
 
-class SurvivorCheckpointer(Checkpointer):
-    """Checkpointer of a run that survives failures: those nodes that live write their files, and the first completes.
-
-    They meet after the rounds in which a checkpoint is due, which all know beforehand.
-    """
-
-    def __init__(self, policy: CheckpointPolicy, hosted: Sequence[int], world: World, driver: Driver) -> None:
-        super().__init__(policy, Signals(), hosted)
-        self._rank, self._patience_s, self._driver = world.rank, world.transport.connect_timeout_s, driver
-
-    def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:  # noqa: ARG002
-        report, driver = _format_report(self._checkpoints.write(round, snapshots, None)).encode(), self._driver
-        with suppress(ExcludedNodeError, LostMeetingError):  # the others complete it, or nobody
-            sizes = driver.gather({self._rank: [len(report)]}, self._patience_s)
-            longest = max(int(sizes[rank][0]) for rank in driver.living_nodes)
-            rows = driver.gather({self._rank: [*report.ljust(longest)]})
-            if self._rank == driver.living_nodes[0]:
-                entries = self._checkpoints.write(round, {}, (self.policy.run_folder / METRICS_FILE).read_bytes())
-                self._commit(round, entries | _parse_reports(bytes(map(int, rows[j])) for j in driver.living_nodes))
-
-
-def _format_report(entries: Entries) -> str:
+def format_report(entries: Entries, world: World) -> str:
     """Return the text by which a rank tells of the files that it has written."""
-    return json.dumps({name: entry.model_dump() for name, entry in entries.items()})
+    host = {"host": None if world.one_machine else gethostname()}
+    return json.dumps({name: entry.model_dump() | host for name, entry in entries.items()})
 
 
-def _parse_reports(reports: Iterable[str | bytes]) -> Entries:
-    return {name: ManifestEntry.model_validate(entry) for text in reports for name, entry in json.loads(text).items()}
+def parse_reports(reports: Iterable[str | bytes]) -> Entries:
+    """Return the files of all ranks; of their evaluations the longest, since one that came back may lack some."""
+    found = [(name, ManifestEntry.model_validate(each)) for text in reports for name, each in json.loads(text).items()]
+    return dict(sorted(found, key=lambda pair: (pair[0], pair[1].bytes)))

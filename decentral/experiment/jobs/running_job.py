@@ -12,7 +12,7 @@ from pydantic import BaseModel, Field, ValidationError
 
 from decentral.config import Experiment
 from decentral.errors import ConfigError
-from decentral.experiment.results.run_folder import write_json
+from decentral.experiment.results.run_folder import read_start, write_json
 from decentral.runtime.launch.job_secret import keep_secret
 from decentral.runtime.launch.job_store import JobStore
 from decentral.runtime.planning.method_loading import can_return
@@ -38,6 +38,7 @@ class RunningJob(BaseModel):
     stores: list[
         Annotated[str, Field(pattern=r"^\S+ \d{1,5}$")]
     ] = []  # addresses of those of all nodes, as far as known
+    start: str = ""  # the run's started.json
 
     def write(self) -> None:
         """Write this to the run folder."""
@@ -70,6 +71,7 @@ def announce_job(
             overrides=[*overrides],
             options=[*options],
             secret_file=secret_file,
+            start=read_start(folder),
         )
         job.store.set(f"{JOB_KEY}/{running.id}", "1")
         running.write()

@@ -29,8 +29,8 @@ from decentral.experiment.main_method import write_missing_comparison
 from decentral.experiment.preparation import prepare_main_method
 from decentral.experiment.recorded_experiment import keep_table_rules
 from decentral.experiment.results.comparison import COMPARISON_FILE
-from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
-from decentral.experiment.resume import ResumePoint, select_checkpoint
+from decentral.experiment.results.run_folder import adopt_run_folder, lock_run_folder
+from decentral.experiment.resume import ResumePoint
 from decentral.experiment.run import experiment_digest
 from decentral.experiment.sites import load_present_sites
 from decentral.runtime.launch.admission import admit, check_experiment, check_secret
@@ -64,25 +64,18 @@ def supervise_launched_rank(
         JobFailedError: the job failed.
     """
     job, node = _meet(this, experiment)
+    resuming.report_checkpoints(job.store, node, out, resume_point)
     if not job.is_kept_here:
         running = _receive_job(job, node)
         _run_launched(this, job, node, replace(invocation, more=running.options), experiment, running.folder)
         return running.folder
     continues = continues or (out is not None and (job.follows_another or count_restarts() > 0))
-    if resume_point := select_checkpoint(resume_point) if resume_point else resuming.find_begun_run(out, continues):
-        folder, options = resume_point.run_folder, [*resume_point.options, *invocation.more]
-    else:
-        resuming.clear_begun_run(out, continues)
-        folder, options = create_run_folder(out, experiment.name), [*invocation.more]
+    folder, resume_point = resuming.choose_run_folder(job.store, experiment, out, resume_point, continues)
+    options = [*(resume_point.options if resume_point else ()), *invocation.more]
     made_secret = os.environ.get(SECRET_VARIABLE) if os.environ.get(MADE_VARIABLE) else None
     file, overrides = invocation.file, invocation.overrides
     with lock_run_folder(folder), announce_job(job, folder, file, overrides, options, made_secret):
         _run_launched(this, job, node, replace(invocation, more=options), experiment, folder)
-        if not (folder / COMPARISON_FILE).exists():
-            prepared = prepare_main_method(
-                keep_table_rules(experiment, folder), load_consensus_steps(folder), load_present_sites(experiment)
-            )
-            write_missing_comparison(folder, ranks.format_command("train", file, overrides), prepared)
     return folder
 
 
@@ -116,7 +109,7 @@ def _receive_job(job: JobStore, node: int) -> RunningJob:
     except RuntimeError as error:
         raise LostNeighborError(f"node {node} got no run folder from node 0; see what rank 0 has printed") from error
     job.store.check([f"{JOB_KEY}/{running.id}"])  # so that this host's copy of the store has it
-    running.folder.mkdir(parents=True, exist_ok=True)
+    adopt_run_folder(running.folder, running.start, resumes="--resume" in running.options)
     if running.machine != socket.gethostname() or not (running.folder / JOB_FILE).exists():
         running.model_copy(update={"host": job.host, "port": job.port, "working_folder": Path.cwd()}).write()
     return running
@@ -134,6 +127,12 @@ def _run_launched(
         raise _explain_occupied(job, node)
     with use_environment({"LOCAL_WORLD_SIZE": str(this.local_size)} if this.local_size else {}):
         _run(supervisor, invocation, experiment, folder)
+    if not (folder / COMPARISON_FILE).exists():
+        prepared = prepare_main_method(
+            keep_table_rules(experiment, folder), load_consensus_steps(folder), load_present_sites(experiment)
+        )
+        command = ranks.format_command("train", invocation.file, invocation.overrides)
+        write_missing_comparison(folder, command, prepared, supervisor.finished_host)
 
 
 def _run(supervisor: Supervisor, invocation: Invocation, experiment: Experiment, folder: Path) -> None:

@@ -1,5 +1,6 @@
 """Train an experiment's own method on real processes: start the job's ranks here, or be one of them."""
 
+import signal
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
@@ -60,6 +61,8 @@ def train_experiment(
     Raises:
         DecentralError: bad input, or the run failed; a JobFailedError if it failed in another process.
     """
+    if detect_launcher() is not None:  # Slurm sends it to all processes; those that train take it as a request
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     loaded = load_experiment(file, overrides)
     transport, this = loaded.experiment.transport, detect_launcher()
     invocation = ranks.Invocation("train", file, overrides, ranks.trace_options(traced_rounds))
@@ -126,17 +129,12 @@ class _TrainingJob:
 
     def run_rank(self, this: LaunchedRank, traced_rounds: int | None) -> Path:
         """Train one node in this process."""
-        experiment, out = self.experiment, self.out
+        experiment = self.experiment
         ranks.check_nproc(self.nproc, experiment.nodes)
         if not ranks.is_launched_by_decentral():
             warn_unused_settings(experiment, simulated=False)
         world = ranks.join_world(this, experiment, experiment_digest(experiment))
-        resume_point = resuming.agree_on_resume_point(world, self.resume_point)
-        resume_point = resume_point or resuming.agree_on_begun_run(world, out, self.continues)
-        if resume_point is None:
-            folder = ranks.agree_on_run_folder(world, out, experiment.name)
-        else:
-            folder = out or resume_point.run_folder
+        folder, resume_point = resuming.agree_on_start(world, experiment, self.out, self.resume_point, self.continues)
         with (
             lock_run_folder(folder) if ranks.reports_results(this) else nullcontext(),
             show_progress(experiment.rounds, world.rank == 0) as progress,

@@ -9,6 +9,8 @@ from decentral.experiment.results.tuning import TuningResult, TuningSetup
 
 COMPARISON_FILE = "comparison.json"
 """Name of the document in a run folder."""
+PARTIAL = "this record is partial"
+"""Beginning of the `failure` of a run that has gone on without the nodes of this disk."""
 
 ClockKind = Literal["wall", "virtual", "none"]
 ScoreName = Literal["accuracy", "test_loss", "metric"]
@@ -217,7 +219,7 @@ class SeedResult(Document):
     """Seconds to the target of the baseline over those of this method, same seed; null if either missed the target."""
     speedup_vs_ddp: float | None
     failure: str | None
-    """Why the run ended early, such as a divergence; null if it finished."""
+    """Why the run ended early, such as a divergence, or that its record is partial; null if it finished."""
     steps_per_second: list[float | None] | None = None
     """Steps per second of each node over the whole run; of a token method, the mean over nodes. null for failed nodes,
     for failed runs, without a clock, and in older documents."""

@@ -278,6 +278,10 @@ class RankDriver(Driver):
         total = self._collectives.sum(torch.zeros_like(own) if self._node in self._unmeasured else own)
         return (total.div_(len(self.living_nodes)) if weights is None else total[:-1].div_(total[-1])).to(own.device)
 
+    def sum(self, x: Tensor) -> Tensor:
+        """Return the sum of `x: (d,)` over all living ranks, whether they are measured or not."""
+        return self._collectives.sum(x)
+
     def gather(self, values: Mapping[int, list[float]], patience_s: float = 0.0) -> list[list[float]]:
         return self._collectives.gather(torch.tensor(values[self._node], dtype=torch.float64), patience_s).tolist()
 

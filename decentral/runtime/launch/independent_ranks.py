@@ -12,13 +12,14 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from math import inf
 from pathlib import Path
+from socket import gethostname
 from tempfile import TemporaryDirectory
 from time import monotonic, sleep
 
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, PContext, SignalException, start_processes
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
-from decentral.errors import DivergedError, LostNeighborError
+from decentral.errors import DivergedError, LostNeighborError, PreemptedError
 from decentral.runtime.events import disable_logging
 from decentral.runtime.launch.admission import count_refusals
 from decentral.runtime.launch.detection import RETURNS
@@ -60,6 +61,7 @@ class Supervisor:
 
     Attributes:
         on_linked: called once all ranks are linked, with the addresses of the job's stores.
+        finished_host: one on which a rank has trained to the end; empty as long as none is known.
     """
 
     def __init__(
@@ -83,7 +85,7 @@ class Supervisor:
         self._running: dict[int, PContext] = {}
         self._lost: dict[int, str] = {}  # by lost rank, what ended it and when
         self._causes: dict[int, ProcessFailure] = {}  # of lost ranks that have said why
-        self._are_linked, self._refusals = False, 0
+        self._are_linked, self._refusals, self.finished_host = False, 0, ""
         self.on_linked: Callable[[list[str]], None] = lambda _: None
         self._renewed_at, self._over_at = -inf, inf
 
@@ -173,6 +175,8 @@ class Supervisor:
                 del self._running[rank]
                 if result.failures:  # its data loaders would keep its links open
                     _signal_rank(context, signal.SIGKILL)
+                else:
+                    self.finished_host = gethostname()
                 stop_calls(self._job.own.store, rank)
                 if outcome := self._handle_exit(rank, result.failures.get(0)):
                     return outcome
@@ -191,6 +195,7 @@ class Supervisor:
             self._refusals = refusals
             self._notify(f"refused a process that does not have the job's secret ({refusals} so far)")
         if self._roster.has_finished():
+            self.finished_host = self._roster.read_finished_host()
             self._lost = {rank: how for rank, how in self._lost.items() if not self._roster.has_finished(rank)}
             self._end_late_ranks()
         return self._roster.read_outcome()
@@ -209,7 +214,9 @@ class Supervisor:
         if not self._job.is_kept_here:
             if self._lost and not self._stays:
                 return self._explain_loss("the job goes on without it, if it is not over")
-            return None if self._lost and not is_copy(self._store) else JobOutcome(0)
+            if self._lost and not is_copy(self._store):
+                return None
+            return JobOutcome(0) if self.finished_host else self._explain_loss("no node is known to have finished")
         if self._roster.list_held(self._size):
             return None
         if outcome := self._follow_job():
@@ -242,6 +249,8 @@ class Supervisor:
         return outcome
 
     def _handle_failure(self, rank: int, failure: ProcessFailure) -> JobOutcome | None:
+        if failure.exitcode == PreemptedError.exit_code and Path(failure.error_file).exists():
+            failure.exitcode = -signal.SIGTERM  # after a checkpoint
         code = failure.exitcode = -_SIGNALS_BEHIND_SHELL.get(failure.exitcode, -failure.exitcode)
         self._note_loss(rank, f"was ended by {signal.Signals(-code).name}" if code < 0 else _LOSSES.get(code, "failed"))
         if code > 0:

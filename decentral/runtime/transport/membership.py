@@ -38,6 +38,7 @@ from decentral.runtime.transport.notices import (
     LinkAnswer,
     LinkRequest,
     Notice,
+    Proposal,
     Rumor,
 )
 from decentral.runtime.transport.partitions import Census
@@ -67,6 +68,7 @@ class Membership(Generic[E]):
         guide: the neighbor whose round it is to take then, if it has left for that.
         address: of the store in which the node can be called.
         tick_s: seconds between two calls of `tick`.
+        on_proposal: called with each notice for the `RoundAgreement`.
     """
 
     def __init__(
@@ -96,6 +98,7 @@ class Membership(Generic[E]):
         self._census_due_s, self.address = inf, ""
         self.guide: int | None = None
         self._pace, self._paced_at = 0.0, (0, inf)  # rounds a second; a round and its time
+        self.on_proposal: Callable[[E, Proposal], None] = lambda *_: None
 
     def start(self, edges: Iterable[E]) -> None:
         """Take part from the beginning of the run, with the neighbors that do."""
@@ -139,6 +142,8 @@ class Membership(Generic[E]):
                 self._listener.on_failure(notice)
             case Rumor():
                 self._spread(notice)
+            case Proposal():
+                self.on_proposal(edge, notice)
 
     def begin_exchange(self, exchange: ExchangeId) -> None:
         """Prepare for an exchange, before anything of it is sent."""

@@ -47,7 +47,14 @@ class Rumor(NamedTuple):
     address: str = ""  # of the store in which a node that is back can be called
 
 
-Notice = Heartbeat | Expulsion | Departure | Failure | Rumor
+class Proposal(NamedTuple):
+    """All nodes within `depth` edges of the sender wait before this round, until they have agreed on one."""
+
+    round: int
+    depth: int
+
+
+Notice = Heartbeat | Expulsion | Departure | Failure | Rumor | Proposal
 
 
 class LinkRequest(NamedTuple):

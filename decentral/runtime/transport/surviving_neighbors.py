@@ -20,6 +20,7 @@ from decentral.runtime.transport.neighbors import Neighbors, Operation
 from decentral.runtime.transport.notices import ExchangeId
 from decentral.runtime.transport.payload_checks import check_values
 from decentral.runtime.transport.readmission import Readmission
+from decentral.runtime.transport.round_agreement import RoundAgreement
 
 
 class SurvivingNeighbors(Neighbors):
@@ -31,6 +32,7 @@ class SurvivingNeighbors(Neighbors):
     Attributes:
         decode: returns the numbers of a payload of a round; raises ValueError if a compressed one is invalid.
         recorder: tells the user and the job's store what has been decided.
+        agreement: on the round of a checkpoint.
     """
 
     def __init__(
@@ -45,6 +47,8 @@ class SurvivingNeighbors(Neighbors):
         super().__init__(run, links)
         self.lost, self.recorder = self._membership.lost, recorder
         self.decode: Callable[[Payload, int], Payload] = lambda payload, _: payload
+        self.agreement = RoundAgreement(run.nodes, lambda: self._membership.open_edges, self._lock)
+        self._membership.on_proposal = self.agreement.receive
         self._max_magnitude, self._is_closing = transport.max_magnitude, Event()
         self._ticking = Thread(target=self._tick, name="heartbeat", daemon=True)
         self._ticking.start()
