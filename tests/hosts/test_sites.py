@@ -6,7 +6,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
+from decentral import load_encoding
 from tests.data.test_sites import draw_sites, write_rows
 from tests.docs.test_manual import ROOT, blocks
 from tests.hosts.hosts import Command, Hosts
@@ -32,10 +35,17 @@ def type_at_each(hosts: Hosts, select: str = "") -> list[Command]:
     return [hosts.start(host, ["bash", "-ec", script.replace("RANK=0", f"RANK={host}")]) for host in range(3)]
 
 
-def test_sites_train_by_the_manual(sites: Hosts) -> None:
-    commands = type_at_each(sites, " train ")
+def test_sites_on_a_path_train_by_the_manual(sites: Hosts) -> None:
+    sites.block(1, 2)
+    commands = type_at_each(sites)
     assert [command.wait(500) for command in commands] == [0, 0, 0]
-    assert re.search(r"\n2 +16 +4 +[\d.]+% +[\d.]+% \(", commands[0].output)
+    first = sites.get_disk(0) / "model.safetensors"
+    for host, command in enumerate(commands):
+        assert len(re.findall(r"\n2 +16 +4 +[\d.]+% +[\d.]+% \(", command.output)) == 2  # by train and report
+        exported = sites.get_disk(host) / first.name
+        torch.testing.assert_close(load_file(exported), load_file(first), rtol=0, atol=0)
+        assert load_encoding(exported).columns == load_encoding(first).columns
+        assert load_encoding(exported).classes == ["ill", "odd", "well"]
 
 
 def test_a_site_without_its_file_ends_all_with_one_line(sites: Hosts) -> None:

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from decentral.config import Experiment
+from decentral.config import Experiment, TableFile
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
 from decentral.experiment.compare import Recording
@@ -25,7 +25,7 @@ from decentral.experiment.run import experiment_digest
 from decentral.experiment.stragglers import check_cpu_limits
 from decentral.experiment.unused_settings import warn_unused_settings
 from decentral.runtime.events import log_consensus_step
-from decentral.runtime.launch.detection import LaunchedRank, detect_launcher
+from decentral.runtime.launch.detection import BY_HAND, LaunchedRank, detect_launcher
 
 
 def train_experiment(
@@ -56,7 +56,7 @@ def train_experiment(
         traced_rounds: number of rounds that each rank's trace keeps; None for no trace.
 
     Returns:
-        The run folder in the process that reports the results; None in all others.
+        The run folder in the process that reports the results, also at each site; None in all others.
 
     Raises:
         DecentralError: bad input, or the run failed; a JobFailedError if it failed in another process.
@@ -79,7 +79,19 @@ def train_experiment(
             folder = job.supervise_rank(this)
         else:
             folder = job.run_rank(this, traced_rounds)
-    return folder if ranks.reports_results(this) else None
+    return folder if ranks.reports_results(this) or _speaks_for_site(this, loaded.experiment) else None
+
+
+def _speaks_for_site(this: LaunchedRank | None, experiment: Experiment) -> bool:
+    """Whether someone has started this rank at a site with local data, and waits for the results there."""
+    is_local = isinstance(experiment.data, TableFile) and experiment.data.is_local
+    return (
+        is_local
+        and this is not None
+        and this.launcher == BY_HAND.launcher
+        and not this.one_machine
+        and not ranks.is_launched_by_decentral()
+    )
 
 
 @dataclass(frozen=True)
