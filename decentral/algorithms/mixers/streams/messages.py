@@ -56,7 +56,9 @@ class Head(NamedTuple):
 
     def carry(self, request: Self) -> Self:
         """Return this head with a request of the same stream, which so takes no message of its own."""
-        return self._make((*self[:-4], request.fragment, request.number, request.tag, request.turn_s))
+        return self._replace(
+            next_fragment=request.fragment, next_number=request.number, next_tag=request.tag, next_turn_s=request.turn_s
+        )
 
     def split(self) -> tuple[Self, Self | None]:
         """Return this head without the request that it carries, and then that."""

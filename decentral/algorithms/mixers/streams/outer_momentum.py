@@ -53,7 +53,7 @@ class OuterMomentum:
         momentum = min(momentum, steps / (steps + 3)) if options.grows_momentum else momentum
         if is_fusible(vectors := (values, anchor, offer, leap)) and values is not offer:
             arrays = [vector.numpy() for vector in vectors]
-            _step_in_one_pass(*arrays, arrays[0].dtype.type(momentum))
+            _step_in_one_pass(arrays[0], arrays[1], arrays[2], arrays[3], arrays[0].dtype.type(momentum))
         else:
             torch.sub(offer.copy_(values), anchor, out=leap).mul_(momentum)
             anchor.copy_(offer)
