@@ -1,5 +1,6 @@
 """Mistakes that the author of a method can make, each of which would train nothing, or something else, in silence."""
 
+import gc
 import warnings
 from dataclasses import dataclass, field
 from functools import partial
@@ -137,6 +138,25 @@ def test_a_right_method_passes_without_a_word() -> None:
         tried(Right)
         tried(Right, momentum=0.9)
         tried(HasItsOwnRate, is_optimizer_given=False)
+
+
+def test_a_method_is_not_blamed_for_a_coroutine_that_other_code_has_left() -> None:
+    async def forget() -> None: ...
+
+    garbage: list[object] = [forget()]
+    garbage.append(garbage)
+    left = [garbage]
+    del garbage
+
+    class Collects(Right):
+        async def step(self, state: State, peer: Peer) -> Tensor:
+            if left:
+                left.clear()
+                gc.collect()
+            return await super().step(state, peer)
+
+    tried(Collects)
+    assert not left
 
 
 @pytest.mark.parametrize(

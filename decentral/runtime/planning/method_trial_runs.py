@@ -86,7 +86,19 @@ class Trial:
             ConfigError: the method fails, or a step breaks a rule of the training loop.
             EndlessStepError: the method cannot be simulated.
         """
-        name = type(algorithm).__name__
+        outcome, unawaited = self._run_and_watch(algorithm, seed, overwrites, resumes)
+        if unawaited:  # these may be older garbage of the process; the method's own come again
+            with warnings.catch_warnings(action="ignore"):
+                gc.collect()
+            outcome, unawaited = self._run_and_watch(algorithm, seed, overwrites, resumes)
+        if unawaited:
+            raise ConfigError(f"{type(algorithm).__name__} failed: {_describe_unawaited(unawaited[0])}")
+        return outcome
+
+    def _run_and_watch(
+        self, algorithm: Algorithm, seed: int, overwrites: bool, resumes: bool
+    ) -> tuple[TrialResult, list[str]]:
+        """Return the result of a run, and Python's warnings during it about coroutines that were never awaited."""
         with (
             _seed_global_generators(seed),
             _track_coroutine_origins(),
@@ -103,13 +115,10 @@ class Trial:
             except (DecentralError, EndlessStepError):
                 raise
             except Exception as error:
-                raise ConfigError(f"{name} failed: {describe_error(error)}") from error
+                raise ConfigError(f"{type(algorithm).__name__} failed: {describe_error(error)}") from error
             finally:
                 gc.collect(1)  # makes Python warn now about coroutines that were never awaited
-        for warning in caught:
-            if "was never awaited" in str(warning.message):
-                raise ConfigError(f"{name} failed: {_describe_unawaited(str(warning.message))}")
-        return outcome
+        return outcome, [str(each.message) for each in caught if "was never awaited" in str(each.message)]
 
     def _peers(self) -> dict[int, Peer]:
         given = {node: self.peer_of(node) for node in range(self.nodes)}
@@ -135,9 +144,10 @@ class Trial:
         return gradient
 
     def _build_nodes(self, algorithm: Algorithm, driver: Driver) -> dict[int, Node]:
-        nodes = {number: Node(algorithm, self.start.clone(), peer, driver) for number, peer in self._peers().items()}
-        for node in nodes.values():
-            _check_state(type(algorithm).__name__, node.state)
+        nodes: dict[int, Node] = {}
+        for number, peer in self._peers().items():
+            nodes[number] = Node(algorithm, self.start.clone(), peer, driver)
+            _check_state(type(algorithm).__name__, nodes[number].state)
         return nodes
 
     def _run_rounds(self, algorithm: Algorithm, overwrites: bool, resumes: bool) -> dict[int, Node]:
