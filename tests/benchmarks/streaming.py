@@ -49,9 +49,9 @@ BLOCKING = {
 
 def run_in_lab(ranks: int, mbit_s: int, latency_ms: int, loops: Sequence[Loop]) -> dict[str, list[Counts]]:
     """Run loops one after the other in one lab, at a rate of 0 unshaped; return the repetitions of each, by name."""
-    links = [f"--rate={mbit_s}mbit", f"--burst={BURST_MS}ms"] * bool(mbit_s) + [f"--latency={latency_ms}ms"] * bool(
-        latency_ms
-    )
+    links = [f"--rate={mbit_s}mbit", f"--burst={BURST_MS}ms"] if mbit_s else []
+    if latency_ms:
+        links.append(f"--latency={latency_ms}ms")
     lab = [sys.executable, str(find_shipped_folder("launch") / "netlab"), "run", "--hosts", str(ranks), *links]
     rank = ["--env", "OMP_NUM_THREADS=1", "--end-together", "--", sys.executable, "-m", f"{__package__}.streaming_rank"]
     with TemporaryDirectory() as folder:

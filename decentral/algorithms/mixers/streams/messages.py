@@ -64,8 +64,9 @@ class Head(NamedTuple):
         """Return this head without the request that it carries, and then that."""
         if not self.next_number:
             return self, None
-        request = (Act.REQUEST.value, 0, False, self.is_done, self.stream, *self[-4:], self.active_s, self.step_s)
-        return type(self)(*self[:-4]), type(self)(*request)
+        alone = self._replace(next_fragment=0, next_number=0, next_tag=0, next_turn_s=0.0)
+        request = alone._replace(act=Act.REQUEST.value, bits=0, is_relative=False, fragment=self.next_fragment)
+        return alone, request._replace(number=self.next_number, tag=self.next_tag, turn_s=self.next_turn_s)
 
     def derive_tag(self, owner: int) -> int:
         """Return the tag of the reference after this exchange."""

@@ -72,14 +72,15 @@ class StreamingNode:
     def send(self, to: int, head: Head, numbers: Numbers | None = None) -> None:
         """Queue a message, with the news of the node's pace; a request rides on the one before it, if it can."""
         pace, queued = self.state.pace, self.queued
-        last = next((i for i in reversed(range(len(queued))) if queued[i][0] == to), None)
-        if head.act == Act.REQUEST and last is not None:
-            _, before, carried = queued[last]
+        if head.act == Act.REQUEST and (places := [i for i, message in enumerate(queued) if message[0] == to]):
+            _, before, carried = queued[places[-1]]
             if before.stream == head.stream and not before.next_number:
-                queued[last] = to, before.carry(head), carried
+                queued[places[-1]] = to, before.carry(head), carried
                 return
         bits, is_relative = numbers[:2] if numbers else (0, False)
-        head = Head(head.act, bits, is_relative, pace.is_done, *head[4:9], pace.active_s, pace.own_step_s)
+        head = head._replace(
+            bits=bits, is_relative=is_relative, is_done=pace.is_done, active_s=pace.active_s, step_s=pace.own_step_s
+        )
         queued.append((to, head, numbers))
 
     def take_outgoing(self) -> Outgoing:
