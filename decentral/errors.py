@@ -99,7 +99,7 @@ class ExcludedNodeError(LostNeighborError):
 
 
 class LostMeetingError(LostNeighborError):
-    """The store that coordinates the ranks of a fault-tolerant run is lost, because its process ended."""
+    """The nodes of a fault-tolerant run cannot measure together at this point, and train on."""
 
 
 class DivergedError(DecentralError):

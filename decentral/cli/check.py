@@ -60,12 +60,13 @@ def _prepare_for_train(experiment: "Experiment", steps: "ConsensusSteps") -> "Pr
     """Prepare the file's own method, and check what `train` checks on any machine."""
     from decentral.experiment.preparation import check_transport_support, prepare_main_method
     from decentral.experiment.resume import is_checkpointed
+    from decentral.experiment.sites import load_present_sites
     from decentral.runtime.launch.transport_choice import check_transport_device
     from decentral.runtime.transport.devices import CPU
 
     if experiment.device == "cpu":  # this machine need not have the GPUs of the run
         check_transport_device(experiment.transport, CPU)
-    prepared = prepare_main_method(experiment, steps)
+    prepared = prepare_main_method(experiment, steps, load_present_sites(experiment))
     check_transport_support(prepared, experiment.transport)
     is_checkpointed(prepared, "wall")
     return prepared

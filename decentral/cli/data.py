@@ -35,6 +35,7 @@ def show(
     """Show the samples of each class on each node, and how much the nodes' data differ."""
     from decentral.config.loading import load_experiment
     from decentral.experiment.data_distribution import compute_data_distribution, compute_initial_heterogeneity
+    from decentral.experiment.sites import load_present_sites
     from decentral.experiment.training.task import build_task
     from decentral.topology import gallery
 
@@ -42,7 +43,9 @@ def show(
     loaded = load_experiment(file, set_ or ())
     experiment = loaded.experiment
     with loaded.document.locate_errors():
-        task = build_task(experiment, experiment.seeds[0] if seed is None else seed)
+        task = build_task(
+            experiment, experiment.seeds[0] if seed is None else seed, data=load_present_sites(experiment)
+        )
     distribution = compute_data_distribution(task, experiment)
     heterogeneity, diversity = compute_initial_heterogeneity(task)
     if picture is not None:

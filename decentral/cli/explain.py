@@ -63,6 +63,7 @@ def explain(
     from decentral.config.resolved_methods import resolve_methods
     from decentral.experiment.prediction.plan import launch_commands
     from decentral.experiment.preparation import check_transport_support, prepare_all
+    from decentral.experiment.sites import load_present_sites
 
     for option, value in {"--out": out, "--norm": norm, "--smoothing": smoothing}.items():
         if value is not None and not refine:
@@ -75,7 +76,7 @@ def explain(
         # Only `train` runs an experiment that survives, and compared methods may name the schedule yet to be written.
         if experiment.transport.survive or refine:
             methods = methods[:1]
-        prepared = prepare_all(experiment, methods, experiment.seeds[0])
+        prepared = prepare_all(experiment, methods, experiment.seeds[0], data=load_present_sites(experiment))
         for method in prepared:
             check_transport_support(method, experiment.transport)
         plans = [describe_cost(method, experiment.transport) for method in prepared]

@@ -123,7 +123,11 @@ def _simulate(file: Path, loaded: "LoadedExperiment", overrides: list[str], out:
 def report_comparison(folder: Path, json: bool) -> None:
     """Write the report of a finished comparison, and print its table or document."""
     from decentral.experiment.report.page import write_report
-    from decentral.experiment.report.terminal_table import build_comparison_table, build_predicted_table
+    from decentral.experiment.report.terminal_table import (
+        build_comparison_table,
+        build_predicted_table,
+        build_table_of_sites,
+    )
     from decentral.experiment.results.comparison import COMPARISON_FILE
     from decentral.experiment.results.reading import read_comparison
 
@@ -133,7 +137,7 @@ def report_comparison(folder: Path, json: bool) -> None:
         print_json(comparison.model_dump(mode="json") | {"report": str(page)})
         return
     print_captioned(build_comparison_table(comparison))
-    if (predicted := build_predicted_table(comparison)) is not None:
+    for table in filter(None, (build_table_of_sites(comparison), build_predicted_table(comparison))):
         stdout().print()
-        print_captioned(predicted)
+        print_captioned(table)
     stdout().print(f"report: {page}", soft_wrap=True)

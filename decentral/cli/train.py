@@ -21,7 +21,7 @@ from decentral.cli.options import (
     Trace,
     TraceRounds,
 )
-from decentral.experiment.report.console import stdout
+from decentral.experiment.report.console import print_captioned, stdout
 
 
 def train(
@@ -68,16 +68,23 @@ def train(
 
 
 def report_run(folder: Path, json: bool) -> None:
-    """Print where a finished run is recorded, or its document; of a private run also the score, epsilon and delta."""
+    """Print where a finished run is recorded, or its document; also its sites, and epsilon if it is private."""
     from decentral.experiment.report.privacy_texts import describe_run
+    from decentral.experiment.report.terminal_table import build_table_of_sites
     from decentral.experiment.results.comparison import COMPARISON_FILE
     from decentral.experiment.results.privacy_ledger import LEDGER_FILE
     from decentral.experiment.results.reading import read_comparison
 
+    comparison = read_comparison(folder / COMPARISON_FILE)
     if json:
-        print_json(read_comparison(folder / COMPARISON_FILE).model_dump(mode="json"))
+        print_json(comparison.model_dump(mode="json"))
         return
+    if (failure := comparison.methods[0].per_seed[0].failure) is not None:
+        stdout().print(f"{folder}: {failure}", soft_wrap=True, markup=False)
+        return
+    if (sites := build_table_of_sites(comparison)) is not None:
+        print_captioned(sites)
     if (folder / LEDGER_FILE).exists():
-        for line in describe_run(read_comparison(folder / COMPARISON_FILE).methods[0]):
+        for line in describe_run(comparison.methods[0]):
             stdout().print(line, soft_wrap=True)
     stdout().print(f"recorded in {folder}; decentral report {folder} draws it")

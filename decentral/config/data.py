@@ -22,6 +22,9 @@ from decentral.config.section import (
 TABLE_SUFFIXES = (".csv", ".tsv", ".tab", ".txt", ".data", ".test", ".npz", ".parquet")
 """Suffixes of files with a table or arrays, in any letter case; those of text may have a further `.gz`."""
 
+NODE = "{node}"
+"""Stands for the number of a node in the path of a table."""
+
 
 def get_data_tag(raw: Any) -> str | None:
     """Return the name that selects a section of `data`, where a path selects the section for a file or a folder."""
@@ -126,7 +129,11 @@ class TableFile(Columns):
     """A table with a sample in each row, or NumPy arrays."""
 
     name: str
-    """Path of a .csv, .tsv, .txt, .data, .test, .npz or .parquet file, relative to the experiment file."""
+    """Path of a .csv, .tsv, .txt, .data, .test, .npz or .parquet file, relative to the experiment file. With {node} in
+    it, each node has the file with its number there, as with `local`."""
+    local: bool = False
+    """Whether each node reads its own file of this name, and has its own test samples. Nodes share names and sums, but
+    no row."""
     label: str | int | None = None
     """Column or array with the targets; by default the one called label, target, class or y."""
     exclude: list[str | int] = Field([])
@@ -142,6 +149,11 @@ class TableFile(Columns):
     """File of the same form with the test samples; by default, part of the rows is held out."""
     test_fraction: float = Field(0.2, gt=0, lt=1)
     """Share of the rows held out for testing without a test set, stratified by class, the same for every seed."""
+
+    @property
+    def is_local(self) -> bool:
+        """Whether each node has its own file."""
+        return self.local or NODE in self.name
 
 
 class DataFolder(Columns):
@@ -285,6 +297,9 @@ class Natural(Section):
     """All samples of one origin (a topic, a writer) on one node, with nodes of about equal size."""
 
     name: Literal["natural"]
+    column: str | int | None = None
+    """Column of a table that names each row's origin, such as its site; it is no input. Each node is then tested on
+    the rows of its own origins."""
 
 
 Partition = Annotated[

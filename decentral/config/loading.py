@@ -24,6 +24,7 @@ from decentral.config import (
     Shift,
     TableFile,
 )
+from decentral.config.data import NODE
 from decentral.config.document import Document, format_key_path
 from decentral.config.faults import Fault, extract_faults, to_config_error
 from decentral.config.shipped import list_shipped_experiments
@@ -152,6 +153,28 @@ def _find_unindented_names(tree: dict[str, Any]) -> Iterator[Fault]:
                 yield Fault(("name",), f"{format_value(tree['name'])} stands beside the empty {key}; indent it")
 
 
+def _find_faults_of_sites(experiment: Experiment) -> Iterator[Fault]:
+    """Find what needs a table and has none, and what does not go with local data."""
+    data = experiment.data
+    if getattr(experiment.partition, "column", None) is not None and not isinstance(data, TableFile):
+        yield Fault(("partition", "column"), f"found data {data.name}; required: the file of a table")
+    if isinstance(data, DataFolder) and NODE in data.name:
+        yield Fault(("data",), f"found {NODE} in the name of a folder; required: a table or an .npz file for each node")
+    if not isinstance(data, TableFile):
+        return
+    if not data.is_local:
+        if NODE in str(data.test):
+            yield Fault(("data", "test"), f"found {NODE}, but one table for all nodes; put it into name too")
+        return
+    if not data.local and "local" in data.model_fields_set:
+        yield Fault(("data", "local"), f"found false, but {NODE} gives each node its own file; remove one of the two")
+    for key in ("partition", "shift", "unlabeled"):
+        if getattr(experiment, key) is not None:
+            yield Fault((key,), f"found local data, which stays at each node as it is; remove {key}")
+    if experiment.transport.vacant:
+        yield Fault(("transport", "vacant"), "found local data, on which all nodes agree at the start; remove vacant")
+
+
 def _find_contradictions(experiment: Experiment) -> Iterator[Fault]:
     """Find contradictions between fields."""
     yield from _find_repeated_seeds(experiment.seeds)
@@ -163,6 +186,7 @@ def _find_contradictions(experiment: Experiment) -> Iterator[Fault]:
     if experiment.targets is not None and not isinstance(experiment.data, OwnCode | TableFile | DataFolder):
         found = f"found {experiment.targets}, but data {experiment.data.name} has known targets"
         yield Fault(("targets",), f"{found}; remove targets")
+    yield from _find_faults_of_sites(experiment)
     if not isinstance(experiment.data, Quadratics):
         return
     if experiment.partition is not None:

@@ -112,7 +112,10 @@ def parse_yaml(text: str) -> tuple[Any, dict[KeyPath, Position]]:
         raise RefusedError(problem, _position_after(text[: error.position])) from error
     except yaml.MarkedYAMLError as error:
         parts = (error.context, error.problem)
-        raise RefusedError(", ".join(part for part in parts if part), _to_position(error.problem_mark)) from error
+        problem, mark = ", ".join(part for part in parts if part), error.problem_mark
+        if mark is not None and "{node}" in text[max(mark.index - 6, 0) : mark.index + 6]:
+            problem = "found {node} in a path without quotes; write it as in {name: 'site-{node}.csv'}"
+        raise RefusedError(problem, _to_position(mark)) from error
     positions: dict[KeyPath, Position] = {}
     if root is None:
         return None, positions

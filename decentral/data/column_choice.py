@@ -20,7 +20,7 @@ LONG_COUNT = 200
 """Rows from which a column that counts from any number is taken for their numbers; shorter ones may be years."""
 
 MAX_LISTED = 12
-NUMBERS_ROWS = "it numbers or names the rows"
+NUMBERS_ROWS, EMPTY = "it numbers or names the rows", "it is empty"
 
 
 class ColumnChoice(NamedTuple):
@@ -47,13 +47,13 @@ def choose_columns(
     """
     source = section.name
     target = _find_label(train, label, source)
-    unused = {_find_column(train, name, source, "exclude"): "excluded" for name in section.exclude}
+    unused = {find_column(train, name, source, "exclude"): "excluded" for name in section.exclude}
     unused.pop(target, None)
     left = [name for name in train.columns if name != target and name not in unused]
     if not left:
         raise ConfigError(f"{source}: found no column beside {target!r}; expected at least one input")
     readable = [name for name in left if _is_readable(train, name)]
-    useless = {name: reason for name in readable if (reason := _find_no_use(train, test, name, section.is_earlier))}
+    useless = {name: reason for name in readable if (reason := find_no_use(train, test, name, section.is_earlier))}
     if pictures := [name for name in readable if train.columns[name].ndim > 2]:
         useless = {name: "pictures are the only input" for name in left if name != pictures[0]}
     if len(useless) < len(left):
@@ -77,7 +77,7 @@ def choose_columns(
 
 def _find_label(table: Table, label: str | int | None, source: str) -> str:
     if label is not None:
-        return _find_column(table, label, source, "label")
+        return find_column(table, label, source, "label")
     found = [name for name in table.columns if simplify(name) in LABEL_NAMES] or list(table.class_names)
     if len(found) == 1:
         return found[0]
@@ -89,7 +89,17 @@ def _find_label(table: Table, label: str | int | None, source: str) -> str:
     raise ConfigError(f"{source}: no column is called {', '.join(LABEL_NAMES)}; set label to one of {columns}")
 
 
-def _find_column(table: Table, wanted: str | int, source: str, key: str) -> str:
+def has_column(table: Table, wanted: str | int) -> bool:
+    """Return whether `find_column` finds a column."""
+    try:
+        find_column(table, wanted, "", "")
+    except ConfigError:
+        return False
+    return True
+
+
+def find_column(table: Table, wanted: str | int, source: str, key: str) -> str:
+    """Return the name of the column that the user means by a key of the experiment; raise ConfigError if none."""
     names = list(table.columns)
     if str(wanted) in names:
         return str(wanted)
@@ -123,13 +133,13 @@ def _is_readable(table: Table, name: str) -> bool:
     return True
 
 
-def _find_no_use(train: Table, test: Table | None, name: str, is_earlier: bool) -> str | None:
+def find_no_use(train: Table, test: Table | None, name: str, is_earlier: bool) -> str | None:
     """Return why a column is no input, if so. Numbers of rows would tell the class if these are sorted by it."""
     values, plain = train.columns[name], simplify(name)
     if values.ndim > 1:
         return None
     if find_missing(values[:1]).all() and find_missing(values).all():
-        return "it is empty"
+        return EMPTY
     if train.has_names and not plain and name == next(iter(train.columns)):
         return NUMBERS_ROWS
     if is_earlier:

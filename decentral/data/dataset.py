@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import prod
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -16,6 +16,13 @@ from decentral.data.stored_samples import Column, StoredColumn, select_samples
 from decentral.data.streams import SampleStream
 from decentral.data.targets import TargetReading, Targets
 from decentral.errors import ConfigError
+
+
+class Site(NamedTuple):
+    """A node with test samples of its own."""
+
+    name: str | None
+    test: Tensor  # int64 indices of its test samples
 
 
 @dataclass(frozen=True, eq=False)
@@ -41,6 +48,10 @@ class Data:
         ignored: class that marks targets to leave out of loss and scores, such as 255 for pixels without a label; by
             default that of torch's losses.
         encoding: how the rows of a table became these samples; None for other data.
+        test_origins: `(M,)` int64, the source of each test sample, if nodes are to be tested on their own.
+        sites: one for each node, if nodes have test samples of their own.
+        checksum: of the samples of all nodes, if each has its own table. The tensors then hold only those of this
+            process's nodes; the indices of others, in `shards` and `sites`, are on the device `meta`: only a length.
     """
 
     train_inputs: Column
@@ -59,6 +70,19 @@ class Data:
     stream: SampleStream | None = None
     ignored: int = IGNORED
     encoding: Encoding | None = None
+    test_origins: Tensor | None = None
+    sites: tuple[Site, ...] = ()
+    checksum: int | None = None
+
+    @property
+    def is_local(self) -> bool:
+        """Whether each node has its own table, of which no sample may go to another."""
+        return self.checksum is not None
+
+    def select_site(self, node: int) -> "Data":
+        """Return a copy with the test samples of one of the `sites`."""
+        test = self.sites[node].test
+        return replace(self, test_inputs=self.test_inputs[test], test_targets=self.test_targets[test], sites=())
 
     @property
     def loss_scale(self) -> float:

@@ -30,7 +30,7 @@ def fit_inputs(train: Table, test: Table, names: Sequence[str], *, is_earlier: b
     """
     columns = [_fit_column(name, train.columns[name], test.columns[name], len(names) == 1) for name in names]
     levels = [column for column in columns if column.kind == "numbers" or (is_earlier and column.kind != "images")]
-    if not _are_pixels(train, levels, is_earlier):
+    if not are_pixels(train, levels, is_earlier):
         return columns
     count = sum(column.shape[0] for column in levels)
     mean = np.array([fsum(number for column in levels for number in column.mean) / count])
@@ -79,7 +79,8 @@ def _find_kind(name: str, present: Array, test: Array, is_alone: bool) -> Column
     return ColumnEncoding(name=name, kind="categories", shape=[len(categories)], categories=categories, fill=fill)
 
 
-def _are_pixels(train: Table, columns: Sequence[ColumnEncoding], is_earlier: bool) -> bool:
+def are_pixels(train: Table, columns: Sequence[ColumnEncoding], is_earlier: bool) -> bool:
+    """Return whether some columns are the levels of an image."""
     if sum(column.shape[0] for column in columns) < PIXEL_COLUMNS:
         return False
     highest = []
@@ -102,7 +103,12 @@ def fit_target_scale(targets: Array) -> tuple[float, float]:
     """Return mean and standard deviation of numbers to predict; 0 and 1 if usual learning rates suit them."""
     numbers = targets.reshape(-1, 1)
     mean = average_rows(numbers)
-    deviation = to_deviation(average_rows(np.square(numbers - mean)), mean)
+    return choose_target_scale(mean, average_rows(np.square(numbers - mean)))
+
+
+def choose_target_scale(mean: Array, variance: Array) -> tuple[float, float]:
+    """Return the same, given their mean and variance `(1,)`."""
+    deviation = to_deviation(variance, mean)
     if abs(mean[0]) <= TARGET_RANGE and 0.1 <= deviation[0] <= TARGET_RANGE:
         return 0.0, 1.0
     return float(mean[0]), float(deviation[0])

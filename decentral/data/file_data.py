@@ -39,7 +39,13 @@ SIGNS = {"-images": "mnist", "data_batch_1": "cifar10", "cifar-10-": "cifar10", 
 
 
 def load_table_file(
-    section: config.TableFile, *, folder: Path, dtype: torch.dtype, targets: TargetKind | None, **_: Any
+    section: config.TableFile,
+    *,
+    folder: Path,
+    dtype: torch.dtype,
+    targets: TargetKind | None,
+    origin: str | int | None,
+    **_: Any,
 ) -> Data:
     """Load a table or arrays from a file.
 
@@ -47,6 +53,14 @@ def load_table_file(
         ConfigError: the file cannot be read, or lacks what is needed.
         MissingEnvironmentError: it does not fit in memory, or has pictures and Pillow is missing.
     """
+    train, test, label, paths = read_tables(section, folder)
+    with limit_memory(paths[0]):
+        data = build_table_data(train, test, label, section, dtype, targets, origin)
+    return replace(data, versions={file.name: digest_files(list_parts(file)) for file in paths})
+
+
+def read_tables(section: config.TableFile, folder: Path) -> tuple[Table, Table | None, str | int | None, list[Path]]:
+    """Return what `read_table_file` does for the files of a section, and their paths."""
     path = find_table_file(resolve_path(folder, section.name))
     read = partial(read_table_file, size=section.size, encoding=section.encoding, is_earlier=section.is_earlier)
     train, test, label = read(path, section.label)
@@ -58,9 +72,7 @@ def load_table_file(
         test = read(paths[1], label, expected=None if section.is_earlier else _expect_like(train))[0]
     if test is not None and "test_fraction" in section.model_fields_set:
         raise ConfigError("found test samples of their own; remove test_fraction", (*section.path, "test_fraction"))
-    with limit_memory(path):
-        data = build_table_data(train, test, label, section, dtype, targets)
-    return replace(data, versions={file.name: digest_files(list_parts(file)) for file in paths})
+    return train, test, label, paths
 
 
 def load_folder(

@@ -12,7 +12,7 @@ error over a node's d rows is f_i.
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -32,6 +32,9 @@ from decentral.data.user_data import load_user_data
 from decentral.errors import ConfigError
 from decentral.seeding import build_generator
 
+if TYPE_CHECKING:
+    from decentral.data.site_data import Sites
+
 LARGEST_QUADRATICS = 1 << 31
 """Maximum number of elements in all A_i together: 16 GiB in float64."""
 
@@ -44,6 +47,7 @@ def load_data(
     dtype: torch.dtype,
     targets: TargetKind | None = None,
     workers: int = 0,
+    origin: str | int | None = None,
 ) -> Data:
     """Load the data of an experiment.
 
@@ -55,14 +59,16 @@ def load_data(
         dtype: type of floating inputs and targets.
         targets: kind of the targets in the user's own data; inferred if None.
         workers: number of processes that load samples, if the user's function returns data sets.
+        origin: column of a table that names the origin of each row.
 
     Raises:
         ConfigError: files, options or the user's function are invalid.
         MissingEnvironmentError: the package with the data is not installed.
     """
     loader = LOADERS[_UNNAMED.get(type(section), section.name)]
+    options = {"nodes": nodes, "seed": seed, "folder": folder, "dtype": dtype, "targets": targets}
     try:
-        data = loader(section, nodes=nodes, seed=seed, folder=folder, dtype=dtype, targets=targets, workers=workers)
+        data = loader(section, **options, workers=workers, origin=origin)
     except ConfigError as error:
         if error.at is None:  # readers of files do not know where the experiment names them
             error.at = (*section.path, "root") if "root" in type(section).model_fields else section.path
@@ -192,9 +198,20 @@ def _build_text_data(windows: text.TextWindows, versions: dict[str, str], names:
 def _load_path(section: config.TableFile | config.DataFolder, **options: Any) -> Data:
     from decentral.data.file_data import load_folder, load_table_file  # only these need pyarrow
 
-    if isinstance(section, config.TableFile):
-        return load_table_file(section, **options)
-    return load_folder(section, **options)
+    if isinstance(section, config.DataFolder):
+        return load_folder(section, **options)
+    if section.is_local:
+        return open_sites(section, *(options[key] for key in ("nodes", "folder", "dtype", "targets"))).load_all()
+    return load_table_file(section, **options)
+
+
+def open_sites(
+    section: config.TableFile, nodes: int, folder: Path, dtype: torch.dtype, targets: TargetKind | None
+) -> "Sites":
+    """Return the sites of local data, whose tables are yet to be loaded; see `load_data`."""
+    from decentral.data.site_data import Sites  # needs pyarrow
+
+    return Sites(section, nodes, folder, dtype, targets)
 
 
 _UNNAMED = {config.OwnCode: config.OWN_CODE, config.TableFile: config.TABLE_FILE, config.DataFolder: config.DATA_FOLDER}

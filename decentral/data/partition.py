@@ -177,8 +177,8 @@ def _power_law(section: config.PowerLaw, samples: Samples, nodes: int, rng: np.r
 def _natural(section: config.Natural, samples: Samples, nodes: int, rng: np.random.Generator) -> list[Indices]:
     if samples.origins is None:
         raise ConfigError(
-            "partition 'natural' needs the origins of samples, which this data does not have; use pydoc-topics, or a "
-            "decentral Data with origins",
+            "partition 'natural' needs the origins of samples, which this data does not have; use pydoc-topics, a "
+            "decentral Data with origins, or a table with the `column` that names them",
             section.path,
         )
     origins = samples.origins.numpy(force=True)
@@ -187,12 +187,14 @@ def _natural(section: config.Natural, samples: Samples, nodes: int, rng: np.rand
         raise ConfigError(
             f"{len(names)} origins for {nodes} nodes; every node needs one of its own: lower nodes", section.path
         )
-    shuffled = rng.permutation(len(names))
+    is_fixed = section.column is not None  # a node is then the same site at every seed
+    shuffled = np.arange(len(names)) if is_fixed else rng.permutation(len(names))
     counts, owner = np.zeros(nodes, dtype=np.int64), np.empty(len(names), dtype=np.int64)
     for origin in shuffled[np.argsort(-sizes[shuffled], kind="stable")]:
         owner[origin] = counts.argmin()
         counts[owner[origin]] += sizes[origin]
-    holder = rng.permutation(nodes)[owner][np.searchsorted(names, origins)]
+    by_first_origin = np.unique(owner, return_index=True)[1].argsort().argsort()
+    holder = (by_first_origin if is_fixed else rng.permutation(nodes))[owner][np.searchsorted(names, origins)]
     return [np.flatnonzero(holder == node) for node in range(nodes)]
 
 

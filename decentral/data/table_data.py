@@ -9,11 +9,12 @@ import torch
 
 from decentral import config
 from decentral.data.column_checks import check_columns, check_test_classes, warn_of_spellings
-from decentral.data.column_choice import ColumnChoice, choose_columns
+from decentral.data.column_choice import ColumnChoice
 from decentral.data.column_targets import describe_quantities, read_column_targets
 from decentral.data.dataset import Data, build_data
 from decentral.data.encoding import ColumnEncoding, ColumnNotice, Encoding
 from decentral.data.encoding_fit import fit_inputs, fit_target_scale
+from decentral.data.origins import add_origins, choose_with_origin, number_origins
 from decentral.data.raw_images import draw_test_samples
 from decentral.data.sanity_checks import warn_of_split
 from decentral.data.table import Array, LazyColumns, Table, find_missing, is_text, is_whole, list_names
@@ -30,6 +31,7 @@ def build_table_data(
     section: Section,
     dtype: torch.dtype,
     kind: TargetKind | None,
+    origin: str | int | None = None,
 ) -> Data:
     """Build the Data of a table, and report what became of each column.
 
@@ -37,29 +39,31 @@ def build_table_data(
         test: the test samples; part of the rows is held out if None.
         label: column with the targets; found by its name if None.
         kind: the experiment's `targets`.
+        origin: column that names the origin of each row.
 
     Raises:
         ConfigError: a column is absent or cannot be encoded, or there are too few rows.
     """
-    choice = choose_columns(train, test, label, section)
+    choice, origin = choose_with_origin(train, test, label, section, origin)
     check_columns(train, test, choice, section, kind)
-    train, test, dropped = _drop_incomplete_rows(train, test, choice, section)
+    train, test, dropped = drop_incomplete_rows(train, test, choice, section)
     targets, classes = _read_targets(train, test, choice.label, section, dtype, kind)
     if test is None:
-        train, test, targets = _hold_out(train, targets, section)
+        train, test, targets = _hold_out(train, targets, section, origin)
     elif classes is not None and not section.is_earlier:
         check_test_classes(targets.train.numpy(), targets.test.numpy(), classes, section.name)
     encoding = _fit_encoding(train, test, choice, section, targets, classes, dtype, dropped)
     if (encoding.target_mean, encoding.target_deviation) != (0, 1):
-        first, second = (_scale_targets(table.columns[choice.label], encoding) for table in (train, test))
+        first, second = (scale_targets(table.columns[choice.label], encoding) for table in (train, test))
         targets = targets._replace(train=first.to(dtype), test=second.to(dtype))
     data = build_data(encoding.encode_table(train), encoding.encode_table(test), targets, classes)
     data = replace(data, encoding=encoding)
-    _report(data, encoding, choice.label)
-    return data
+    report_encoding(encoding)
+    warn_of_split(data, encoding.source)
+    return data if origin is None else add_origins(data, train.columns[origin], test.columns[origin])
 
 
-def _drop_incomplete_rows(
+def drop_incomplete_rows(
     train: Table, test: Table | None, choice: ColumnChoice, section: Section
 ) -> tuple[Table, Table | None, list[str]]:
     """Leave out the rows that `missing` does not keep; return also a note on them."""
@@ -110,10 +114,12 @@ def _read_targets(
     return targets._replace(reading=TargetReading(description, is_given=False)), None
 
 
-def _hold_out(table: Table, targets: Targets, section: Section) -> tuple[Table, Table, Targets]:
-    """Split the rows and their targets into those for training and for testing."""
+def _hold_out(table: Table, targets: Targets, section: Section, origin: str | None) -> tuple[Table, Table, Targets]:
+    """Split the rows and their targets into those for training and for testing, alike for each class and origin."""
     has_class = targets.classes is not None and targets.train.ndim == 1
     labels = targets.train.numpy() if has_class else np.zeros(len(table), np.int64)
+    if origin is not None:
+        labels = labels + (targets.classes or 1) * number_origins(table.columns[origin])[0]
     held_out = draw_test_samples(labels, section.test_fraction)
     if not held_out.any() and len(table) > 1 and targets.classes == len(table):
         raise ConfigError(
@@ -168,16 +174,18 @@ def _fit_encoding(
     )
 
 
-def _scale_targets(labels: Array, encoding: Encoding) -> torch.Tensor:
+def scale_targets(labels: Array, encoding: Encoding) -> torch.Tensor:
+    """Return numbers to predict as the model is to give them, in float64."""
     scaled = (labels.astype(np.float64) - encoding.target_mean) / encoding.target_deviation
     return torch.from_numpy(scaled).reshape(-1, *encoding.target_shape)
 
 
-def _report(data: Data, encoding: Encoding, label: str) -> None:
+def report_encoding(encoding: Encoding) -> None:
+    """Report what became of each column, and warn of texts that may mean the same."""
     for line in encoding.describe():
         warnings.warn(line, ColumnNotice, stacklevel=2)
-    warn_of_spellings(data.class_names or (), label, encoding.source)
+    label = next(column.name for column in encoding.columns if column.kind == "targets")
+    warn_of_spellings([name for name in encoding.classes or () if isinstance(name, str)], label, encoding.source)
     for column in encoding.inputs:
         # Codes of one letter, such as those of units, often differ in case alone.
         warn_of_spellings([text for text in column.categories if len(text) > 1], column.name, encoding.source)
-    warn_of_split(data, encoding.source)

@@ -31,6 +31,7 @@ def load_user_data(
     dtype: torch.dtype,
     targets: TargetKind | None,
     workers: int,
+    **_: Any,
 ) -> Data:
     """Call the user's function, which `section` names, and convert its result to a Data.
 

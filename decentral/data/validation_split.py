@@ -34,4 +34,4 @@ def hold_out_validation(data: Data, share: float, seed: int, at: KeyPath) -> Dat
     order = torch.from_numpy(build_generator(seed, -1, "validation").permutation(samples))
     chosen, left = order[:count].sort().values, order[count:].sort().values
     inputs, targets = select_samples(data.train_inputs, chosen), select_samples(data.train_targets, chosen)
-    return replace(data.select_training(left), test_inputs=inputs, test_targets=targets)
+    return replace(data.select_training(left), test_inputs=inputs, test_targets=targets, test_origins=None)

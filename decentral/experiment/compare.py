@@ -11,6 +11,7 @@ from pathlib import Path
 
 from decentral.config import Experiment
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods, with_common_learning_rate
+from decentral.data.dataset import Data
 from decentral.errors import DivergedError
 from decentral.experiment.consensus_steps import load_consensus_steps
 from decentral.experiment.data_distribution import compute_data_distribution
@@ -43,6 +44,7 @@ from decentral.experiment.results.summary import describe_metric, find_target, s
 from decentral.experiment.results.throughput import has_unequal_speeds, remove_throughputs
 from decentral.experiment.run import experiment_digest, run_rank, simulate
 from decentral.experiment.simulator_setup import clock_kind
+from decentral.experiment.sites import load_own_site
 from decentral.experiment.tracing.recording import TraceSettings
 from decentral.experiment.tuning import Progress, TunedMethods, tune
 from decentral.runtime.averaged_model import TrainedModules
@@ -112,11 +114,12 @@ def compare_on_ranks(
         return run_rank(world, method, next(epochs), experiment_digest(experiment), observe)
 
     steps, chosen = load_consensus_steps(folder, world, log), TunedMethods(resolve_methods(experiment))
+    data = load_own_site(experiment, world)
     if tuning:
         untuned = resolve_methods(with_common_learning_rate(experiment))
         chosen = tune(experiment, untuned, folder, trial, steps, progress, world.broadcast_text)
     recording = Recording(folder, command, progress, writes=world.rank == 0)
-    return _compare_methods(experiment, recording, chosen, perform, steps)
+    return _compare_methods(experiment, recording, chosen, perform, steps, data)
 
 
 def compare_simulated(
@@ -155,11 +158,16 @@ def select_simulatable(candidates: Sequence[ResolvedMethod]) -> list[ResolvedMet
 
 
 def _compare_methods(
-    experiment: Experiment, recording: Recording, chosen: TunedMethods, perform: RunnerFactory, steps: ConsensusSteps
+    experiment: Experiment,
+    recording: Recording,
+    chosen: TunedMethods,
+    perform: RunnerFactory,
+    steps: ConsensusSteps,
+    data: Data | None = None,
 ) -> Comparison:
     results: dict[str, list[SeedResult]] = {method.label: [] for method in chosen.methods}
     for turn, seed in enumerate(experiment.seeds):
-        prepared = prepare_all(experiment, chosen.methods, seed, steps)
+        prepared = prepare_all(experiment, chosen.methods, seed, steps, data)
         order = list(enumerate(prepared))
         for index, method in order[turn % len(order) :] + order[: turn % len(order)]:
             name = f"{method_folder_name(index, method.label)}/seed-{seed}"
@@ -177,16 +185,13 @@ def run_and_record(
 
     The process of the first living node writes the description and the metrics, and each process its nodes' models.
     """
-    experiment, folder, diverged = prepared.experiment, recording.folder / name, None
+    folder, diverged = recording.folder / name, None
     folder.mkdir(parents=True, exist_ok=True)
     metrics = metrics or MetricsWriter(folder)
 
     def observe(row: Evaluation) -> None:
         if row.round == 0:
-            write_run_description(folder, experiment, prepared.method, prepared.task.seed, prepared.experiment_topology)
-        if row.round == 0 and not is_private(prepared):  # the file has exact counts of each node's classes
-            distribution = compute_data_distribution(prepared.task, experiment)
-            write_json(folder / "data.json", distribution.model_dump(mode="json"))
+            describe_run(folder, prepared)
         save_encoding(folder, prepared.task.data.encoding)
         metrics(row)
         recording.progress(prepared.run_name, row)
@@ -203,6 +208,16 @@ def run_and_record(
         diverged = error
     result = prepared.summarize(name, metrics.evaluations, diverged)
     return result.model_copy(update={"transport": transport}), diverged
+
+
+def describe_run(folder: Path, prepared: PreparedRun) -> None:
+    """Write what a run depends on: its settings, its graph and its data."""
+    experiment = prepared.experiment
+    write_run_description(folder, experiment, prepared.method, prepared.task.seed, prepared.experiment_topology)
+    if not is_private(prepared):  # the file has exact counts of each node's classes
+        distribution = compute_data_distribution(prepared.task, experiment)
+        write_json(folder / "data.json", distribution.model_dump(mode="json"))
+    save_encoding(folder, prepared.task.data.encoding)
 
 
 def write_comparison(

@@ -24,7 +24,8 @@ class NodeDataSummary(Document):
 
     samples: int
     counts: list[int] | None
-    """Targets of each class, one a sample unless samples have several; null if there are no classes."""
+    """Targets of each class, one a sample unless samples have several; null without classes, or if other processes
+    hold local data."""
     label_distance: float | None
     """null if there are no classes, or if all targets of the node are ignored."""
     effective_classes: float | None
@@ -63,15 +64,20 @@ def compute_data_distribution(task: Task, experiment: Experiment) -> DataDistrib
     nodes = [_node(task, node, counts) for node in range(len(task.shards))]
     distances = [node.label_distance for node in nodes if node.label_distance is not None]
     sizes = [node.samples for node in nodes]
+    has_classes = counts is not None or (task.data.is_local and task.data.classes is not None)
     is_split = task.data.shards is not None and task.data.stream is None
     return DataDistribution(
         data=experiment.data.name,
-        partition="split by nature" if is_split else _format_partition(experiment.partition),
+        partition="local"
+        if task.data.is_local
+        else "split by nature"
+        if is_split
+        else _format_partition(experiment.partition),
         seed=task.seed,
-        samples=len(task.data.train_inputs),
+        samples=sum(sizes),
         is_start=task.data.stream is not None,
-        test_samples=len(task.data.test_inputs),
-        classes=None if counts is None else list(task.data.class_names or map(str, range(task.data.classes or 0))),
+        test_samples=sum(len(site.test) for site in task.data.sites) or len(task.data.test_inputs),
+        classes=list(task.data.class_names or map(str, range(task.data.classes or 0))) if has_classes else None,
         targets=task.data.read_as and task.data.read_as.description,
         versions=dict(task.data.versions),
         label_distance=sum(distances) / len(distances) if distances else None,
@@ -84,9 +90,11 @@ def _format_partition(section: Section | None) -> str:
     """Format a partition, such as `dirichlet(alpha=0.1, min_samples=2)`."""
     if section is None:
         return "iid"
-    fields = section.model_dump()
+    fields = section.model_dump(exclude_none=True)
     name = fields.pop("name")
-    options = ", ".join(f"{key}={value:g}" for key, value in fields.items())
+    options = ", ".join(
+        f"{key}={value}" if isinstance(value, str) else f"{key}={value:g}" for key, value in fields.items()
+    )
     return f"{name}({options})" if options else name
 
 
@@ -94,7 +102,7 @@ def _counts(task: Task) -> NDArray[np.int64] | None:
     """Count the targets of each node and class, `(nodes, classes)`, without those that are ignored."""
     classes, ignored = task.data.classes, task.data.ignored
     targets = task.data.train_targets
-    if classes is None or isinstance(targets, StoredColumn):
+    if classes is None or isinstance(targets, StoredColumn) or len(task.held_nodes) < len(task.shards):
         return None
     own = [targets[shard] for shard in task.shards]
     rows = [torch.bincount(each[each != ignored], minlength=classes) for each in own]

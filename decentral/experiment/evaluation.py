@@ -20,10 +20,11 @@ from decentral.experiment.local_training.weight_matching import build_matching, 
 from decentral.experiment.results.comparison import AsynchronousProgress, ControlStatistics, Evaluation, TokenLocation
 from decentral.experiment.results.paired_ratio import to_finite
 from decentral.experiment.sharpness import measure_sharpness
+from decentral.experiment.site_evaluation import SiteEvaluator
 from decentral.experiment.training.loop import TrainingSchedule
 from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.running_statistics import StatisticsEstimator
-from decentral.experiment.training.scoring import Score, score
+from decentral.experiment.training.scoring import TIMEOUT_FACTOR, Score, score
 from decentral.experiment.training.task import Task
 from decentral.interface.absence import average_losses, read_loss
 from decentral.interface.double_precision import squared_norm
@@ -41,14 +42,14 @@ from decentral.topology.topology import Topology
 
 T = TypeVar("T")
 
-TIMEOUT_FACTOR = 10
-"""How many times longer than here an evaluation may take on another node before that node counts as lost."""
-
 EvaluationCallback = Callable[[Evaluation], None]
 """Receives each evaluation, in the process that hosts the first living node: node 0 unless it has failed.
 
 An evaluation may be delivered twice, if the recording process fails before the others learn that it has it.
 """
+
+ShareFunction = Callable[[float], None]
+"""Called by all processes together after an evaluation, with the seconds that the recording one may take longer."""
 
 
 class Evaluator:
@@ -68,6 +69,8 @@ class Evaluator:
         averaged_model: final averaged model, in the process that recorded it; None if the mean of the nodes' own models
             is the same to the bit.
         counts_merge: whether the time and the bytes of the last averaged model are those of the run.
+        sites: evaluator of nodes that have test samples of their own, if they do.
+        share: gives all processes what the recording one has observed; with it, all keep the averaged model.
     """
 
     def __init__(
@@ -84,7 +87,9 @@ class Evaluator:
     ) -> None:
         self._training_schedule, self._serving = schedule, hub
         self.averaged_model: StateDict | None = None
+        self.sites: SiteEvaluator | None = None
         self.counts_merge, self._merge_bytes = False, 0
+        self.share: ShareFunction | None = None
         self._task, self._data = task, task.data.with_test_samples_on(task.device)
         self._driver, self._modules, self._observe = driver, modules, observe
         self._probe = Objective(task.build_module(), task.data.loss, task.build_batches(driver.hosted_nodes[0]))
@@ -141,8 +146,11 @@ class Evaluator:
         self._buffers |= self._estimator.estimate_for_average(average, round) if self._estimator else {}
         began = perf_counter()
         average_score = self._score_average(average) if self._predictions or self._is_recorder(models) else None
+        scores = {node: self.sites.score(self._build_averaged_module(average), node) for node in models if self.sites}
         own = {
-            node: self._evaluate_node(node, unmatched[node], x - average, average_score, seconds, losses.get(node))
+            node: self._evaluate_node(
+                node, unmatched[node], x - average, scores.get(node, average_score), seconds, losses.get(node)
+            )
             for node, x in models.items()
         }
         gradients = {node: self._gradient(node, average) for node in models} if self._gradients else {}
@@ -151,6 +159,8 @@ class Evaluator:
         # From here on all nodes go on together, so that further means need no longer timeout than in a round.
         further = self._compare_gradients(gradients, patience_s) | self._bound_consensus_distance(models, patience_s)
         further["moved_units"] = moved
+        if self.sites is not None:
+            further |= self.sites.gather(scores, round if self._is_last(round, seconds, free) else None)
         if self._sharpness:
             module = self._build_averaged_module(average)
             further |= measure_sharpness(self._task, self._driver, module, average, models, TIMEOUT_FACTOR)
@@ -162,12 +172,11 @@ class Evaluator:
                 control = {"control": to_control_statistics(notes)} if notes else {}
                 row = self._evaluation(round, average, average_score, nodes, living)
                 self._observe(row.model_copy(update=further | control | {"free_run": free, "tokens": tokens}))
-                is_own_mean = shares or matching or self._task.sparsity or self.counts_merge
-                is_plain_mean = not is_own_mean and len(models) == len(nodes)
-                if not is_plain_mean and self._is_last(round, seconds, free):
-                    self.averaged_model = copy_state_dict(self._build_averaged_module(average))
             # Here all nodes learn whether the recorder has failed.
-            self._driver.gather({node: [0.0] for node in models}, patience_s)
+            self.share(patience_s) if self.share else self._driver.gather({node: [0.0] for node in models}, patience_s)
+        is_own_mean = shares or matching or self._task.sparsity or self.counts_merge or len(models) < len(nodes)
+        if is_own_mean and (self.share or self._is_recorder(models)) and self._is_last(round, seconds, free):
+            self.averaged_model = copy_state_dict(self._build_averaged_module(average))
 
     def _collect_buffers(self, models: Mapping[int, Tensor], round: int) -> dict[int, dict[str, Tensor]]:
         """Return the buffers of the hosted nodes' models, by node and name."""
@@ -298,6 +307,8 @@ class Evaluator:
 
 def score_node(module: nn.Module, task: Task, node: int, data: Data, compares: bool) -> Score:
     """Score a node's model on its own test inputs; with `compares`, the predictions are those for the common ones."""
+    if data.sites:
+        return score(module, data.select_site(node), task.metric, task.pass_size)
     if (shifted := task.test_inputs(node)) is None:
         return score(module, data, task.metric, task.pass_size)
     found = score(module, replace(data, test_inputs=shifted.to(task.device)), task.metric, task.pass_size)

@@ -1,25 +1,29 @@
 """Run and record an experiment's own method at its first seed, on ranks or simulated: `train` and `simulate`."""
 
-from dataclasses import replace
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
 from decentral.config import Experiment
 from decentral.experiment.checkpoint.policy import CheckpointPolicy
-from decentral.experiment.checkpoint.store import METRICS_FILE
-from decentral.experiment.compare import LogCallback, Recording, Runner, run_and_record, write_comparison
+from decentral.experiment.checkpoint.store import METRICS_FILE, Manifest
+from decentral.experiment.compare import LogCallback, Recording, Runner, describe_run, run_and_record, write_comparison
 from decentral.experiment.consensus_steps import load_consensus_steps
 from decentral.experiment.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.recorded_experiment import keep_table_rules
-from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.recovery import Recovery
+from decentral.experiment.results.comparison import COMPARISON_FILE, PARTIAL, Comparison, Evaluation
 from decentral.experiment.results.round_log import open_round_log
-from decentral.experiment.results.run_folder import MetricsWriter, read_metrics
+from decentral.experiment.results.run_folder import MetricsWriter, format_metrics, read_metrics
 from decentral.experiment.resume import ResumePoint, build_checkpoint_policy, restore_run_folder, validate_checkpoint
 from decentral.experiment.run import check_simulatable, experiment_digest, run_rank, simulate
-from decentral.experiment.same_inputs import check_all_can_resume
+from decentral.experiment.shared_record import SharedMetricsWriter
 from decentral.experiment.simulator_setup import clock_kind
+from decentral.experiment.sites import load_own_site
 from decentral.experiment.tracing.recording import TraceSettings
 from decentral.experiment.tuning import Progress
+from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 
 
@@ -45,24 +49,47 @@ def run_main_method(
     """
     folder, command = recording.folder, recording.command
     experiment = keep_table_rules(experiment, folder)
-    prepared = prepare_main_method(experiment, load_consensus_steps(folder, world, log))
+    prepared = prepare_main_method(
+        experiment, load_consensus_steps(folder, world, log), load_own_site(experiment, world)
+    )
     policy = build_checkpoint_policy(folder, prepared, "wall", command, origin)
     if world.returns:
-        trace_rounds = None  # the ranks compare their clocks only at the start
-    elif policy and origin:
-        check_all_can_resume(world, origin, prepared)
-        policy = restore_run_folder(policy, origin, prepared, [world.rank], command)
+        trace_rounds = origin = None  # the ranks compare their clocks only at the start
     followed, tracing = recording.follow(prepared), TraceSettings(folder, trace_rounds) if trace_rounds else None
     if (log_round := open_round_log(world.rank)) is not None:
         followed = followed.report_rounds(log_round)
-    perform = partial(run_rank, world, followed, 0, experiment_digest(experiment), policy=policy, tracing=tracing)
-    return _record_main_method(recording, prepared, perform, policy)
+    shared = SharedMetricsWriter(folder) if prepared.survives or not world.one_machine else None
+    record = _Record(recording, prepared, shared or MetricsWriter(folder))
+    if shared and not origin:
+        describe_run(folder, prepared)
+
+    def resume(driver: RankDriver) -> CheckpointPolicy:
+        assert policy is not None
+        assert origin is not None
+        patience_s = world.transport.connect_timeout_s
+        restored = record.restore(policy, Recovery(driver, origin, prepared, patience_s).recover(), [world.rank])
+        driver.gather({world.rank: [0.0]}, patience_s)  # so that none removes what another writes from now on
+        return restored
+
+    hooks = shared.share if shared else None, resume if origin else None
+    digest = experiment_digest(experiment)
+    return record.run(lambda observe: run_rank(world, followed, 0, digest, observe, policy, tracing, *hooks))
 
 
-def write_missing_comparison(folder: Path, command: str, prepared: PreparedRun) -> None:
-    """Write the comparison of a run whose processes have ended, if the recording one failed before it wrote it."""
-    result = prepared.summarize(".", read_metrics(folder / METRICS_FILE))
-    write_comparison(Recording(folder, command, lambda *_: None), [prepared], {prepared.label: [result]})
+def write_missing_comparison(folder: Path, command: str, prepared: PreparedRun, host: str = "") -> None:
+    """Write the comparison of a run that has ended without any rank of this disk, and say so if it is partial.
+
+    Args:
+        host: one on which a node has trained to the end, if that is known.
+    """
+    rows, failure = read_metrics(folder / METRICS_FILE) if (folder / METRICS_FILE).exists() else [], None
+    if not _is_whole(rows, prepared):
+        found = f"its evaluations end with round {rows[-1].round}" if rows else "it has no evaluation"
+        rest = f"a node on {host} has trained to the end" if host else "look on the hosts whose nodes went on"
+        failure = f"{PARTIAL}: {found}; {rest}"
+    if not (folder / COMPARISON_FILE).exists():
+        results = {prepared.label: [prepared.summarize(".", rows, failure)]}
+        write_comparison(Recording(folder, command, lambda *_: None), [prepared], results)
 
 
 def simulate_main_method(
@@ -81,28 +108,55 @@ def simulate_main_method(
     check_simulatable(prepared)
     recording = Recording(folder, command, progress, clock_kind(prepared.experiment))
     policy = build_checkpoint_policy(folder, prepared, recording.clock, command, origin)
+    record = _Record(recording, prepared, MetricsWriter(folder))
     if policy and origin:
-        validate_checkpoint(origin, prepared, range(prepared.nodes))
-        policy = restore_run_folder(policy, origin, prepared, range(prepared.nodes), command)
-    perform = partial(simulate, recording.follow(prepared), policy=policy, folder=folder)
-    return _record_main_method(recording, prepared, perform, policy)
+        nodes = range(prepared.nodes)
+        policy = record.restore(policy, validate_checkpoint(origin, prepared, nodes), nodes)
+    return record.run(partial(simulate, recording.follow(prepared), policy=policy, folder=folder))
 
 
-def _record_main_method(
-    recording: Recording, prepared: PreparedRun, perform: Runner, policy: CheckpointPolicy | None
-) -> Comparison:
-    earlier = policy.restored.evaluations if policy and policy.restored else ()
-    metrics = MetricsWriter(recording.folder, earlier)
-    result, diverged = run_and_record(recording, ".", prepared, perform, metrics)
-    clock = policy.manifest.clock if policy else recording.clock
-    writes = recording.writes or metrics.has_recorded
-    if prepared.survives and (path := recording.folder / METRICS_FILE).exists():
-        # Nodes may have taken turns at recording. The file has all evaluations, and the last to record sums them up.
-        rows = read_metrics(path)
-        writes = writes and [row.round for row in rows[-1:]] == [row.round for row in metrics.evaluations[-1:]]
-        result = prepared.summarize(".", rows, diverged)
-    recording = replace(recording, clock=clock, writes=writes)
-    document = write_comparison(recording, [prepared], {prepared.label: [result]})
-    if diverged is not None:
-        raise diverged
-    return document
+@dataclass
+class _Record:
+    """What one process writes of the run."""
+
+    recording: Recording
+    prepared: PreparedRun
+    metrics: MetricsWriter
+
+    @property
+    def _is_shared(self) -> bool:
+        return isinstance(self.metrics, SharedMetricsWriter)
+
+    def restore(self, policy: CheckpointPolicy, manifest: Manifest, hosted: Sequence[int]) -> CheckpointPolicy:
+        """Cut the record back to a checkpoint, and return the policy that resumes from it."""
+        policy = restore_run_folder(policy, manifest, self.prepared, hosted, self.recording.command)
+        assert policy.restored is not None
+        self.recording = replace(self.recording, clock=policy.manifest.clock)
+        if self._is_shared:
+            describe_run(self.recording.folder, self.prepared)
+        if self._is_shared or self.recording.writes:
+            self.metrics.write(format_metrics(policy.restored.evaluations))
+        return policy
+
+    def run(self, perform: Runner) -> Comparison:
+        """Perform the run, and write its comparison."""
+        result, diverged = run_and_record(self.recording, ".", self.prepared, perform, self.metrics)
+        recording, prepared = self.recording, self.prepared
+        if self._is_shared and diverged is None:
+            recording = replace(
+                recording, writes=not prepared.survives or _is_whole(self.metrics.evaluations, prepared)
+            )
+            if not recording.writes:
+                write_missing_comparison(recording.folder, recording.command, prepared)
+        document = write_comparison(recording, [prepared], {prepared.label: [result]})
+        if diverged is not None:
+            raise diverged
+        return document
+
+
+def _is_whole(rows: Sequence[Evaluation], prepared: PreparedRun) -> bool:
+    """Whether the last of some evaluations is that of the run's end."""
+    schedule = prepared.training_schedule
+    if not rows or schedule.duration_s is None:
+        return bool(rows) and rows[-1].round >= schedule.rounds
+    return rows[-1].seconds >= schedule.duration_s

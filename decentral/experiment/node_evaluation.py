@@ -9,11 +9,12 @@ import torch
 from torch import Tensor
 
 from decentral.experiment.diagnostics import summarize_accuracies
-from decentral.experiment.evaluation import TIMEOUT_FACTOR, EvaluationCallback, score_node
+from decentral.experiment.evaluation import EvaluationCallback, ShareFunction, score_node
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.results.paired_ratio import to_finite
+from decentral.experiment.site_evaluation import SiteEvaluator
 from decentral.experiment.training.objective import Objective
-from decentral.experiment.training.scoring import Score
+from decentral.experiment.training.scoring import TIMEOUT_FACTOR, Score
 from decentral.experiment.training.task import Task
 from decentral.runtime.drivers.driver import Driver
 
@@ -24,6 +25,8 @@ class NodeEvaluator:
     Args:
         objectives: those of the hosted nodes.
         diagnostics: with `predictions`, the disagreement with the vote of all nodes is measured.
+        sites: evaluator of nodes that have test samples of their own, if they do.
+        share: gives all processes what node 0 has observed.
     """
 
     def __init__(
@@ -33,10 +36,13 @@ class NodeEvaluator:
         objectives: Mapping[int, Objective],
         observe: EvaluationCallback,
         diagnostics: Collection[str] = (),
+        sites: SiteEvaluator | None = None,
+        share: ShareFunction | None = None,
     ) -> None:
         self._task, self._data = task, task.data.with_test_samples_on(task.device)
         self._driver, self._objectives, self._observe = driver, objectives, observe
-        self._votes = "predictions" in diagnostics and task.data.classes is not None
+        self._votes = "predictions" in diagnostics and task.data.classes is not None and sites is None
+        self._sites, self._share = sites, share
 
     def __call__(self, round: int, seconds: float, models: Mapping[int, Tensor], losses: Mapping[int, Tensor]) -> None:
         """Evaluate the hosted models `(d_i,)` after `round` rounds and `seconds` of training."""
@@ -51,9 +57,11 @@ class NodeEvaluator:
         patience_s = TIMEOUT_FACTOR * ratio * (perf_counter() - began)
         rows = self._driver.gather(own, patience_s)
         disagreement = self._measure_disagreement(scores) if self._votes else None
+        further = self._sites.gather(scores, round if round == self._sites.rounds else None) if self._sites else {}
         if 0 in models:
-            self._observe(self._summarize(round, rows, disagreement))
-        self._driver.gather({node: [0.0] for node in models}, patience_s)  # so that recording is no training time
+            self._observe(self._summarize(round, rows, disagreement).model_copy(update=further))
+        # So that recording is no training time.
+        self._share(patience_s) if self._share else self._driver.gather({node: [0.0] for node in models}, patience_s)
 
     def _score(self, node: int, x: Tensor) -> Score:
         module, task = self._objectives[node].deploy(x), self._task.for_node(node)

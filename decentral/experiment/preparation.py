@@ -11,7 +11,8 @@ from decentral.algorithms.hub.hub_method import HUB
 from decentral.compression import Space
 from decentral.config import Experiment, OwnCode, Transport
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
-from decentral.errors import ConfigError, DivergedError
+from decentral.data.dataset import Data
+from decentral.errors import ConfigError
 from decentral.experiment.local_training.schedule_file import read_schedule_file
 from decentral.experiment.local_training.setup import build_local_optimizer, set_up_local_training
 from decentral.experiment.participation import adapt_method, add_participation, build_server_graph
@@ -20,6 +21,7 @@ from decentral.experiment.results.comparison import Evaluation, SeedResult
 from decentral.experiment.results.summary import summarize_run
 from decentral.experiment.separate_models import check_models, has_averaged_model
 from decentral.experiment.simulator_setup import build_virtual_time
+from decentral.experiment.sites import check_samples_stay
 from decentral.experiment.stragglers import add_stragglers, build_straggler
 from decentral.experiment.training.loop import TrainingSchedule
 from decentral.experiment.training.objective import flat_parameters
@@ -127,7 +129,7 @@ class PreparedRun:
             return max(1, round(self.topology.participation.mean_count))
         return None if self.algorithm is None else self.algorithm.steps_per_round(self.nodes)
 
-    def summarize(self, folder: str, rows: Sequence[Evaluation], failure: DivergedError | None = None) -> SeedResult:
+    def summarize(self, folder: str, rows: Sequence[Evaluation], failure: object = None) -> SeedResult:
         """Summarize the run by its evaluations; `folder` is its own, relative to that of the comparison."""
         target, metric, reason = self.experiment.target, self.experiment.metric, str(failure) if failure else None
         return summarize_run(self.task.seed, folder, rows, target, reason, self.steps_per_round, metric)
@@ -168,12 +170,14 @@ def prepare(
     seed: int,
     shared: Task | None = None,
     steps: ConsensusSteps | None = None,
+    data: Data | None = None,
 ) -> PreparedRun:
     """Build the task, the graph, the local optimizer and the algorithm of a method.
 
     Args:
         shared: task of an earlier method at the same seed.
         steps: consensus steps of this job, so that each is searched for once.
+        data: local data as this process has it; by default all samples are loaded.
 
     Raises:
         ConfigError: an error in the experiment, its files or the user's code.
@@ -186,7 +190,7 @@ def prepare(
     schedule = TrainingSchedule(
         experiment.rounds, experiment.evaluate_every, experiment.duration_s, experiment.evaluate_every_s
     )
-    shared = shared or build_task(experiment, seed)
+    shared = shared or build_task(experiment, seed, data=data)
     shared, algorithm = set_up_local_training(shared, algorithm, local, method, experiment)
     diagnostics = select_diagnostics(algorithm, experiment)
     space = Space(shared.parameter_count, shared.dtype, shared.layout)
@@ -207,6 +211,7 @@ def _bind_to_task(
     is_split = task.data.shards is not None and task.data.stream is None
     warn_of_bias(algorithm, experiment, is_split, method.algorithm.name)
     check_models(algorithm, task, experiment, method)
+    check_samples_stay(algorithm, task, method)
     if has_averaged_model(algorithm, task):
         report_equal_weighting(algorithm, [len(shard) for shard in task.shards])
     if algorithm is None:
@@ -262,17 +267,23 @@ def _name_keys(method: ResolvedMethod) -> MethodKeys:
 
 
 def prepare_all(
-    experiment: Experiment, candidates: Sequence[ResolvedMethod], seed: int, steps: ConsensusSteps | None = None
+    experiment: Experiment,
+    candidates: Sequence[ResolvedMethod],
+    seed: int,
+    steps: ConsensusSteps | None = None,
+    data: Data | None = None,
 ) -> list[PreparedRun]:
     """Prepare all methods at one seed, with one task."""
     steps = steps or ConsensusSteps()
-    first = prepare(experiment, candidates[0], seed, None, steps)
+    first = prepare(experiment, candidates[0], seed, None, steps, data)
     return [first, *(prepare(experiment, method, seed, first.task, steps) for method in candidates[1:])]
 
 
-def prepare_main_method(experiment: Experiment, steps: ConsensusSteps | None = None) -> PreparedRun:
+def prepare_main_method(
+    experiment: Experiment, steps: ConsensusSteps | None = None, data: Data | None = None
+) -> PreparedRun:
     """Prepare the experiment's own method at its first seed."""
-    return prepare(experiment, resolve_methods(experiment)[0], experiment.seeds[0], steps=steps)
+    return prepare(experiment, resolve_methods(experiment)[0], experiment.seeds[0], steps=steps, data=data)
 
 
 def check_transport_support(prepared: PreparedRun, transport: Transport) -> None:

@@ -1,6 +1,7 @@
 """Set a private method up for its run: find its noise, and refuse what it cannot train."""
 
 import warnings
+from collections.abc import Callable
 from dataclasses import replace
 from typing import cast
 
@@ -11,7 +12,7 @@ from decentral.algorithms.private.private_method import PrivateMethod
 from decentral.config import Experiment
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError, Notice, locate_at
-from decentral.experiment.evaluation import EvaluationCallback
+from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.training.loss_weights import is_weighted_mean
 from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
@@ -56,7 +57,7 @@ def _check_task(task: Task, name: str) -> None:
                 ("model",),
             )
     small = replace(task, device_name="cpu", batch_sizes=(2,) * len(task.shards))
-    objective = small.build_objective(0)
+    objective = small.build_objective(task.held_nodes[0])
     compute_sample_gradients(objective, small.initial_vector(), objective.next_batch())
     if not is_weighted_mean(objective.module, task.data):
         warnings.warn(
@@ -72,7 +73,9 @@ def select_diagnostics(algorithm: Algorithm | None, experiment: Experiment) -> f
     return frozenset(name for name in experiment.diagnostics if not (is_spared and name == "gradients"))
 
 
-def omit_withheld_loss(algorithm: Algorithm | None, observe: EvaluationCallback) -> EvaluationCallback:
+def omit_withheld_loss(
+    algorithm: Algorithm | None, observe: Callable[[Evaluation], None]
+) -> Callable[[Evaluation], None]:
     """Return a callback that records no training loss for a private method, whose steps return 0 in its place."""
     if get_private_method(algorithm) is None:
         return observe

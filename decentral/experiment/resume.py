@@ -14,13 +14,12 @@ from decentral.config.rates import Refined, needs_rounds
 from decentral.config.user_code import digest_user_files
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, RestoredCheckpoint
-from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore, Manifest
+from decentral.experiment.checkpoint.store import CheckpointStore, Manifest
 from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.results.comparison import COMPARISON_FILE, ClockKind, Evaluation
 from decentral.experiment.results.run_folder import (
     AVERAGED_MODEL_FILE,
     collect_versions,
-    write_metrics,
     write_run_description,
 )
 from decentral.experiment.simulator_setup import fingerprint_link_matrices
@@ -57,32 +56,42 @@ class ResumePoint:
         return ["--resume", str(self.run_folder), *(["--from", self.checkpoint] if self.checkpoint else [])]
 
 
-def select_checkpoint(origin: ResumePoint) -> ResumePoint:
+def select_checkpoint(origin: ResumePoint, rounds: Sequence[int] = ()) -> ResumePoint:
     """Return the resume point with its checkpoint named.
+
+    Args:
+        rounds: those of which any host has a manifest, ascending; by default this one's.
 
     Raises:
         ConfigError: there is no such run folder or checkpoint.
     """
-    if not origin.run_folder.is_dir():
-        raise ConfigError(f"--resume {origin.run_folder}: no such run folder")
-    return ResumePoint(origin.run_folder, f"round-{CheckpointStore(origin.run_folder).select_round(origin.checkpoint)}")
+    if not rounds and not (folder := origin.run_folder).is_dir():
+        raise ConfigError(f"--resume {folder}: no such run folder")
+    round = CheckpointStore(origin.run_folder).select_round(origin.checkpoint, rounds)
+    return replace(origin, checkpoint=f"round-{round}")
 
 
-def validate_checkpoint(origin: ResumePoint, prepared: PreparedRun, nodes: Iterable[int]) -> None:
-    """Check the checkpoint that a run resumes from, with the files of some nodes.
+def validate_checkpoint(origin: ResumePoint, prepared: PreparedRun, nodes: Iterable[int]) -> Manifest:
+    """Check the checkpoint that a run resumes from, with the files of some nodes, and return its manifest.
 
     Raises:
         ConfigError: a file is missing, truncated or changed, or the experiment differs; the message names the key.
     """
     checkpoints = CheckpointStore(origin.run_folder)
     manifest = checkpoints.read_manifest(checkpoints.select_round(origin.checkpoint))
+    check_manifest(manifest, prepared)
+    checkpoints.verify(manifest, {manifest.find_source(node) for node in nodes})
+    warn_of_changes(manifest, prepared)
+    return manifest
+
+
+def check_manifest(manifest: Manifest, prepared: PreparedRun) -> None:
+    """Raise ConfigError, which names the key, if a checkpoint is of another experiment."""
     _check_same(manifest, prepared)
     _check_same_matrices(manifest, prepared.experiment)
-    checkpoints.verify(manifest, {manifest.find_source(node) for node in nodes})
-    _warn_of_changes(manifest, prepared)
 
 
-def _warn_of_changes(manifest: Manifest, prepared: PreparedRun) -> None:
+def warn_of_changes(manifest: Manifest, prepared: PreparedRun) -> None:
     """Warn about what the experiment does not contain, but its results depend on: packages, device and own code."""
     consequence = "the run may differ in its last bits from one that was never stopped"
     now = collect_versions()
@@ -138,7 +147,7 @@ def build_checkpoint_policy(
 
 
 def is_checkpointed(prepared: PreparedRun, clock: ClockKind, *, resumes: bool = False) -> bool:
-    """Return whether a run writes checkpoints: not DDP, and with `transport.survive` only after given rounds.
+    """Return whether a run writes checkpoints: not DDP, nor a token method on ranks that survive failures.
 
     Raises:
         ConfigError: one of these is to be checkpointed or resumed, or the interval has the wrong unit.
@@ -146,7 +155,13 @@ def is_checkpointed(prepared: PreparedRun, clock: ClockKind, *, resumes: bool = 
     section = prepared.experiment.checkpoint
     if not prepared.is_ddp:
         _check_interval_unit(section, prepared)
-    if clock == "wall" and prepared.survives and not (resumes or section.every or section.every_s):
+    if (
+        clock == "wall"
+        and prepared.survives
+        and prepared.algorithm
+        and prepared.algorithm.passes_tokens
+        and not resumes
+    ):
         return False
     if prepared.is_ddp:
         if section.every is not None or section.every_s is not None or resumes:
@@ -172,35 +187,29 @@ def _check_interval_unit(section: Checkpoint, prepared: PreparedRun) -> None:
 
 
 def restore_run_folder(
-    policy: CheckpointPolicy, origin: ResumePoint, prepared: PreparedRun, hosted: Sequence[int], command: str
+    policy: CheckpointPolicy, manifest: Manifest, prepared: PreparedRun, hosted: Sequence[int], command: str
 ) -> CheckpointPolicy:
-    """Cut a run folder back to a checkpoint, each process what it wrote, and return the policy that resumes it.
+    """Cut a run folder back to a checkpoint, but for its evaluations, and return the policy that resumes it.
 
     Raises:
         ConfigError: a file has changed since it was checked.
     """
     run, experiment = policy.run_folder, prepared.experiment
     checkpoints = CheckpointStore(run)
-    manifest = checkpoints.read_manifest(checkpoints.select_round(origin.checkpoint))
     snapshots = {node: checkpoints.read_snapshot(manifest, manifest.find_source(node)) for node in hosted}
     if (change := _describe_changed_edges(manifest, prepared)) is not None:
         # At all nodes, since what the two ends of an edge hold of each other must agree.
         snapshots = {node: snapshot.for_another_node() for node, snapshot in snapshots.items()}
         if 0 in hosted:
             warnings.warn(f"{change}, so nodes resume with models and optimizers alone", Notice, stacklevel=2)
-    rows = checkpoints.read_metrics(manifest) if 0 in hosted else []
-    rows = [row for row in rows if prepared.is_timed or _is_evaluated(row, experiment)]
+    rows = [row for row in checkpoints.read_metrics(manifest) if prepared.is_timed or _is_evaluated(row, experiment)]
     if 0 in hosted:
         _warn_of_consequences(checkpoints, manifest.round, prepared)
-    checkpoints.discard_after(manifest.round)
-    for node in hosted:
-        (run / "models" / f"node-{node}.safetensors").unlink(missing_ok=True)  # of a shorter run
-    if 0 in hosted:
-        (run / AVERAGED_MODEL_FILE).unlink(missing_ok=True)
-        write_metrics(run / METRICS_FILE, rows)
-        (run / COMPARISON_FILE).unlink(missing_ok=True)
         write_run_description(run, experiment, prepared.method, prepared.task.seed, prepared.topology)
         _log_resume(run, manifest.round, command)
+    checkpoints.discard_after(manifest.round)
+    for path in (*run.glob("models/node-*.safetensors"), run / AVERAGED_MODEL_FILE, run / COMPARISON_FILE):
+        path.unlink(missing_ok=True)  # of a shorter run
     clock: ClockKind = manifest.clock if manifest.clock == policy.manifest.clock else "none"
     restored = RestoredCheckpoint(manifest, snapshots, rows)
     return replace(policy, manifest=policy.manifest.model_copy(update={"clock": clock}), restored=restored)

@@ -1,6 +1,6 @@
 """Run one prepared method at one seed: on real processes, or in the lockstep simulator."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -24,9 +24,9 @@ from decentral.errors import (
     PreemptedError,
 )
 from decentral.experiment.checkpoint.asynchronous_policy import SegmentCheckpointer
-from decentral.experiment.checkpoint.checkpointers import open_checkpointer
+from decentral.experiment.checkpoint.opening import open_checkpointer
 from decentral.experiment.checkpoint.policy import CheckpointPolicy
-from decentral.experiment.evaluation import EvaluationCallback, Evaluator
+from decentral.experiment.evaluation import EvaluationCallback, Evaluator, ShareFunction
 from decentral.experiment.gradient_times import read_gradient_seconds
 from decentral.experiment.local_training.batch_meter import BatchMeter
 from decentral.experiment.node_evaluation import NodeEvaluator
@@ -36,6 +36,7 @@ from decentral.experiment.results.round_log import log_link
 from decentral.experiment.same_inputs import check_same_inputs
 from decentral.experiment.separate_models import has_averaged_model
 from decentral.experiment.simulator_setup import build_virtual_time, open_event_log
+from decentral.experiment.site_evaluation import SiteEvaluator
 from decentral.experiment.stragglers import add_stragglers, find_cpu_share
 from decentral.experiment.token_recovery import build_token_recovery
 from decentral.experiment.tracing.recording import TraceSettings, record_timeline
@@ -144,14 +145,18 @@ def run_rank(
     observe: EvaluationCallback,
     policy: CheckpointPolicy | None = None,
     tracing: TraceSettings | None = None,
+    share: Callable[[RankDriver, float], None] | None = None,
+    resume: Callable[[RankDriver], CheckpointPolicy] | None = None,
 ) -> TrainedModules:
     """Run this process's node of a method on real processes; return its trained module, by node.
 
     Args:
         epoch: number of the run in this job; no two runs of a job share one.
         run: 64-bit digest of the experiment.
-        policy: checkpoint policy, with the checkpoint to resume from; None for no checkpoints.
+        policy: checkpoint policy; None for no checkpoints.
         tracing: where to write the run's timeline; None for no timeline. The models are the same.
+        share: called by all ranks after each evaluation, as `SharedMetricsWriter.share`.
+        resume: called by all ranks once they are linked; returns the policy with the checkpoint to resume from.
 
     Raises:
         DivergedError: a loss is not finite, here or at another node.
@@ -168,9 +173,10 @@ def run_rank(
             for model in task.initial_models:
                 copies = [objective.module] if model is task.for_node(world.rank).initial_model else []
                 broadcast_initial_model(driver, model, *copies, patience_s=world.transport.connect_timeout_s)
+            policy, shared = resume(driver) if resume else policy, partial(share, driver) if share else None
             hosting = _host_node(world, epoch, prepared, driver, objective, timeline)
             with limit_node_cpu(prepared, world.rank), hosting as hosted:
-                trained = _train_and_evaluate(prepared, hosted, observe, policy, world, epoch, timeline)
+                trained = _train_and_evaluate(prepared, hosted, observe, policy, world, epoch, timeline, shared)
             if not world.transport.survive:
                 trained.transport = gather_transports(driver, hosted.transports)
             return trained
@@ -257,6 +263,7 @@ def _train_and_evaluate(
     world: World | None = None,
     epoch: int = 0,
     timeline: Timeline | None = None,
+    share: ShareFunction | None = None,
 ) -> TrainedModules:
     driver, peers, objectives = hosted.driver, hosted.peers, hosted.objectives
     modules = {node: objective.module for node, objective in objectives.items()}
@@ -269,22 +276,27 @@ def _train_and_evaluate(
         prepared.task, driver, modules, observe, prepared.diagnostics, prepared.topology, schedule, hub, estimator
     )
     evaluator.leave_out(algorithm.liars)
-    evaluator.counts_merge = algorithm.ends_with_merge
+    evaluator.counts_merge, evaluator.share = algorithm.ends_with_merge, share
+    evaluator.sites = SiteEvaluator(prepared, driver) if prepared.task.data.sites else None
     evaluate: EvaluateFunction = evaluator
     if has_averaged_model(algorithm, prepared.task):
         estimator.attach()
     else:
-        evaluate = NodeEvaluator(prepared.task, driver, objectives, observe, prepared.diagnostics)
+        evaluate = NodeEvaluator(
+            prepared.task, driver, objectives, observe, prepared.diagnostics, evaluator.sites, share
+        )
     evaluate = meter.gather_before(evaluate)
     if timeline is not None:
         evaluate = timeline.time_calls("evaluate", evaluate)
     if world and world.transport.survive:
-        evaluate = _evaluate_until_store_lost(evaluate, driver)
+        evaluate = _skip_failed_evaluations(evaluate, driver)
     start, saved = prepared.task.initial_vector(), policy.snapshots if policy else None
-    with open_checkpointer(policy, driver.hosted_nodes, world, epoch) as checkpointer:
+    if world and world.transport.survive and algorithm.passes_tokens:
+        policy = None  # it may resume, but its checkpoints would need all nodes
+    with open_checkpointer(policy, driver, world, epoch) as checkpointer:
         if algorithm.is_asynchronous:
             segments = SegmentCheckpointer(checkpointer) if checkpointer else None
-            report = partial(_report_lost_store, driver)
+            report = partial(_report_skip, driver)
             models = train_asynchronously(hosted, start, schedule, evaluate, segments, saved, report)
         else:
             token_recovery = build_token_recovery(algorithm, driver, peers)
@@ -298,28 +310,23 @@ def _train_and_evaluate(
     return trained
 
 
-def _evaluate_until_store_lost(evaluate: EvaluateFunction, driver: Driver) -> EvaluateFunction:
-    """Let training go on without evaluations while the store is lost, and without one that leaves out this node."""
-    is_reported = False
+def _skip_failed_evaluations(evaluate: EvaluateFunction, driver: Driver) -> EvaluateFunction:
+    """Let training go on without an evaluation that fails, or that leaves out this node."""
 
     def measure(*args: Any, **kwargs: Any) -> None:
-        nonlocal is_reported
         try:
             evaluate(*args, **kwargs)
         except ExcludedNodeError:
             return  # this node comes back before its next round
         except LostMeetingError as error:
-            if not is_reported:
-                _report_lost_store(driver, str(error))
-            is_reported = True
+            _report_skip(driver, str(error))
 
     return measure
 
 
-def _report_lost_store(driver: Driver, text: str) -> None:
-    # Node 0 kept the store, so the first of the other nodes reports the loss.
-    if driver.hosted_nodes[0] == next((node for node in driver.living_nodes if node), None):
-        log_event(WARNING, "store_lost", text)
+def _report_skip(driver: Driver, text: str) -> None:
+    if driver.hosted_nodes[0] == driver.living_nodes[0]:
+        log_event(WARNING, "not_measured", text)
 
 
 def _add_first_cause(error: DecentralError, first: tuple[int, str] | None) -> DecentralError:

@@ -1,4 +1,4 @@
-"""Check that all ranks of a run have the same inputs: data, split, model, graph and checkpoint.
+"""Check that all ranks of a run have the same inputs: data, split, model and graph.
 
 Each rank loads and draws them itself, from the experiment and its seed. The user's own code may draw without a seed, or
 may be another version on another host.
@@ -9,7 +9,6 @@ from zlib import crc32
 
 from decentral.errors import ConfigError
 from decentral.experiment.preparation import PreparedRun
-from decentral.experiment.resume import ResumePoint, validate_checkpoint
 from decentral.runtime.launch.world import World
 
 FAULTS = {
@@ -42,7 +41,7 @@ def check_same_inputs(world: World, prepared: PreparedRun, epoch: int) -> None:
 def compute_fingerprints(prepared: PreparedRun) -> dict[str, int]:
     """Compute a fingerprint of each input that FAULTS names."""
     task, split = prepared.task, 0
-    for shard in task.shards:
+    for shard in () if task.data.is_local else task.shards:
         split = crc32(shard.contiguous().numpy().tobytes(), split)
     tensors = [named for model in task.initial_models for named in (*model.named_parameters(), *model.named_buffers())]
     kinds = [(name, str(tensor.dtype), tuple(tensor.shape)) for name, tensor in tensors]
@@ -53,16 +52,3 @@ def compute_fingerprints(prepared: PreparedRun) -> dict[str, int]:
         "schedule": prepared.method.optimizer.schedule.fingerprint,
         "graph": prepared.topology.fingerprint if prepared.topology else 0,
     }
-
-
-def check_all_can_resume(world: World, origin: ResumePoint, prepared: PreparedRun) -> None:
-    """Check each node's files on its rank, and raise the first rank's error on all of them."""
-    try:
-        validate_checkpoint(origin, prepared, [world.rank])
-    except ConfigError as error:
-        world.broadcast_first_text("resume", str(error))
-        raise
-    if first_fault := world.broadcast_first_text("resume", ""):
-        fault = ConfigError(first_fault)
-        fault.echo = True
-        raise fault

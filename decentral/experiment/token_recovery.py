@@ -25,7 +25,7 @@ def build_token_recovery(algorithm: Algorithm, driver: Driver, peers: Mapping[in
         try:
             return {"tokens": _recover_and_locate(method, driver, states, peers)}
         except LostMeetingError:
-            return {}  # the evaluation that follows reports the lost store
+            return {}  # the evaluation that follows is skipped too, and says so
 
     return conclude if algorithm.passes_tokens and method.survive else None
 

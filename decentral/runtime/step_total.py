@@ -1,8 +1,10 @@
 """The number of steps that all nodes of an asynchronous run have made together, without a wait in any step."""
 
+from contextlib import suppress
 from threading import Event, Thread
 
 from decentral.runtime.launch.world import World
+from decentral.runtime.transport.timed_store import is_copy
 
 PAUSE_S = 2e-3
 """Seconds between two updates at least."""
@@ -17,6 +19,7 @@ class StepTotal:
     """
 
     def __init__(self, world: World, run_index: int, name: str, nodes: int, known: int = 0) -> None:
+        self._world = world
         self._store, self._name = world.run_store(run_index, "step totals"), name
         self._own, self._nodes = 0, nodes
         self._factor = 1  # on own steps that are not reported
@@ -47,11 +50,13 @@ class StepTotal:
     def update(self) -> None:
         """Report this node's new steps and read the total; from outside only after `close`."""
         own = self._own
-        try:
-            self._reported = own, self._store.add(self._name, own - self._reported[0])
-        except RuntimeError:  # the store is gone: the others are taken to be as fast as this node
-            self._factor = self._nodes
-            self._is_closed.set()
+        with suppress(RuntimeError):
+            total = self._store.add(self._name, own - self._reported[0])
+            if not is_copy(self._world.store):
+                self._reported = own, total
+                return
+        self._factor = self._nodes  # the store of all is gone: the others are taken to be as fast as this node
+        self._is_closed.set()
 
     def close(self, timeout_s: float) -> None:
         """Report the last steps, and end the thread."""

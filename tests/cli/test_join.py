@@ -59,7 +59,7 @@ def test_a_job_that_is_over_is_not_joined(decentral: Command, small: Path) -> No
         assert refuse(decentral).startswith("the job in run is over; ")
     assert refuse(decentral).startswith("the job in run is over, or runs without transport.survive")
     file.write_text(left_by_a_kill.replace('"id": "', '"id": "earlier'))
-    assert refuse(decentral).startswith("the job in run is over, or has lost its store")
+    assert refuse(decentral).startswith("the job in run is over, or does not answer at 127.0.0.1:")
     file.write_text("{")
     assert "was not written by this program" in refuse(decentral)
 

@@ -207,6 +207,6 @@ def test_hosts_that_start_apart_read_one_secret_from_a_private_file(decentral: C
     assert (result.code, len(secret), file.stat().st_mode & 0o777) == (0, 64, 0o600)
     assert secret not in result.out + result.err + script.read_text()
     (programs / "torchrun").write_text('#!/bin/sh\necho "$DECENTRAL_SECRET $1 $2"\n')
-    assert rendering.run(script, programs, "first", DECENTRAL_SECRET="").stdout == f"{secret} --nnodes 3\n"
+    assert rendering.run(script, programs, "first", "0", DECENTRAL_SECRET="").stdout == f"{secret} --nnodes 3\n"
     file.unlink()
     assert "links are not authenticated" in rendering.run(script, programs, "first", DECENTRAL_SECRET="").stderr

@@ -125,7 +125,7 @@ def test_ranks_without_a_launcher_go_on_and_measure(folder: Path, victim: int) -
 
 @pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["dsgd", "ad-psgd"])
-def test_the_others_train_to_the_end_without_the_store_and_say_so(folder: Path, algorithm: str) -> None:
+def test_the_others_train_and_measure_to_the_end_without_the_first_store(folder: Path, algorithm: str) -> None:
     settings = [f"algorithm={algorithm}", "rounds=200", "evaluate_every=100", "least_gradient_s=0.03"]
     options = [word for setting in settings for word in ("-s", setting)]
     with ranks(folder, 3, "train", "mortal.yaml", *options, "--out", "run") as (keeper, *others):
@@ -136,5 +136,5 @@ def test_the_others_train_to_the_end_without_the_store_and_say_so(folder: Path, 
             os.kill(int(pid), signal.SIGKILL)
         told = [process.communicate(timeout=120)[1] for process in others]
     assert [process.returncode for process in others] == [0, 0], told
-    assert sum("nothing is measured from here on" in text for text in told) == 1, told
+    assert [accuracy is None for accuracy in evaluations(folder)[-1]["node_accuracy"]] == [True, False, False], told
     assert models(folder) == ["node-1.safetensors", "node-2.safetensors"]

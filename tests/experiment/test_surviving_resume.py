@@ -8,11 +8,13 @@ from typing import Any
 import pytest
 import torch
 
-from decentral.errors import ConfigError, DivergedError, Notice
+from decentral.errors import ConfigError, DivergedError, Notice, PreemptedError
+from decentral.experiment.checkpoint.policy import Signals
 from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.results.run_folder import read_metrics
 from decentral.runtime.drivers.driver import GradientFunction
+from decentral.runtime.transport.checkpoint_coordinator import CheckpointRequest
 from tests.experiment.test_resume import NODES, Place
 
 pytestmark = pytest.mark.timeout(90)
@@ -58,6 +60,21 @@ def test_the_others_finish_and_all_resume(algorithm: Any, tmp_path: Path, monkey
     assert (last.round, last.living_nodes) == (24, everyone)
     assert last.test_loss is not None
     assert last.test_loss < (rows[-1].test_loss or 0)
+
+
+@pytest.mark.long
+def test_a_signal_ends_a_segment_at_all_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With survive, only `checkpoint.every` made checkpoints."""
+    place = Place(tmp_path, **SURVIVING, algorithm={"name": "ad-psgd", "max_delay": 0}, checkpoint={})
+    asked = count()
+    request = property(lambda _: CheckpointRequest(2 * (next(asked) > 12)), lambda *_: None)
+    with monkeypatch.context() as patch:
+        patch.setattr(Signals, "request", request)
+        with pytest.raises(PreemptedError, match="is checkpointed"):
+            place.on_ranks("run")
+    (round,) = (checkpoints := CheckpointStore(tmp_path / "run")).list_rounds()
+    assert checkpoints.read_manifest(round).has_all_nodes
+    assert read_metrics(place.on_ranks("run", resume="") / "metrics.jsonl")[-1].round == 14
 
 
 @pytest.mark.parametrize(("algorithm", "nodes"), [("exact-diffusion", 5), ("ad-psgd", 5), ("swift", 2)])

@@ -14,7 +14,7 @@ from decentral.experiment.evaluation import Evaluator
 from decentral.experiment.export import find_best_node
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.results.run_folder import MetricsWriter
-from decentral.experiment.run import _evaluate_until_store_lost
+from decentral.experiment.run import _skip_failed_evaluations
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.experiment.test_diagnostics import evaluated, prepared, scattered
 from tests.results.test_summary import row
@@ -75,22 +75,18 @@ def test_the_first_living_node_observes_and_the_next_one_again_where_that_died_o
     assert len(rows_of(tmp_path, dying=1, at=3)[0]) == 1
 
 
-def test_who_takes_the_record_over_goes_on_after_the_last_whole_line(tmp_path: Path) -> None:
-    first, second = MetricsWriter(tmp_path), MetricsWriter(tmp_path)
+def test_ranks_with_one_disk_write_each_evaluation_once(tmp_path: Path) -> None:
+    first, second, path = MetricsWriter(tmp_path), MetricsWriter(tmp_path), tmp_path / "metrics.jsonl"
     rows = [row(round, 0.1, [0.1, 0.2]) for round in (0, 10, 20, 30)]
-    first(rows[0])
-    first(rows[1])
-    assert (first.has_recorded, second.has_recorded) == (True, False)
-    with (tmp_path / "metrics.jsonl").open("a") as file:
-        file.write('{"round": 20, "sec')
+    for each in rows[:2]:
+        first(each)
+        second(each)
+    with path.open("a") as file:
+        file.write('{"round": 20, "sec')  # the first has died
+    assert second.read_file() == second.content
     second(rows[2])
     second(rows[3])
-    assert second.evaluations == first.evaluations == rows  # both write a comparison, if the first only lagged
-    assert [*map(Evaluation.model_validate_json, (tmp_path / "metrics.jsonl").read_text().splitlines())] == rows
-    third = MetricsWriter(tmp_path)
-    third(rows[3])  # the one before it had written it, and died before anybody knew
-    assert third.evaluations == rows
-    assert len((tmp_path / "metrics.jsonl").read_text().splitlines()) == 4
+    assert [*map(Evaluation.model_validate_json, path.read_text().splitlines())] == second.evaluations == rows
 
 
 def test_the_best_node_lives() -> None:
@@ -98,11 +94,10 @@ def test_the_best_node_lives() -> None:
     assert find_best_node(one) == 2
 
 
-@pytest.mark.parametrize(("node", "lines"), [(1, ["gone"]), (2, [])])
-def test_measurements_without_the_store_are_skipped_with_one_line(
+@pytest.mark.parametrize(("node", "lines"), [(0, ["gone"] * 2), (2, [])])
+def test_measurements_that_fail_are_skipped_with_one_line_each(
     node: int, lines: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A node that was cut off reaches the store again, and the others then wait for it in each evaluation."""
     calls = list[int]()
     driver: Any = SimpleNamespace(hosted_nodes=(node,), living_nodes=(0, 1, 2))
 
@@ -111,7 +106,7 @@ def test_measurements_without_the_store_are_skipped_with_one_line(
             raise LostMeetingError("gone")
         calls.append(round)
 
-    measure = _evaluate_until_store_lost(evaluate, driver)
+    measure = _skip_failed_evaluations(evaluate, driver)
     for round in range(5):
         measure(round)
     assert (calls, caplog.messages) == ([0, 1, 4], lines)

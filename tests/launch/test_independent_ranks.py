@@ -74,7 +74,7 @@ def test_who_dies_is_declared_dead_and_told_of_and_the_others_make_a_good_end(
     assert ending == JobOutcome(0)
     assert line.startswith("node 1 was ended by SIGKILL after 0.")
     assert line.endswith(" s; the others went on")
-    assert Liveness(store.store).find_absent([0, 1, 2], round=5) == {1}
+    assert [*map(Liveness(store.store).is_dead, range(3))] == [False, True, False]
     assert sorted(out.read_text().split("\n")) == ["", "0 3", "2 3"]
 
 

@@ -16,7 +16,7 @@ from decentral.interface.peer import Collect, Exchange, ExchangeMessages, LossAn
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
-from decentral.runtime.transport import activity, failure_detector, membership, readmission
+from decentral.runtime.transport import activity, membership, readmission
 from decentral.runtime.transport.edges import LinkRecord
 from tests.contract.directed import in_lockstep
 from tests.contract.problems import DIMENSION, LAYOUTS
@@ -235,7 +235,6 @@ def test_a_node_that_lags_is_waited_for_if_that_is_asked_for() -> None:
 
 @pytest.mark.parametrize("waits_in", ["an exchange", "an evaluation", "a poll"])
 def test_a_process_that_does_not_respond_is_left_out(waits_in: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(failure_detector, "RESPONSE_S", 0.5)
     monkeypatch.setattr(activity, "RESPONSE_S", 0.5)
     job, together, x = Job(nx.path_graph(2), "gloo", {"patience_s": 0.2}), Barrier(2), torch.ones(3)
 

@@ -35,6 +35,7 @@ from decentral.experiment.report.terminal_table import build_comparison_table
 from decentral.experiment.results.comparison import COMPARISON_FILE
 from decentral.experiment.results.reading import read_comparison, read_evaluations
 from decentral.experiment.results.summary import describe_metric
+from decentral.experiment.sites import load_present_sites
 from decentral.experiment.training.model_groups import deal_models
 from decentral.experiment.training.models import build_model
 from decentral.experiment.training.scoring import EVALUATION_BATCH
@@ -189,7 +190,9 @@ class RunResult:
     def _prepared(self) -> PreparedRun:
         """The run as it was prepared: its data, initial model and graph."""
         with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
-            return prepare_main_method(self._experiment, load_consensus_steps(self.folder))
+            return prepare_main_method(
+                self._experiment, load_consensus_steps(self.folder), load_present_sites(self._experiment)
+            )
 
     def __repr__(self) -> str:
         last = format_evaluation(self.evaluations[-1]) if self.evaluations else "not evaluated yet"

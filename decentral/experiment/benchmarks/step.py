@@ -30,6 +30,7 @@ from decentral.experiment.prediction.step_time import Link, Machine, Setting
 from decentral.experiment.preparation import PreparedRun, prepare_all
 from decentral.experiment.results.run_folder import collect_versions, read_network
 from decentral.experiment.run import experiment_digest
+from decentral.experiment.sites import load_own_site
 from decentral.experiment.transport_names import gather_transports
 from decentral.interface.fused import warm_up
 from decentral.interface.peer import Exchange, ExchangeMessages
@@ -85,7 +86,8 @@ def bench_step(
         ConfigError: nodes have different models, or `only` has a name of no subject.
     """
     world = replace(world, on_linked=None)  # links of the first driver, which only synchronizes, would be described
-    prepared = prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], ConsensusSteps(world))
+    data = load_own_site(experiment, world)
+    prepared = prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], ConsensusSteps(world), data)
     if prepared[0].task.groups:
         raise ConfigError("found different models; bench step times one against DDP: give one model", ("model",))
     names = select_subjects(prepared, with_baselines, only)

@@ -1,12 +1,10 @@
-"""Checkpointers, which write between two rounds what a policy asks for: in one process, on ranks, or on survivors."""
+"""Checkpointers, which write between two rounds what a policy asks for: in one process, or on ranks."""
 
 import json
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping, Sequence
+from socket import gethostname
 from typing import Any
-
-import torch
 
 from decentral.errors import ConfigError, LostNeighborError, MissingEnvironmentError, PreemptedError
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, Signals
@@ -15,50 +13,10 @@ from decentral.experiment.training.segments import SnapshotFunction
 from decentral.experiment.training.snapshot import Snapshot
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
-from decentral.runtime.transport.fault_tolerant_group import ExcludedRankError
-from decentral.runtime.transport.links import BrokenLinkError
 
 Entries = dict[str, ManifestEntry]
 
 _ATTEMPTS = 3
-
-
-@contextmanager
-def open_checkpointer(
-    policy: CheckpointPolicy | None, hosted: Sequence[int], world: World | None, epoch: int
-) -> Iterator["Checkpointer | None"]:
-    """Open what the training loop calls between rounds or segments; None without a policy.
-
-    Args:
-        policy: checkpoint policy; None for a run that is not checkpointed.
-        hosted: nodes of this process.
-        world: all ranks; None in a simulator.
-        epoch: number of the run in this job.
-    """
-    if policy is None:
-        yield None
-        return
-    if world is not None and world.transport.survive:
-        survivor = SurvivorCheckpointer(policy, hosted, world, epoch)
-        try:
-            yield survivor
-        finally:
-            survivor.close(succeeded=True)
-        return
-    signals = Signals(policy.interval_s if 0 in hosted else None)  # one rank's clock is enough
-    checkpointer = (
-        Checkpointer(policy, signals, hosted)
-        if world is None
-        else RankCheckpointer(policy, signals, hosted, world, world.checkpoint_store(epoch))
-    )
-    with signals.catch():
-        succeeded = False
-        try:
-            yield checkpointer
-            checkpointer.wait_until_complete()
-            succeeded = True
-        finally:
-            checkpointer.close(succeeded)
 
 
 class Checkpointer:
@@ -131,9 +89,9 @@ class Checkpointer:
 
     def _write(self, round: int, snapshots: Mapping[int, Snapshot]) -> Entries:
         folder = self.policy.run_folder
-        if not (folder / METRICS_FILE if 0 in self._hosted else folder).exists():
+        if not folder.exists():
             raise MissingEnvironmentError(f"{folder} is gone: it was deleted or moved during the run")
-        metrics = (folder / METRICS_FILE).read_bytes() if 0 in self._hosted else None
+        metrics = path.read_bytes() if (path := folder / METRICS_FILE).exists() else None
         return self._checkpoints.write(round, snapshots, metrics)
 
     def _commit(self, round: int, entries: Entries) -> bytes:
@@ -156,7 +114,7 @@ class RankCheckpointer(Checkpointer):
         self, policy: CheckpointPolicy, signals: Signals, hosted: Sequence[int], world: World, store: Any
     ) -> None:
         super().__init__(policy, signals, hosted)
-        self._rank = world.rank
+        self._world = world
         self._refused = 0
         patience_s = max(world.transport.timeout_s, world.transport.connect_timeout_s)
         self._coordinator = CheckpointCoordinator(
@@ -194,14 +152,14 @@ class RankCheckpointer(Checkpointer):
 
     def _preemption_error(self, what: str) -> PreemptedError:
         error = super()._preemption_error(what)
-        error.echo = self._rank > 0
+        error.echo = self._world.rank > 0
         return error
 
     def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:  # noqa: ARG002
-        self._coordinator.report_written(round, _format_report(self._write(round, snapshots)))
+        self._coordinator.report_written(round, format_report(self._write(round, snapshots), self._world))
 
     def _complete_checkpoint(self, round: int, reports: Mapping[int, str]) -> str:
-        return self._commit(round, _parse_reports(reports.values())).decode()
+        return self._commit(round, parse_reports(reports.values())).decode()
 
     def _store_manifest(self, round: int, manifest: str) -> None:
         # No effect if the ranks share a disk: node 0 has written the same file.
@@ -216,44 +174,13 @@ class RankCheckpointer(Checkpointer):
         self._coordinator.close(succeeded)
 
 
-class SurvivorCheckpointer(Checkpointer):
-    """Checkpointer of a run that survives failures: those nodes that live write their files, and the first completes.
-
-    They meet after the rounds in which a checkpoint is due, which all know beforehand.
-    """
-
-    def __init__(self, policy: CheckpointPolicy, hosted: Sequence[int], world: World, epoch: int) -> None:
-        super().__init__(policy, Signals(), hosted)
-        self._rank, self._patience_s = world.rank, world.transport.connect_timeout_s
-        survival, store = world.build_survival(epoch), world.run_store(epoch, "checkpoint")
-        self._store, self._group = survival.guard(store), survival.build_group(store)
-
-    def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:
-        report = _format_report(self._checkpoints.write(round, snapshots, None))
-        try:
-            self._store.set(f"written/{round}/{self._rank}", report)
-            self._group.begin_round(number)
-            self._group.all_gather(torch.zeros(1), self._patience_s)
-            if self._rank == self._group.members[0]:
-                self._complete(round, self._group.members)
-        except ExcludedRankError:
-            return  # the others complete it
-        except (BrokenLinkError, RuntimeError) as error:
-            warnings.warn(f"no checkpoint of round {round}: {error}", stacklevel=2)
-
-    def _complete(self, round: int, living: Sequence[int]) -> None:
-        metrics = (self.policy.run_folder / METRICS_FILE).read_bytes()
-        entries = self._checkpoints.write(round, {}, metrics)
-        self._commit(round, entries | _parse_reports(self._store.get(f"written/{round}/{rank}") for rank in living))
-
-    def close(self, succeeded: bool) -> None:  # noqa: ARG002
-        self._group.close()
-
-
-def _format_report(entries: Entries) -> str:
+def format_report(entries: Entries, world: World) -> str:
     """Return the text by which a rank tells of the files that it has written."""
-    return json.dumps({name: entry.model_dump() for name, entry in entries.items()})
+    host = {"host": None if world.one_machine else gethostname()}
+    return json.dumps({name: entry.model_dump() | host for name, entry in entries.items()})
 
 
-def _parse_reports(reports: Iterable[str | bytes]) -> Entries:
-    return {name: ManifestEntry.model_validate(entry) for text in reports for name, entry in json.loads(text).items()}
+def parse_reports(reports: Iterable[str | bytes]) -> Entries:
+    """Return the files of all ranks; of their evaluations the longest, since one that came back may lack some."""
+    found = [(name, ManifestEntry.model_validate(each)) for text in reports for name, each in json.loads(text).items()]
+    return dict(sorted(found, key=lambda pair: (pair[0], pair[1].bytes)))

@@ -2,19 +2,20 @@
 
     RUN/checkpoints/round-00000120/node-I.safetensors   tensors of node I
                                    node-I.json          its other state
-                                   metrics.jsonl        evaluations so far, written with node 0's files
+                                   metrics.jsonl        evaluations so far
                                    manifest.json        SHA-256 of each of these files, written last
 
 Files are written under a temporary name, flushed and renamed; then the folder is flushed. Machines without a shared
-disk each have the files of their own nodes and the whole manifest.
+disk each have the files of their own nodes, the evaluations and the whole manifest.
 """
 
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
+from socket import gethostname
 from typing import Any, Literal
 
 from pydantic import Field, ValidationError
@@ -38,6 +39,8 @@ class ManifestEntry(Document):
 
     sha256: str
     bytes: int
+    host: str | None = None
+    """Where it was written, if the job had several hosts."""
 
 
 class Manifest(Document):
@@ -67,15 +70,26 @@ class Manifest(Document):
     """Resolved, as in config.json."""
     files: dict[str, ManifestEntry] = Field(default_factory=dict)
 
+    @property
+    def saved_nodes(self) -> list[int]:
+        """The nodes that have files, ascending."""
+        return sorted(int(match[1]) for name in self.files if (match := _NODE_PATTERN.fullmatch(name)))
+
     def find_source(self, node: int) -> int:
         """Return the node whose snapshot one resumes from: itself, unless it had failed or is new."""
-        saved = sorted(int(match[1]) for name in self.files if (match := _NODE_PATTERN.fullmatch(name)))
+        saved = self.saved_nodes
         return node if node in saved or not saved else saved[node % len(saved)]
 
     @property
     def has_all_nodes(self) -> bool:
         """Whether no node had failed."""
-        return len({match[1] for name in self.files if (match := _NODE_PATTERN.fullmatch(name))}) == self.nodes
+        return len(self.saved_nodes) == self.nodes
+
+    def describe_files(self, names: Iterable[str]) -> str:
+        """Name some files and their hosts, as `node-1.* (written on host1)`."""
+        hosts = {re.sub(r"^(node-\d+)\..*", r"\1.*", name): self.files[name].host for name in names}
+        texts = [name + (f" (written on {host})" if host else "") for name, host in hosts.items()]
+        return ", ".join(texts[:4]) + (f" and {len(texts) - 4} more" if len(texts) > 4 else "")
 
     def to_bytes(self) -> bytes:
         """Serialize the manifest, with a digest of its own."""
@@ -113,15 +127,21 @@ class CheckpointStore:
         return folder
 
     def write(self, round: int, snapshots: Mapping[int, Snapshot], metrics: bytes | None) -> dict[str, ManifestEntry]:
-        """Write some nodes' files durably, and the run's `metrics` with node 0's; return the manifest's entries."""
-        folder = self.create_folder(round)
-        entries = {} if metrics is None else {METRICS_FILE: _write_file(folder / METRICS_FILE, metrics)}
+        """Write some nodes' files durably, and the run's `metrics` if given; return the manifest's entries."""
+        entries = {} if metrics is None else {METRICS_FILE: self.write_file(round, METRICS_FILE, metrics)}
         for node, snapshot in snapshots.items():
             tensors = {name: tensor.cpu() for name, tensor in snapshot.tensors.items()}
             numbers = json.dumps(snapshot.to_document(), indent=1, allow_nan=False).encode()
-            for name, content in zip(_names(node), (save(unshare_memory(tensors)), numbers), strict=True):
-                entries[name] = _write_file(folder / name, content)
+            for name, content in zip(name_node_files(node), (save(unshare_memory(tensors)), numbers), strict=True):
+                entries[name] = self.write_file(round, name, content)
         return entries
+
+    def write_file(self, round: int, name: str, content: bytes) -> ManifestEntry:
+        """Write a file durably, unless another rank with the same disk has."""
+        path = self.create_folder(round) / name
+        if not (path.exists() and path.read_bytes() == content):
+            write_durably(path, content)
+        return ManifestEntry(sha256=_digest(content), bytes=len(content))
 
     def commit(self, round: int, manifest: bytes, keep: int) -> None:
         """Complete the checkpoint of a round, then remove all but the newest `keep`. A second call has no effect."""
@@ -140,13 +160,16 @@ class CheckpointStore:
             if other > round:
                 _remove(folder)
 
-    def select_round(self, wanted: str | None) -> int:
+    def select_round(self, wanted: str | None, rounds: Sequence[int] = ()) -> int:
         """Return the round to resume from: the one named `wanted`, or the newest.
+
+        Args:
+            rounds: those of which any host has a manifest, ascending; by default this one's.
 
         Raises:
             ConfigError: there is no such checkpoint.
         """
-        rounds = self.list_rounds()
+        rounds = rounds or self.list_rounds()
         if wanted is None:
             if not rounds:
                 raise ConfigError(f"{self.folder} has no complete checkpoint; nothing can be resumed from it")
@@ -184,8 +207,8 @@ class CheckpointStore:
             ConfigError: a file is missing or has other content; the message has both digests.
         """
         for node in nodes:
-            for name in (*_names(node), *([METRICS_FILE] if node == 0 else [])):
-                self._read_verified(manifest, name)
+            for name in (*name_node_files(node), *({METRICS_FILE} & manifest.files.keys() if node == 0 else ())):
+                self.read_file(manifest, name)
 
     def read_snapshot(self, manifest: Manifest, node: int) -> Snapshot:
         """Read the snapshot of a node.
@@ -193,8 +216,8 @@ class CheckpointStore:
         Raises:
             ConfigError: a file of the node is missing, changed, or not part of a checkpoint.
         """
-        stored, numbers = (self._read_verified(manifest, name) for name in _names(node))
-        path = self.round_folder(manifest.round) / _names(node)[0]
+        stored, numbers = (self.read_file(manifest, name) for name in name_node_files(node))
+        path = self.round_folder(manifest.round) / name_node_files(node)[0]
         try:
             return Snapshot.from_document(json.loads(numbers), load(stored))
         except (ValueError, TypeError, KeyError, SafetensorError) as error:
@@ -206,10 +229,18 @@ class CheckpointStore:
         Raises:
             ConfigError: the file is missing or changed.
         """
-        lines = self._read_verified(manifest, METRICS_FILE).splitlines()
+        lines = self.read_file(manifest, METRICS_FILE).splitlines() if METRICS_FILE in manifest.files else []
         return [Evaluation.model_validate_json(line) for line in lines]
 
-    def _read_verified(self, manifest: Manifest, name: str) -> bytes:
+    def find_file(self, manifest: Manifest, name: str) -> bytes | None:
+        """Return the content of a file, if this disk has it as the manifest lists it."""
+        with suppress(OSError):
+            content = (self.round_folder(manifest.round) / name).read_bytes()
+            return content if _digest(content) == manifest.files[name].sha256 else None
+        return None
+
+    def read_file(self, manifest: Manifest, name: str) -> bytes:
+        """Return the content of a file; raise ConfigError if it is missing or not as the manifest lists it."""
         path = self.round_folder(manifest.round) / name
         try:
             expected = manifest.files[name]
@@ -217,6 +248,9 @@ class CheckpointStore:
         except KeyError as error:
             raise ConfigError(f"{path.with_name(MANIFEST_FILE)}: does not list {name}") from error
         except OSError as error:
+            if isinstance(error, FileNotFoundError) and expected.host not in (None, gethostname()):
+                absent = manifest.describe_files(each for each in manifest.files if not path.with_name(each).exists())
+                raise ConfigError(f"{path.parent} lacks {absent}; copy them here from the same folder there") from error
             problem = f"cannot be read ({error.strerror}); sha256 {expected.sha256} is required"
             raise ConfigError(f"{path}: {problem}{self._suggest_other_round(manifest.round)}") from error
         if (found := _digest(content)) != expected.sha256:
@@ -229,20 +263,20 @@ class CheckpointStore:
     def _suggest_other_round(self, bad: int) -> str:
         """Suggest the newest other checkpoint that is complete."""
         for round in reversed([round for round in self.list_rounds() if round != bad]):
-            if self._is_complete(round):
+            if self._is_complete(round, bad):
                 return f"; round-{round} is complete: --from round-{round} goes on from there"
         return "; there is no other complete checkpoint"
 
-    def _is_complete(self, round: int) -> bool:
-        """Whether all files in the manifest of a round exist on this machine and are unchanged."""
+    def _is_complete(self, round: int, bad: int) -> bool:
+        """Whether the files of a round are unchanged; of several hosts, those that this one has of it or of `bad`."""
         try:
             document = json.loads((self.round_folder(round) / MANIFEST_FILE).read_bytes())
             manifest = Manifest.model_validate(document["manifest"])
             if document["sha256"] != _digest(_canonical(document["manifest"])):
                 return False
-            return all(
-                _digest((self.round_folder(round) / n).read_bytes()) == e.sha256 for n, e in manifest.files.items()
-            )
+            here = {path.name for each in (round, bad) for path in self.round_folder(each).iterdir()}
+            names = [name for name, entry in manifest.files.items() if entry.host is None or name in here]
+            return all(self.find_file(manifest, name) is not None for name in names)
         except (OSError, ValueError, TypeError, KeyError):
             return False
 
@@ -252,13 +286,9 @@ def checkpoint_name(round: int) -> str:
     return f"round-{round:08d}"
 
 
-def _names(node: int) -> tuple[str, str]:
+def name_node_files(node: int) -> tuple[str, str]:
+    """Return the names of a node's tensors and of its other state."""
     return f"node-{node}.safetensors", f"node-{node}.json"
-
-
-def _write_file(path: Path, content: bytes) -> ManifestEntry:
-    write_durably(path, content)
-    return ManifestEntry(sha256=_digest(content), bytes=len(content))
 
 
 def _remove(folder: Path) -> None:

@@ -1,16 +1,29 @@
 """Where a run goes on, by `--resume`, `--from` and `--continue`, and how the ranks agree on that."""
 
+import json
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
+from decentral.config import Experiment
 from decentral.config.notices import print_stderr
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, LostNeighborError
 from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.jobs.ranks import is_launched_by_decentral
 from decentral.experiment.results.comparison import COMPARISON_FILE
-from decentral.experiment.results.run_folder import lock_run_folder, move_run_aside
+from decentral.experiment.results.run_folder import (
+    adopt_run_folder,
+    create_run_folder,
+    format_start,
+    lock_run_folder,
+    move_run_aside,
+    read_start,
+)
 from decentral.experiment.resume import ResumePoint, select_checkpoint
 from decentral.runtime.launch.detection import count_restarts
 from decentral.runtime.launch.world import World
+
+_ROUNDS_KEY = "checkpoints of"
 
 
 def parse_resume_point(resume: Path | None, checkpoint: str | None, out: Path | None) -> ResumePoint | None:
@@ -29,24 +42,12 @@ def parse_resume_point(resume: Path | None, checkpoint: str | None, out: Path | 
     return ResumePoint(resume, checkpoint)
 
 
-def agree_on_resume_point(world: World, resume_point: ResumePoint | None) -> ResumePoint | None:
-    """Return the checkpoint that rank 0 selects, the same on all ranks.
-
-    Raises:
-        ConfigError: there is no such checkpoint.
-    """
-
-    if resume_point is None:
-        return None
-    own = select_checkpoint(resume_point).checkpoint if world.rank == 0 and not world.returns else None
-    return ResumePoint(resume_point.run_folder, world.broadcast_text("from", own or ""))
-
-
-def find_begun_run(out: Path | None, continues: bool) -> ResumePoint | None:
+def find_begun_run(out: Path | None, continues: bool, rounds: Sequence[int] = ()) -> ResumePoint | None:
     """Return the newest checkpoint of the run in `out`, which is to go on; None if it has to begin.
 
     Args:
         continues: whether `--continue` was given, or torchrun has started the ranks again.
+        rounds: those of which any host has a manifest, ascending; by default this one's.
 
     Raises:
         ConfigError: `--continue` without `--out`, or the run has ended and left no checkpoint.
@@ -56,9 +57,9 @@ def find_begun_run(out: Path | None, continues: bool) -> ResumePoint | None:
         return None
     if out is None:
         raise ConfigError("--continue without --out; give the run folder with --out RUN")
-    if not (out / "started.json").exists():
+    if not rounds and not (out / "started.json").exists():
         return None
-    if rounds := CheckpointStore(out).list_rounds():
+    if rounds := rounds or CheckpointStore(out).list_rounds():
         print_stderr(f"started again: the run goes on from round {rounds[-1]}")
         return ResumePoint(out, f"round-{rounds[-1]}")
     if (out / COMPARISON_FILE).exists():
@@ -75,17 +76,51 @@ def clear_begun_run(out: Path | None, continues: bool) -> None:
         print_stderr(f"started again: without a checkpoint the run begins anew; {kept} has the last attempt")
 
 
-def agree_on_begun_run(world: World, out: Path | None, continues: bool) -> ResumePoint | None:
-    """Return what rank 0 finds by `find_begun_run`, the same on all ranks; without a checkpoint it clears the folder.
+def report_checkpoints(store: Any, node: int, out: Path | None, resume_point: ResumePoint | None) -> None:
+    """Tell node 0, when the hosts meet, which checkpoints the disk of this one has."""
+    folder = resume_point.run_folder if resume_point else out
+    store.set(f"{_ROUNDS_KEY}/{node}", json.dumps(CheckpointStore(folder).list_rounds() if folder else []))
+
+
+def choose_run_folder(
+    store: Any, experiment: Experiment, out: Path | None, resume_point: ResumePoint | None, continues: bool
+) -> tuple[Path, ResumePoint | None]:
+    """Return the run folder of a job and its checkpoint, which may be on another host; node 0 calls this.
+
+    Raises:
+        ConfigError: there is no such checkpoint, or the folder cannot be used.
+        LostNeighborError: a node did not `report_checkpoints`.
+    """
+    starting = experiment.transport.list_starting_nodes(experiment.nodes)
+    try:
+        rounds = sorted({round for node in starting for round in json.loads(store.get(f"{_ROUNDS_KEY}/{node}"))})
+    except RuntimeError as error:
+        raise LostNeighborError(
+            "node 0 waited in vain for the others' checkpoints; check that all ranks run"
+        ) from error
+    if found := select_checkpoint(resume_point, rounds) if resume_point else find_begun_run(out, continues, rounds):
+        adopt_run_folder(found.run_folder, format_start(), resumes=True)
+        return found.run_folder, found
+    clear_begun_run(out, continues)
+    return create_run_folder(out, experiment.name), None
+
+
+def agree_on_start(
+    world: World, experiment: Experiment, out: Path | None, resume_point: ResumePoint | None, continues: bool
+) -> tuple[Path, ResumePoint | None]:
+    """Return what rank 0 gets by `choose_run_folder` on all ranks, each of whose hosts then has that folder.
 
     After a restart by torchrun, a run with `--out` always continues.
     """
-
-    continues = continues or (out is not None and count_restarts() > 0)
-    if not continues:
-        return None
-    found = find_begun_run(out, continues) if world.rank == 0 else None
-    if world.rank == 0 and found is None:
-        clear_begun_run(out, continues)
-    checkpoint = world.broadcast_text("begun run", found.checkpoint or "" if found is not None else "")
-    return ResumePoint(out, checkpoint) if checkpoint and out is not None else None
+    if is_launched_by_decentral():  # which has chosen
+        assert out is not None
+        return out, resume_point
+    report_checkpoints(world.store, world.rank, out, resume_point)
+    own = ""
+    if world.rank == 0:
+        continues = continues or (out is not None and count_restarts() > 0)
+        folder, found = choose_run_folder(world.store, experiment, out, resume_point, continues)
+        own = json.dumps([str(folder), found and found.checkpoint, read_start(folder)])
+    name, checkpoint, start = json.loads(world.broadcast_text("start", own))
+    adopt_run_folder(folder := Path(name), start, resumes=checkpoint is not None)
+    return folder, None if checkpoint is None else ResumePoint(folder, checkpoint)

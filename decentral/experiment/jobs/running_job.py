@@ -3,15 +3,16 @@
 import shlex
 import socket
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Annotated
 from uuid import uuid4
 
 from pydantic import BaseModel, Field, ValidationError
 
 from decentral.config import Experiment
 from decentral.errors import ConfigError
-from decentral.experiment.results.run_folder import write_json
+from decentral.experiment.results.run_folder import read_start, write_json
 from decentral.runtime.launch.job_secret import keep_secret
 from decentral.runtime.launch.job_store import JobStore
 from decentral.runtime.planning.method_loading import can_return
@@ -34,10 +35,19 @@ class RunningJob(BaseModel):
     overrides: list[str]
     options: list[str]
     secret_file: Path | None
+    stores: list[
+        Annotated[str, Field(pattern=r"^\S+ \d{1,5}$")]
+    ] = []  # addresses of those of all nodes, as far as known
+    start: str = ""  # the run's started.json
 
     def write(self) -> None:
         """Write this to the run folder."""
         write_json(self.folder / JOB_FILE, self.model_dump(mode="json"))
+
+    def list_stores(self) -> list[tuple[str, int]]:
+        """Return the hosts and ports at which the job may answer."""
+        others = [(host, int(port)) for host, port in map(str.split, self.stores)]
+        return [*dict.fromkeys([(self.host, self.port), *others])]
 
 
 @contextmanager
@@ -61,6 +71,7 @@ def announce_job(
             overrides=[*overrides],
             options=[*options],
             secret_file=secret_file,
+            start=read_start(folder),
         )
         job.store.set(f"{JOB_KEY}/{running.id}", "1")
         running.write()
@@ -69,6 +80,14 @@ def announce_job(
             yield
         finally:
             (folder / JOB_FILE).unlink(missing_ok=True)
+
+
+def list_stores_in(folder: Path, addresses: list[str]) -> None:
+    """Add the addresses of stores to the description in a run folder, so that no single host is needed to join."""
+    with suppress(ConfigError, OSError):
+        running = read_running_job(folder)
+        stores = [*dict.fromkeys([*addresses, *running.stores])]
+        write_json(folder / JOB_FILE, running.model_dump(mode="json") | {"stores": stores})
 
 
 def advise_join(experiment: Experiment, folder: Path) -> str:

@@ -5,6 +5,7 @@ import signal
 import socket
 from contextlib import chdir
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from time import monotonic, sleep
 
@@ -21,15 +22,17 @@ from decentral.experiment.jobs.running_job import (
     RunningJob,
     advise_join,
     announce_job,
+    list_stores_in,
     read_running_job,
 )
 from decentral.experiment.main_method import write_missing_comparison
 from decentral.experiment.preparation import prepare_main_method
 from decentral.experiment.recorded_experiment import keep_table_rules
 from decentral.experiment.results.comparison import COMPARISON_FILE
-from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
-from decentral.experiment.resume import ResumePoint, select_checkpoint
+from decentral.experiment.results.run_folder import adopt_run_folder, lock_run_folder
+from decentral.experiment.resume import ResumePoint
 from decentral.experiment.run import experiment_digest
+from decentral.experiment.sites import load_present_sites
 from decentral.runtime.launch.admission import admit, check_experiment, check_secret
 from decentral.runtime.launch.detection import BY_HAND, SUPERVISED_ALONE, TORCHRUN, LaunchedRank, count_restarts
 from decentral.runtime.launch.independent_ranks import Supervisor
@@ -61,23 +64,18 @@ def supervise_launched_rank(
         JobFailedError: the job failed.
     """
     job, node = _meet(this, experiment)
-    if node != 0:
+    resuming.report_checkpoints(job.store, node, out, resume_point)
+    if not job.is_kept_here:
         running = _receive_job(job, node)
         _run_launched(this, job, node, replace(invocation, more=running.options), experiment, running.folder)
         return running.folder
     continues = continues or (out is not None and (job.follows_another or count_restarts() > 0))
-    if resume_point := select_checkpoint(resume_point) if resume_point else resuming.find_begun_run(out, continues):
-        folder, options = resume_point.run_folder, [*resume_point.options, *invocation.more]
-    else:
-        resuming.clear_begun_run(out, continues)
-        folder, options = create_run_folder(out, experiment.name), [*invocation.more]
+    folder, resume_point = resuming.choose_run_folder(job.store, experiment, out, resume_point, continues)
+    options = [*(resume_point.options if resume_point else ()), *invocation.more]
     made_secret = os.environ.get(SECRET_VARIABLE) if os.environ.get(MADE_VARIABLE) else None
     file, overrides = invocation.file, invocation.overrides
     with lock_run_folder(folder), announce_job(job, folder, file, overrides, options, made_secret):
         _run_launched(this, job, node, replace(invocation, more=options), experiment, folder)
-        if not (folder / COMPARISON_FILE).exists():
-            prepared = prepare_main_method(keep_table_rules(experiment, folder), load_consensus_steps(folder))
-            write_missing_comparison(folder, ranks.format_command("train", file, overrides), prepared)
     return folder
 
 
@@ -110,9 +108,10 @@ def _receive_job(job: JobStore, node: int) -> RunningJob:
         running = RunningJob.model_validate_json(job.store.get(JOB_KEY))
     except RuntimeError as error:
         raise LostNeighborError(f"node {node} got no run folder from node 0; see what rank 0 has printed") from error
-    running.folder.mkdir(parents=True, exist_ok=True)
+    job.store.check([f"{JOB_KEY}/{running.id}"])  # so that this host's copy of the store has it
+    adopt_run_folder(running.folder, running.start, resumes="--resume" in running.options)
     if running.machine != socket.gethostname() or not (running.folder / JOB_FILE).exists():
-        running.model_copy(update={"host": job.host, "working_folder": Path.cwd()}).write()
+        running.model_copy(update={"host": job.host, "port": job.port, "working_folder": Path.cwd()}).write()
     return running
 
 
@@ -128,10 +127,17 @@ def _run_launched(
         raise _explain_occupied(job, node)
     with use_environment({"LOCAL_WORLD_SIZE": str(this.local_size)} if this.local_size else {}):
         _run(supervisor, invocation, experiment, folder)
+    if not (folder / COMPARISON_FILE).exists():
+        prepared = prepare_main_method(
+            keep_table_rules(experiment, folder), load_consensus_steps(folder), load_present_sites(experiment)
+        )
+        command = ranks.format_command("train", invocation.file, invocation.overrides)
+        write_missing_comparison(folder, command, prepared, supervisor.finished_host)
 
 
 def _run(supervisor: Supervisor, invocation: Invocation, experiment: Experiment, folder: Path) -> None:
     variables = ranks.build_rank_variables(experiment) | {SUPERVISED_ALONE: "1"}
+    supervisor.on_linked = partial(list_stores_in, folder)
     ranks.raise_on_failure(supervisor.run(invocation.list_arguments(folder), variables), invocation, folder)
 
 
@@ -148,8 +154,10 @@ def join_job(run: Path, node: int | None) -> int:
     here = running.working_folder if running.working_folder.is_dir() else Path.cwd()
     with use_environment({SECRET_VARIABLE: secret}), chdir(here):
         try:
-            check_secret(job.store, "this process")
             experiment = load_experiment(running.file, running.overrides).experiment
+            job = job.keep_copy(experiment.transport)
+            check_secret(job.store, "this process")
+            job.store.check([JOB_KEY, f"{JOB_KEY}/{running.id}"])  # so that the copy has them
             check_experiment(
                 job.store, f"this process, with {running.file} as it is now,", experiment_digest(experiment)
             )
@@ -170,10 +178,11 @@ def _find_job(running: RunningJob, run: Path) -> JobStore:
         raise ConfigError(
             f"the job in {run} listens on {running.machine} alone; join it there, or start it with transport.interface"
         )
-    job = JobStore.find(running.host, running.port, 6 * ANSWER_S)
-    if job is None or not job.store.check([f"{JOB_KEY}/{running.id}"]):
-        raise _explain_over(run, f", or has lost its store: it does not answer at {running.host}:{running.port}")
-    return job
+    for host, port in (stores := running.list_stores()):
+        job = JobStore.find(host, port, 6 * ANSWER_S)
+        if job is not None and job.store.check([f"{JOB_KEY}/{running.id}"]):
+            return job
+    raise _explain_over(run, f", or does not answer at {', '.join(f'{host}:{port}' for host, port in stores[:4])}")
 
 
 def _wait_for_start(job: JobStore, experiment: Experiment, run: Path) -> None:

@@ -1,11 +1,12 @@
 """Train an experiment's own method on real processes: start the job's ranks here, or be one of them."""
 
+import signal
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from decentral.config import Experiment
+from decentral.config import Experiment, TableFile
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
 from decentral.experiment.compare import Recording
@@ -24,7 +25,7 @@ from decentral.experiment.run import experiment_digest
 from decentral.experiment.stragglers import check_cpu_limits
 from decentral.experiment.unused_settings import warn_unused_settings
 from decentral.runtime.events import log_consensus_step
-from decentral.runtime.launch.detection import LaunchedRank, detect_launcher
+from decentral.runtime.launch.detection import BY_HAND, LaunchedRank, detect_launcher
 
 
 def train_experiment(
@@ -55,11 +56,13 @@ def train_experiment(
         traced_rounds: number of rounds that each rank's trace keeps; None for no trace.
 
     Returns:
-        The run folder in the process that reports the results; None in all others.
+        The run folder in the process that reports the results, also at each site; None in all others.
 
     Raises:
         DecentralError: bad input, or the run failed; a JobFailedError if it failed in another process.
     """
+    if detect_launcher() is not None:  # Slurm sends it to all processes; those that train take it as a request
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     loaded = load_experiment(file, overrides)
     transport, this = loaded.experiment.transport, detect_launcher()
     invocation = ranks.Invocation("train", file, overrides, ranks.trace_options(traced_rounds))
@@ -76,7 +79,19 @@ def train_experiment(
             folder = job.supervise_rank(this)
         else:
             folder = job.run_rank(this, traced_rounds)
-    return folder if ranks.reports_results(this) else None
+    return folder if ranks.reports_results(this) or _speaks_for_site(this, loaded.experiment) else None
+
+
+def _speaks_for_site(this: LaunchedRank | None, experiment: Experiment) -> bool:
+    """Whether someone has started this rank at a site with local data, and waits for the results there."""
+    is_local = isinstance(experiment.data, TableFile) and experiment.data.is_local
+    return (
+        is_local
+        and this is not None
+        and this.launcher == BY_HAND.launcher
+        and not this.one_machine
+        and not ranks.is_launched_by_decentral()
+    )
 
 
 @dataclass(frozen=True)
@@ -126,17 +141,12 @@ class _TrainingJob:
 
     def run_rank(self, this: LaunchedRank, traced_rounds: int | None) -> Path:
         """Train one node in this process."""
-        experiment, out = self.experiment, self.out
+        experiment = self.experiment
         ranks.check_nproc(self.nproc, experiment.nodes)
         if not ranks.is_launched_by_decentral():
             warn_unused_settings(experiment, simulated=False)
         world = ranks.join_world(this, experiment, experiment_digest(experiment))
-        resume_point = resuming.agree_on_resume_point(world, self.resume_point)
-        resume_point = resume_point or resuming.agree_on_begun_run(world, out, self.continues)
-        if resume_point is None:
-            folder = ranks.agree_on_run_folder(world, out, experiment.name)
-        else:
-            folder = out or resume_point.run_folder
+        folder, resume_point = resuming.agree_on_start(world, experiment, self.out, self.resume_point, self.continues)
         with (
             lock_run_folder(folder) if ranks.reports_results(this) else nullcontext(),
             show_progress(experiment.rounds, world.rank == 0) as progress,

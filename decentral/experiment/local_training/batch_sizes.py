@@ -110,7 +110,7 @@ def _check_task(section: GrowingBatch, policy: BatchPolicy, task: Task) -> None:
     if isinstance(section, DiveBatch) and section.samples is None and task.data.stream is not None:
         raise ConfigError("found a stream, whose epoch has no known length; give one as samples: 1000", section.path)
     small = replace(task, device_name="cpu", batch_sizes=(2,) * len(sizes), batch_policy=None)
-    for node in [group.nodes[0] for group in task.groups] or [0]:
+    for node in [group.nodes[0] for group in task.groups if not task.data.is_local] or task.held_nodes[:1]:
         objective = small.build_objective(node)
         sum_sample_gradients(objective.module, objective.loss, *objective.batches.next())
 

@@ -3,7 +3,7 @@
 from collections import Counter
 
 from decentral.experiment.report.quantities import NONE
-from decentral.experiment.results.comparison import MethodResult
+from decentral.experiment.results.comparison import PARTIAL, MethodResult
 
 NOT_REACHED = "not reached"
 TARGET_FIELDS = ("rounds_to_target", "bytes_to_target", "seconds_to_target", "samples_to_target")
@@ -35,8 +35,10 @@ def describe_failures(method: MethodResult) -> str:
 
 
 def classify_failure(method: MethodResult) -> str:
-    """Return `diverged` or `failed` if a run ended early, else `none`."""
+    """Return `diverged`, `failed` or `partly recorded` if a run ended early, else `none`."""
     failures = [run.failure for run in method.per_seed if run.failure is not None]
     if not failures:
         return NONE
+    if all(failure.startswith(PARTIAL) for failure in failures):
+        return "partly recorded"
     return "diverged" if all("diverged" in failure for failure in failures) else "failed"

@@ -23,6 +23,7 @@ from decentral.experiment.report.headline import build_headline, describe_target
 from decentral.experiment.report.prediction_table import build_prediction_table
 from decentral.experiment.report.quantities import to_printable
 from decentral.experiment.report.series import read_series
+from decentral.experiment.report.site_table import build_site_table
 from decentral.experiment.report.throughput_section import build_throughput_section
 from decentral.experiment.report.tuning_table import build_tuning_table, describe_tuning
 from decentral.experiment.report.walk_gain import compute_repulsions
@@ -61,6 +62,7 @@ def write_report(folder: Path) -> Path:
         columns=tables.select_columns(comparison),
         rows=list(zip(tables.build_rows(comparison), series, strict=True)),
         caption=tables.build_full_caption(comparison),
+        sites=build_site_table(comparison),
         prediction=build_prediction_table(comparison),
         tuning=build_tuning_table(comparison),
         tuning_lines=describe_tuning(comparison),

@@ -7,6 +7,7 @@ from rich.text import Text
 from decentral.experiment.report.joint_table import JointComparison, ScoreEntry, build_captions
 from decentral.experiment.report.prediction_table import build_prediction_table
 from decentral.experiment.report.quantities import to_printable
+from decentral.experiment.report.site_table import build_site_table
 from decentral.experiment.report.tables import (
     Cell,
     Row,
@@ -52,6 +53,14 @@ def build_predicted_table(comparison: Comparison) -> TerminalTable | None:
         return None
     rows = [[Text(name), *map(Text, cells)] for name, cells in found.rows]
     return TerminalTable("", ["Method", *found.titles], rows, Text(found.caption, style="dim"))
+
+
+def build_table_of_sites(comparison: Comparison) -> TerminalTable | None:
+    """Build the table of training together against alone; return None unless nodes have their own test samples."""
+    if (found := build_site_table(comparison)) is None:
+        return None
+    rows = [[Text(name), *map(Text, cells)] for name, cells in found.rows]
+    return TerminalTable("", ["Site", *found.titles], rows, Text(found.caption, style="dim"))
 
 
 def build_joint_table(joint: JointComparison) -> TerminalTable:

@@ -3,11 +3,12 @@
 import os
 from pathlib import Path
 from socket import gethostname
+from threading import get_native_id
 
 
 def write_atomically(path: Path, content: bytes) -> None:
     """Write to a temporary file beside `path`, flush it to disk, and rename it; remove it if that fails."""
-    temporary = path.with_name(f".{path.name}.{gethostname()}.{os.getpid()}.tmp")
+    temporary = path.with_name(f".{path.name}.{gethostname()}.{get_native_id()}.tmp")
     try:
         with temporary.open("wb") as file:
             file.write(content)

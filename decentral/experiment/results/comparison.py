@@ -9,6 +9,8 @@ from decentral.experiment.results.tuning import TuningResult, TuningSetup
 
 COMPARISON_FILE = "comparison.json"
 """Name of the document in a run folder."""
+PARTIAL = "this record is partial"
+"""Beginning of the `failure` of a run that has gone on without the nodes of this disk."""
 
 ClockKind = Literal["wall", "virtual", "none"]
 ScoreName = Literal["accuracy", "test_loss", "metric"]
@@ -70,6 +72,27 @@ class TokenLocation(Document):
     """CRC-32 of the token's tensors, in hexadecimal digits."""
 
 
+class Scores(Document):
+    """Scores of a model on the test samples of one site."""
+
+    accuracy: float | None
+    test_loss: float | None
+    metric: float | None
+
+
+class SiteResult(Document):
+    """Result of a node that has test samples of its own."""
+
+    name: str | None
+    """Its file, or its origins; null if all sites call their file alike."""
+    samples: int
+    test_samples: int
+    together: Scores | None
+    """Of the averaged model, or without one of the node's own; null if the node failed."""
+    alone: Scores | None
+    """Of a model that the node has trained on its own samples; null before the run's end, or if there is none."""
+
+
 class Evaluation(Document):
     """Evaluation of a run after a round: one line of `metrics.jsonl`."""
 
@@ -126,6 +149,9 @@ class Evaluation(Document):
     """Batch size of each node in its last step, null if the node failed; null without `adaptive_batch`."""
     samples: list[int | None] | None = None
     """The same of the samples in all of its minibatches so far."""
+    sites: list[SiteResult] | None = None
+    """Null unless nodes have test samples of their own. Each is then tested on these alone, and the scores of the
+    averaged model are means over the sites, weighted by their test samples."""
 
     @property
     def living_nodes(self) -> list[int]:
@@ -193,7 +219,7 @@ class SeedResult(Document):
     """Seconds to the target of the baseline over those of this method, same seed; null if either missed the target."""
     speedup_vs_ddp: float | None
     failure: str | None
-    """Why the run ended early, such as a divergence; null if it finished."""
+    """Why the run ended early, such as a divergence, or that its record is partial; null if it finished."""
     steps_per_second: list[float | None] | None = None
     """Steps per second of each node over the whole run; of a token method, the mean over nodes. null for failed nodes,
     for failed runs, without a clock, and in older documents."""
@@ -208,6 +234,8 @@ class SeedResult(Document):
     samples_to_target: float | None = None
     samples_per_second: float | None = None
     """Of the mean node; null without a clock."""
+    sites: list[SiteResult] | None = None
+    """As in the last evaluation."""
 
 
 class RepulsionSettings(Document):

@@ -6,7 +6,7 @@ import json
 import os
 import platform
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
@@ -21,6 +21,7 @@ from torch import nn
 
 from decentral import __version__
 from decentral.config import Experiment
+from decentral.config.notices import print_stderr
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError
 from decentral.experiment.results.atomic_write import write_atomically
@@ -61,12 +62,41 @@ def create_run_folder(out: Path | None, name: str) -> Path:
             raise ConfigError(f"{folder} exists and is not empty; give another folder with --out, or move it away")
         folder.mkdir(parents=True, exist_ok=True)
         with (folder / "started.json").open("x") as claim:  # fails for the second of two commands at the same moment
-            claim.write(json.dumps({"started": datetime.now(UTC).isoformat()}) + "\n")
+            claim.write(format_start())
     except FileExistsError as error:
         raise ConfigError(f"another command has just begun in {folder}; give another folder with --out") from error
     except OSError as error:
         raise ConfigError(f"{folder}: cannot be created ({error.strerror}); give another with --out") from error
     return folder
+
+
+def format_start() -> str:
+    """Return the `started.json` of a run that begins now."""
+    return json.dumps({"started": datetime.now(UTC).isoformat()}) + "\n"
+
+
+def read_start(folder: Path) -> str:
+    """Return the `started.json` of a run, which tells it from others; empty if there is none."""
+    return path.read_text() if (path := folder / "started.json").exists() else ""
+
+
+def adopt_run_folder(folder: Path, start: str, *, resumes: bool) -> None:
+    """Give this host the folder of a run with a `started.json`, unless it has it, as on a shared disk.
+
+    For a new run, what another one has left there is moved aside.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        with suppress(OSError):  # it is for the other ranks of this host; NFS locks no folders
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        if (found := read_start(folder)) == start or (found and resumes):
+            return
+        if not resumes and any((folder / name).exists() for name in ("config.json", "checkpoints", "models")):
+            print_stderr(f"{folder} on {platform.node()} had another run, which is now in {move_run_aside(folder)}")
+        write_atomically(folder / "started.json", start.encode())
+    finally:
+        os.close(descriptor)
 
 
 def move_run_aside(folder: Path) -> Path:
@@ -180,42 +210,46 @@ def write_run_description(
 
 
 class MetricsWriter:
-    """Writer of a run's `metrics.jsonl`, which appends each evaluation as soon as it is known."""
+    """Writer of a run's `metrics.jsonl`, which appends each evaluation as soon as it is known.
 
-    def __init__(self, folder: Path, earlier: Sequence[Evaluation] = ()) -> None:
-        self._path = folder / "metrics.jsonl"
-        self._rows = list(earlier)  # already in the file of a resumed run
-        self._size = self._measure_file() if earlier else 0  # of the file, if it has just these rows
-        self.has_recorded = False
-        """True if this process has recorded an evaluation, and therefore has all of them."""
+    Several processes may write the same evaluations to one file.
+
+    Attributes:
+        content: of the file, as this process has written it.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._path, self.content = folder / "metrics.jsonl", b""
 
     @property
     def evaluations(self) -> list[Evaluation]:
-        """All evaluations so far, also those that another node has recorded after this one."""
-        return read_metrics(self._path) if self.has_recorded and self._is_outdated() else self._rows
+        """All evaluations so far."""
+        return [*map(Evaluation.model_validate_json, self.content.splitlines())]
 
     def __call__(self, row: Evaluation) -> None:
-        self.has_recorded = True
-        if self._is_outdated():  # continue the file of a node that failed, perhaps while it wrote a line
-            self._rows = read_metrics(self._path)
-            write_metrics(self._path, self._rows)
-            if self._rows and self._rows[-1].round == row.round:  # recorded just before the failure
-                return
-        with self._path.open("a", encoding="utf-8") as file:
-            file.write(row.model_dump_json() + "\n")
-        self._size = self._measure_file()
-        self._rows.append(row)
+        self.write(self.content + format_metrics([row]))
 
-    def _is_outdated(self) -> bool:
-        return self._measure_file() not in (0, self._size)
+    def read_file(self) -> bytes:
+        """Return the whole lines that the file has, whoever wrote them."""
+        found = self._path.read_bytes() if self._path.exists() else b""
+        return found[: found.rfind(b"\n") + 1]
 
-    def _measure_file(self) -> int:
-        return self._path.stat().st_size if self._path.exists() else 0
+    def write(self, content: bytes) -> None:
+        """Give the file a content; of one that continues the last, only the new lines are written."""
+        before, self.content = self.content, content
+        size = self._path.stat().st_size if self._path.exists() else 0
+        if not content.startswith(before) or size not in (len(before), len(content)):
+            write_atomically(self._path, content)
+        elif size < len(content):
+            # Not in the mode that appends: another process may be writing the same bytes to the same place.
+            with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+                file.seek(size)
+                file.write(content[size:])
 
 
-def write_metrics(path: Path, rows: Sequence[Evaluation]) -> None:
-    """Replace a `metrics.jsonl` atomically."""
-    write_atomically(path, "".join(row.model_dump_json() + "\n" for row in rows).encode())
+def format_metrics(rows: Sequence[Evaluation]) -> bytes:
+    """Return the lines of a `metrics.jsonl`."""
+    return "".join(row.model_dump_json() + "\n" for row in rows).encode()
 
 
 def read_metrics(path: Path) -> list[Evaluation]:

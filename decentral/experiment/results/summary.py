@@ -91,6 +91,7 @@ def summarize_run(
         samples_per_node=samples,
         samples_to_target=_average_known(reached.samples) if reached else None,
         samples_per_second=samples / last.seconds if samples and last and last.seconds else None,
+        sites=last.sites if last else None,
     )
 
 

@@ -28,7 +28,7 @@ def train_asynchronously(
     measure: EvaluateFunction,
     segments: SegmentPolicy | None = None,
     saved: Mapping[int, Snapshot] | None = None,
-    on_store_lost: Callable[[str], None] = lambda _: None,
+    on_skip: Callable[[str], None] = lambda _: None,
 ) -> dict[int, Tensor]:
     """Train the hosted nodes, each at its own pace; a peer's `round` is the node's own step.
 
@@ -38,7 +38,7 @@ def train_asynchronously(
         measure: called with the mean number of steps in place of the round.
         segments: the segments after which the run is checkpointed; one segment by default.
         saved: by hosted node, the snapshots to resume from; by default the run starts anew.
-        on_store_lost: called with a message if the run goes on without evaluations.
+        on_skip: called with a message if the run goes on without evaluations.
 
     Returns:
         The final model `(d,)` of each hosted node.
@@ -82,6 +82,6 @@ def train_asynchronously(
                 segments.end_segment(run.round, run.is_over, snapshots)
                 segments.number += 1
     except LostMeetingError as error:
-        on_store_lost(str(error))
-        run.finish_without_store()
+        on_skip(str(error))
+        run.finish_unmeasured()
     return {number: node.x for number, node in nodes.items()}

@@ -186,7 +186,7 @@ class AsynchronousTraining(AsynchronousRun):
         self._segment_steps, self._segment_end_s = state_dict["last_step"], state_dict["end_s"]
         self._evaluation.restart(self._driver.hosted_nodes[0], state_dict["row"])
 
-    def finish_without_store(self) -> None:
+    def finish_unmeasured(self) -> None:
         """Make all remaining steps in one segment, since nodes can no longer agree on the end of one."""
         self._segments = SegmentPolicy()
         with suppress(LostMeetingError):

@@ -19,6 +19,8 @@ from decentral.interface.sample_weights import MAX_PASS_SIZE, SampleWeights, spl
 EVALUATION_BATCH = 1024
 """Test samples whose outputs are joined for one call of the loss, unless these have more than `MAX_JOINED_BYTES`."""
 MAX_JOINED_BYTES = 1 << 24
+TIMEOUT_FACTOR = 10
+"""How many times longer than here an evaluation may take on another node before that node counts as lost."""
 PROBES = 32
 """Test samples of which a model's outputs are computed to try a metric."""
 

@@ -17,6 +17,7 @@ from decentral.data.dataset import Data
 from decentral.data.feature_shift import FeatureShift, build_shift
 from decentral.data.minibatches import Batches, Minibatches, StoredBatches
 from decentral.data.orders import NamedOrder
+from decentral.data.origins import add_sites
 from decentral.data.stored_samples import CPU, StoredColumn
 from decentral.data.streams import StreamBatches
 from decentral.data.unlabeled_split import hold_out_unlabeled
@@ -76,6 +77,8 @@ class Task:
     def fingerprint(self) -> int:
         """CRC-32 of the samples, or of some if they are not in memory, to check that all processes have the same."""
         data, checksum = self.data, 0
+        if data.checksum is not None:
+            return data.checksum
         for column in (data.train_inputs, data.train_targets, data.test_inputs, data.test_targets):
             if isinstance(column, StoredColumn):
                 checksum = crc32(repr(column.shape).encode(), checksum)
@@ -91,6 +94,11 @@ class Task:
                     self, initial_model=group.initial_model, data=group.data, groups=(), pass_size=group.pass_size
                 )
         return self
+
+    @property
+    def held_nodes(self) -> list[int]:
+        """The nodes whose samples this process has: all, unless the data is local."""
+        return [node for node, shard in enumerate(self.shards) if not shard.is_meta]
 
     @property
     def initial_models(self) -> list[nn.Module]:
@@ -234,20 +242,18 @@ class Task:
         return f"{len(self.groups)} models of {fewest} to {self.parameter_count} parameters"
 
 
-def build_task(experiment: Experiment, seed: int, validation: float | None = None) -> Task:
+def build_task(experiment: Experiment, seed: int, validation: float | None = None, data: Data | None = None) -> Task:
     """Load and split the data of an experiment, build its model, and test the model on two samples.
 
     Args:
         validation: share of the training samples to use as test samples; None for the original test samples.
+        data: the experiment's, if it is loaded already.
 
     Raises:
         ConfigError: the experiment or the user's code is at fault.
         MissingEnvironmentError: a package for the data is missing.
     """
-    dtype = getattr(torch, experiment.dtype)
-    loaded = loading.load_data(
-        experiment.data, experiment.nodes, seed, experiment.folder, dtype, experiment.targets, experiment.workers
-    )
+    loaded = data or _load_data(experiment, seed)
     _report_targets(loaded, experiment)
     if validation is not None:
         loaded = hold_out_validation(loaded, validation, seed, experiment.data.path)
@@ -266,6 +272,7 @@ def build_task(experiment: Experiment, seed: int, validation: float | None = Non
         shards = partition.split_samples(
             experiment.partition, loaded.train_targets, experiment.nodes, seed, loaded.origins
         )
+        loaded = add_sites(loaded, shards) if experiment.shift is None else loaded
     if experiment.shift is not None and (loaded.stream or isinstance(loaded.train_inputs, StoredColumn)):
         raise ConfigError(
             f"the samples of {experiment.data.name} are loaded one minibatch at a time, and shift needs all of them; "
@@ -280,11 +287,17 @@ def build_task(experiment: Experiment, seed: int, validation: float | None = Non
     if loaded.classes is not None and experiment.target is not None and not 0 <= experiment.target <= 1:
         raise ConfigError(f"found {experiment.target:g}; required: an accuracy from 0 to 1, such as 0.95", ("target",))
     if loaded.optimum is None and loaded.stream is None:
-        _report_small_nodes(shards, sizes, len(loaded.train_inputs))
+        _report_small_nodes(shards, sizes, sum(map(len, shards)))
     precision = _choose_precision(experiment)
     nodes = tuple(range(experiment.nodes))
     task = Task(loaded, shards, module, sizes, seed, experiment.device, shift, precision, nodes, metric)
     return replace(task, groups=groups if len(groups) > 1 else (), unlabeled=unlabeled, pass_size=groups[0].pass_size)
+
+
+def _load_data(experiment: Experiment, seed: int) -> Data:
+    dtype, origin = getattr(torch, experiment.dtype), getattr(experiment.partition, "column", None)
+    section, nodes, folder = experiment.data, experiment.nodes, experiment.folder
+    return loading.load_data(section, nodes, seed, folder, dtype, experiment.targets, experiment.workers, origin)
 
 
 def _check_stream(experiment: Experiment) -> None:

@@ -105,7 +105,7 @@ class RoundRunner(RoundProgress):
         try:
             self._run(self.node.drain, ExcludedNodeError, LostMeetingError)
         except LostMeetingError as error:
-            log_event(logging.WARNING, "store_lost", str(error))
+            log_event(logging.WARNING, "not_measured", str(error))
         finally:
             self._model.point_at(self._model.x)
         self.has_just_returned = False

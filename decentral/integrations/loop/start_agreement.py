@@ -8,6 +8,7 @@ from decentral.errors import LostNeighborError
 from decentral.runtime.launch.step_counts import LOOK_S, StepCounts, poll
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.liveness import Liveness
+from decentral.runtime.transport.timed_store import is_copy
 
 
 class Vote(NamedTuple):
@@ -34,7 +35,7 @@ def gather_votes(world: World, counts: StepCounts, number: int, step: int, vote:
 
     def has_lost_ranks() -> bool:  # those that came back count their steps otherwise
         ranks = range(world.size) if world.transport.survive else ()
-        return any(liveness.is_dead(rank, 0) for rank in ranks)
+        return any(map(liveness.read_version, ranks)) or is_copy(world.store)
 
     store, began = world.run_store(number, f"start/{step}"), monotonic()
     store.append("votes", json.dumps(vote) + "\n")  # type: ignore[attr-defined]

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
-from functools import partial
 from math import isfinite
 from time import perf_counter
 from typing import Any
@@ -78,8 +77,7 @@ class RankDriver(Driver):
         self._responses = Responses(self._channel, self.bytes_sent, self.now_s)
         self._receiver = MessageReceiver(self._channel, self._messages, self._pushes, self._responses, run.timeout_s)
         self._world_group, build_group = world_group, build_group or (lambda _: world_group)
-        on_excluded = partial(self.leave, "the others have measured without it")
-        self._collectives = RankCollectives(run, world_group, build_group, self.bytes_sent, on_excluded, self.watch)
+        self._collectives = RankCollectives(run, world_group, build_group, self.bytes_sent, self.watch)
         self._began_s = perf_counter()
         self._failed, self._last_round = False, -1
 
@@ -150,8 +148,10 @@ class RankDriver(Driver):
         if self.is_left_out:
             self._check_may_hold_tokens()
             self._responses.stop()
-            return self.membership.rejoin()
-        self.membership.admit(round, rounds, take_snapshot)
+            back = self.membership.rejoin()
+            self._world_group.skip_round(back.round - 1)
+            return back
+        self.membership.admit(round, rounds, take_snapshot, repairs=not self._passes_tokens)
         if rounds is None:
             self._channel.update()
         return None
@@ -278,6 +278,10 @@ class RankDriver(Driver):
         total = self._collectives.sum(torch.zeros_like(own) if self._node in self._unmeasured else own)
         return (total.div_(len(self.living_nodes)) if weights is None else total[:-1].div_(total[-1])).to(own.device)
 
+    def sum(self, x: Tensor) -> Tensor:
+        """Return the sum of `x: (d,)` over all living ranks, whether they are measured or not."""
+        return self._collectives.sum(x)
+
     def gather(self, values: Mapping[int, list[float]], patience_s: float = 0.0) -> list[list[float]]:
         return self._collectives.gather(torch.tensor(values[self._node], dtype=torch.float64), patience_s).tolist()
 
@@ -302,6 +306,4 @@ class RankDriver(Driver):
             # Also a node that has sent no message, which would otherwise count as failed.
             self._messages.close(graceful=not self._failed)
         self._exchanges.close()
-        if not self._failed:
-            self._world_group.leave()
         self._collectives.close()

@@ -14,11 +14,12 @@ from decentral.errors import ExcludedNodeError, LostMeetingError, LostNeighborEr
 from decentral.interface.peer import AllReduce, Payload
 from decentral.runtime.drivers.driver import all_reduce_bytes, gather_bytes, resolve_members
 from decentral.runtime.transport.collectives import ProcessGroup, WorldGroup
-from decentral.runtime.transport.fault_tolerant_group import ExcludedRankError, LostStoreError
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.gather import Gathers
+from decentral.runtime.transport.graph_group import SkippedOperationError
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.process_group_links import StreamGroup
+from decentral.runtime.transport.surviving_group import ExcludedRankError
 from decentral.runtime.transport.transfer_watch import TransferWatch
 
 T = TypeVar("T")
@@ -32,7 +33,6 @@ class RankCollectives:
 
     Args:
         bytes_sent: the driver's count, by node.
-        on_excluded: called if the others have gone on without this rank.
 
     Attributes:
         transports: names of the groups that the method has used.
@@ -45,12 +45,11 @@ class RankCollectives:
         world_group: WorldGroup,
         build_group: BuildGroup,
         bytes_sent: dict[int, int],
-        on_excluded: Callable[[], object],
         watch: TransferWatch,
     ) -> None:
         self._run, self._node, self._all = run, run.node, tuple(range(run.nodes))
         self._world_group, self._build_group = world_group, build_group
-        self._bytes_sent, self._on_excluded, self._watch = bytes_sent, on_excluded, watch
+        self._bytes_sent, self._watch = bytes_sent, watch
         self._gathers = Gathers(run)
         self._groups: dict[tuple[int, ...], ProcessGroup] = {}
         self._sums: dict[int, Tensor] = {}  # by AllReduce of a round
@@ -150,15 +149,13 @@ class RankCollectives:
         began = monotonic()
         try:
             return perform(self._run.allowed_s(2 * nbytes))  # an all-reduce sends and receives each byte about twice
-        except LostStoreError as error:
-            raise LostMeetingError(
-                f"node {self._node} lost the store in which nodes agree, in round {self._round}: {error}; nothing "
-                "is measured from here on, and no node can come back"
-            ) from error
         except ExcludedRankError as error:
-            self._on_excluded()
             raise ExcludedNodeError(f"{error} (node {self._node}, round {self._round})") from error
         except BrokenLinkError as error:
+            if isinstance(error, SkippedOperationError) and self._run.survive:
+                raise LostMeetingError(
+                    f"node {self._node} skips a measurement in round {self._round}: {error}"
+                ) from error
             group = self._world_group if members is None else self._groups[members]
             whom = self._describe(members)
             raise LostNeighborError(

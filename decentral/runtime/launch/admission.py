@@ -64,7 +64,7 @@ def admit(store: Store, rank: int, starting: Sequence[int], digest: int) -> None
         store.compare_set(f"admission/rank {rank}", "", str(error))
         raise
     store.compare_set(f"admission/rank {rank}", "", _NONE)
-    if rank == 0:
+    if rank == 0 and not store.check(["admission/verdict"]):
         faults = (_read(store, f"rank {other}", who) for other in starting)
         store.set("admission/verdict", next((fault for fault in faults if fault != _NONE), _NONE))
     check_experiment(store, who, digest)

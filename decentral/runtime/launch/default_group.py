@@ -26,6 +26,7 @@ from decentral.runtime.launch.guarded_collectives import (
     list_operations,
     name_call,
 )
+from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.world import World
 
 UNCONNECTED = "unconnected"
@@ -97,7 +98,9 @@ class DefaultGroup:
         self._original: Callable[..., None] = dist.init_process_group
         self._guard = CollectiveGuard(world) if world.transport.survive and world.size > 1 else None
         if not dist.is_initialized():
-            self.init(_choose_backends())
+            # Pairs connect when a script's collective first needs them, since hosts may reach only their neighbors.
+            with use_environment({} if world.one_machine else {"TORCH_GLOO_LAZY_INIT": "1"}):
+                self.init(_choose_backends())
             self._own = dist.group.WORLD
         _replace_everywhere("init_process_group", self._original, self.init)
         if self._guard is not None:

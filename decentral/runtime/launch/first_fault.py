@@ -21,7 +21,12 @@ def report_fault(store: Store, epoch: int, rank: int, error: DecentralError) -> 
     with suppress(RuntimeError):  # the store may have ended with its process; the others then see closed links
         if not Liveness(store).is_dead(rank):
             store.set(f"fault of/{rank}/{error.exit_code}", "1")
-            store.compare_set(f"run/{epoch}/fault/first", "", f"{error.exit_code} {error}")
+            write_first_fault(store, epoch, error.exit_code, str(error))
+
+
+def write_first_fault(store: Store, epoch: int, exit_code: int, text: str) -> None:
+    """Store an error that ends the run, unless another one was first."""
+    store.compare_set(f"run/{epoch}/fault/first", "", f"{exit_code} {text}")
 
 
 def end_rank(store: Store, epoch: int, rank: int, error: LostNeighborError, explain: Explain) -> NoReturn:

@@ -104,7 +104,7 @@ class CollectiveGuard:
 
     def _find_loss(self, members: Sequence[int]) -> str | None:
         try:
-            lost = next((rank for rank in (*members, self._world.rank) if self._liveness.is_dead(rank, 0)), None)
+            lost = next((rank for rank in (*members, self._world.rank) if self._liveness.read_version(rank)), None)
         except RuntimeError:
             return "the store on the host of node 0 is gone"
         return None if lost is None else f"node {lost} has failed or was left out"

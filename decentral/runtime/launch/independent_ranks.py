@@ -12,22 +12,26 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from math import inf
 from pathlib import Path
+from socket import gethostname
 from tempfile import TemporaryDirectory
 from time import monotonic, sleep
 
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, PContext, SignalException, start_processes
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
-from decentral.errors import DivergedError, LostNeighborError
+from decentral.errors import DivergedError, LostNeighborError, PreemptedError
 from decentral.runtime.events import disable_logging
 from decentral.runtime.launch.admission import count_refusals
 from decentral.runtime.launch.detection import RETURNS
 from decentral.runtime.launch.first_fault import has_reported
 from decentral.runtime.launch.job_store import JobStore
 from decentral.runtime.launch.process_settings import use_environment
-from decentral.runtime.launch.roster import RENEW_EVERY_S, Roster
+from decentral.runtime.launch.roster import RENEW_EVERY_S, SILENT_S, Roster
+from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.torchrun import JobOutcome, explain_failures, forward_signal
 from decentral.runtime.transport.liveness import Liveness, are_all_linked, was_linked
+from decentral.runtime.transport.relinking import stop_calls
+from decentral.runtime.transport.timed_store import is_copy
 
 LOOK_EVERY_S = 0.05
 END_S = 30
@@ -54,6 +58,10 @@ class Supervisor:
             failure for that of the job. The supervisor that keeps the store always waits.
         advice: how the user can bring back a lost node, said at once; empty if that is not possible.
         on_end: called with the outcome as soon as it is known, while the store still runs.
+
+    Attributes:
+        on_linked: called once all ranks are linked, with the addresses of the job's stores.
+        finished_host: one on which a rank has trained to the end; empty as long as none is known.
     """
 
     def __init__(
@@ -73,11 +81,12 @@ class Supervisor:
         self._liveness, self._roster, self._on_end = Liveness(job.store), Roster(job.store), on_end
         self._restarts: dict[int, int] = {}  # left, for each own rank
         self._variables: dict[int, Mapping[str, str]] = {}
-        self._replaced: dict[int, int] = {}  # by rank that comes to the running job, its incarnation before that
+        self._replaced: dict[int, int] = {}  # by rank that comes to the running job, its version before that
         self._running: dict[int, PContext] = {}
         self._lost: dict[int, str] = {}  # by lost rank, what ended it and when
         self._causes: dict[int, ProcessFailure] = {}  # of lost ranks that have said why
-        self._has_store, self._refusals = True, 0
+        self._are_linked, self._refusals, self.finished_host = False, 0, ""
+        self.on_linked: Callable[[list[str]], None] = lambda _: None
         self._renewed_at, self._over_at = -inf, inf
 
     def claim(self, ranks: Collection[int], local_rank: Callable[[int], int | None] = lambda rank: rank) -> int | None:
@@ -86,10 +95,12 @@ class Supervisor:
         Args:
             local_rank: returns its number on this host, if that is known.
         """
+        if is_copy(self._store):  # whose roster lacks other hosts; their neighbors may need a while to miss them
+            poll(lambda: any(map(self._liveness.is_dead, ranks)), 2 * SILENT_S)
+            ranks = [*filter(self._liveness.is_dead, ranks)]
         if (rank := self._roster.claim(ranks)) is not None:
             self._restarts[rank] = self._max_restarts
-            local = {} if (number := local_rank(rank)) is None else {"LOCAL_RANK": str(number)}
-            self._variables[rank] = self._job.build_environment(rank, self._size) | local
+            self._variables[rank] = {} if (number := local_rank(rank)) is None else {"LOCAL_RANK": str(number)}
         return rank
 
     def run(self, arguments: Sequence[str], environment: Mapping[str, str]) -> JobOutcome:
@@ -131,10 +142,12 @@ class Supervisor:
     def _begin(self, rank: int) -> None:
         if was_linked(self._store, rank):
             self._liveness.declare_dead(rank)
-            self._replaced[rank] = self._liveness.read(rank).number
+            self._replaced[rank] = self._liveness.read_version(rank)
+            stop_calls(self._job.own.store, rank)
         logs = self._logs / f"{rank}-{self._restarts[rank]}"
         logs.mkdir()
-        variables = {**self._variables[rank], **({RETURNS: "1"} if rank in self._replaced else {})}
+        variables = self._job.build_environment(rank, self._size, returns := rank in self._replaced)
+        variables |= {**self._variables[rank], **({RETURNS: "1"} if returns else {})}
         self._running[rank] = self._start(self._command, variables, DefaultLogsSpecs(log_dir=str(logs)))
 
     def _start(self, command: Sequence[str], variables: dict[str, str], logs: DefaultLogsSpecs) -> PContext:
@@ -153,40 +166,36 @@ class Supervisor:
             self._notify(f"node {rank} {how}; the others went on")
         return outcome
 
-    @contextmanager
-    def _outlive_store(self) -> Iterator[None]:
-        """Leave the context if the store is gone; the ranks train on without it."""
-        try:
-            yield
-        except RuntimeError:
-            if self._job.is_kept_here:
-                raise
-            self._has_store = False
-
     def _look(self) -> JobOutcome | None:
         """Handle what has happened since the last call; return the outcome once this supervisor is done."""
-        if self._has_store and monotonic() > self._renewed_at + RENEW_EVERY_S:
-            with self._outlive_store():
-                if outcome := self._follow_job():
-                    return outcome
+        if monotonic() > self._renewed_at + RENEW_EVERY_S and (outcome := self._follow_job()):
+            return outcome
         for rank, context in [*self._running.items()]:
             if (result := context.wait(0)) is not None:
                 del self._running[rank]
                 if result.failures:  # its data loaders would keep its links open
                     _signal_rank(context, signal.SIGKILL)
-                with self._outlive_store():
-                    if outcome := self._handle_exit(rank, result.failures.get(0)):
-                        return outcome
+                else:
+                    self.finished_host = gethostname()
+                stop_calls(self._job.own.store, rank)
+                if outcome := self._handle_exit(rank, result.failures.get(0)):
+                    return outcome
         return None if self._running else self._conclude()
 
     def _follow_job(self) -> JobOutcome | None:
         """Keep the own ranks, end those that are of no more use, and return the job's outcome if it has one."""
         self._renewed_at = monotonic()
         self._give_up(self._roster.renew(), "was taken over by another process")
+        if not self._are_linked and are_all_linked(self._store, self._size):
+            self._are_linked = True
+            for rank in range(self._size):  # so that the own copy of the store has it
+                self._liveness.read_version(rank)
+            self.on_linked([*filter(None, map(self._liveness.read_address, range(self._size)))])
         if self._job.is_kept_here and (refusals := count_refusals(self._store)) > self._refusals:
             self._refusals = refusals
             self._notify(f"refused a process that does not have the job's secret ({refusals} so far)")
         if self._roster.has_finished():
+            self.finished_host = self._roster.read_finished_host()
             self._lost = {rank: how for rank, how in self._lost.items() if not self._roster.has_finished(rank)}
             self._end_late_ranks()
         return self._roster.read_outcome()
@@ -205,7 +214,9 @@ class Supervisor:
         if not self._job.is_kept_here:
             if self._lost and not self._stays:
                 return self._explain_loss("the job goes on without it, if it is not over")
-            return None if self._lost and self._has_store else JobOutcome(0)
+            if self._lost and not is_copy(self._store):
+                return None
+            return JobOutcome(0) if self.finished_host else self._explain_loss("no node is known to have finished")
         if self._roster.list_held(self._size):
             return None
         if outcome := self._follow_job():
@@ -224,7 +235,7 @@ class Supervisor:
 
     def _is_arriving(self, rank: int) -> bool:
         """Whether a rank's process was started for a running job, and has not taken part in it yet."""
-        return self._replaced.get(rank) == self._liveness.read(rank).number
+        return self._replaced.get(rank) == self._liveness.read_version(rank)
 
     def _handle_exit(self, rank: int, failure: ProcessFailure | None) -> JobOutcome | None:
         """Return the job's outcome if the end of a rank ends it; None if it goes on."""
@@ -238,6 +249,8 @@ class Supervisor:
         return outcome
 
     def _handle_failure(self, rank: int, failure: ProcessFailure) -> JobOutcome | None:
+        if failure.exitcode == PreemptedError.exit_code and Path(failure.error_file).exists():
+            failure.exitcode = -signal.SIGTERM  # after a checkpoint
         code = failure.exitcode = -_SIGNALS_BEHIND_SHELL.get(failure.exitcode, -failure.exitcode)
         self._note_loss(rank, f"was ended by {signal.Signals(-code).name}" if code < 0 else _LOSSES.get(code, "failed"))
         if code > 0:
@@ -291,15 +304,14 @@ class Supervisor:
             _signal_rank(context, signal.SIGCONT)  # a stopped process would not see the first
         deadline = monotonic() + END_S
         while contexts and monotonic() < deadline:
-            with suppress(SignalException), self._outlive_store():  # the launcher may end the job at the same time
+            with suppress(SignalException):  # the launcher may end the job at the same time
                 contexts = [context for context in contexts if context.wait(0) is None]
                 sleep(LOOK_EVERY_S)
                 self._roster.renew()
         for context in contexts:
             context.close(signal.SIGKILL)
-        with self._outlive_store():
-            for rank in ranks:
-                self._roster.release(rank)
+        for rank in ranks:
+            self._roster.release(rank)
 
 
 def _signal_rank(context: PContext, number: int) -> None:

@@ -1,19 +1,36 @@
-"""The store of a job that survives failures. The supervisor of node 0 keeps it, so that it outlives every rank."""
+"""The stores of a job that survives failures. Each supervisor keeps one, which outlives its ranks.
+
+All meet in that of node 0. The others are copies of it, in which a host's own ranks are called, and a node that comes
+back can learn all about the job. No host needs another one's store after the start.
+"""
 
 import os
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from time import monotonic, sleep
+from typing import NamedTuple
 
-from torch.distributed import Store  # type: ignore[attr-defined]
+from torch.distributed import HashStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import MissingEnvironmentError
-from decentral.runtime.launch.detection import LaunchedRank
+from decentral.runtime.launch.detection import BY_HAND, LaunchedRank
 from decentral.runtime.launch.meeting import choose_store_host, open_meeting, select_attempt
-from decentral.runtime.launch.stores import LOOPBACK, find_running_store, host_store, locate_store
+from decentral.runtime.launch.stores import (
+    ANSWER_S,
+    LOOPBACK,
+    find_running_store,
+    host_store,
+    is_port_free,
+    locate_store,
+)
 from decentral.runtime.launch.transport_choice import init_mpi
+from decentral.runtime.transport.interfaces import find_route
+from decentral.runtime.transport.timed_store import CopiedStore
 
 _ADDRESS_KEY = "decentral/job store"
+_OWN_VARIABLE, _ORIGINAL_VARIABLE = "DECENTRAL_OWN_STORE", "DECENTRAL_ORIGINAL_STORE"
 _RETRY_S = 0.2
 
 
@@ -27,11 +44,23 @@ class JobStore:
     is_kept_here: bool = False
     follows_another: bool = False  # whether the launcher has started all ranks before
     launcher_store: Store | None = None  # where a rank that is started again finds the address; lives with this
+    copy: "JobStore | None" = None  # which `store` writes to, and falls back on
+
+    @property
+    def own(self) -> "JobStore":
+        """The store that this supervisor keeps."""
+        return self.copy or self
+
+    @property
+    def address(self) -> str:
+        """Host and port, for `find_job_store`."""
+        return f"{self.host} {self.port}"
 
     @classmethod
-    def keep(cls, host: str, timeout_s: float) -> "JobStore":
-        """Start the store in this process."""
-        store = host_store(locate_store(host, host == LOOPBACK), timeout_s)
+    def keep(cls, host: str, timeout_s: float, port: int = 0) -> "JobStore":
+        """Start the store in this process; a supervisor may take it for the launcher's, and find it there."""
+        store = host_store(locate_store(host, host == LOOPBACK), timeout_s, port)
+        store.set(_ADDRESS_KEY, f"{store.port} ")
         return cls(select_attempt(store, 0), host, store.port, is_kept_here=True)
 
     @classmethod
@@ -40,17 +69,66 @@ class JobStore:
         store = find_running_store(locate_store(host, host == LOOPBACK).host, port, timeout_s)
         return None if store is None else cls(select_attempt(store, 0), host, port)
 
-    def build_environment(self, rank: int, size: int) -> dict[str, str]:
-        """Return the variables that give a rank its number and this store; they prevail over any launcher's."""
+    def keep_copy(self, transport: Transport, port: int = 0) -> "JobStore":
+        """Return this store of another supervisor with a copy in this process, at a port if that is free."""
+        route, original, timeout_s = find_route(self.host), self.store, transport.connect_timeout_s
+        is_local = route is None or route.is_local
+        named = "" if self.host == LOOPBACK else choose_store_host(transport, one_machine=False)
+        host = named or (self.host if route is None or is_local else route.own)
+        copy = JobStore.keep(host, timeout_s, port if not is_local and is_port_free(host, port) else 0)
+        return replace(self, store=CopiedStore(lambda: original, timeout_s, copy.store), copy=copy)
+
+    def build_environment(self, rank: int, size: int, returns: bool = False) -> dict[str, str]:
+        """Return the variables that give a rank its number and its stores; they prevail over any launcher's."""
+        meeting = self.own if returns else self
         return {
             "RANK": str(rank),
             "WORLD_SIZE": str(size),
-            "MASTER_ADDR": locate_store(self.host, self.host == LOOPBACK).host,
-            "MASTER_PORT": str(self.port),
+            "MASTER_ADDR": locate_store(meeting.host, meeting.host == LOOPBACK).host,
+            "MASTER_PORT": str(meeting.port),
+            _OWN_VARIABLE: self.own.address,
+            _ORIGINAL_VARIABLE: self.address if self.copy else "",
             "TORCHELASTIC_RUN_ID": f"decentral-{os.getpid()}",
             "TORCHELASTIC_RESTART_COUNT": "0",
             "TORCHELASTIC_USE_AGENT_STORE": str(True),
         }
+
+
+class RankStores(NamedTuple):
+    """The stores of one rank."""
+
+    job: Store
+    own: Store  # in which neighbors call it
+    address: str  # of that one, if it is a supervisor's
+
+    def find(self, address: str) -> Store:
+        """Return the store of a rank that has this address; raises RuntimeError if it does not run."""
+        return self.own if address in ("", self.address) else find_job_store(address)
+
+
+def find_job_store(address: str, timeout_s: float = ANSWER_S) -> Store:
+    """Connect to a supervisor's store; raises RuntimeError if it does not run."""
+    host, port = address.split()
+    if (found := JobStore.find(host, int(port), timeout_s)) is None:
+        raise RuntimeError(f"no store answers at {host}:{port}")
+    return found.store
+
+
+def open_rank_stores(met: Store, transport: Transport) -> RankStores:
+    """Return the stores that the variables of this rank name.
+
+    Args:
+        met: the store to which the rank's variables have led.
+    """
+    timeout_s, address = transport.connect_timeout_s, os.environ.get(_OWN_VARIABLE, "")
+    if not transport.survive:
+        return RankStores(met, met, "")
+    if not address:
+        return RankStores(CopiedStore(lambda: met, timeout_s, HashStore()), met, "")
+    if not (original := os.environ.get(_ORIGINAL_VARIABLE)):
+        return RankStores(met, met, address)
+    own = find_job_store(address, timeout_s)
+    return RankStores(CopiedStore(partial(find_job_store, original, timeout_s), timeout_s, own), own, address)
 
 
 def meet_supervisors(launched: LaunchedRank, transport: Transport) -> JobStore:
@@ -62,6 +140,10 @@ def meet_supervisors(launched: LaunchedRank, transport: Transport) -> JobStore:
         MissingEnvironmentError: it cannot be reached.
     """
     mpi_context, timeout_s = init_mpi(launched, transport), transport.connect_timeout_s
+    # Started by hand, each host answers at MASTER_PORT, so that any of them can be the MASTER_ADDR of one that returns.
+    own_port = launched.port or 0 if launched.launcher == BY_HAND.launcher else 0
+    if launched.rank == 0 and own_port and (running := _find_running_job(str(launched.master), own_port, timeout_s)):
+        return running.keep_copy(transport, own_port)
     meeting = open_meeting(launched, transport, mpi_context)
     if mpi_context is not None:
         mpi_context.finalize()  # while all live: it waits for every rank
@@ -77,9 +159,20 @@ def meet_supervisors(launched: LaunchedRank, transport: Transport) -> JobStore:
         except RuntimeError:
             break
         if (found := JobStore.find(host or meeting.host, int(port), timeout_s)) is not None:
-            return found
+            return found.keep_copy(transport, own_port)
         sleep(_RETRY_S)
     raise MissingEnvironmentError(
         f"rank {launched.rank} finds no store of the job on {meeting.host}; check that rank 0 runs, and that no "
         "firewall is between the hosts"
     )
+
+
+def _find_running_job(host: str, port: int, timeout_s: float) -> JobStore | None:
+    """Return the store of another host's supervisor, if one answers at an address."""
+    route = find_route(host)
+    store = find_running_store(host, port, timeout_s) if route and not route.is_local else None
+    with suppress(RuntimeError):
+        if store is not None and store.check([_ADDRESS_KEY]):
+            found_port, _, named = store.get(_ADDRESS_KEY).decode().partition(" ")
+            return JobStore.find(named or host, int(found_port), timeout_s)
+    return None

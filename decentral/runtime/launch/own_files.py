@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from decentral.config import Experiment
+from decentral.config import Experiment, TableFile
 from decentral.config.section import OWN_CODE_PATTERN
 
 MAX_ARCHIVE_BYTES = 90_000
@@ -32,8 +32,9 @@ class OwnFiles(NamedTuple):
 
 def collect_own_files(experiment: Experiment) -> OwnFiles:
     """Pack the modules, graphs and data that an experiment names, with what its modules import and open."""
-    folder = experiment.folder
-    found = list(dict.fromkeys(_list_files(experiment.model_dump(mode="json"), folder)))
+    folder, is_local = experiment.folder, isinstance(experiment.data, TableFile) and experiment.data.is_local
+    settings = experiment.model_dump(mode="json", exclude={"data"} if is_local else None)  # which must not travel
+    found = list(dict.fromkeys(_list_files(settings, folder)))
     for path in found:  # grows meanwhile
         for source in _list_sources(folder / path):
             found += [used for used in dict.fromkeys(_list_used_files(source, folder)) if used not in found]

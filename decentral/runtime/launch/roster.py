@@ -5,6 +5,7 @@ supervisor is gone, and another one may take the rank. Each change is a compare-
 """
 
 from collections.abc import Collection
+from socket import gethostname
 from time import monotonic, sleep
 from uuid import uuid4
 
@@ -63,7 +64,11 @@ class Roster:
     def report_finished(self, rank: int) -> None:
         """Report that a rank has trained to the end, so that no other can come back."""
         self._store.set(f"finished/{rank}", "1")
-        self._store.set("finished", "1")
+        self._store.set("finished", gethostname())
+
+    def read_finished_host(self) -> str:
+        """Return a host on which a rank has trained to the end, once one has."""
+        return str(self._store.get("finished").decode())
 
     def has_finished(self, rank: int | None = None) -> bool:
         """Whether a rank has trained to the end; any by default."""

@@ -6,7 +6,6 @@ import shutil
 import signal
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from secrets import token_hex
@@ -142,10 +141,7 @@ def _build_variables(local_size: int | None, transport: Transport) -> dict[str, 
 
 def _report_end(job: JobStore, notify: Notify, outcome: JobOutcome) -> None:
     """Say why the job has failed, unless a rank or another supervisor has."""
-    is_first = outcome.code != 0
-    with suppress(RuntimeError):  # without the store, each supervisor speaks for itself
-        roster = Roster(job.store)
-        outcome = roster.read_outcome() or outcome  # a launcher signals all supervisors once the first has ended
-        is_first = is_first and outcome.code != 0 and roster.claim_report(outcome.code)
-    if is_first:
+    roster, has_failed = Roster(job.store), outcome.code != 0
+    outcome = roster.read_outcome() or outcome  # a launcher signals all supervisors once the first has ended
+    if has_failed and outcome.code != 0 and roster.claim_report(outcome.code):
         notify(outcome.reason)

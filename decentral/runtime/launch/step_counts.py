@@ -18,6 +18,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import LostNeighborError
 from decentral.runtime.events import log_event
+from decentral.runtime.transport.timed_store import raise_number, read_number
 from decentral.runtime.transport.transfer_watch import TransferWatch
 
 LOOK_S = 0.25
@@ -208,15 +209,3 @@ def poll(condition: Callable[[], bool], for_s: float) -> bool:
 def choose_pause(waited_s: float) -> float:
     """Return the seconds until the next look at the store: a twentieth of those already waited, from 0.5 to 100 ms."""
     return min(max(waited_s / 20, 5e-4), 0.1)
-
-
-def raise_number(store: Store, key: str, value: int) -> None:
-    """Store a number, unless the store has a larger one."""
-    found = store.compare_set(key, "", str(value)).decode()
-    while int(found) < value:
-        found = store.compare_set(key, found, str(value)).decode()
-
-
-def read_number(store: Store, key: str) -> int:
-    """Return a number that `raise_number` stored, or 0."""
-    return int(store.get(key)) if store.check([key]) else 0

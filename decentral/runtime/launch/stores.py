@@ -75,6 +75,15 @@ def host_store(address: StoreAddress, timeout_s: float, port: int = 0, ranks: in
     )
 
 
+def is_port_free(host: str, port: int) -> bool:
+    """Whether a store can listen at a port of one of this host's addresses."""
+    try:
+        socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
+    except OSError:
+        return False
+    return True
+
+
 def connect_to_store(host: str, port: int, timeout_s: float, ranks: int | None = None) -> TCPStore:
     """Connect to a store, and wait for it if it has not started."""
     return TCPStore(host, port, ranks, is_master=False, timeout=timedelta(seconds=timeout_s))

@@ -1,28 +1,28 @@
-"""Build what a rank needs to go on without others: the membership of its neighbors, and groups of the living ranks."""
+"""Build what a rank needs to go on without others: the membership of its neighbors, and the group of the living."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import partial
 from threading import Lock
 from time import monotonic
-from typing import Any
 
-from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
+import networkx as nx
+from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from decentral.config import Transport
+from decentral.runtime.launch.first_fault import read_first_fault, write_first_fault
+from decentral.runtime.launch.job_store import RankStores
 from decentral.runtime.transport.activity import RESPONSE_S
 from decentral.runtime.transport.connect import Connector, Links
 from decentral.runtime.transport.control_links import RankEdge
-from decentral.runtime.transport.failure_detector import FailureDetector, Responder
-from decentral.runtime.transport.fault_tolerant_group import FaultTolerantGroup
 from decentral.runtime.transport.frames import RunInfo
-from decentral.runtime.transport.gloo import create_gloo_group
 from decentral.runtime.transport.liveness import Liveness, Recorder, announce_linked
 from decentral.runtime.transport.membership import Membership
+from decentral.runtime.transport.notices import Rumor
 from decentral.runtime.transport.readmission import Readmission
 from decentral.runtime.transport.relinking import Relinker
+from decentral.runtime.transport.surviving_group import SurvivingGroup
 from decentral.runtime.transport.surviving_neighbors import SurvivingNeighbors
-from decentral.runtime.transport.timed_store import StoreCalls
 from decentral.topology.topology import Topology
 
 
@@ -31,78 +31,54 @@ class Survival:
     """One rank in a run that survives failures.
 
     Args:
-        size: number of ranks.
-        store: of the job.
         notify: called with lines for the user.
-        has_failed: returns True if a rank has reported an error that ends the run.
     """
 
-    size: int
-    store: Store
+    stores: RankStores
     connector: Connector
     transport: Transport
     notify: Callable[[str], None]
-    has_failed: Callable[[], bool]
 
-    def build_membership(self, run: RunInfo, topology: Topology, links: Links, returns: bool) -> SurvivingNeighbors:
-        """Build the membership of the node's neighbors; from now on the others go on without the node if it fails.
+    def build(
+        self, run: RunInfo, topology: Topology, links: Links, returns: bool
+    ) -> tuple[SurvivingNeighbors, SurvivingGroup]:
+        """Build the node's membership and its group of all nodes; from now on the others go on without it if it fails.
 
         Args:
             links: to the neighbors that take part from the start.
             returns: whether this process comes to a run that has begun.
         """
-        connector = replace(self.connector, store=PrefixStore("control", self.connector.store), backend=None)
-        controls = connector.connect(links.by_neighbor) if links.by_neighbor else connector.connect_nobody()
-        recorder, lock = Recorder(run.node, self.store, self._calls, self.notify, self.has_failed), Lock()
-        membership = Membership[RankEdge](run.node, topology.directed_graph, self.transport, monotonic, recorder)
+        (store, own_store, address), transport, lock = self.stores, self.transport, Lock()
+        kinds = [links, *(connect_again(self.connector, name, [*links.by_neighbor]) for name in ("control", "sums"))]
+        faults = partial(read_first_fault, store, run.epoch), partial(write_first_fault, store, run.epoch)
+        recorder, liveness = Recorder(store, self.notify, *faults), Liveness(store)
+        membership = Membership[RankEdge](run.node, topology.directed_graph, transport, monotonic, recorder)
+        membership.address = address
         if returns:
-            membership.incarnation = recorder.incarnation = self._liveness.find_last_number(run.node)
+            membership.incarnation = liveness.read_version(run.node) | 1
+            membership.note(Rumor(run.node, membership.incarnation))
         else:
-            membership.start(RankEdge(j, link, controls.by_neighbor[j]) for j, link in links.by_neighbor.items())
+            membership.start(RankEdge(j, *(kind.by_neighbor[j] for kind in kinds)) for j in links.by_neighbor)
+            liveness.record(Rumor(run.node, 0, address))
+        graph = nx.restricted_view(topology.graph, [], [*topology.graph.edges(transport.vacant)])
+        group, timeout_s = SurvivingGroup(graph, membership, lock), max(transport.patience_s, RESPONSE_S)
+        pools = [kind.groups[0].frame_pool for kind in kinds]
+        relinker = Relinker(
+            self.connector, own_store, lambda node: self.stores.find(liveness.read_address(node)), pools, timeout_s
+        )
+        readmission = Readmission(run, membership, lock, store, relinker, group.receive, self.notify)
+        neighbors = SurvivingNeighbors(run, links, transport, readmission, recorder)
+        announce_linked(store, run.node)
+        return neighbors, group
 
-        def leave(incarnation: int) -> None:
-            with lock:
-                if incarnation == membership.incarnation:
-                    membership.leave("the others have gone on without it")
 
-        recorder.on_dead = leave
-        pools, store = [each.groups[0].frame_pool for each in (links, controls)], self._open_store("readmission")
-        relinker = Relinker(self.connector, store, pools, max(self.transport.patience_s, RESPONSE_S))
-        readmission = Readmission(run, membership, lock, store, self._liveness, relinker)
-        responder = Responder(self._open_store("questions"), membership, lock)
-        neighbors = SurvivingNeighbors(run, links, self.transport, readmission, recorder, responder)
-        announce_linked(self.store, run.node)
-        return neighbors
-
-    def build_group(self, store: Store) -> FaultTolerantGroup:
-        """Build a process group of all ranks that live, for one purpose, which has its own store."""
-        rank, device = self.connector.node, self.connector.device
-
-        guarded = self.guard(store)
-
-        def make(name: str, members: tuple[int, ...], patience_s: float) -> Any:
-            # A client of its own, since a wait in the store blocks all users of the same one.
-            group = PrefixStore(f"group/{name}", guarded.clone())  # type: ignore[attr-defined]
-            return create_gloo_group(group, members.index(rank), len(members), device, patience_s)
-
-        def has_failed() -> bool:
-            return self._calls.call(self.has_failed)
-
-        detector = FailureDetector(self._open_store("questions"), rank, self.transport)
-        return FaultTolerantGroup(rank, self.size, guarded, self._liveness, make, has_failed, detector)
-
-    def guard(self, store: Store) -> Store:
-        """Return a store whose calls raise RuntimeError if it does not answer."""
-        return self._calls.guard(store)
-
-    def _open_store(self, name: str) -> Store:
-        return self.guard(PrefixStore(name, self.connector.store))
-
-    @cached_property
-    def _calls(self) -> StoreCalls:
-        # Half, so that the neighbors of a rank that waits for the store do not take it for stuck.
-        return StoreCalls(max(self.transport.timeout_s / 2, RESPONSE_S))
-
-    @cached_property
-    def _liveness(self) -> Liveness:
-        return Liveness(self.guard(self.store), self.notify)
+def connect_again(connector: Connector, purpose: str, neighbors: list[int]) -> Links:
+    """Return further links to some neighbors, in main memory, whose waits end when they are closed."""
+    store, name = (
+        PrefixStore(purpose, connector.store),
+        "auto" if connector.transport == "nccl" else connector.transport,
+    )
+    connector = replace(
+        connector, store=store, transport=name, make_mpi_link=None, largest=0, backend=None, survive=True
+    )
+    return connector.connect(neighbors) if neighbors else connector.connect_nobody()

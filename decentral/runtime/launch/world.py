@@ -5,9 +5,10 @@ import socket
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
+import networkx as nx
 import torch
 from torch.distributed import HashStore, PrefixStore, Store  # type: ignore[attr-defined]
 
@@ -20,6 +21,7 @@ from decentral.runtime.events import log_membership
 from decentral.runtime.launch.admission import admit
 from decentral.runtime.launch.detection import SUPERVISED_ALONE, TORCHRUN, LaunchedRank
 from decentral.runtime.launch.first_fault import end_rank, read_first_fault, report_fault
+from decentral.runtime.launch.job_store import RankStores, open_rank_stores
 from decentral.runtime.launch.meeting import choose_interface, meet, open_lasting_store, select_nccl_interface
 from decentral.runtime.launch.process_settings import (
     end_with_parent,
@@ -27,7 +29,8 @@ from decentral.runtime.launch.process_settings import (
     use_environment,
     warn_of_file_limit,
 )
-from decentral.runtime.launch.survival import Survival
+from decentral.runtime.launch.stores import find_own_address
+from decentral.runtime.launch.survival import Survival, connect_again
 from decentral.runtime.launch.tls import check_tls
 from decentral.runtime.launch.transport_choice import choose_backend, init_mpi
 from decentral.runtime.timeline import Timeline
@@ -49,13 +52,17 @@ from decentral.runtime.transport.gloo import (
     create_gloo_group,
     loopback_interface,
 )
+from decentral.runtime.transport.graph_group import GraphGroup
 from decentral.runtime.transport.links import Link
 from decentral.runtime.transport.liveness import Liveness, announce_linked, was_linked
 from decentral.runtime.transport.mpi import MPIGroup, MPILink
 from decentral.runtime.transport.mpi_context import MPIContext
+from decentral.runtime.transport.notices import Rumor
 from decentral.runtime.transport.process_group_links import Backend, StreamGroup
 from decentral.runtime.transport.shared_memory_group import SeparateHostsError, SharedMemoryGroup, connect_host_group
-from decentral.runtime.transport.stepping_group import SteppingGroup
+from decentral.runtime.transport.spanning_tree import choose_parents
+from decentral.runtime.transport.surviving_group import SteppingGroup
+from decentral.runtime.transport.timed_store import TimedStore
 from decentral.runtime.transport.transfer_watch import TransferWatch
 from decentral.topology.edge_coloring import split_into_matchings
 from decentral.topology.topology import Topology
@@ -79,6 +86,8 @@ class World:
     on_linked: Callable[[str], None] | None = None  # called with a description of the first run's links
     notify: Callable[[str], None] = log_membership  # called with a line about a node that fails or comes back
     returns: bool = False  # whether this process comes to a running job, whose agreements it only reads
+    own_store: Store | None = None  # in which neighbors call this rank, if another store than `store`
+    own_address: str = ""  # of that store, if it is a supervisor's
 
     @classmethod
     def join(
@@ -107,14 +116,15 @@ class World:
             )
         mpi_context = init_mpi(launched, transport)
         meeting = meet(launched, transport, mpi_context)
-        admit(meeting.store, launched.rank, transport.list_starting_nodes(nodes), digest)
+        store, own_store, own_address = open_rank_stores(meeting.store, transport)
+        admit(store, launched.rank, transport.list_starting_nodes(nodes), digest)
         if (interface := choose_interface(launched, transport, meeting)) is not None:
             transport = transport.model_copy(update={"interface": interface})
             select_nccl_interface(interface)
         return cls(
             launched.rank,
             nodes,
-            meeting.store,
+            store,
             create_gloo_device(interface, launched.one_machine),
             transport,
             launched.one_machine,
@@ -122,7 +132,9 @@ class World:
             backend,
             compute_device,
             lasting_store=open_lasting_store(launched, meeting, transport),
-            returns=transport.survive and was_linked(meeting.store, launched.rank),
+            returns=transport.survive and was_linked(store, launched.rank),
+            own_store=own_store,
+            own_address=own_address,
         )
 
     @classmethod
@@ -202,9 +214,29 @@ class World:
             raise LostNeighborError(f"node {self.rank} waited for the others' {key!r} until the timeout") from error
         return self.broadcast_text(f"{key}/verdict", verdict)
 
-    def open_store(self, name: str) -> Store:
+    def gather_texts(self, key: str, value: str) -> list[str]:
+        """Return on all ranks the text of each; a rank that comes to a running job gets those of its start.
+
+        Raises:
+            LostNeighborError: a rank did not send its text in time.
+        """
+        try:
+            if not self.returns:
+                self.store.set(f"{key}/{self.rank}", value)
+            return [self.store.get(f"{key}/{rank}").decode() for rank in range(self.size)]
+        except RuntimeError as error:
+            raise LostNeighborError(f"node {self.rank} waited for the others' {key!r} until the timeout") from error
+
+    @cached_property
+    def timed_store(self) -> Store:
+        """The store for calls while the job runs, which must not wait for a host that has fallen silent."""
+        store = self.store
+        is_safe = self.one_machine or self.transport.survive
+        return store if is_safe else TimedStore(lambda: store, self.transport.connect_timeout_s)
+
+    def open_store(self, name: str, is_timed: bool = False) -> Store:
         """Return the part of the store for one purpose of the whole job."""
-        return PrefixStore(name, self.store)
+        return PrefixStore(name, self.timed_store if is_timed else self.store)
 
     def run_store(self, epoch: int, name: str) -> Store:
         """Return the part of the store for one purpose in one run."""
@@ -252,18 +284,30 @@ class World:
             links = trace_links(links, timeline)
         transport, membership = self.transport, None
         info = RunInfo(run, epoch, self.rank, self.size, transport.timeout_s, transport.survive)
+        build_group: BuildGroup
         if transport.survive and topology is not None:
-            survival = self.build_survival(epoch)  # one for both, so that collectives find what was decided
-            world_group: WorldGroup = (living := survival.build_group(self.run_store(epoch, "all")))
-            membership = survival.build_membership(info, topology, links, returns)
+            stores = RankStores(self.store, self.own_store or self.store, self.own_address)
+            survival = Survival(stores, self.build_connector(epoch), transport, self.notify)
+            membership, living = survival.build(info, topology, links, returns)
+            world_group: WorldGroup = living
+            build_group = partial(SteppingGroup, living, self.rank)
         else:
-            world_group = self.build_world_group(epoch)
-        build_group: BuildGroup = partial(world.build_group, epoch, world_group)
-        if membership is not None and not waits:
-            build_group = partial(SteppingGroup, living)
+            world_group = all_pairs = self.build_world_group(epoch)
+            build_group = partial(world.build_group, epoch, all_pairs)
+            if topology is not None and not self.one_machine and transport.name not in ("mpi", "shared-memory"):
+                world_group = self._build_graph_group(epoch, topology.graph)
         stream = None if world.backend is None else world.backend.stream
         watch = TransferWatch(info, stream, partial(end_rank, self.store, epoch, self.rank))
         return RankDriver(info, links, world_group, build_group, membership, watch)
+
+    def _build_graph_group(self, epoch: int, graph: nx.Graph) -> WorldGroup:
+        """Build the group of all ranks over a spanning tree of the graph: hosts may reach only their neighbors."""
+        parents = choose_parents(0, {node: sorted(graph[node]) for node in graph})
+        tree = nx.Graph((child, parent) for child, parent in parents.items() if parent is not None)
+        if len(tree) < self.size:
+            return self.build_world_group(epoch)
+        links = connect_again(self.build_connector(epoch), "collectives", [*tree[self.rank]])
+        return GraphGroup(self.rank, tree.adj, links)
 
     def _describe_links(self, links: Links) -> str:
         """Describe this node's device and links, as `node 0 on host1 computes on cuda:0, linked by NCCL to 1, 3`."""
@@ -276,7 +320,7 @@ class World:
     def _connect(self, topology: Topology, epoch: int, largest: int, pushed: int = 0) -> Links:
         connector, neighbors = self.build_connector(epoch, largest, pushed), topology.neighbors(self.rank)
         for vacant in self.transport.vacant:  # as if it had failed at once
-            Liveness(self.store).declare_dead(vacant, 0)
+            Liveness(self.store).record(Rumor(vacant, 1))
             announce_linked(self.store, vacant)
         if self.transport.survive:
             present = [neighbor for neighbor in neighbors if neighbor not in self.transport.vacant]
@@ -335,10 +379,7 @@ class World:
         """Build the process group of all ranks for one run."""
         if self.mpi_context is not None and self.transport.name == "mpi":
             return MPIGroup(self.mpi_context)
-        store = self.run_store(epoch, "all")
-        if self.transport.survive:
-            return self.build_survival(epoch).build_group(store)
-        return self._build_host_group(store, tuple(range(self.size)))
+        return self._build_host_group(self.run_store(epoch, "all"), tuple(range(self.size)))
 
     def _build_host_group(self, store: Store, among: tuple[int, ...]) -> WorldGroup:
         """Build the process group of some nodes: over shared memory if they are on one host, else over gloo."""
@@ -356,14 +397,6 @@ class World:
                 return gloo
 
         return SelectedGroup(select, SharedMemoryGroup.name if self.one_machine else gloo.name)
-
-    def build_survival(self, epoch: int) -> Survival:
-        """Build what this rank needs to go on without others in one run."""
-
-        def has_failed() -> bool:
-            return self.first_fault(epoch) is not None
-
-        return Survival(self.size, self.store, self.build_connector(epoch), self.transport, self.notify, has_failed)
 
     def build_connector(self, epoch: int, largest: int = 0, pushed: int = 0) -> Connector:
         """Build the connector that links this node to others in one run."""
@@ -384,6 +417,7 @@ class World:
             transport.timeout_s,
             self.compute_device.type == "cuda",
             transport.survive,
+            "" if self.one_machine else find_own_address(transport.interface) or socket.gethostname(),
         )
 
     def _mpi_link_factory(self, mpi_context: MPIContext, epoch: int, largest: int, pushed: int) -> MakeLink:
@@ -404,8 +438,8 @@ class World:
 
     def report(self, epoch: int, error: DecentralError) -> None:
         """Store the error with which this node ends the run, unless it is left out or another node was first."""
-        report_fault(self.store, epoch, self.rank, error)
+        report_fault(self.timed_store, epoch, self.rank, error)
 
     def first_fault(self, epoch: int) -> tuple[int, str] | None:
         """Return exit code and text of the first error that a node reported in this run; None without errors."""
-        return read_first_fault(self.store, epoch)
+        return read_first_fault(self.timed_store, epoch)

@@ -20,7 +20,8 @@ from threading import Condition
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import DecentralError, LostNeighborError
-from decentral.runtime.transport.store_mailbox import StoreMailbox, wait_for_keys
+from decentral.runtime.transport.store_mailbox import StoreMailbox
+from decentral.runtime.transport.timed_store import wait_for_keys
 
 ANSWER_S = 5.0
 """Seconds that a listener may take to answer; it needs the interpreter for microseconds."""

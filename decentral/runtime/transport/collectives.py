@@ -69,8 +69,8 @@ class WorldGroup(ProcessGroup):
     def begin_round(self, round: int) -> None:
         """Begin a round of the run."""
 
-    def leave(self) -> None:
-        """Announce the end of this rank's part; called before `close`, unless this rank has failed."""
+    def skip_round(self, round: int) -> None:
+        """Take no part in what the others do together after a round."""
 
 
 class GlooGroup(WorldGroup):

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from socket import socket
 from threading import local
 from time import monotonic
@@ -25,8 +26,9 @@ from decentral.runtime.transport.shared_memory import (
     SharedLink,
     connect_locally,
 )
+from decentral.runtime.transport.timed_store import StoreCalls
 
-_CONNECTING_AT_ONCE = 8
+_CONNECTING_AT_ONCE, _GRACE_S = 8, 2.0
 MAIN_MEMORY = "main memory"
 
 MakeLink = Callable[[int], Link]
@@ -94,6 +96,7 @@ class Connector:
     transfer_timeout_s: float = 30.0  # for one exchange over a process group link
     pinned: bool = False  # whether the node computes on a GPU, so that frames in main memory should be page-locked
     survive: bool = False  # whether the node must outlive whatever a neighbor sends
+    address: str = ""  # of this host, for errors
 
     def connect(self, neighbors: Iterable[int], colors: Mapping[int, int] | None = None) -> Links:
         """Connect to each neighbor.
@@ -216,12 +219,15 @@ class Connector:
         except RuntimeError as error:
             raise self._connect_error(neighbor, error) from error
 
-    def _between_hosts(self, neighbors: Iterable[int], deadline: float) -> dict[int, Link]:
+    def _between_hosts(self, neighbors: Sequence[int], deadline: float) -> dict[int, Link]:
         if self.transport in ("auto", "mpi") and self.make_mpi_link is not None:
             return {neighbor: self.make_mpi_link(neighbor) for neighbor in neighbors}
         if self.transport == "mpi":
             raise MissingEnvironmentError("transport: mpi needs ranks started by mpirun; start them so, or use auto")
         thread_local = local()
+        self.store.set(f"address/{self.node}", self.address)
+        # Now, since the store's host may have given up by the time of an error.
+        addresses = {other: self._read(f"address/{other}", other, deadline) for other in neighbors}
 
         def make_link(neighbor: int) -> Link:
             low, high = sorted((self.node, neighbor))
@@ -231,14 +237,22 @@ class Connector:
                 edge = PrefixStore(f"edge/{low}-{high}", thread_local.store)
                 timeout_s = max(deadline - monotonic(), 0.001)
                 kind = GuardedGlooLink if self.survive else GlooLink
-                return kind(edge, int(self.node == high), self.device, timeout_s, self.largest, self.pinned)
+                link = partial(kind, edge, int(self.node == high), self.device, timeout_s, self.largest, self.pinned)
+                # gloo tries again and again if packets vanish, far beyond its timeout.
+                return StoreCalls(timeout_s + _GRACE_S).call(link)
             except RuntimeError as error:
-                raise self._connect_error(neighbor, error) from error
+                raise self._connect_error(neighbor, error, addresses[neighbor]) from error
 
         with ThreadPoolExecutor(_CONNECTING_AT_ONCE) as pool:
             return dict(zip(neighbors, pool.map(make_link, neighbors), strict=True))
 
-    def _connect_error(self, neighbor: int, error: Exception) -> LostNeighborError:
+    def _connect_error(self, neighbor: int, error: Exception, address: str = "") -> LostNeighborError:
+        if address:
+            return LostNeighborError(
+                f"node {self.node} at {self.address} could not connect to node {neighbor} at {address} "
+                f"({str(error).splitlines()[0]}); neighbors must reach each other at these addresses, on all TCP "
+                "ports above 1023: check firewalls, NAT and transport.interface"
+            )
         return LostNeighborError(
             f"node {self.node} could not connect to node {neighbor} within {self.timeout_s:g} s "
             f"({describe_error(error)}); check that its process started, or raise transport.connect_timeout_s"

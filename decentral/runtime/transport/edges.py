@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from typing import NamedTuple
 
-from decentral.runtime.transport.notices import Departure, Heartbeat, Notice
+from decentral.runtime.transport.notices import Departure, Failure, Heartbeat, Notice, Rumor
 
 
 class Edge(ABC):
@@ -51,8 +51,11 @@ class Listener:
     def on_left_out(self, node: int, incarnation: int, line: str) -> None:
         """A neighbor is left out, or the node itself."""
 
-    def on_back(self, node: int, incarnation: int, first_round: int) -> None:
-        """A neighbor takes part again, or the node itself."""
+    def on_rumor(self, rumor: Rumor) -> None:
+        """Some node has gone or is back, perhaps this one."""
+
+    def on_failure(self, failure: Failure) -> None:
+        """A neighbor ends the run."""
 
     def on_partition(self, number: int, line: str) -> None:
         """The graph has fallen apart, and the parts train on."""

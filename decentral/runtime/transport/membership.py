@@ -8,6 +8,9 @@ A node that is left out comes back like a new process: it asks a neighbor for a 
 and a first round that neither has begun. Then it asks its other neighbors. A round has the same number at all nodes, so
 no two can wait for each other. Asynchronous runs have segments in place of rounds, and use a link from the next step.
 
+The parts of a graph that has fallen apart go on at their own pace. When they meet, a node that is far behind leaves,
+and comes back with its own model at the other part's round; its neighbors then do the same.
+
 Nothing here waits. Ranks feed it from their threads, under one lock (`surviving_neighbors`), and simulators from their
 events (`simulator.cluster`).
 """
@@ -35,12 +38,15 @@ from decentral.runtime.transport.notices import (
     LinkAnswer,
     LinkRequest,
     Notice,
+    Proposal,
     Rumor,
 )
 from decentral.runtime.transport.partitions import Census
 
 RETRY_INTERVAL_S = 0.5
 """Seconds between two attempts to link with a lost neighbor."""
+CATCH_UP_S = 1.0
+"""Seconds for which one part of a graph may wait for another to reach its round."""
 
 E = TypeVar("E", bound=Edge)
 
@@ -59,7 +65,10 @@ class Membership(Generic[E]):
         quarantined: neighbors with which it does not link again.
         keeps_state: whether the node, if it is left out, comes back with its own model.
         round: the current one, for the user; in an asynchronous run, the node's own step.
+        guide: the neighbor whose round it is to take then, if it has left for that.
+        address: of the store in which the node can be called.
         tick_s: seconds between two calls of `tick`.
+        on_proposal: called with each notice for the `RoundAgreement`.
     """
 
     def __init__(
@@ -86,7 +95,10 @@ class Membership(Generic[E]):
         self._rounds: float | None = 0
         self._asked: set[int] = set()  # for a link, without an answer so far
         self._retry_s: dict[int, float] = {}
-        self._census_due_s = inf
+        self._census_due_s, self.address = inf, ""
+        self.guide: int | None = None
+        self._pace, self._paced_at = 0.0, (0, inf)  # rounds a second; a round and its time
+        self.on_proposal: Callable[[E, Proposal], None] = lambda *_: None
 
     def start(self, edges: Iterable[E]) -> None:
         """Take part from the beginning of the run, with the neighbors that do."""
@@ -127,8 +139,11 @@ class Membership(Generic[E]):
                 self._end_hopeless_wait()
             case Failure():
                 edge.has_failed = True
+                self._listener.on_failure(notice)
             case Rumor():
                 self._spread(notice)
+            case Proposal():
+                self.on_proposal(edge, notice)
 
     def begin_exchange(self, exchange: ExchangeId) -> None:
         """Prepare for an exchange, before anything of it is sent."""
@@ -231,17 +246,24 @@ class Membership(Generic[E]):
         if not self.is_left_out:
             self.is_left_out, self._is_admitting = True, False
             self._listener.on_left_out(self.node, self.incarnation, line)
+            self.note(self._census.build_rumor(self.node, is_gone=True))
             for edge in self.open_edges:
                 edge.send(Departure(line, self.activity.begun))
 
     def _describe(self, node: int, reason: str | None) -> str:
         return f"node {node} is left out in round {self.round}: {reason}"
 
+    def note(self, rumor: Rumor) -> bool:
+        """Take note of a rumor without passing it on; return whether it is new."""
+        if is_new := self._census.add(rumor):
+            self._listener.on_rumor(rumor)
+        return is_new
+
     def _spread(self, rumor: Rumor) -> None:
-        if not self._census.add(rumor):
+        if not self.note(rumor):
             return
         if rumor.node == self.node and not self.is_left_out:
-            self._census.add(rumor := self._census.build_rumor(self.node, is_gone=False))
+            self.note(rumor := self._census.build_rumor(self.node, False, self.address))
         self._census_due_s = self.activity.read_clock() + self._silence_s  # by then a false one is answered
         for edge in self.open_edges:
             edge.send(rumor)
@@ -260,7 +282,10 @@ class Membership(Generic[E]):
         """
         self._next_round, self._rounds = round + (rounds is not None), rounds
         self._is_admitting = not self.is_left_out
-        if self.activity.read_clock() >= self._census_due_s:
+        now_s, (paced_round, paced_s) = self.activity.read_clock(), self._paced_at
+        if not 0 <= now_s - paced_s < CATCH_UP_S:
+            self._pace, self._paced_at = max((round - paced_round) / (now_s - paced_s), 0.0), (round, now_s)
+        if now_s >= self._census_due_s:
             self._check_connected()
         return self._take_new_edges(round)
 
@@ -310,17 +335,22 @@ class Membership(Generic[E]):
         is_linked = last is not None and last.is_open and last.heard_s < inf and last.incarnation >= granted
         has_asked_too = edge.neighbor in self._asked and self.node < edge.neighbor  # then its own request holds
         first_round = self.find_refusal(edge.neighbor) or (
-            NOT_NOW if is_linked or has_asked_too else self._choose_first_round(request.earliest_round)
+            NOT_NOW if is_linked or has_asked_too else self._choose_first_round(edge.neighbor, request)
         )
         if first_round >= 0:
-            if request.is_return:
-                self._listener.on_back(edge.neighbor, granted, first_round)
             self._keep(edge, granted, first_round)
         return LinkAnswer(self.incarnation, first_round, granted)
 
-    def _choose_first_round(self, earliest_round: int) -> int:
+    def _choose_first_round(self, neighbor: int, request: LinkRequest) -> int:
+        earliest_round = request.earliest_round
         if self._rounds is None:
             return earliest_round if earliest_round == self._next_round else NOT_NOW
+        lead, is_of_another_part = earliest_round - self._next_round, self._census.read_version(neighbor) % 2
+        if is_of_another_part and not request.is_return and abs(lead) > self._pace * CATCH_UP_S + self._nodes:
+            if lead > 0 and earliest_round + self._spare_rounds < self._rounds:
+                self.guide = neighbor
+                self.leave(f"it skips {lead} rounds to meet node {neighbor}", keeps_state=True)
+            return NOT_NOW  # if this node is ahead, its own request has that effect
         first_round = max(self._next_round + self._spare_rounds, earliest_round)
         return first_round if first_round < self._rounds else NOT_NOW
 
@@ -335,8 +365,8 @@ class Membership(Generic[E]):
             self.incarnation, self.is_left_out, self.keeps_state = answer.granted_incarnation, False, False
             self.activity.begin_exchange(NO_EXCHANGE)
             self._retry_s.clear()
-            self._census.add(self._census.build_rumor(self.node, is_gone=False))
-            self._listener.on_back(self.node, self.incarnation, answer.first_round)
+            self.guide, self._paced_at = None, (answer.first_round, self.activity.read_clock())
+            self.note(self._census.build_rumor(self.node, False, self.address))
         self._keep(edge, answer.incarnation, answer.first_round)
         return True
 

@@ -35,15 +35,26 @@ class Departure(NamedTuple):
 class Failure(NamedTuple):
     """The sender ends with an error that ends the run."""
 
+    exit_code: int  # of the first such error that it knows of
+    text: str
+
 
 class Rumor(NamedTuple):
     """Some node has gone, if the version is odd, or is back. The highest version holds."""
 
     node: int
     version: int
+    address: str = ""  # of the store in which a node that is back can be called
 
 
-Notice = Heartbeat | Expulsion | Departure | Failure | Rumor
+class Proposal(NamedTuple):
+    """All nodes within `depth` edges of the sender wait before this round, until they have agreed on one."""
+
+    round: int
+    depth: int
+
+
+Notice = Heartbeat | Expulsion | Departure | Failure | Rumor | Proposal
 
 
 class LinkRequest(NamedTuple):

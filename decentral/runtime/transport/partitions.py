@@ -23,22 +23,26 @@ class Census:
     """
 
     def __init__(self, graph: nx.DiGraph, vacant: Iterable[int]) -> None:
-        self._graph, self._versions = graph, dict.fromkeys(vacant, 1)
+        self._graph, self._rumors = graph, {node: Rumor(node, 1) for node in vacant}
 
     @property
     def rumors(self) -> list[Rumor]:
         """All that is known."""
-        return [Rumor(*item) for item in sorted(self._versions.items())]
+        return sorted(self._rumors.values())
 
-    def build_rumor(self, node: int, is_gone: bool) -> Rumor:
+    def read_version(self, node: int) -> int:
+        """Return the version of a node's latest rumor, which is odd if the node is gone."""
+        return self._rumors[node].version if node in self._rumors else 0
+
+    def build_rumor(self, node: int, is_gone: bool, address: str = "") -> Rumor:
         """Return a rumor that a node is gone, or is there; a new one unless that is known."""
-        version = self._versions.get(node, 0)
-        return Rumor(node, version + (version % 2 != is_gone))
+        version = self.read_version(node)
+        return Rumor(node, version + (version % 2 != is_gone), address)
 
     def add(self, rumor: Rumor) -> bool:
         """Take note of a rumor; return whether it is new."""
-        if is_new := rumor.version > self._versions.get(rumor.node, 0):
-            self._versions[rumor.node] = rumor.version
+        if is_new := rumor.version > self.read_version(rumor.node):
+            self._rumors[rumor.node] = rumor
         return is_new
 
     def describe_partition(self, must_stop: bool) -> tuple[int, str] | None:

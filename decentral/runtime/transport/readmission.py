@@ -1,11 +1,12 @@
 """How a rank that comes back, or has lost a neighbor, gets new links; its `Membership` decides on each of them.
 
-The two ends meet through the job's store, in threads of their own. Without it nodes go on, but none can come back. A
-node that does not keep its state first asks a neighbor for a snapshot, which that one takes between two steps.
+Both ends work in threads of their own. A node that does not keep its state first asks a neighbor for a snapshot, which
+that one takes between two steps.
 """
 
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
 from queue import SimpleQueue
 from struct import Struct
 from threading import Lock, Thread
@@ -15,6 +16,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import ConfigError, ExcludedNodeError, LostNeighborError
 from decentral.runtime.transport.control_links import RankEdge
+from decentral.runtime.transport.courier import Receive
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
 from decentral.runtime.transport.liveness import Liveness, Return
@@ -22,7 +24,6 @@ from decentral.runtime.transport.membership import RETRY_INTERVAL_S, Membership
 from decentral.runtime.transport.notices import NEVER, NOT_NOW, LinkAnswer, LinkRequest, Notice
 from decentral.runtime.transport.relinking import Call, Relinker, receive_bytes, send_bytes
 from decentral.runtime.transport.shared_memory import SharedFramePool
-from decentral.runtime.transport.store_mailbox import StoreMailbox
 
 _PAIR, _REQUEST, _ANSWER = Struct("<qq"), Struct("<qq?"), Struct("<qqq")
 _FAILURES = BrokenLinkError, LostNeighborError, OSError, RuntimeError  # the other end has failed again
@@ -33,8 +34,9 @@ class Readmission:
 
     Args:
         lock: of all calls of the membership.
-        store: of this run and purpose alone.
-        liveness: tells which neighbors are there to be called.
+        store: of the job.
+        receive_collective: takes the messages of collectives.
+        notify: called with lines for the user.
     """
 
     def __init__(
@@ -43,23 +45,24 @@ class Readmission:
         membership: Membership[RankEdge],
         lock: Lock,
         store: Store,
-        liveness: Liveness,
         relinker: Relinker,
+        receive_collective: Receive,
+        notify: Callable[[str], None],
     ) -> None:
         self.membership, self.lock = membership, lock
-        self._run, self._node, self._store, self._liveness, self._relinker = run, run.node, store, liveness, relinker
+        self._run, self._node, self._store, self._relinker = run, run.node, store, relinker
+        self._liveness, self._receive_collective, self._notify = Liveness(store), receive_collective, notify
         self._asking = Lock()  # keeps the node from beginning a round that it has offered for a link
         self._snapshot_requests: list[SimpleQueue[tuple[int, bytes]]] = []
         self._edges: list[RankEdge] = []  # whose threads may run
         self._threads: list[Thread] = []
-        self._repairing: Thread | None = None
+        self._repairing: dict[int, Thread] = {}  # by neighbor, since a silent one takes long
         for edge in membership.open_edges:
             self._start(edge)
-        self._mailbox = StoreMailbox("readmission", store, run.node, self._start_answer, lambda _: None)
-        self._mailbox.start()
+        relinker.listen(partial(self._start_thread, self._answer))
 
     def _start(self, edge: RankEdge) -> None:
-        edge.start(self._receive)
+        edge.start(self._receive, self._receive_collective)
         with self.lock:
             older = [old for old in self._edges if old.neighbor == edge.neighbor and not old.is_open]
             self._edges = [old for old in self._edges if old not in older] + [edge]
@@ -77,14 +80,16 @@ class Readmission:
             self._threads = [*filter(Thread.is_alive, self._threads), thread]
         return thread
 
-    def admit(self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes]) -> list[RankEdge]:
+    def admit(
+        self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes], repairs: bool
+    ) -> list[RankEdge]:
         """Call `Membership.admit`, and take a snapshot if neighbors ask; threads send it, and call lost neighbors."""
-        is_repairing = self._repairing is not None and self._repairing.is_alive()
         with self._asking, self.lock:
             edges = self.membership.admit(round, rounds)
-            missing = self.membership.list_neighbors_to_ask() if self.membership.lost and not is_repairing else []
-        if missing:
-            self._repairing = self._start_thread(self._repair, missing)
+            missing = self.membership.list_neighbors_to_ask() if self.membership.lost and repairs else []
+        for neighbor in missing:
+            if neighbor not in self._repairing or not self._repairing[neighbor].is_alive():
+                self._repairing[neighbor] = self._start_thread(self._repair, neighbor)
         self._serve_snapshots(round, take_snapshot)
         return edges
 
@@ -101,16 +106,12 @@ class Readmission:
             content = content or take_snapshot()
             self._snapshot_requests.pop().put((round, content))
 
-    def _start_answer(self, text: str) -> None:
-        self._start_thread(self._answer, *text.split())
-
-    def _answer(self, kind: str, neighbor: str, token: str, address: str) -> None:
-        call = Call(int(neighbor), token, address)
+    def _answer(self, purpose: str, call: Call) -> None:
         try:
             with suppress(*_FAILURES):
-                self._send_snapshot(call) if kind == "snapshot" else self._accept_link(call)
+                self._send_snapshot(call) if purpose == "snapshot" else self._accept_link(call)
         except ConfigError as error:
-            self._liveness.notify(f"refused a link: {error}")
+            self._notify(f"refused a link: {error}")
 
     def _send_snapshot(self, call: Call) -> None:
         with closing(SharedFramePool("decentral")) as pool, closing(self._relinker.answer(call, pool)[0]) as link:
@@ -127,11 +128,11 @@ class Readmission:
         edge, timeout_s = RankEdge(call.node, *self._relinker.answer(call)), self._relinker.timeout_s
         first_round = NOT_NOW
         try:
-            request = LinkRequest(*_REQUEST.unpack(receive_bytes(edge.control, _REQUEST.size, timeout_s)))
+            request = LinkRequest(*_REQUEST.unpack(receive_bytes(edge.control.link, _REQUEST.size, timeout_s)))
             with self.lock:
                 answer = self.membership.answer_request(edge, request)
             first_round = answer.first_round
-            send_bytes(edge.control, _ANSWER.pack(*answer), timeout_s)
+            send_bytes(edge.control.link, _ANSWER.pack(*answer), timeout_s)
         finally:
             self._start(edge) if first_round >= 0 else edge.abort()
 
@@ -143,16 +144,13 @@ class Readmission:
             ExcludedNodeError: the run is over, or no neighbor takes this node back.
         """
         deadline = monotonic() + self._relinker.connect_timeout_s
-        try:
-            while (obstacle := self._find_obstacle(deadline)) is None:
-                for neighbor in self.membership.neighbors:
-                    if neighbor not in self.membership.quarantined and not self._liveness.is_dead(neighbor):
-                        with suppress(*_FAILURES):
-                            return self._come_back_through(neighbor)
-                        self._liveness.declare_dead(self._node, self.membership.incarnation)
-                sleep(RETRY_INTERVAL_S)
-        except RuntimeError:
-            obstacle = "the store in which nodes meet is gone"
+        membership, is_dead = self.membership, self._liveness.is_dead
+        while (obstacle := self._find_obstacle(deadline)) is None:
+            for neighbor in sorted(membership.neighbors, key=lambda j: (j != membership.guide, is_dead(j))):
+                if neighbor not in membership.quarantined:
+                    with suppress(*_FAILURES):
+                        return self._come_back_through(neighbor)
+            sleep(RETRY_INTERVAL_S)
         raise ExcludedNodeError(f"node {self._node} cannot come back: {obstacle}")
 
     def _find_obstacle(self, deadline: float) -> str | None:
@@ -160,7 +158,7 @@ class Readmission:
             return "the run is over"
         if self.membership.quarantined.issuperset(self.membership.neighbors):
             return "all its neighbors have refused too many messages; see transport.max_refusals"
-        if all(self._liveness.is_dead(node) for node in range(self._run.nodes)):
+        if self.membership.guide is None and all(map(self._liveness.is_dead, range(self._run.nodes))):
             return "no other node is left"
         return "no neighbor has answered within transport.connect_timeout_s" if monotonic() > deadline else None
 
@@ -169,20 +167,16 @@ class Readmission:
         earliest, snapshot = (self.membership.round + 1, None) if keeps_state else self._fetch_snapshot(neighbor)
         first_round = self._request_link(neighbor, lambda _: self.membership.request_return(earliest))
         model = "its own model" if snapshot is None else f"the model of node {neighbor}"
-        self._liveness.notify(f"node {self._node} is back, with {model}")
+        self._notify(f"node {self._node} is back, with {model}")
         return Return(first_round, snapshot)
 
-    def _repair(self, neighbors: list[int]) -> None:
-        for neighbor in neighbors:
-            with suppress(*_FAILURES):
-                if not self._liveness.is_dead(neighbor) and not self.membership.is_left_out:
-                    self._request_link(neighbor, self.membership.request_link)
+    def _repair(self, neighbor: int) -> None:
+        with suppress(*_FAILURES):
+            if not self.membership.is_left_out:
+                self._request_link(neighbor, self.membership.request_link)
 
-    def _call(self, kind: str, neighbor: int, pool: FramePool | None = None) -> list[Link]:
-        def invite(call: Call) -> None:
-            self._mailbox.post(neighbor, f"{kind} {call.node} {call.token} {call.address}")
-
-        return self._relinker.call(neighbor, invite, pool)
+    def _call(self, purpose: str, neighbor: int, pool: FramePool | None = None) -> list[Link]:
+        return self._relinker.call(purpose, neighbor, self._liveness.is_dead(neighbor), pool)
 
     def _fetch_snapshot(self, neighbor: int) -> tuple[int, bytes]:
         with closing(SharedFramePool("decentral")) as pool, closing(self._call("snapshot", neighbor, pool)[0]) as link:
@@ -200,8 +194,8 @@ class Readmission:
                 request = build_request(neighbor)
             with suppress(BrokenLinkError):
                 if request is not None:
-                    send_bytes(edge.control, _REQUEST.pack(*request), timeout_s)
-                    answer = LinkAnswer(*_ANSWER.unpack(receive_bytes(edge.control, _ANSWER.size, timeout_s)))
+                    send_bytes(edge.control.link, _REQUEST.pack(*request), timeout_s)
+                    answer = LinkAnswer(*_ANSWER.unpack(receive_bytes(edge.control.link, _ANSWER.size, timeout_s)))
             with self.lock:
                 is_linked = request is not None and self.membership.take_answer(edge, request, answer)
         if not is_linked:
@@ -218,7 +212,8 @@ class Readmission:
         if not self.membership.is_left_out:  # so that nodes that try to come back give up
             with suppress(RuntimeError):
                 self._store.set("over", "1")
-        self._mailbox.close(self._relinker.timeout_s)
+        self._relinker.stop_listening()
+        deadline = monotonic() + 2 * self._relinker.timeout_s
         for thread in self._threads:
-            thread.join(self._relinker.timeout_s)
+            thread.join(max(deadline - monotonic(), 0.0))
         self._relinker.close()

@@ -1,7 +1,10 @@
-"""New links between two running nodes: over shared memory on one host, else over gloo. One calls, the other answers."""
+"""New links between two running nodes: over shared memory on one host, else over gloo. One calls, the other answers.
+
+They meet in the store of the one that is called, which is on its own host if it has a supervisor.
+"""
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from socket import socket
 from typing import NamedTuple
 from uuid import uuid4
@@ -12,11 +15,14 @@ from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 from decentral.runtime.transport import shared_memory
 from decentral.runtime.transport.authentication import authenticate, read_secret
 from decentral.runtime.transport.connect import Connector
+from decentral.runtime.transport.courier import get_frame_pool
 from decentral.runtime.transport.gloo import GuardedGlooLink
-from decentral.runtime.transport.links import FramePool, Link
+from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
 from decentral.runtime.transport.shared_memory import LocalListener, SharedFramePool, SharedLink
+from decentral.runtime.transport.store_mailbox import StoreMailbox, post_text
+from decentral.runtime.transport.timed_store import TimedStore
 
-_ELSEWHERE = "-"
+_ELSEWHERE, _CALLS = "-", "calls"
 
 
 class Call(NamedTuple):
@@ -31,41 +37,68 @@ class Relinker:
     """Makes new links of one node; raises BrokenLinkError, OSError or RuntimeError if the other end has failed.
 
     Args:
-        store: the connector's, with a deadline.
-        frame_pools: of the node's links and of its control links; a call makes a link for each, or for its own.
+        store: in which this node is called.
+        find_store: returns that of a neighbor.
+        frame_pools: of the kinds of links that an edge has; a call makes a link for each, or for its own.
         timeout_s: seconds in which a running node answers.
     """
 
-    def __init__(self, connector: Connector, store: Store, frame_pools: Sequence[FramePool], timeout_s: float) -> None:
-        self._connector, self._frame_pools, self._node, self._store = connector, frame_pools, connector.node, store
+    def __init__(
+        self,
+        connector: Connector,
+        store: Store,
+        find_store: Callable[[int], Store],
+        frame_pools: Sequence[FramePool],
+        timeout_s: float,
+    ) -> None:
+        self._connector, self._frame_pools, self._node = connector, frame_pools, connector.node
+        self._store, self._find_store = store, find_store
         self.timeout_s, self.connect_timeout_s = timeout_s, connector.timeout_s
         domain = shared_memory.memory_domain() if isinstance(frame_pools[0], SharedFramePool) else None
-        self._domain = domain or f"node {self._node}"
-        self._store.set(f"domain/{self._node}", self._domain)
+        self._domain, self._timed = domain or f"node {self._node}", TimedStore(lambda: store, timeout_s, timeout_s)
 
-    def call(self, neighbor: int, invite: Callable[[Call], None], frame_pool: FramePool | None = None) -> list[Link]:
-        """Link with a neighbor, to which `invite` passes the call."""
-        token = uuid4().hex
-        if self._store.get(f"domain/{neighbor}").decode() != self._domain:
-            invite(Call(self._node, token, _ELSEWHERE))
-            return self._link(neighbor, token, None, frame_pool)
+    def listen(self, answer: Callable[[str, Call], object]) -> None:
+        """Pass the purpose of each call, and the call, to a function that must not wait."""
+
+        def handle(text: str) -> None:
+            purpose, node, token, address = text.split()
+            answer(purpose, Call(int(node), token, address))
+
+        self._mailbox = StoreMailbox("calls", PrefixStore(_CALLS, self._store), self._node, handle, lambda _: None)
+        self._mailbox.start()
+        self._store.set(f"listens/{self._node}", self._domain)
+
+    def call(self, purpose: str, neighbor: int, seems_dead: bool, frame_pool: FramePool | None = None) -> list[Link]:
+        """Link with a neighbor; one that seems dead only on another host, to which the way may have been cut."""
+        found = self._find_store(neighbor)
+        store, token = TimedStore(lambda: found, self.timeout_s, self.timeout_s), uuid4().hex
+        domain = store.get(key).decode() if store.check([key := f"listens/{neighbor}"]) else ""
+        if not domain or (domain == self._domain and seems_dead):
+            raise BrokenLinkError("nobody listens")
+
+        def invite(address: str) -> None:
+            post_text(PrefixStore(_CALLS, store), self._node, neighbor, f"{purpose} {self._node} {token} {address}")
+
+        if domain != self._domain:
+            invite(_ELSEWHERE)
+            return self._link(neighbor, PrefixStore(token, store), None, frame_pool)
         with closing(LocalListener()) as listener:
-            invite(Call(self._node, token, listener.address))
-            return self._link(neighbor, token, lambda: listener.accept(self.timeout_s)[1], frame_pool)
+            invite(listener.address)
+            return self._link(neighbor, store, lambda: listener.accept(self.timeout_s)[1], frame_pool)
 
     def answer(self, call: Call, frame_pool: FramePool | None = None) -> list[Link]:
         """Link with a neighbor that calls; from any thread."""
         connect = None if call.address == _ELSEWHERE else lambda: LocalListener.connect(call.address, self._node)
-        return self._link(call.node, call.token, connect, frame_pool)
+        return self._link(call.node, PrefixStore(call.token, self._timed), connect, frame_pool)
 
     def _link(
-        self, neighbor: int, token: str, connect: Callable[[], socket] | None, frame_pool: FramePool | None
+        self, neighbor: int, store: Store, connect: Callable[[], socket] | None, frame_pool: FramePool | None
     ) -> list[Link]:
         links: list[Link] = []
         with ExitStack() as on_failure:
             for number, pool in enumerate([frame_pool] if frame_pool else self._frame_pools):
                 if connect is None:
-                    links.append(self._link_by_gloo(neighbor, f"{token}/{number}"))
+                    links.append(self._link_by_gloo(neighbor, PrefixStore(str(number), store)))
                 else:
                     assert isinstance(pool, SharedFramePool)
                     links.append(SharedLink(connect(), pool))
@@ -75,14 +108,25 @@ class Relinker:
             on_failure.pop_all()
         return links
 
-    def _link_by_gloo(self, neighbor: int, name: str) -> Link:
-        # A client of its own, since a wait in the store blocks all users of the same one.
-        edge, connector = PrefixStore(name, self._store.clone()), self._connector  # type: ignore[attr-defined]
-        return GuardedGlooLink(edge, int(self._node > neighbor), connector.device, self.timeout_s, 0, connector.pinned)
+    def _link_by_gloo(self, neighbor: int, store: Store) -> Link:
+        connector = self._connector
+        return GuardedGlooLink(store, int(self._node > neighbor), connector.device, self.timeout_s, 0, connector.pinned)
+
+    def stop_listening(self) -> None:
+        """Take no further call."""
+        with suppress(RuntimeError):
+            stop_calls(self._timed, self._node)
+        self._mailbox.close(self.timeout_s)
 
     def close(self) -> None:
-        """Free the memory of the control links."""
-        self._frame_pools[1].close()
+        """Free the memory of all links but the method's."""
+        for frame_pool in self._frame_pools[1:]:
+            frame_pool.close()
+
+
+def stop_calls(store: Store, node: int) -> None:
+    """Let neighbors know that a node takes no calls in its store."""
+    store.set(f"listens/{node}", "")
 
 
 def send_bytes(link: Link, content: bytes, timeout_s: float) -> None:
@@ -102,8 +146,3 @@ def receive_bytes(link: Link, size: int, timeout_s: float) -> bytes:
     content = frame.numpy().tobytes()
     link.release(frame)
     return content
-
-
-def get_frame_pool(link: Link) -> FramePool:
-    """Return memory from which any thread can send over a link."""
-    return link.frame_pool if isinstance(link, SharedLink) else FramePool()

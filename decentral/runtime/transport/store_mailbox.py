@@ -4,27 +4,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from threading import Thread
-from time import monotonic, sleep
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import DecentralError, LostNeighborError
+from decentral.runtime.transport.timed_store import TimedStore, wait_for_keys
 
 END, _MISSING = "end", "missing"
 _POSTING_S = 1.0
-_POLL_INTERVALS_S = 1e-3, 5e-2  # first and longest pause between two queries of the store
 _FOR_EVER = timedelta(days=30)
-
-
-def wait_for_keys(store: Store, keys: list[str], timeout_s: float, is_over: Callable[[], bool] = lambda: False) -> bool:
-    """Wait until all keys are set; return False if they are not within `timeout_s` seconds, or before `is_over`."""
-    deadline, pause_s = monotonic() + timeout_s, _POLL_INTERVALS_S[0]
-    while keys and not store.check(keys):
-        if is_over() or monotonic() > deadline:
-            return False
-        sleep(pause_s)
-        pause_s = min(2 * pause_s, _POLL_INTERVALS_S[1])
-    return True
 
 
 def post_text(store: Store, rank: int, to: int, text: str) -> None:
@@ -54,7 +42,7 @@ class StoreMailbox:
     def __init__(
         self, name: str, store: Store, rank: int, handle: Callable[[str], None], on_failure: Callable[[Exception], None]
     ) -> None:
-        self._main, self._rank = store, rank
+        self._main, self._rank = TimedStore(lambda: store, _POSTING_S), rank
         self.store = store.clone()  # type: ignore[attr-defined]
         self._handle, self._on_failure = handle, on_failure
         self._thread = Thread(target=self._listen, name=name, daemon=True)

@@ -11,15 +11,16 @@ from decentral.config import Transport
 from decentral.interface.peer import Payload
 from decentral.runtime.transport.activity import RESPONSE_S
 from decentral.runtime.transport.connect import Links
-from decentral.runtime.transport.control_links import FOR_EVER_S, RankEdge
-from decentral.runtime.transport.failure_detector import Responder
+from decentral.runtime.transport.control_links import RankEdge
+from decentral.runtime.transport.courier import FOR_EVER_S
 from decentral.runtime.transport.frames import FrameError, RunInfo
 from decentral.runtime.transport.links import Finish, Link
 from decentral.runtime.transport.liveness import Recorder, Return
 from decentral.runtime.transport.neighbors import Neighbors, Operation
-from decentral.runtime.transport.notices import ExchangeId, Failure
+from decentral.runtime.transport.notices import ExchangeId
 from decentral.runtime.transport.payload_checks import check_values
 from decentral.runtime.transport.readmission import Readmission
+from decentral.runtime.transport.round_agreement import RoundAgreement
 
 
 class SurvivingNeighbors(Neighbors):
@@ -31,6 +32,7 @@ class SurvivingNeighbors(Neighbors):
     Attributes:
         decode: returns the numbers of a payload of a round; raises ValueError if a compressed one is invalid.
         recorder: tells the user and the job's store what has been decided.
+        agreement: on the round of a checkpoint.
     """
 
     def __init__(
@@ -40,12 +42,13 @@ class SurvivingNeighbors(Neighbors):
         transport: Transport,
         readmission: Readmission,
         recorder: Recorder,
-        responder: Responder,
     ) -> None:
         self._membership, self._lock, self._readmission = readmission.membership, readmission.lock, readmission
         super().__init__(run, links)
-        self.lost, self.recorder, self._responder = self._membership.lost, recorder, responder
+        self.lost, self.recorder = self._membership.lost, recorder
         self.decode: Callable[[Payload, int], Payload] = lambda payload, _: payload
+        self.agreement = RoundAgreement(run.nodes, lambda: self._membership.open_edges, self._lock)
+        self._membership.on_proposal = self.agreement.receive
         self._max_magnitude, self._is_closing = transport.max_magnitude, Event()
         self._ticking = Thread(target=self._tick, name="heartbeat", daemon=True)
         self._ticking.start()
@@ -78,6 +81,7 @@ class SurvivingNeighbors(Neighbors):
         if neighbor not in self.lost:
             _wait_for_notices(edge := self._membership.edges[neighbor])
             if edge.has_failed:
+                self.recorder.find_failure()  # so that the error names the cause
                 super().lose(neighbor, reason, operation)
             with self._lock:
                 self._membership.lose(neighbor, reason)
@@ -130,14 +134,15 @@ class SurvivingNeighbors(Neighbors):
         with self._lock:
             return self._membership.pop_lost_neighbors()
 
-    def admit(self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes]) -> None:
+    def admit(self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes], repairs: bool) -> None:
         """Help neighbors to come back, and take the links of those that take part from now on; called between steps.
 
         Args:
             round: the next one; in an asynchronous run, the number of the segment.
             rounds: number of rounds of the run; None in an asynchronous run.
+            repairs: whether to call lost neighbors.
         """
-        self._use(self._readmission.admit(round, rounds, take_snapshot))
+        self._use(self._readmission.admit(round, rounds, take_snapshot, repairs))
 
     def stop_admitting(self) -> None:
         """Link with no further neighbor until the next `admit`."""
@@ -159,16 +164,16 @@ class SurvivingNeighbors(Neighbors):
 
     def close(self) -> None:
         self.stop_admitting()
-        has_failed = self.recorder.has_run_failed()
+        failure = self.recorder.find_failure()
         with self._lock:
-            for edge in self._membership.open_edges if has_failed else ():
-                edge.send(Failure())
+            if failure is not None:
+                for edge in self._membership.open_edges:
+                    edge.send(failure)
             self._membership.drop_all()
         self._is_closing.set()
         self._ticking.join()
         self.recorder.flush()
         self._readmission.close(monotonic() + RESPONSE_S)
-        self._responder.close()
         super().close()
 
 

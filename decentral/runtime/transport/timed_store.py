@@ -3,15 +3,21 @@
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from functools import partial
+from datetime import timedelta
+from functools import cache, partial
 from threading import Condition, Thread
-from typing import Any, TypeVar, cast
+from time import monotonic, sleep
+from typing import Any, TypeVar
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 T = TypeVar("T")
 
+SILENCE_S = 10.0
+"""Seconds without an answer after which the store of another host counts as lost."""
 _SLICES, _IDLE_S = 8, 0.1
+_POLL_INTERVALS_S = 1e-3, 5e-2  # first and longest pause between two queries of the store
+_IS_COPY, _IS_ALONE = "is a copy", "has lost its original"
 
 
 class StoreCalls:
@@ -60,16 +66,106 @@ class StoreCalls:
                 return outcome.result()
             with self._lock:
                 self._is_silent = bool(self._queue)
-        raise RuntimeError(f"no answer within {self._timeout_s:g} s")
-
-    def guard(self, store: Store) -> Store:
-        """Return a stand-in for a store, for Python's use alone, whose methods go through `call`."""
-        return cast(Store, _TimedStore(store, self))
+        raise RuntimeError(f"no answer within {self._timeout_s:.3g} s")
 
 
-class _TimedStore:
-    def __init__(self, store: Store, calls: StoreCalls) -> None:
-        self._store, self._calls = store, calls
+class TimedStore(Store):
+    """Another host's store. Its calls raise RuntimeError if it does not answer; it must outlive its PrefixStores.
 
-    def __getattr__(self, name: str) -> Callable[..., Any]:
-        return partial(self._calls.call, getattr(self._store, name))
+    Args:
+        connect: returns a client; called when that is first needed.
+        wait_s: how long `get` and `wait` wait for a key.
+        silence_s: how long a call waits for an answer.
+    """
+
+    def __init__(self, connect: Callable[[], Store], wait_s: float, silence_s: float = SILENCE_S) -> None:
+        super().__init__()
+        self._connect, self._wait_s, self._calls = cache(connect), wait_s, StoreCalls(silence_s)
+
+    def _call(self, name: str, *arguments: object) -> Any:
+        return self._calls.call(lambda: getattr(self._connect(), name)(*arguments))
+
+    def set(self, key: str, value: str | bytes) -> None:
+        self._call("set", key, value)
+
+    def get(self, key: str) -> bytes:
+        self.wait([key])
+        return bytes(self._call("get", key))
+
+    def add(self, key: str, value: int) -> int:
+        return int(self._call("add", key, value))
+
+    def compare_set(self, key: str, expected_value: str | bytes, desired_value: str | bytes) -> bytes:
+        return bytes(self._call("compare_set", key, expected_value, desired_value))
+
+    def append(self, key: str, value: str | bytes) -> None:
+        self._call("append", key, value)
+
+    def check(self, keys: list[str]) -> bool:
+        return bool(self._call("check", keys))
+
+    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
+        if not wait_for_keys(self, keys, self._wait_s if timeout is None else timeout.total_seconds()):
+            raise RuntimeError(f"wait timeout: {', '.join(keys)}")
+
+    def clone(self) -> Store:
+        return self  # no call waits in it
+
+
+class CopiedStore(TimedStore):
+    """Another host's store, of which a store of this host keeps all that was written or read.
+
+    After the first call that fails, the copy takes its place for good, in all processes that share the copy.
+    """
+
+    def __init__(self, connect: Callable[[], Store], wait_s: float, copy: Store, silence_s: float = SILENCE_S) -> None:
+        super().__init__(connect, wait_s, silence_s)
+        self._copy = copy
+        copy.set(_IS_COPY, "1")
+
+    def _call(self, name: str, *arguments: object) -> Any:
+        if not self._copy.check([_IS_ALONE]):
+            try:
+                answer, values = self._calls.call(self._call_and_read, name, *arguments)
+            except RuntimeError:
+                self._copy.set(_IS_ALONE, "1")
+            else:
+                for key, value in values.items():
+                    self._copy.set(key, value)
+                return answer
+        return getattr(self._copy, name)(*arguments)
+
+    def _call_and_read(self, name: str, keys: Any, *arguments: object) -> tuple[Any, dict[str, Any]]:
+        store = self._connect()
+        answer = getattr(store, name)(keys, *arguments)
+        if name != "check":
+            keys = [keys] if store.check([keys]) else []
+        return answer, {key: store.get(key) for key in keys if answer is not False}
+
+
+def is_copy(store: Store) -> bool:
+    """Whether a job's store is that of one host, in place of the one where all have met."""
+    return bool(store.check([_IS_COPY]))
+
+
+def wait_for_keys(store: Store, keys: list[str], timeout_s: float, is_over: Callable[[], bool] = lambda: False) -> bool:
+    """Wait until all keys are set; return False if they are not within `timeout_s` seconds, or before `is_over`."""
+    deadline, pause_s = monotonic() + timeout_s, _POLL_INTERVALS_S[0]
+    while keys and not store.check(keys):
+        if is_over() or monotonic() > deadline:
+            return False
+        sleep(pause_s)
+        pause_s = min(2 * pause_s, _POLL_INTERVALS_S[1])
+    return True
+
+
+def raise_number(store: Store, key: str, value: int) -> None:
+    """Store a number, unless the store has a larger one."""
+    found = store.compare_set(key, "", str(value)).decode()
+    while int(found) < value:
+        found = store.compare_set(key, found, str(value)).decode()
+
+
+def read_number(store: Store, key: str) -> int:
+    """Return a number that `raise_number` stored, or 0."""
+    return int(store.get(key)) if store.check([key]) else 0

@@ -1,0 +1,71 @@
+"""Checkpoints of a run that survives failures: the nodes that live write their files, and each host the manifest."""
+
+import warnings
+from collections.abc import Mapping
+from contextlib import suppress
+from time import monotonic, sleep
+
+from decentral.errors import ExcludedNodeError, LostMeetingError
+from decentral.experiment.checkpoint.checkpointers import Checkpointer, format_report, parse_reports
+from decentral.experiment.checkpoint.policy import CheckpointPolicy, Signals
+from decentral.experiment.training.segments import SnapshotFunction
+from decentral.experiment.training.snapshot import Snapshot
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.world import World
+from decentral.runtime.pooling import pool
+from decentral.runtime.transport.checkpoint_coordinator import CheckpointRequest
+
+SIGNALS_APART_S = 1.0
+"""Seconds within which a launcher's SIGTERM reaches all ranks; a checkpoint for a later one would lack the others."""
+_STOPS, _STAYS = b"stops", b"stays"
+
+
+class SurvivorCheckpointer(Checkpointer):
+    """Checkpointer of one rank, which needs no particular other one. SIGTERM ends only the nodes that get it."""
+
+    def __init__(self, policy: CheckpointPolicy, signals: Signals, driver: RankDriver, world: World) -> None:
+        super().__init__(policy, signals, driver.hosted_nodes)
+        assert driver.membership is not None
+        self._driver, self._agreement, self._world = driver, driver.membership.agreement, world
+        self._complete = self._latest
+        self._intents: list[bytes] = []  # of the nodes at the last checkpoint
+
+    def is_requested(self, number: int) -> bool:
+        if self._signals.request:
+            self._agreement.propose(number)
+        return self._agreement.is_proposed(number)
+
+    def reach_boundary(self, number: int, round: int, is_due: bool, is_last: bool, snapshots: SnapshotFunction) -> None:
+        if self._signals.request and not is_last:
+            self._agreement.propose(number)
+        is_agreed = not is_last and self._agreement.begin_round(number, self._world.transport.timeout_s)
+        if round != self._latest and (is_agreed or is_due):
+            self._latest = round
+            self._save(number, round, snapshots())
+        if is_agreed and self._take_request(number, is_last) is CheckpointRequest.STOP:
+            if self._intents != [_STOPS]:
+                self._driver.leave("it has got SIGTERM")
+            saved = f"round {round} is checkpointed" if self._complete == round else "no checkpoint was written"
+            raise self._preemption_error(saved)
+
+    def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:  # noqa: ARG002
+        report, self._intents = "", []
+        with suppress(FileNotFoundError):  # a part of the graph that is further on may remove the round's folder
+            report = format_report(self._write(round, snapshots), self._world)
+        own = [report.encode(), _STOPS if self._must_stop() else _STAYS]
+        try:
+            reports, self._intents = pool(self._driver, own, self._world.transport.connect_timeout_s)
+        except ExcludedNodeError:
+            return  # the others complete it
+        except LostMeetingError as error:
+            warnings.warn(f"no checkpoint of round {round}: {error}", stacklevel=2)
+            return
+        with suppress(FileNotFoundError):
+            self._commit(round, parse_reports(reports))
+            self._complete = round
+        deadline = monotonic() + SIGNALS_APART_S
+        while _STOPS in self._intents and not self._must_stop() and monotonic() < deadline:
+            sleep(SIGNALS_APART_S / 100)
+
+    def _must_stop(self) -> bool:
+        return self._signals.request is CheckpointRequest.STOP

@@ -1,0 +1,254 @@
+"""After the start no host is needed by the others, and no way between hosts but the edges of the graph."""
+
+import json
+import sys
+from collections.abc import Callable, Iterable
+from time import monotonic, sleep
+from typing import Any
+
+import numpy as np
+import pytest
+
+from decentral.experiment.results.round_log import FOLDER_VARIABLE, read_round_log
+from tests.hosts.hosts import DECENTRAL, PORT, Command, Hosts
+
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(900)]
+CreateHosts = Callable[[int], Hosts]
+PATIENCE_S = 240
+TRAIN = (*DECENTRAL, "train", "job.yaml", "--out", "run")
+VARIABLES = {FOLDER_VARIABLE: ".", "DECENTRAL_SECRET": "common"}
+PACED = '''\
+"""D-SGD that is slow until a file appears."""
+
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from decentral.algorithms.gossip.dsgd import DSGD
+
+
+@dataclass(frozen=True, kw_only=True)
+class Paced(DSGD):
+    async def step(self, state, peer):
+        if not state.x.is_meta and not Path("hurry").exists():
+            time.sleep(0.06 if Path("fast").exists() else 0.2)
+        return await super().step(state, peer)
+'''
+SCRIPT = """\
+import time
+from pathlib import Path
+import torch
+import decentral
+
+decentral.init({"survive": True})
+torch.manual_seed(decentral.rank())
+model = torch.nn.Linear(20, 1)
+model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), 0.05), topology="complete")
+for epoch in range(100):
+    for step in optimizer.steps(10):
+        inputs = torch.randn(32, 20)
+        optimizer.zero_grad()
+        (model(inputs) - inputs.sum(1, keepdim=True)).square().mean().backward()
+        optimizer.step()
+        if not Path("hurry").exists():
+            print("step", step, flush=True)
+            time.sleep(0.2)
+    with decentral.evaluate_averaged(model):
+        average = model.weight.tolist()[0]
+Path("average").write_text(repr(average))
+"""
+
+
+def write_job(hosts: Hosts, edges: Iterable[tuple[int, int]], rounds: int = 1000, **settings: Any) -> None:
+    hosts.write("paced.py", PACED)
+    hosts.write("graph.py", f"import networkx\n\ndef build(nodes):\n    return networkx.Graph({[*edges]})\n")
+    job = {"nodes": hosts.count, "rounds": rounds, "evaluate_every": 20, "diagnostics": [], "topology": "graph.py"}
+    job |= {"data": "digits", "model": "linear", "optimizer": {"lr": 0.1}, "algorithm": "paced:Paced"}
+    hosts.write("job.yaml", json.dumps(job | {"transport": {"survive": True}} | settings))
+
+
+def ring(count: int) -> list[tuple[int, int]]:
+    return [(node, (node + 1) % count) for node in range(count)]
+
+
+def start_again(hosts: Hosts, words: Iterable[str], host: int, through: int) -> Command:
+    """The command of the start, with the address of a living host."""
+    job = {"MASTER_ADDR": hosts.get_address(through), "MASTER_PORT": str(PORT), "WORLD_SIZE": str(hosts.count)}
+    return hosts.start(host, [*words], VARIABLES | job | {"RANK": str(host), "LOCAL_RANK": "0"})
+
+
+def wait_until(holds: Callable[[], object]) -> None:
+    deadline = monotonic() + PATIENCE_S
+    while not holds():
+        assert monotonic() < deadline
+        sleep(0.1)
+
+
+def train_on(hosts: Hosts, nodes: Iterable[int], rounds: int) -> None:
+    """Wait until some nodes have made further rounds."""
+
+    def count(node: int) -> int:
+        return len(read_round_log(hosts.get_disk(node), node)[0])
+
+    targets = {node: count(node) + rounds for node in nodes}
+    wait_until(lambda: all(count(node) >= target for node, target in targets.items()))
+
+
+def find_pause(hosts: Hosts, nodes: Iterable[int]) -> float:
+    return max(np.diff(read_round_log(hosts.get_disk(node), node)[1]).max() for node in nodes)
+
+
+def finish(hosts: Hosts, commands: Iterable[Command]) -> None:
+    hosts.write("hurry", "")
+    for command in commands:
+        assert command.wait(PATIENCE_S) == 0, command.output
+        assert "Traceback" not in command.output
+
+
+def read_rows(hosts: Hosts, host: int) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in (hosts.get_disk(host) / "run" / "metrics.jsonl").read_text().splitlines()]
+
+
+def test_each_of_five_hosts_in_turn_loses_power_and_comes_back_with_an_empty_disk(create_hosts: CreateHosts) -> None:
+    """Run with -s for the longest pause."""
+    hosts, pauses = create_hosts(5), []
+    write_job(hosts, ring(5), 2400)
+    commands = hosts.start_ranks(TRAIN, **VARIABLES)
+    train_on(hosts, range(5), 10)
+    for host in range(5):
+        others = [other for other in range(5) if other != host]
+        hosts.power_off(host)
+        train_on(hosts, others, 5)
+        pauses.append(find_pause(hosts, range(5)))
+        hosts.erase(host)
+        write_job(hosts, ring(5), 2400)
+        hosts.plug(host)
+        commands[host] = start_again(hosts, TRAIN, host, through=(host + 2) % 5)
+        commands[host].wait_for(f"node {host} is back, with the model of node", PATIENCE_S)
+        train_on(hosts, range(5), 10)
+    finish(hosts, commands)
+    last = read_rows(hosts, 0)[-1]
+    print(f"longest pause {max(*pauses, find_pause(hosts, range(5))):.1f} s, accuracy {last['accuracy']:.4f}")  # noqa: T201
+    assert last["round"] == 2400
+    assert min(last["node_accuracy"]) > 0.94
+
+
+def test_without_the_first_host_the_others_measure_and_a_node_joins(create_hosts: CreateHosts) -> None:
+    hosts = create_hosts(3)
+    write_job(hosts, ring(3), checkpoint={"every": 500})
+    _, second, _ = hosts.start_ranks(TRAIN, **VARIABLES)
+    train_on(hosts, range(3), 10)
+    hosts.power_off(0)
+    train_on(hosts, [1, 2], 25)
+    hosts.kill(2)
+    third = hosts.start(2, [*DECENTRAL, "join", "run", "--node", "2"], VARIABLES)
+    third.wait_for("node 2 is back, with the model of node 1", PATIENCE_S)
+    finish(hosts, [second, third])
+    last = read_rows(hosts, 1)[-1]
+    assert (last["round"], [each is None for each in last["node_accuracy"]]) == (1000, [True, False, False])
+    assert (hosts.get_disk(1) / "run" / "checkpoints" / "round-00001000" / "manifest.json").exists()
+
+
+def test_a_script_outlives_the_first_host_which_comes_back(create_hosts: CreateHosts) -> None:
+    hosts, supervise = create_hosts(3), (*DECENTRAL, "supervise", "train.py")
+    hosts.write("train.py", SCRIPT)
+    commands = hosts.start_ranks(supervise, **VARIABLES)
+    commands[0].wait_for("step 5\n", PATIENCE_S)
+    hosts.power_off(0)
+    commands[1].wait_for("step 25\n", PATIENCE_S)
+    hosts.plug(0)
+    commands[0] = start_again(hosts, supervise, 0, through=2)
+    commands[0].wait_for("node 0 is back", PATIENCE_S)
+    finish(hosts, commands)
+    (average,) = {(hosts.get_disk(host) / "average").read_text() for host in range(3)}
+    assert json.loads(average) == pytest.approx([1.0] * 20, abs=1e-3)
+
+
+def test_without_survive_the_others_end_with_a_line_if_the_first_host_loses_power(create_hosts: CreateHosts) -> None:
+    hosts = create_hosts(2)
+    write_job(hosts, [(0, 1)], transport={"timeout_s": 10})
+    _, second = hosts.start_ranks(TRAIN, **VARIABLES)
+    train_on(hosts, range(2), 5)
+    hosts.power_off(0)
+    assert second.wait(PATIENCE_S) == 4
+    assert "node 0" in second.output.splitlines()[-1]
+
+
+@pytest.mark.parametrize("survive", [False, True])
+def test_hosts_that_are_no_neighbors_need_not_reach_each_other(create_hosts: CreateHosts, survive: bool) -> None:
+    hosts = create_hosts(3)
+    write_job(hosts, [(1, 0), (0, 2)], 100, transport={"survive": survive}, checkpoint={"every": 50})
+    hosts.block(1, 2)
+    commands = hosts.start_ranks(TRAIN, **VARIABLES)
+    finish(hosts, commands)
+    rows = read_rows(hosts, 0)
+    assert [row["round"] for row in rows] == [*range(0, 101, 20)]
+    assert all(None not in row["node_accuracy"] for row in rows)
+    assert not any("left out" in command.output for command in commands)
+
+
+@pytest.mark.parametrize("survive", [False, True])
+def test_a_script_needs_only_the_edges(create_hosts: CreateHosts, survive: bool) -> None:
+    """Until it calls torch.distributed itself."""
+    hosts = create_hosts(3)
+    script = SCRIPT.replace('"survive": True', f'"survive": {survive}').replace('"complete"', '"star"')
+    script += "print('averaged', flush=True)\nwhile not Path('open').exists():\n    time.sleep(0.1)\n"
+    hosts.write("train.py", script + "torch.distributed.all_reduce(total := torch.ones(1))\nprint(total)")
+    hosts.write("hurry", "")
+    hosts.block(1, 2)
+    commands = hosts.start_ranks([sys.executable, "train.py"], **VARIABLES)
+    for command in commands:
+        command.wait_for("averaged", PATIENCE_S)
+    hosts.unblock(1, 2)
+    hosts.write("open", "")
+    finish(hosts, commands)
+    assert len({(hosts.get_disk(host) / "average").read_text() for host in range(3)}) == 1
+    assert all("tensor([3.])" in command.output for command in commands)
+
+
+def test_neighbors_that_cannot_connect_name_both_addresses(create_hosts: CreateHosts) -> None:
+    hosts = create_hosts(3)
+    write_job(hosts, ring(3), transport={"connect_timeout_s": 40})
+    hosts.block(1, 2)
+    for command in hosts.start_ranks(TRAIN, **VARIABLES)[1:]:
+        assert command.wait(PATIENCE_S) == 4
+        line = command.output.splitlines()[-1]
+        assert all(text in line for text in ("could not connect", hosts.get_address(1), hosts.get_address(2))), line
+
+
+def test_the_parts_of_a_partition_train_on_and_mix_when_they_meet(create_hosts: CreateHosts) -> None:
+    """Nodes 2 and 3 get far ahead meanwhile."""
+    hosts, cut = create_hosts(4), [(one, other) for one in (0, 1) for other in (2, 3)]
+    write_job(hosts, ring(4), 1000)
+    commands = hosts.start_ranks(TRAIN, **VARIABLES)
+    train_on(hosts, range(4), 5)
+    for host in (2, 3):
+        (hosts.get_disk(host) / "fast").touch()
+    for pair in cut:
+        hosts.block(*pair)
+    train_on(hosts, range(4), 45)
+    for pair in cut:
+        hosts.unblock(*pair)
+    for host in (0, 1):
+        commands[host].wait_for(f"node {host} is back, with its own model", PATIENCE_S)
+    train_on(hosts, range(4), 20)
+    finish(hosts, commands)
+    assert not any("with the model of" in command.output for command in commands)
+    last = read_rows(hosts, 0)[-1]
+    assert (last["round"], None in last["node_accuracy"]) == (1000, False)
+    print(f"longest pause {find_pause(hosts, range(4)):.1f} s")  # noqa: T201
+
+
+def test_the_script_for_torchrun_outlives_the_first_host(create_hosts: CreateHosts) -> None:
+    hosts = create_hosts(3)
+    write_job(hosts, ring(3), 200)
+    launch = (*DECENTRAL, "launch", "job.yaml", "--with", "torchrun", "--out", "run", "-o", "job.sh")
+    assert hosts.start(0, launch).wait(PATIENCE_S) == 0
+    hosts.write("job.sh", (hosts.get_disk(0) / "job.sh").read_text())
+    variables = VARIABLES | {"PATH": f"{sys.prefix}/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
+    commands = [hosts.start(host, ["bash", "job.sh", hosts.get_address(0), str(host)], variables) for host in range(3)]
+    train_on(hosts, range(3), 5)
+    hosts.kill(0)
+    hosts.write("hurry", "")
+    assert [command.wait(PATIENCE_S) for command in commands[1:]] == [0, 0]
+    assert read_rows(hosts, 1)[-1]["round"] == 200
