@@ -13,7 +13,6 @@ from decentral.runtime.launch.detection import TORCHRUN, LaunchedRank, count_res
 from decentral.runtime.launch.stores import (
     LOOPBACK,
     StoreAddress,
-    call_within,
     connect_to_store,
     find_own_address,
     host_store,
@@ -30,6 +29,7 @@ from decentral.runtime.transport.interfaces import (
 )
 from decentral.runtime.transport.liveness import was_linked
 from decentral.runtime.transport.mpi_context import MPIContext
+from decentral.runtime.transport.timed_store import call_within
 
 _MAX_ADDRESSES = 16
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"

@@ -2,16 +2,15 @@
 
 import errno
 import socket
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future
+from collections.abc import Sequence
 from datetime import timedelta
 from ipaddress import ip_address
-from threading import Thread
 from typing import NamedTuple
 
 from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
 
 from decentral.runtime.transport.interfaces import find_route, list_addresses, list_outward_addresses
+from decentral.runtime.transport.timed_store import call_within
 
 LOOPBACK = "127.0.0.1"
 ANSWER_S = 5.0
@@ -96,21 +95,3 @@ def find_running_store(host: str, port: int, timeout_s: float) -> Store | None:
         return call_within(3 * ANSWER_S, lambda: connect_to_store(host, port, timeout_s))
     except (OSError, RuntimeError):
         return None
-
-
-def call_within(timeout_s: float, function: Callable[[], Store]) -> Store:
-    """Call a function in a thread of its own; torch waits for ever for an answer of a program that is no store.
-
-    Raises:
-        TimeoutError: it has not returned in time, and its thread is left behind.
-    """
-    outcome: Future[Store] = Future()
-
-    def call() -> None:
-        try:
-            outcome.set_result(function())
-        except (OSError, RuntimeError, ValueError) as error:
-            outcome.set_exception(error)
-
-    Thread(target=call, daemon=True).start()
-    return outcome.result(timeout_s)

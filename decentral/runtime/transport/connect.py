@@ -26,7 +26,7 @@ from decentral.runtime.transport.shared_memory import (
     SharedLink,
     connect_locally,
 )
-from decentral.runtime.transport.timed_store import StoreCalls
+from decentral.runtime.transport.timed_store import call_within
 
 _CONNECTING_AT_ONCE, _GRACE_S = 8, 2.0
 MAIN_MEMORY = "main memory"
@@ -239,8 +239,8 @@ class Connector:
                 kind = GuardedGlooLink if self.survive else GlooLink
                 link = partial(kind, edge, int(self.node == high), self.device, timeout_s, self.largest, self.pinned)
                 # gloo tries again and again if packets vanish, far beyond its timeout.
-                return StoreCalls(timeout_s + _GRACE_S).call(link)
-            except RuntimeError as error:
+                return call_within(timeout_s + _GRACE_S, link)
+            except (RuntimeError, TimeoutError) as error:
                 raise self._connect_error(neighbor, error, addresses[neighbor]) from error
 
         with ThreadPoolExecutor(_CONNECTING_AT_ONCE) as pool:

@@ -69,6 +69,28 @@ class StoreCalls:
         raise RuntimeError(f"no answer within {self._timeout_s:.3g} s")
 
 
+def call_within(timeout_s: float, function: Callable[[], T]) -> T:
+    """Call a function in a thread of its own, since some of torch's outlast their timeouts.
+
+    Raises:
+        TimeoutError: it has not returned in time, and its thread is left behind.
+    """
+    outcome: Future[T] = Future()
+
+    def call() -> None:
+        try:
+            outcome.set_result(function())
+        except Exception as error:  # noqa: BLE001  raised by whoever waits for the call
+            outcome.set_exception(error)
+
+    thread = Thread(target=call, daemon=True)
+    thread.start()
+    thread.join(timeout_s)
+    if not outcome.done():
+        raise TimeoutError(f"no answer within {timeout_s:.3g} s")
+    return outcome.result()
+
+
 class TimedStore(Store):
     """Another host's store. Its calls raise RuntimeError if it does not answer; it must outlive its PrefixStores.
 
