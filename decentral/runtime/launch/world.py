@@ -304,7 +304,7 @@ class World:
         """Build the group of all ranks over a spanning tree of the graph: hosts may reach only their neighbors."""
         parents = choose_parents(0, {node: sorted(graph[node]) for node in graph})
         tree = nx.Graph((child, parent) for child, parent in parents.items() if parent is not None)
-        if len(tree) < self.size:
+        if len(tree) < self.size or nx.density(graph) >= 1:  # if all are neighbors, gloo's ring is faster
             return self.build_world_group(epoch)
         links = connect_again(self.build_connector(epoch), "collectives", [*tree[self.rank]])
         return GraphGroup(self.rank, tree.adj, links)

@@ -19,7 +19,7 @@ FRAME_BYTES = 1 << 18
 PIECE_BYTES = FRAME_BYTES - 256
 """Bytes of data that fit into one message beside a few words."""
 NO_DATA = torch.empty(0, dtype=torch.uint8)
-_SMALLEST_FRAME_BYTES = 1 << 10  # frames have few sizes, since pools keep them by size
+_SMALLEST_FRAME_BYTES, _STEP_BYTES = 1 << 10, 64  # frames have few sizes, since pools keep them by size
 _ROOM_INTERVALS_S = 1e-4, 1e-2
 
 Receive = Callable[["Courier", list[Any], Tensor], None]
@@ -71,8 +71,8 @@ class Courier:
                 words, data = self._unsent.get()  # type: ignore[assignment]
                 if not self._wait_for_room():
                     return
-                frame = _encode(words, data, frame_pool)
-                under_way.append((frame, self.link.send(frame)))
+                frame, size = _encode(words, data, frame_pool)
+                under_way.append((frame, self.link.send(frame if isinstance(self.link, SharedLink) else frame[:size])))
                 while under_way and (len(under_way) >= self._depth or self._unsent.empty() or not under_way[0][1]):
                     frame, wait = under_way.popleft()
                     if wait is not None:
@@ -105,7 +105,8 @@ def get_frame_pool(link: Link) -> FramePool:
     return link.frame_pool if isinstance(link, SharedLink) else FramePool()
 
 
-def _encode(words: Sequence[Any], data: Tensor, frame_pool: FramePool) -> Tensor:
+def _encode(words: Sequence[Any], data: Tensor, frame_pool: FramePool) -> tuple[Tensor, int]:
+    """Return a frame with a message, and how many of its bytes to send."""
     text = json.dumps([data.nbytes, *words]).encode()
     head, size = bytearray(len(text).to_bytes(4, "little") + text), _SMALLEST_FRAME_BYTES
     while size < len(head) + data.nbytes:
@@ -113,8 +114,9 @@ def _encode(words: Sequence[Any], data: Tensor, frame_pool: FramePool) -> Tensor
     frame = frame_pool.acquire(size)
     frame[: len(head)] = torch.frombuffer(head, dtype=torch.uint8)
     frame[len(head) : len(head) + data.nbytes] = data.view(torch.uint8) if data.numel() else NO_DATA
-    frame[len(head) + data.nbytes :] = 0  # or what the memory held before would be sent
-    return frame
+    sent = (used := len(head) + data.nbytes) + -used % _STEP_BYTES
+    frame[used:sent] = 0  # or what the memory held before would be sent
+    return frame, sent
 
 
 def _decode(frame: Tensor) -> tuple[list[Any], Tensor]:

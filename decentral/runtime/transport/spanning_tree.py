@@ -10,6 +10,7 @@ from torch import Tensor
 from decentral.runtime.transport.courier import NO_DATA, PIECE_BYTES
 
 _CHILDREN = 2
+_PIECES, _SMALLEST_PIECE_BYTES = 16, 1 << 14  # a node passes a piece on only when it has all of it
 
 
 class Adjacency(NamedTuple):
@@ -60,7 +61,8 @@ def choose_parents(root: int, graph: Mapping[int, Sequence[int]]) -> dict[int, i
 
 def split_into_pieces(x: Tensor) -> Sequence[Tensor]:
     """Return views of `x: (d,)`, each of which fits into a message."""
-    pieces: Sequence[Tensor] = x.split(PIECE_BYTES // x.element_size())  # type: ignore[no-untyped-call]
+    size = min(max(x.nbytes // _PIECES, _SMALLEST_PIECE_BYTES), PIECE_BYTES)
+    pieces: Sequence[Tensor] = x.split(size // x.element_size())  # type: ignore[no-untyped-call]
     return pieces
 
 
