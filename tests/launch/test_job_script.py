@@ -95,6 +95,26 @@ def test_torchrun_on_many_hosts_asks_for_the_first(tmp_path: Path) -> None:
     assert rendered(tmp_path, "torchrun", host_names=("a", "b")).submit == "bash 'job torchrun.sh'"
 
 
+def test_with_survive_each_torchrun_has_a_fixed_number(tmp_path: Path) -> None:
+    """With c10d, torchrun stopped all ranks when the first host was lost."""
+    programs, said = stubs(tmp_path / "bin"), tmp_path / "words"
+    (programs / "torchrun").write_text(f'#!/bin/sh\nprintf "%s\\n" "$@" > "{said}"\n')
+    (programs / "srun").write_text('#!/bin/sh\nshift 2; SLURM_NODEID=1 exec "$@"\n')
+    told = {"SAID": str(tmp_path / "said"), "SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "any"}
+    for launcher, names, words in (
+        ("torchrun", (), ("first-host", "1")),
+        ("torchrun", ("first-host", "other"), ("1",)),
+        ("slurm-torchrun", (), ()),
+    ):
+        result = rendered(tmp_path, launcher, survives=True, host_names=names)
+        assert result.submit.endswith(" NUMBER") == bool(words)
+        (script := tmp_path / "job.sh").write_text(script_of(launcher, result))
+        assert run(script, programs, *words, **told).returncode == 0
+        parsed = get_args_parser().parse_args(said.read_text().splitlines())
+        assert (parsed.rdzv_backend, parsed.master_addr, parsed.node_rank) == ("static", "first-host", 1)
+        said.unlink()
+
+
 SRUN_DIRECTIVES = {"nodes": "2", "ntasks": "4", "ntasks-per-node": "2", "cpus-per-task": "3", "signal": "USR1@120"}
 # Any other signal makes torchrun kill its ranks after half a minute.
 TORCHRUN_DIRECTIVES = {"nodes": "2", "ntasks": "2", "ntasks-per-node": "1", "cpus-per-task": "6", "signal": "TERM@120"}

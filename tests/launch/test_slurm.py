@@ -121,6 +121,26 @@ def test_the_warning_before_the_time_limit_makes_a_checkpoint_from_which_the_nex
     wait_for_log(slurm, folder, following, "started again: the run goes on from round ")
 
 
+@SCRIPTS
+def test_with_survive_a_job_longer_than_its_time_limit_is_requeued_and_finishes(
+    slurm: SlurmLab, decentral: Command, small: Path, launcher: str
+) -> None:
+    """The warning before the limit killed all ranks, and a requeued job began anew."""
+    settings = ("transport.survive=true", "rounds=2000", "evaluate_every=500", "least_gradient_s=0.04")
+    folder, script = small.parent, write_script(decentral, launcher, *(f"-s{setting}" for setting in settings))
+    job = slurm.submit("--time=30", script, cwd=folder)
+    wait_for_log(slurm, folder, job, "round 0 ")
+    assert slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=3").returncode == 0
+    wait_until(lambda: slurm.describe_job(job)["Restarts"] == "1", 150, "the job is requeued")
+    assert slurm.run("scontrol", "update", f"JobId={job}", "TimeLimit=30").returncode == 0
+    assert slurm.wait_for_end(job, 300) == "COMPLETED", read_log(folder, job)
+    assert json.loads((folder / "run" / "resumed.jsonl").read_text())["from_round"] > 0
+    assert "not of the same nodes" not in read_log(folder, job)
+    rows = (folder / "run" / "metrics.jsonl").read_text().splitlines()
+    assert [json.loads(row)["round"] for row in rows] == [*range(0, 2001, 500)]
+    assert list_models(folder / "run") == MODELS
+
+
 def test_each_task_of_a_job_array_is_a_run_of_its_own(slurm: SlurmLab, decentral: Command, small: Path) -> None:
     folder = small.parent
     script = folder / write_script(decentral, "slurm-srun")
