@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from decentral.algorithms import DSGD
 from decentral.config.loading import load_experiment
 from decentral.experiment.jobs.running_job import JOB_FILE, announce_job
 from decentral.experiment.results.run_folder import create_run_folder
 from decentral.experiment.run import experiment_digest
-from decentral.runtime.launch.admission import count_refusals, publish_terms
+from decentral.runtime.launch.admission import count_refusals, publish_experiment
 from decentral.runtime.launch.job_store import JobStore
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.roster import Roster
@@ -22,9 +23,9 @@ from tests.cli.conftest import Command
 
 @contextmanager
 def running(file: Path, *more: str) -> Iterator[JobStore]:
-    job, overrides = JobStore.keep(LOOPBACK, 30), ["transport.survive=true", *more]
     with use_environment({SECRET_VARIABLE: "made"}):
-        publish_terms(job.store, experiment_digest(load_experiment(file, overrides).experiment))
+        job, overrides = JobStore.keep(LOOPBACK, 30), ["transport.survive=true", *more]
+        publish_experiment(job.store, experiment_digest(load_experiment(file, overrides).experiment))
     for rank in range(4):
         announce_linked(job.store, rank)
     folder = create_run_folder(file.with_name("run"), "")
@@ -45,7 +46,7 @@ def test_only_a_missing_node_with_the_secret_and_the_experiment_joins(decentral:
         assert refuse(decentral).startswith("all 4 nodes of the job have a process")
         with use_environment({SECRET_VARIABLE: "wrong"}):
             assert "another secret than the job" in refuse(decentral)
-        assert count_refusals(job.store) == 1
+        assert count_refusals(job.server) == 1
         small.write_text(small.read_text().replace("rounds: 12", "rounds: 13"))
         assert "reads another experiment" in refuse(decentral)
 
@@ -59,14 +60,18 @@ def test_a_job_that_is_over_is_not_joined(decentral: Command, small: Path) -> No
         assert refuse(decentral).startswith("the job in run is over; ")
     assert refuse(decentral).startswith("the job in run is over, or runs without transport.survive")
     file.write_text(left_by_a_kill.replace('"id": "', '"id": "earlier'))
-    assert refuse(decentral).startswith("the job in run is over, or does not answer at 127.0.0.1:")
+    with use_environment({SECRET_VARIABLE: "made"}):
+        assert refuse(decentral).startswith("the job in run is over, or does not answer at 127.0.0.1:")
     file.write_text("{")
     assert "was not written by this program" in refuse(decentral)
 
 
-def test_a_token_method_is_not_joined(decentral: Command, small: Path) -> None:
-    with running(small, "algorithm=mcgd"):
-        assert "is a token method, whose nodes cannot come back" in refuse(decentral)
+def test_a_method_that_rules_it_out_is_not_joined(
+    decentral: Command, small: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DSGD, "can_rejoin", False)
+    with running(small, "algorithm=dsgd"):
+        assert "nodes of dsgd cannot come back" in refuse(decentral)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """Who is let into a job, where its stores listen, and which links it may use."""
 
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from threading import local
 
@@ -22,29 +22,36 @@ pytestmark = pytest.mark.timeout(90)
 @pytest.mark.parametrize(
     ("common", "other", "fault"), [(b"a", b"b", "another secret"), (b"a", None, "no secret"), (None, b"b", "a secret")]
 )
-def test_another_secret_ends_a_start_and_leaves_a_running_job_alone(
+def test_another_secret_is_refused_and_changes_nothing_for_the_others(
     common: bytes | None, other: bytes | None, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     known, store = local(), HashStore()
     monkeypatch.setattr(admission, "read_secret", lambda: known.secret)
 
-    def admit(rank: int, secret: bytes | None) -> str:
+    def admit(rank: int, secret: bytes | None) -> None:
         known.secret = secret
-        try:
-            admission.admit(store, rank, range(3), 7)
-        except ConfigError as error:
-            return str(error)
-        return ""
+        part = admission.enter_store(store, f"node {rank}", 30) if rank else admission.prepare_store(store)
+        admission.admit(part, rank, range(3), 7)
 
     with ThreadPoolExecutor(3) as pool:
-        (line,) = {*pool.map(admit, range(3), (common, other, common))}
-        assert line.startswith(f"node 1 is refused: it has {fault}")
-        store = HashStore()
-        assert {*pool.map(admit, range(3), [common] * 3)} == {""}
-    for rank in (1, 0):
-        assert fault in admit(rank, other)
-        assert admit(rank, common) == ""
+        waiting = [pool.submit(admit, rank, common) for rank in (0, 2)]
+        for _ in ("at the start", "later"):
+            with pytest.raises(ConfigError, match=f"node 1 is refused: it has {fault}"):
+                admit(1, other)
+            admit(1, common)
+            assert [each.result() for each in waiting] == [None, None]
     assert admission.count_refusals(store) == 2
+
+
+def test_a_stranger_that_is_first_in_a_launchers_store_keeps_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = HashStore()
+    admission.prepare_store(store).set("key", "the stranger's")
+    monkeypatch.setattr(admission, "read_secret", lambda: b"secret")
+    with ThreadPoolExecutor(1) as pool:
+        entered = pool.submit(admission.enter_store, store, "node 1", 30, is_public=True)
+        assert not wait([entered], 0.05).done
+        admission.prepare_store(store).set("key", "the job's")
+    assert entered.result().get("key") == b"the job's"
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ from decentral.errors import (
 )
 from decentral.experiment.jobs.netlab import NetworkLab, current_lab_options
 from decentral.runtime.events import log_consensus_step, log_links
-from decentral.runtime.launch.admission import publish_terms
+from decentral.runtime.launch.admission import publish_experiment
 from decentral.runtime.launch.detection import STARTED_BY, SUPERVISED_ALONE, LaunchedRank, advise_unset, detect_launcher
 from decentral.runtime.launch.meeting import choose_store_host
 from decentral.runtime.launch.own_device import describe_shared_gpu, resolve_own_device
@@ -227,7 +227,7 @@ def _supervise_all(
 
     transport = experiment.transport
     job = JobStore.keep(choose_store_host(transport, one_machine=True), transport.connect_timeout_s)
-    publish_terms(job.store, experiment_digest(experiment))
+    publish_experiment(job.store, experiment_digest(experiment))
     advice = advise_join(experiment, folder)
     supervisor = Supervisor(job, experiment.nodes, print_stderr, transport.restarts, disturb, advice=advice)
     starting = transport.list_starting_nodes(experiment.nodes)

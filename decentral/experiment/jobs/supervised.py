@@ -33,7 +33,7 @@ from decentral.experiment.results.run_folder import adopt_run_folder, lock_run_f
 from decentral.experiment.resume import ResumePoint
 from decentral.experiment.run import experiment_digest
 from decentral.experiment.sites import load_present_sites
-from decentral.runtime.launch.admission import admit, check_experiment, check_secret
+from decentral.runtime.launch.admission import admit, check_experiment
 from decentral.runtime.launch.detection import BY_HAND, SUPERVISED_ALONE, TORCHRUN, LaunchedRank, count_restarts
 from decentral.runtime.launch.independent_ranks import Supervisor
 from decentral.runtime.launch.job_secret import MADE_VARIABLE, read_kept_secret
@@ -149,14 +149,13 @@ def join_job(run: Path, node: int | None) -> int:
         JobFailedError: the node or the job failed.
     """
     running, folder = read_running_job(run), run.resolve()
-    job = _find_job(running, run)
     secret = os.environ.get(SECRET_VARIABLE) or read_kept_secret(running.secret_file)
     here = running.working_folder if running.working_folder.is_dir() else Path.cwd()
     with use_environment({SECRET_VARIABLE: secret}), chdir(here):
+        job = _find_job(running, run)
         try:
             experiment = load_experiment(running.file, running.overrides).experiment
             job = job.keep_copy(experiment.transport)
-            check_secret(job.store, "this process")
             job.store.check([JOB_KEY, f"{JOB_KEY}/{running.id}"])  # so that the copy has them
             check_experiment(
                 job.store, f"this process, with {running.file} as it is now,", experiment_digest(experiment)
@@ -215,9 +214,7 @@ def _claim_missing(supervisor: Supervisor, job: JobStore, nodes: int, node: int 
 
 def _check_can_return(experiment: Experiment) -> None:
     if not can_return(experiment):
-        raise ConfigError(
-            f"{experiment.algorithm.name} is a token method, whose nodes cannot come back; the job goes on without them"
-        )
+        raise ConfigError(f"nodes of {experiment.algorithm.name} cannot come back; the job goes on without them")
 
 
 def _explain_occupied(job: JobStore, node: int) -> ConfigError:

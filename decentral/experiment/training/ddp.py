@@ -23,6 +23,7 @@ from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
 from decentral.runtime.timeline import Timeline
+from decentral.runtime.transport.authentication import authenticate_group
 from decentral.runtime.transport.gloo import describe_connection_error
 from decentral.runtime.transport.links import BrokenLinkError
 
@@ -123,6 +124,8 @@ def ddp_group(world: World, epoch: int) -> Iterator[GradientAverager | None]:
             dist.init_process_group(
                 backend, store=store, rank=world.rank, world_size=world.size, timeout=timedelta(seconds=timeout_s)
             )
+        if backend == "gloo":
+            authenticate_group(dist.group.WORLD, store)
         if (group := world.build_gradient_group(epoch)) is not None:
             averager = GradientAverager(group, world.size, timeout_s)
         yield averager

@@ -55,9 +55,7 @@ class Session:
         self._has_wrapped = False
         self._wrapped: list[ref[WrappedModel]] = []
         self._abandoned: list[RankDriver] = []  # of models that exist no more; see `_close_abandoned`
-        self.counts = StepCounts(
-            world.open_store("steps", is_timed=True), world.rank, self._list_rounds, world.transport.timeout_s
-        )
+        self.counts = StepCounts(world.open_store("steps"), world.rank, self._list_rounds, world.transport.timeout_s)
         self._planner = Planner(world, ConsensusSteps(world, log=log_consensus_step if world.rank == 0 else None))
 
     def wrap(

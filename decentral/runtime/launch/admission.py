@@ -1,87 +1,111 @@
 """Whether a process belongs to a job: it has the same secret and the same experiment as node 0.
 
-A process finds that out at the store before it links with anybody, so that a mistake is named at once and disturbs
-nobody. One that skips this is refused by each link (`transport.authentication`).
+With a secret, the job uses only a signed part of each store, whose name is drawn anew, so that nothing of an earlier
+job counts. A process finds out there whether it has the secret, before it links with anybody: a mistake is named at
+once, and disturbs nobody. One that skips this is refused by each link (`transport.authentication`).
 """
 
-import hmac
-import secrets
 from collections.abc import Sequence
+from secrets import token_hex
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import ConfigError, LostNeighborError
 from decentral.runtime.transport.authentication import SECRET_VARIABLE, read_secret
+from decentral.runtime.transport.signed_store import SignedStore, select_part
+from decentral.runtime.transport.timed_store import wait_for_keys
 
-_NONE = "none"
-
-
-def publish_terms(store: Store, digest: int) -> None:
-    """Publish the experiment's digest and a signature by the secret, unless the job has done so before."""
-    salt = secrets.token_hex(16)
-    store.compare_set("admission/terms", "", f"{digest} {salt} {_sign(salt)}")
+_PART = "decentral/part"
+_HAS_SECRET, _REFUSALS = "decentral/has secret", "decentral/refusals"  # not signed; they only choose words for the user
 
 
-def check_secret(store: Store, who: str) -> None:
-    """Raise ConfigError, and count that for the job's log, if this process has not the secret of the job."""
-    _, salt, required = _read(store, "terms", who).split()
-    if hmac.compare_digest(found := _sign(salt), required):
-        return
-    store.add("admission/refusals", 1)
-    fault = "another secret than the job"
-    if _NONE in (found, required):
-        fault = "no secret, and the job has one" if found == _NONE else "a secret, and the job has none"
+def prepare_store(store: Store) -> Store:
+    """Return the job's part of a store, which others can enter from now on."""
+    gate = _sign(store)
+    name = gate.compare_set(_PART, "", token_hex(16)).decode()
+    store.set(_HAS_SECRET, "no" if read_secret() is None else "yes")
+    return select_part(gate, name)
+
+
+def is_prepared(store: Store) -> bool:
+    """Whether a store is that of some job."""
+    return bool(store.check([_HAS_SECRET]))
+
+
+def enter_store(store: Store, who: str, timeout_s: float, is_public: bool = False) -> Store:
+    """Return the job's part of a store, once node 0 has prepared it.
+
+    Args:
+        is_public: whether the store has run before node 0 came, so that a stranger may have prepared it for itself.
+
+    Raises:
+        ConfigError: this process has not the secret of the job.
+        LostNeighborError: node 0 did not come in time.
+    """
+    gate = _sign(store)
+    waits = is_public and gate is not store
+    if wait_for_keys(gate, [_PART], timeout_s, lambda: not waits and is_prepared(store)) or gate.check([_PART]):
+        return select_part(gate, gate.get(_PART).decode())
+    if not is_prepared(store):
+        raise _explain_absence(who, "node 0")
+    store.append(_REFUSALS, "+")  # type: ignore[attr-defined]
+    fault = "another secret than the job" if store.get(_HAS_SECRET) == b"yes" else "a secret, and the job has none"
+    fault = "no secret, and the job has one" if gate is store else fault
     raise ConfigError(f"{who} is refused: it has {fault}; set the same {SECRET_VARIABLE} for all ranks")
+
+
+def count_refusals(store: Store) -> int:
+    """Return how many processes say that `enter_store` has refused them."""
+    return len(store.compare_set(_REFUSALS, "", ""))
+
+
+def _sign(store: Store) -> Store:
+    return store if (secret := read_secret()) is None else SignedStore(store, secret)
+
+
+def publish_experiment(store: Store, digest: int) -> None:
+    """Publish the experiment's digest in the job's part of a store, unless the job has done so before."""
+    store.compare_set("admission/experiment", "", str(digest))
 
 
 def check_experiment(store: Store, who: str, digest: int) -> None:
     """Raise ConfigError if the job runs another experiment."""
-    if _read(store, "terms", who).split()[0] != str(digest):
+    if _read(store, "experiment", who, "node 0") != str(digest):
         raise ConfigError(f"{who} reads another experiment than node 0; give every rank the same file and -s options")
 
 
-def count_refusals(store: Store) -> int:
-    """Return how many processes came without the job's secret."""
-    return int(store.add("admission/refusals", 0))
-
-
 def admit(store: Store, rank: int, starting: Sequence[int], digest: int) -> None:
-    """Check the secret and the experiment of a rank; one that comes to a running job changes nothing for the others.
+    """Check the experiment of a rank; one that comes to a running job changes nothing for the others.
 
     Args:
+        store: the job's part of one.
         starting: the ranks that start the job, which call this together.
 
     Raises:
-        ConfigError: this rank has another experiment or secret, or a rank that starts the job has another secret.
+        ConfigError: this rank has another experiment.
         LostNeighborError: a rank did not come in time.
     """
     who = f"node {rank}"
     if rank == 0:
-        publish_terms(store, digest)
-    try:
-        check_secret(store, who)
-    except ConfigError as error:
-        store.compare_set(f"admission/rank {rank}", "", str(error))
-        raise
-    store.compare_set(f"admission/rank {rank}", "", _NONE)
-    if rank == 0 and not store.check(["admission/verdict"]):
-        faults = (_read(store, f"rank {other}", who) for other in starting)
-        store.set("admission/verdict", next((fault for fault in faults if fault != _NONE), _NONE))
+        publish_experiment(store, digest)
+    store.set(f"admission/rank {rank}", "1")
+    if rank == 0 and not store.check(["admission/all"]):
+        for other in starting:
+            _read(store, f"rank {other}", who, f"node {other}")
+        store.set("admission/all", "1")
     check_experiment(store, who, digest)
-    if (fault := _read(store, "verdict", who)) != _NONE:
-        raise ConfigError(fault)
+    _read(store, "all", who, "the others")
 
 
-def _sign(salt: str) -> str:
-    secret = read_secret()
-    return _NONE if secret is None else hmac.digest(secret, f"admission {salt}".encode(), "sha256").hex()
-
-
-def _read(store: Store, key: str, who: str) -> str:
+def _read(store: Store, key: str, who: str, awaited: str) -> str:
     try:
         return str(store.get(f"admission/{key}").decode())
     except RuntimeError as error:
-        raise LostNeighborError(
-            f"{who} waited in vain for the job's {key} at the start; check that all ranks run, or raise "
-            "transport.connect_timeout_s"
-        ) from error
+        raise _explain_absence(who, awaited) from error
+
+
+def _explain_absence(who: str, awaited: str) -> LostNeighborError:
+    return LostNeighborError(
+        f"{who} waited in vain for {awaited} at the start; check that all ranks run, with the same {SECRET_VARIABLE} "
+        "or none, or raise transport.connect_timeout_s"
+    )

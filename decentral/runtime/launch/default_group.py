@@ -33,6 +33,7 @@ UNCONNECTED = "unconnected"
 """Backend of the default group in a process that was started again."""
 _INIT, _NEW_GROUP = dist.init_process_group, dist.new_group
 LOCAL_ADDRESSES = ("localhost", "127.0.0.1", "::1")
+_KEPT_STORES: list[Any] = []  # a script's own group may outlast the job's, and torch keeps no store of Python alive
 
 
 def adopt_ranks() -> None:
@@ -99,7 +100,7 @@ class DefaultGroup:
         self._guard = CollectiveGuard(world) if world.transport.survive and world.size > 1 else None
         if not dist.is_initialized():
             # Pairs connect when a script's collective first needs them, since hosts may reach only their neighbors.
-            with use_environment({} if world.one_machine else {"TORCH_GLOO_LAZY_INIT": "1"}):
+            with use_environment({} if world.connects_all_pairs else {"TORCH_GLOO_LAZY_INIT": "1"}):
                 self.init(_choose_backends())
             self._own = dist.group.WORLD
         _replace_everywhere("init_process_group", self._original, self.init)
@@ -125,6 +126,8 @@ class DefaultGroup:
                 f"found init_process_group with {world_size} ranks, after decentral.init() found {self._world.size}; "
                 "call init_process_group first, or start the script with torchrun"
             )
+        if self._own is not None:
+            _KEPT_STORES[:] = [self._world.store]
         if self._guard is not None:
             self._init_guarded(self._guard)
             return

@@ -191,7 +191,7 @@ class Supervisor:
             for rank in range(self._size):  # so that the own copy of the store has it
                 self._liveness.read_version(rank)
             self.on_linked([*filter(None, map(self._liveness.read_address, range(self._size)))])
-        if self._job.is_kept_here and (refusals := count_refusals(self._store)) > self._refusals:
+        if (server := self._job.own.server) is not None and (refusals := count_refusals(server)) > self._refusals:
             self._refusals = refusals
             self._notify(f"refused a process that does not have the job's secret ({refusals} so far)")
         if self._roster.has_finished():

@@ -14,7 +14,8 @@ from typing import NamedTuple
 from torch.distributed import HashStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
-from decentral.errors import MissingEnvironmentError
+from decentral.errors import ConfigError, MissingEnvironmentError
+from decentral.runtime.launch.admission import enter_store, is_prepared, prepare_store
 from decentral.runtime.launch.detection import BY_HAND, LaunchedRank
 from decentral.runtime.launch.meeting import choose_store_host, open_meeting, select_attempt
 from decentral.runtime.launch.stores import (
@@ -27,7 +28,7 @@ from decentral.runtime.launch.stores import (
 )
 from decentral.runtime.launch.transport_choice import init_mpi
 from decentral.runtime.transport.interfaces import find_route
-from decentral.runtime.transport.timed_store import CopiedStore
+from decentral.runtime.transport.timed_store import CopiedStore, TimedStore, call_within
 
 _ADDRESS_KEY = "decentral/job store"
 _OWN_VARIABLE, _ORIGINAL_VARIABLE = "DECENTRAL_OWN_STORE", "DECENTRAL_ORIGINAL_STORE"
@@ -41,10 +42,15 @@ class JobStore:
     store: Store
     host: str
     port: int
-    is_kept_here: bool = False
+    server: Store | None = None  # the whole store, if this process keeps it
     follows_another: bool = False  # whether the launcher has started all ranks before
     launcher_store: Store | None = None  # where a rank that is started again finds the address; lives with this
     copy: "JobStore | None" = None  # which `store` writes to, and falls back on
+
+    @property
+    def is_kept_here(self) -> bool:
+        """Whether the store runs in this process."""
+        return self.server is not None
 
     @property
     def own(self) -> "JobStore":
@@ -59,14 +65,14 @@ class JobStore:
     @classmethod
     def keep(cls, host: str, timeout_s: float, port: int = 0) -> "JobStore":
         """Start the store in this process; a supervisor may take it for the launcher's, and find it there."""
-        store = host_store(locate_store(host, host == LOOPBACK), timeout_s, port)
-        store.set(_ADDRESS_KEY, f"{store.port} ")
-        return cls(select_attempt(store, 0), host, store.port, is_kept_here=True)
+        store = prepare_store(server := host_store(locate_store(host, host == LOOPBACK), timeout_s, port))
+        store.set(_ADDRESS_KEY, f"{server.port} ")
+        return cls(select_attempt(store, 0), host, server.port, server)
 
     @classmethod
     def find(cls, host: str, port: int, timeout_s: float) -> "JobStore | None":
-        """Connect to the store; return None if it does not run."""
-        store = find_running_store(locate_store(host, host == LOOPBACK).host, port, timeout_s)
+        """Connect to the store; return None if it does not run, and raise ConfigError if it has another secret."""
+        store = _enter_running_store(locate_store(host, host == LOOPBACK).host, port, timeout_s)
         return None if store is None else cls(select_attempt(store, 0), host, port)
 
     def keep_copy(self, transport: Transport, port: int = 0) -> "JobStore":
@@ -109,20 +115,29 @@ class RankStores(NamedTuple):
 def find_job_store(address: str, timeout_s: float = ANSWER_S) -> Store:
     """Connect to a supervisor's store; raises RuntimeError if it does not run."""
     host, port = address.split()
-    if (found := JobStore.find(host, int(port), timeout_s)) is None:
-        raise RuntimeError(f"no store answers at {host}:{port}")
-    return found.store
+    with suppress(ConfigError):  # another job has the port now
+        if (found := JobStore.find(host, int(port), timeout_s)) is not None:
+            return found.store
+    raise RuntimeError(f"no store of the job answers at {host}:{port}")
 
 
-def open_rank_stores(met: Store, transport: Transport) -> RankStores:
-    """Return the stores that the variables of this rank name.
+def _enter_running_store(host: str, port: int, timeout_s: float) -> Store | None:
+    store = find_running_store(host, port, timeout_s)
+    with suppress(RuntimeError, TimeoutError):  # it may end meanwhile
+        if store is not None:
+            return call_within(ANSWER_S, lambda: enter_store(store, "this process", 0) if is_prepared(store) else None)
+    return None
+
+
+def open_rank_stores(met: Store, transport: Transport, one_machine: bool) -> RankStores:
+    """Return the stores that the variables of this rank name; no call waits for a host that has fallen silent.
 
     Args:
         met: the store to which the rank's variables have led.
     """
     timeout_s, address = transport.connect_timeout_s, os.environ.get(_OWN_VARIABLE, "")
     if not transport.survive:
-        return RankStores(met, met, "")
+        return RankStores(met if one_machine else TimedStore(lambda: met, timeout_s), met, "")
     if not address:
         return RankStores(CopiedStore(lambda: met, timeout_s, HashStore()), met, "")
     if not (original := os.environ.get(_ORIGINAL_VARIABLE)):
@@ -152,10 +167,10 @@ def meet_supervisors(launched: LaunchedRank, transport: Transport) -> JobStore:
         kept, follows = JobStore.keep(named or meeting.host, timeout_s), meeting.store.check([_ADDRESS_KEY])
         meeting.store.set(_ADDRESS_KEY, f"{kept.port} {named}")
         return replace(kept, follows_another=follows, launcher_store=meeting.store)
-    deadline = monotonic() + timeout_s
+    deadline, store = monotonic() + timeout_s, TimedStore(lambda: meeting.store, timeout_s)
     while monotonic() < deadline:  # the address may still be that of the attempt before
         try:
-            port, _, host = meeting.store.get(_ADDRESS_KEY).decode().partition(" ")
+            port, _, host = store.get(_ADDRESS_KEY).decode().partition(" ")
         except RuntimeError:
             break
         if (found := JobStore.find(host or meeting.host, int(port), timeout_s)) is not None:
@@ -170,7 +185,7 @@ def meet_supervisors(launched: LaunchedRank, transport: Transport) -> JobStore:
 def _find_running_job(host: str, port: int, timeout_s: float) -> JobStore | None:
     """Return the store of another host's supervisor, if one answers at an address."""
     route = find_route(host)
-    store = find_running_store(host, port, timeout_s) if route and not route.is_local else None
+    store = _enter_running_store(host, port, timeout_s) if route and not route.is_local else None
     with suppress(RuntimeError):
         if store is not None and store.check([_ADDRESS_KEY]):
             found_port, _, named = store.get(_ADDRESS_KEY).decode().partition(" ")

@@ -9,6 +9,7 @@ from torch.distributed import PrefixStore, Store, rendezvous  # type: ignore[att
 
 from decentral.config import Transport
 from decentral.errors import MissingEnvironmentError
+from decentral.runtime.launch.admission import enter_store, prepare_store
 from decentral.runtime.launch.detection import TORCHRUN, LaunchedRank, count_restarts
 from decentral.runtime.launch.stores import (
     LOOPBACK,
@@ -29,7 +30,8 @@ from decentral.runtime.transport.interfaces import (
 )
 from decentral.runtime.transport.liveness import was_linked
 from decentral.runtime.transport.mpi_context import MPIContext
-from decentral.runtime.transport.timed_store import call_within
+from decentral.runtime.transport.signed_store import select_part
+from decentral.runtime.transport.timed_store import TimedStore, call_within
 
 _MAX_ADDRESSES = 16
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
@@ -51,16 +53,19 @@ def meet(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext |
 
 
 def open_meeting(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None) -> Meeting:
-    """Connect to the store of the job, which rank 0 or its launcher hosts.
+    """Connect to the store of the job, which rank 0 or its launcher hosts, and return the job's part of it.
 
     Raises:
+        ConfigError: this process has another secret than rank 0.
+        LostNeighborError: rank 0 did not come.
         MissingEnvironmentError: it cannot be reached.
     """
     try:
         if mpi_context is not None and launched.master is None:
             return _meet_by_mpi(launched, transport, mpi_context)
         connect = partial(_meet_at_address, launched.rendezvous_url, launched, transport)
-        return Meeting(call_within(transport.connect_timeout_s + _PATIENCE_S, connect), str(launched.master))
+        store = call_within(transport.connect_timeout_s + _PATIENCE_S, connect)
+        return Meeting(_enter(store, launched, transport, _uses_launcher_store()), str(launched.master))
     except TimeoutError as error:
         raise MissingEnvironmentError(
             f"rank {launched.rank} reaches {launched.master}:{launched.port}, where another program than rank 0 "
@@ -79,19 +84,31 @@ def open_meeting(launched: LaunchedRank, transport: Transport, mpi_context: MPIC
 
 def select_attempt(store: Store, restarts: int) -> Store:
     """Return the part of a job's store for one attempt, since torchrun keeps the addresses of the last one in it."""
-    return PrefixStore(f"attempt/{restarts}", store)
+    return select_part(store, f"attempt/{restarts}")
+
+
+def _enter(store: Store, launched: LaunchedRank, transport: Transport, is_public: bool = False) -> Store:
+    if launched.rank == 0:
+        return prepare_store(store)
+    enter = partial(enter_store, store, f"node {launched.rank}", transport.connect_timeout_s, is_public)
+    return call_within(transport.connect_timeout_s + _PATIENCE_S, enter)
+
+
+def _uses_launcher_store() -> bool:
+    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == str(True)
 
 
 def _meet_at_address(url: str, launched: LaunchedRank, transport: Transport) -> Store:
     timeout_s = transport.connect_timeout_s
-    if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == str(True):
+    if _uses_launcher_store():
         store, _, _ = next(rendezvous(url, launched.rank, launched.size, timeout=timedelta(seconds=timeout_s)))
         return store  # type: ignore[no-any-return]
     # With a named interface, rank 0 may call its host localhost although the others are elsewhere.
     is_alone = launched.local_size == launched.size or choose_store_host(transport, launched.one_machine) == LOOPBACK
     address, port = locate_store(str(launched.master), is_alone), launched.port or 0
     if launched.rank == 0:
-        return host_store(address, timeout_s, port, launched.size)
+        prepare_store(store := host_store(address, timeout_s, port))  # at once; the next client waits for all ranks
+        return host_store(address, timeout_s, store.port, launched.size)
     return connect_to_store(address.host, port, timeout_s, launched.size)
 
 
@@ -102,11 +119,12 @@ def _meet_by_mpi(launched: LaunchedRank, transport: Transport, mpi_context: MPIC
         only = select_only_address(hosts)
         hosts = [only] if only else hosts[:_MAX_ADDRESSES]
         store = host_store(StoreAddress(hosts[0], only), timeout_s)
+        meeting = Meeting(prepare_store(store), hosts[0])
         mpi_context.broadcast_text(" ".join([str(store.port), *hosts]))
-        return Meeting(store, hosts[0])
+        return meeting
     port, *hosts = mpi_context.broadcast_text("").split()
     host = find_reachable(hosts, int(port), timeout_s)
-    return Meeting(connect_to_store(host, int(port), timeout_s), host)
+    return Meeting(_enter(connect_to_store(host, int(port), timeout_s), launched, transport), host)
 
 
 def choose_store_host(transport: Transport, one_machine: bool) -> str:
@@ -129,10 +147,11 @@ def open_lasting_store(launched: LaunchedRank, meeting: Meeting, transport: Tran
     if launched.rank == 0:  # the others reach it where they reach its links
         named = choose_store_host(transport, launched.one_machine or transport.interface == loopback_interface())
         store = host_store(StoreAddress(LOOPBACK, named or None), timeout_s)
+        part = prepare_store(store)
         meeting.store.set("lasting store", f"{store.port} {named}")
-        return store
-    port, _, host = meeting.store.get("lasting store").decode().partition(" ")
-    return connect_to_store(host or meeting.host, int(port), timeout_s)
+        return part
+    port, _, host = TimedStore(lambda: meeting.store, timeout_s).get("lasting store").decode().partition(" ")
+    return _enter(connect_to_store(host or meeting.host, int(port), timeout_s), launched, transport)
 
 
 def _list_meeting_addresses(launched: LaunchedRank, transport: Transport) -> list[str]:

@@ -13,7 +13,7 @@ from secrets import token_hex
 from decentral.config import Transport
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
-from decentral.runtime.launch.admission import admit, publish_terms
+from decentral.runtime.launch.admission import admit, publish_experiment
 from decentral.runtime.launch.detection import BY_HAND, SUPERVISED_SCRIPT, TORCHRUN, LaunchedRank, detect_launcher
 from decentral.runtime.launch.independent_ranks import Notify, Supervisor
 from decentral.runtime.launch.job_store import JobStore, meet_supervisors
@@ -93,7 +93,7 @@ def supervise_script(
     with use_environment({SECRET_VARIABLE: token_hex(32)} if made_secret else {}):
         if launched is None:
             job = JobStore.keep(choose_store_host(transport, one_machine=True), transport.connect_timeout_s)
-            publish_terms(job.store, _SCRIPT_DIGEST)
+            publish_experiment(job.store, _SCRIPT_DIGEST)
         else:
             job = _meet(launched, transport)
         stays = launched is not None and launched.launcher != BY_HAND.launcher

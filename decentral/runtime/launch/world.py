@@ -5,7 +5,7 @@ import socket
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
 import networkx as nx
@@ -35,6 +35,7 @@ from decentral.runtime.launch.tls import check_tls
 from decentral.runtime.launch.transport_choice import choose_backend, init_mpi
 from decentral.runtime.timeline import Timeline
 from decentral.runtime.transport import nccl
+from decentral.runtime.transport.authentication import authenticate_group
 from decentral.runtime.transport.collectives import GlooGroup, ProcessGroup, SelectedGroup, WorldGroup
 from decentral.runtime.transport.connect import (
     MAIN_MEMORY,
@@ -60,12 +61,15 @@ from decentral.runtime.transport.mpi_context import MPIContext
 from decentral.runtime.transport.notices import Rumor
 from decentral.runtime.transport.process_group_links import Backend, StreamGroup
 from decentral.runtime.transport.shared_memory_group import SeparateHostsError, SharedMemoryGroup, connect_host_group
+from decentral.runtime.transport.signed_store import select_part
 from decentral.runtime.transport.spanning_tree import choose_parents
 from decentral.runtime.transport.surviving_group import SteppingGroup
-from decentral.runtime.transport.timed_store import TimedStore
 from decentral.runtime.transport.transfer_watch import TransferWatch
 from decentral.topology.edge_coloring import split_into_matchings
 from decentral.topology.topology import Topology
+
+MOST_IN_PAIRS = 16
+"""Up to so many ranks of one machine all connect with each other, which makes their collectives faster."""
 
 
 @dataclass(frozen=True)
@@ -91,13 +95,20 @@ class World:
 
     @classmethod
     def join(
-        cls, launched: LaunchedRank, transport: Transport, nodes: int, digest: int, device: torch.device | None = CPU
+        cls,
+        launched: LaunchedRank,
+        transport: Transport,
+        nodes: int,
+        digest: int,
+        device: torch.device | None = CPU,
+        writes_checkpoints: bool = True,
     ) -> "World":
         """Connect to the other ranks.
 
         Args:
             digest: digest of the experiment, which must be the same on all ranks.
             device: on which this rank computes; None if it is not known yet: see `with_device`.
+            writes_checkpoints: whether the ranks will agree on checkpoints, as those of an experiment do.
 
         Raises:
             ConfigError: there are more or fewer ranks than nodes, or rank 0 has another experiment or secret.
@@ -116,9 +127,9 @@ class World:
             )
         mpi_context = init_mpi(launched, transport)
         meeting = meet(launched, transport, mpi_context)
-        store, own_store, own_address = open_rank_stores(meeting.store, transport)
+        store, own_store, own_address = open_rank_stores(meeting.store, transport, launched.one_machine)
         admit(store, launched.rank, transport.list_starting_nodes(nodes), digest)
-        if (interface := choose_interface(launched, transport, meeting)) is not None:
+        if (interface := choose_interface(launched, transport, meeting._replace(store=store))) is not None:
             transport = transport.model_copy(update={"interface": interface})
             select_nccl_interface(interface)
         return cls(
@@ -131,7 +142,7 @@ class World:
             None if transport.survive else mpi_context,
             backend,
             compute_device,
-            lasting_store=open_lasting_store(launched, meeting, transport),
+            lasting_store=open_lasting_store(launched, meeting, transport) if writes_checkpoints else None,
             returns=transport.survive and was_linked(store, launched.rank),
             own_store=own_store,
             own_address=own_address,
@@ -142,6 +153,11 @@ class World:
         """Build the world of a process that no launcher started: one rank."""
         check_tls()
         return cls(0, 1, HashStore(), create_gloo_device(transport.interface, one_machine=True), transport)
+
+    @property
+    def connects_all_pairs(self) -> bool:
+        """Whether ranks connect with more than their neighbors, also if nothing needs that."""
+        return self.one_machine and self.size <= MOST_IN_PAIRS
 
     def select_counterparts(self, ranks_per_node: int) -> "World":
         """Return the world of those ranks that hold the same part of each node's model, numbered by node.
@@ -165,7 +181,7 @@ class World:
             self,
             rank=node,
             size=self.size // ranks_per_node,
-            store=PrefixStore(f"part/{part}", self.store),
+            store=select_part(self.store, f"part/{part}"),
             mpi_context=None,
             ranks_per_node=ranks_per_node,
         )
@@ -227,16 +243,9 @@ class World:
         except RuntimeError as error:
             raise LostNeighborError(f"node {self.rank} waited for the others' {key!r} until the timeout") from error
 
-    @cached_property
-    def timed_store(self) -> Store:
-        """The store for calls while the job runs, which must not wait for a host that has fallen silent."""
-        store = self.store
-        is_safe = self.one_machine or self.transport.survive
-        return store if is_safe else TimedStore(lambda: store, self.transport.connect_timeout_s)
-
-    def open_store(self, name: str, is_timed: bool = False) -> Store:
+    def open_store(self, name: str) -> Store:
         """Return the part of the store for one purpose of the whole job."""
-        return PrefixStore(name, self.timed_store if is_timed else self.store)
+        return PrefixStore(name, self.store)
 
     def run_store(self, epoch: int, name: str) -> Store:
         """Return the part of the store for one purpose in one run."""
@@ -294,7 +303,7 @@ class World:
         else:
             world_group = all_pairs = self.build_world_group(epoch)
             build_group = partial(world.build_group, epoch, all_pairs)
-            if topology is not None and not self.one_machine and transport.name not in ("mpi", "shared-memory"):
+            if topology is not None and not self.connects_all_pairs and transport.name not in ("mpi", "shared-memory"):
                 world_group = self._build_graph_group(epoch, topology.graph)
         stream = None if world.backend is None else world.backend.stream
         watch = TransferWatch(info, stream, partial(end_rank, self.store, epoch, self.rank))
@@ -384,7 +393,11 @@ class World:
     def _build_host_group(self, store: Store, among: tuple[int, ...]) -> WorldGroup:
         """Build the process group of some nodes: over shared memory if they are on one host, else over gloo."""
         own, patience_s = among.index(self.rank), self.transport.connect_timeout_s
-        gloo = GlooGroup(lambda: create_gloo_group(store, own, len(among), self.device, patience_s), len(among))
+
+        def connect() -> Any:
+            return authenticate_group(create_gloo_group(store, own, len(among), self.device, patience_s), store)
+
+        gloo = GlooGroup(connect, len(among))
         if self.transport.name not in ("auto", "shared-memory"):
             return gloo
 
@@ -438,8 +451,8 @@ class World:
 
     def report(self, epoch: int, error: DecentralError) -> None:
         """Store the error with which this node ends the run, unless it is left out or another node was first."""
-        report_fault(self.timed_store, epoch, self.rank, error)
+        report_fault(self.store, epoch, self.rank, error)
 
     def first_fault(self, epoch: int) -> tuple[int, str] | None:
         """Return exit code and text of the first error that a node reported in this run; None without errors."""
-        return read_first_fault(self.timed_store, epoch)
+        return read_first_fault(self.store, epoch)

@@ -7,8 +7,10 @@ fixed size, so nothing that a stranger sends is interpreted. The secret itself i
 import hmac
 import os
 import secrets
+from typing import Any
 
 import torch
+from torch.distributed import AllToAllOptions, Store  # type: ignore[attr-defined]
 
 from decentral.errors import ConfigError
 from decentral.runtime.transport.links import FramePool, Link
@@ -41,6 +43,27 @@ def authenticate(link: Link, frame_pool: FramePool, secret: bytes, ends: tuple[i
         raise ConfigError(
             f"node {neighbor} does not know the secret of node {node}; set the same {SECRET_VARIABLE} for all ranks"
         )
+
+
+def authenticate_group(group: Any, store: Store) -> Any:
+    """Return a new process group over gloo, once all pairs of its ranks have proven the secret, if there is one.
+
+    Args:
+        store: signed, and of this group alone.
+
+    Raises:
+        ConfigError: a stranger has taken the place of a rank.
+    """
+    if (secret := read_secret()) is None:
+        return group
+    challenge, own = store.compare_set("challenge", "", secrets.token_hex(_BYTES)), group.rank()
+    sent = b"".join(_sign(secret, own, b"%d " % other + challenge) for other in range(group.size()))
+    required = b"".join(_sign(secret, other, b"%d " % own + challenge) for other in range(group.size()))
+    proofs = torch.frombuffer(bytearray(sent), dtype=torch.uint8)
+    group.alltoall_base(received := torch.empty_like(proofs), proofs, [], [], AllToAllOptions()).wait()
+    if not hmac.compare_digest(received.numpy().tobytes(), required):
+        raise ConfigError(f"a process without the job's {SECRET_VARIABLE} has connected in place of a rank; find it")
+    return group
 
 
 def _sign(secret: bytes, node: int, challenge: bytes) -> bytes:

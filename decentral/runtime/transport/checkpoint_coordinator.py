@@ -21,7 +21,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import DecentralError, LostNeighborError
 from decentral.runtime.transport.store_mailbox import StoreMailbox
-from decentral.runtime.transport.timed_store import wait_for_keys
+from decentral.runtime.transport.timed_store import TimedStore, wait_for_keys
 
 ANSWER_S = 5.0
 """Seconds that a listener may take to answer; it needs the interpreter for microseconds."""
@@ -55,7 +55,7 @@ class CheckpointCoordinator:
         complete_checkpoint: Callable[[int, Mapping[int, str]], str],
         on_complete: Callable[[int, str], None],
     ) -> None:
-        self._main = store
+        self._main = TimedStore(lambda: store, timeout_s)
         self._mailbox = StoreMailbox("agreement", store, rank, self._handle, self._fail)
         self._own = self._mailbox.store
         self._rank, self._size, self._timeout_s = rank, size, timeout_s
@@ -113,8 +113,11 @@ class CheckpointCoordinator:
             return self._is_agreed(request, round)
 
     def report_written(self, round: int, report: str) -> None:
-        """Report to node 0 that this node's files of a round are on the disk."""
-        self._main.set(f"written/{round}/{self._rank}", report)
+        """Report to node 0 that this node's files of a round are on the disk; raises LostNeighborError."""
+        try:
+            self._main.set(f"written/{round}/{self._rank}", report)
+        except RuntimeError as error:
+            raise LostNeighborError(f"node {self._rank} cannot reach node 0 through the store") from error
         if self._rank == 0:
             self._mailbox.post(0, f"collect {round}")
 

@@ -47,6 +47,7 @@ _LONGEST_POLL_S = 2e6  # milliseconds must fit 31 bits
 _KEPT = 4
 """Pushed frames that a neighbor may keep: one that it reads, one unread, and two in flight."""
 _HELLO = Struct("<16sI")  # the secret, the caller's node
+_CREDENTIALS = Struct("iII")  # process, user, group
 NO_DOMAIN = "-"
 """What a process that cannot share memory tells the others, in place of its domain and its listener's address."""
 
@@ -346,7 +347,10 @@ class LocalListener:
             self._listener.settimeout(max(deadline - monotonic(), 1e-3))
             connection, _ = self._listener.accept()
             connection.settimeout(max(deadline - monotonic(), 1e-3))
-            hello = connection.recv(_HELLO.size)
+            _, user, _ = _CREDENTIALS.unpack(
+                connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+            )
+            hello = connection.recv(_HELLO.size) if user == os.geteuid() else b""  # others can read the store too
             if len(hello) == _HELLO.size:
                 secret, node = _HELLO.unpack(hello)
                 if secrets.compare_digest(secret, self._secret):

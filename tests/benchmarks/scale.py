@@ -1,0 +1,164 @@
+"""What a rank costs in jobs of several sizes: `python -m tests.benchmarks.scale [ranks] [virtual] [memory]`, on Linux.
+
+Ranks are forked processes of a wrapped loop on a ring, linked by gloo. docs/results.md has the tables.
+"""
+
+import json
+import os
+import socket
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from importlib import import_module
+from multiprocessing import get_context
+from pathlib import Path
+from statistics import median
+from time import monotonic, sleep
+from typing import Any
+
+import networkx as nx
+import torch
+
+import decentral
+from decentral.config import Transport
+from decentral.experiment.report.console import print_table
+from decentral.interface.fused import warm_up
+from decentral.runtime.launch.detection import SUPERVISED_SCRIPT
+from decentral.runtime.launch.job_store import JobStore
+from decentral.runtime.launch.stores import LOOPBACK
+from decentral.runtime.simulator import Scenario, SimulatedLink, VirtualTime
+from decentral.runtime.simulator.cluster import Cluster, SimulatedEdge
+from decentral.runtime.simulator.event_queue import Phase
+
+QUIET_S, STEPS, ROUNDS, VIRTUAL_S = 4.0, 20, 100_000, 20.0
+_BYTES_ACKED = slice(120, 128)  # of Linux's tcp_info
+Figures = dict[str, float]
+
+
+def list_sent_bytes() -> Iterator[int]:
+    """Yield what this process has sent over each of its TCP connections."""
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        with suppress(OSError):
+            if Path(f"/proc/self/fd/{descriptor}").is_socket():
+                with socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as connection:
+                    connection.getpeername()  # which a listener has not
+                    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
+                yield int.from_bytes(info[_BYTES_ACKED], sys.byteorder)
+
+
+def build_loop(survive: bool) -> tuple[Any, Callable[[int], None]]:
+    """Return a wrapped model, and a function that takes some steps."""
+    decentral.init({"name": "gloo", "survive": survive, "patience_s": 20, "timeout_s": 120})
+    model = torch.nn.Linear(10, 1)
+    model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), 0.01), topology="ring")
+    model(torch.full([10], float(decentral.rank()))).sum().backward()
+
+    def train(steps: int) -> None:
+        for _ in range(steps):
+            optimizer.step()
+
+    return model, train
+
+
+def measure_costs(survive: bool) -> Figures:
+    inherited = len(os.listdir("/proc/self/fd"))
+    model, train = build_loop(survive)
+    for _ in range(2):  # whatever connects at its first use has done so
+        train(STEPS)
+        with decentral.evaluate_averaged(model):
+            pass
+    before, began = sum(list_sent_bytes()), monotonic()
+    sleep(QUIET_S)
+    quiet = (sum(list_sent_bytes()) - before) / (monotonic() - began)
+    figures = {"connections": len([*list_sent_bytes()]), "files": len(os.listdir("/proc/self/fd")) - inherited}
+    figures |= {"threads": threading.active_count(), "bytes/s": round(quiet)}
+    train(STEPS)
+    return figures
+
+
+def measure_memory(survive: bool) -> Figures:
+    _, train = build_loop(survive)
+    figures: Figures = {}
+    for tenth in range(1, 11):
+        train(ROUNDS // 10)
+        figures[str(tenth * ROUNDS // 10)] = int(Path("/proc/self/statm").read_text().split()[1]) * 4096 / 1e6
+    return figures
+
+
+def run_ranks(count: int, measure: Callable[[bool], Figures], survive: bool) -> list[Figures]:
+    """Return the figures of each rank of a job, whose store is in a further process, as under a launcher."""
+    with socket.create_server((LOOPBACK, 0)) as free:
+        job = JobStore(None, LOOPBACK, free.getsockname()[1])  # type: ignore[arg-type]
+    context = get_context("fork")
+    results = context.SimpleQueue()
+
+    def run(rank: int) -> None:
+        os.environ.update(job.build_environment(rank, count), LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
+        os.environ[SUPERVISED_SCRIPT] = "1"
+        results.put(json.dumps([rank, measure(survive)]))
+        decentral.shutdown()
+
+    def keep_store() -> None:
+        kept = JobStore.keep(LOOPBACK, 120, job.port)
+        while kept:
+            sleep(1)
+
+    os.environ["DECENTRAL_SECRET"] = "of the benchmark"
+    store, *ranks = context.Process(target=keep_store), *(context.Process(target=run, args=[i]) for i in range(count))
+    for process in (store, *ranks):
+        process.start()
+    for process in ranks:
+        process.join()
+    store.kill()
+    assert [process.exitcode for process in ranks] == [0] * count
+    return [figures for _, figures in sorted(json.loads(results.get()) for _ in ranks)]
+
+
+def count_notices(nodes: int) -> Figures:
+    """Return the most notices of each kind that a node of a simulated ring sends, while one node dies."""
+    graph, sent = nx.cycle_graph(nodes), Counter[tuple[str, int]]()
+
+    class CountingCluster(Cluster):
+        def schedule_notice(self, edge: SimulatedEdge) -> None:
+            sent[type(edge.unread[-1]).__name__, edge.neighbor] += 1
+            super().schedule_notice(edge)
+
+    def notice_losses(node: int) -> None:
+        for neighbor in graph[node]:
+            cluster.notice(node, neighbor)
+
+    time = VirtualTime([1.0] * nodes, lambda *_: SimulatedLink(0.01))
+    cluster = CountingCluster(Scenario([[*graph[i]] for i in graph], Transport()), time, notice_losses, lambda _: None)
+    cluster.queue.schedule(1.0, Phase.ARRIVE, 0, lambda at_s: cluster.crash(0, at_s))
+    cluster.queue.schedule(VIRTUAL_S, Phase.ARRIVE, 1, lambda _: None)
+    while (event := cluster.pop_event()) is not None and event.at_s < VIRTUAL_S:
+        event.action(event.at_s)
+    return {kind: max(count for (each, _), count in sent.items() if each == kind) for kind, _ in sent}
+
+
+def main(parts: Sequence[str]) -> None:
+    torch.optim.SGD([torch.zeros(1)], 0.1)  # so that the ranks inherit what these load
+    warm_up(torch.float32)
+    import_module("decentral.integrations.loop.session")
+    if "ranks" in parts:
+        rows = []
+        for survive, count in ((survive, count) for survive in (True, False) for count in (8, 24, 48)):
+            first, *others = run_ranks(count, measure_costs, survive)
+            cells = (
+                f"{first[key]:.0f}, {median(each[key] for each in others):.0f}, {max(each[key] for each in others):.0f}"
+                for key in first
+            )
+            rows.append((str(survive), str(count), *cells))
+        print_table(("survive", "ranks", *(f"{key}: rank 0, median, most" for key in first)), rows)
+    if "virtual" in parts:
+        counts = {nodes: count_notices(nodes) for nodes in (8, 48, 1000)}
+        print_table(("nodes", *counts[8]), [(str(nodes), *map(str, each.values())) for nodes, each in counts.items()])
+    if "memory" in parts:
+        first, _ = run_ranks(2, measure_memory, survive=True)
+        print_table(("rounds", "resident MB"), [(rounds, f"{size:.2f}") for rounds, size in first.items()])
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:] or ("ranks", "virtual", "memory"))
