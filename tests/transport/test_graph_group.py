@@ -15,13 +15,13 @@ from decentral.errors import LostMeetingError, LostNeighborError
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.courier import PIECE_BYTES, Courier
-from decentral.runtime.transport.spanning_tree import choose_parents
+from decentral.runtime.transport.spanning_tree import choose_parents, split_into_pieces
 from tests.contract.ranks import on_ranks
 from tests.drivers.test_rank import rank_driver
 from tests.transport.test_membership import KilledError, end, fall_silent
 
 pytestmark = pytest.mark.timeout(60)
-LENGTH = PIECE_BYTES // 4 * 2 + 5  # three pieces
+LENGTH = PIECE_BYTES // 4 * 2 + 5  # several pieces
 
 
 def link(world: World, graph: nx.Graph) -> RankDriver:
@@ -64,17 +64,17 @@ def test_sums_gathers_and_broadcasts_on_a_path(survive: bool, wire: str) -> None
 
 
 def test_without_survive_a_missing_neighbor_is_named() -> None:
-    together = Barrier(2)
+    together = Barrier(3)
 
     def work(world: World) -> None:
-        driver = link(world, nx.path_graph(2))
+        driver = link(world, nx.path_graph(3))
         together.wait(20)
         if world.rank == 0:
             with pytest.raises(LostNeighborError, match="connection closed by node 1"):
                 add_up(driver)
         driver.close()
 
-    on_ranks(2, work)
+    on_ranks(3, work)
 
 
 @pytest.mark.parametrize("wire", ["shared-memory", "gloo"])
@@ -147,7 +147,8 @@ def test_a_leaf_sends_a_vector_once_and_receives_it_once() -> None:
         driver.close()
 
     on_ranks(4, work, wire="shared-memory", survive=True)
-    assert pieces == {edge: 3 for one, other in [(0, 1), (0, 2), (2, 3)] for edge in [(one, other), (other, one)]}
+    vector, tree = len(split_into_pieces(torch.zeros(LENGTH))), nx.Graph([(0, 1), (0, 2), (2, 3)])
+    assert pieces == dict.fromkeys(tree.to_directed().edges, vector)
 
 
 @pytest.mark.parametrize(("graph", "most"), [(nx.complete_graph(48), 2), (nx.cycle_graph(9), 2), (nx.star_graph(5), 5)])

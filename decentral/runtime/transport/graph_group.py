@@ -72,6 +72,7 @@ class GraphGroup(WorldGroup):
         self._inbox: SimpleQueue[tuple[Courier, list[Any], Tensor]] = SimpleQueue()
         self._mail: defaultdict[Key, _Mail] = defaultdict(_Mail)
         self._passed: Key = -1, 0  # the last operation that the node has ended, or will not begin
+        self._failed: Key | None = None  # one in which it was ended or left out, so that the others do it without it
         self.arrivals: dict[Courier, tuple[Key, str]] = {}
         self._couriers = {neighbor: Courier(neighbor, link, DEPTH) for neighbor, link in links.by_neighbor.items()}
         for courier in self._couriers.values():
@@ -99,10 +100,10 @@ class GraphGroup(WorldGroup):
         match words:
             case ["waiting", round, number, kind, waited_s]:
                 self.arrivals[courier] = (round, number), kind
-                if (round, number) <= self._passed:
-                    courier.send(["skipping", round, number])
-                else:
+                if (round, number) > self._passed:
                     self._on_awaited(waited_s)
+                elif (round, number) != self._failed:
+                    courier.send(["skipping", round, number])
             case _:
                 self._inbox.put((courier, words, data))
 
@@ -114,6 +115,9 @@ class GraphGroup(WorldGroup):
         try:
             attempt = self._find_result(own.detach().reshape(-1), timeout_s, is_broadcast)
             self._pass_on(attempt, timeout_s)
+        except BaseException as error:
+            self._failed = None if isinstance(error, SkippedOperationError) else key
+            raise
         finally:
             self._passed = key
             self._mail = defaultdict(_Mail, {later: mail for later, mail in self._mail.items() if later > key})
@@ -152,6 +156,8 @@ class GraphGroup(WorldGroup):
 
     def _check_neighbors(self, mail: _Mail, timeout_s: float) -> None:
         """Remind the neighbors that this node waits, and raise if that is in vain."""
+        if mail.skipping:
+            self._update_links(mail.done)  # such a neighbor may have been left out
         if skipping := mail.skipping & self._couriers.keys():
             raise SkippedOperationError(f"node {min(skipping)} has gone on without it")
         if (now := monotonic()) < self._reminded + REMIND_S:
