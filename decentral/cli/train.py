@@ -70,7 +70,6 @@ def train(
 def report_run(folder: Path, json: bool) -> None:
     """Print where a finished run is recorded, or its document; also its sites, and epsilon if it is private."""
     from decentral.experiment.report.privacy_texts import describe_run
-    from decentral.experiment.report.terminal_table import build_table_of_sites
     from decentral.experiment.results.comparison import COMPARISON_FILE
     from decentral.experiment.results.privacy_ledger import LEDGER_FILE
     from decentral.experiment.results.reading import read_comparison
@@ -82,8 +81,11 @@ def report_run(folder: Path, json: bool) -> None:
     if (failure := comparison.methods[0].per_seed[0].failure) is not None:
         stdout().print(f"{folder}: {failure}", soft_wrap=True, markup=False)
         return
-    if (sites := build_table_of_sites(comparison)) is not None:
-        print_captioned(sites)
+    if comparison.methods[0].per_seed[0].sites:  # the tables load matplotlib
+        from decentral.experiment.report.terminal_table import build_table_of_sites
+
+        if (sites := build_table_of_sites(comparison)) is not None:
+            print_captioned(sites)
     if (folder / LEDGER_FILE).exists():
         for line in describe_run(comparison.methods[0]):
             stdout().print(line, soft_wrap=True)
