@@ -68,7 +68,7 @@ def _prepare_for_train(experiment: "Experiment", steps: "ConsensusSteps") -> "Pr
         check_transport_device(experiment.transport, CPU)
     prepared = prepare_main_method(experiment, steps, load_present_sites(experiment))
     check_transport_support(prepared, experiment.transport)
-    is_checkpointed(prepared, "wall")
+    is_checkpointed(prepared)
     return prepared
 
 

@@ -41,6 +41,8 @@ class Transport(Section):
     rounds, and keeps its model. drop: the same, but it takes a neighbor's model. wait: they wait for timeout_s."""
     partition: Literal["continue", "stop"] = "continue"
     """Whether the parts of a graph that has fallen apart train on or end the run, with `survive`."""
+    heal: bool = False
+    """Whether the neighbors of a missing node link with each other until it is back, with `survive`."""
     max_refusals: int = Field(3, ge=1)
     """Wrong messages after which a node does not link with their sender again, with `survive`."""
     max_magnitude: float | None = Field(1e4, gt=1)

@@ -34,7 +34,6 @@ from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.planning.method_loading import (
     build_algorithm,
     check_mixing_weights,
-    check_surviving_checkpoints,
     is_user_algorithm,
     report_equal_weighting,
     warn_of_bias,
@@ -245,7 +244,6 @@ def _plan_method(experiment: Experiment, method: ResolvedMethod, local: TorchOpt
     """Build a method's algorithm and graph, with the experiment's server and participation."""
     keys, section = _name_keys(method), method.topology
     algorithm = adapt_method(build_algorithm(method.algorithm, local, experiment.folder), method, experiment)
-    check_surviving_checkpoints(algorithm, experiment, keys.name)
 
     def load_graph(vertices: int) -> Topology:
         graph = gallery.load(section, vertices, experiment.folder, mixes=algorithm is None or algorithm.uses_weights)

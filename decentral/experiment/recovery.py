@@ -100,6 +100,6 @@ class Recovery:
             raise ConfigError(f"{missing}; {advice}")
         own = self._checkpoints.read_snapshot(left, left.find_source(self._node))
         algorithm, is_plain = self._prepared.algorithm, own.for_another_node().tree == own.tree
-        if not (is_plain or (algorithm and algorithm.survives and algorithm.can_rejoin)):
+        if not (is_plain or (algorithm and algorithm.resumes_from_models)):
             raise ConfigError(f"{missing}, without which {self._prepared.label} cannot go on; {advice}")
         check_manifest(left, self._prepared)

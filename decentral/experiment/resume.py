@@ -122,7 +122,7 @@ def build_checkpoint_policy(
     Raises:
         ConfigError: as in `is_checkpointed`.
     """
-    if not is_checkpointed(prepared, clock, resumes=origin is not None):
+    if not is_checkpointed(prepared, resumes=origin is not None):
         return None
     experiment = prepared.experiment
     manifest = Manifest(
@@ -143,26 +143,19 @@ def build_checkpoint_policy(
     section = experiment.checkpoint
     # Asynchronous methods pause for a checkpoint, so when it comes changes their results.
     interval_s = section.interval_s if section.every is None and not prepared.is_asynchronous else None
-    return CheckpointPolicy(run, section, manifest, experiment.rounds, f"{command} {resume}", interval_s)
+    needs_all = not (prepared.algorithm and prepared.algorithm.resumes_from_models)
+    return CheckpointPolicy(run, section, manifest, experiment.rounds, f"{command} {resume}", interval_s, needs_all)
 
 
-def is_checkpointed(prepared: PreparedRun, clock: ClockKind, *, resumes: bool = False) -> bool:
-    """Return whether a run writes checkpoints: not DDP, nor a token method on ranks that survive failures.
+def is_checkpointed(prepared: PreparedRun, *, resumes: bool = False) -> bool:
+    """Return whether a run writes checkpoints: all but DDP do.
 
     Raises:
-        ConfigError: one of these is to be checkpointed or resumed, or the interval has the wrong unit.
+        ConfigError: DDP is to be checkpointed or resumed, or the interval has the wrong unit.
     """
     section = prepared.experiment.checkpoint
     if not prepared.is_ddp:
         _check_interval_unit(section, prepared)
-    if (
-        clock == "wall"
-        and prepared.survives
-        and prepared.algorithm
-        and prepared.algorithm.passes_tokens
-        and not resumes
-    ):
-        return False
     if prepared.is_ddp:
         if section.every is not None or section.every_s is not None or resumes:
             problem = "DDP runs are neither checkpointed nor resumed; remove this, or use algorithm: allreduce"
@@ -254,8 +247,7 @@ def _check_same(manifest: Manifest, prepared: PreparedRun) -> None:
     experiment, algorithm = prepared.experiment, prepared.algorithm
     own, resizes = experiment.model_dump(mode="json"), manifest.nodes != experiment.nodes
     assert algorithm is not None
-    may_resize = algorithm.survives and algorithm.can_rejoin
-    changeable = (*CHANGEABLE_KEYS, *(["nodes"] if may_resize else []))
+    changeable = (*CHANGEABLE_KEYS, *(["nodes"] if algorithm.resumes_from_models else []))
     for path, before, now in _differences(manifest.experiment, own):
         if path[0] in changeable or (before is _ABSENT and _is_default(experiment, path)):
             continue  # an earlier release, without the key, did what is the default now

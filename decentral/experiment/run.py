@@ -69,6 +69,7 @@ from decentral.runtime.simulator import (
     SurvivingRoundSimulator,
 )
 from decentral.runtime.timeline import Timeline
+from decentral.runtime.transport.bridges import compute_bridge_weights
 
 
 def simulate(
@@ -133,7 +134,8 @@ def _build_simulator(prepared: PreparedRun, objectives: Mapping[int, Objective],
         return MessageSimulator(gradients, time)
     if prepared.survives and topology is not None and time.outages:
         neighbors = [topology.neighbors(node) for node in range(topology.nodes)]
-        return SurvivingRoundSimulator(gradients, time, Scenario(neighbors))
+        weights = compute_bridge_weights(topology) if prepared.experiment.transport.heal else ()
+        return SurvivingRoundSimulator(gradients, time, Scenario(neighbors, bridge_weights=weights))
     return ExchangeSimulator(LockstepDriver(gradients), time)
 
 
@@ -291,8 +293,6 @@ def _train_and_evaluate(
     if world and world.transport.survive:
         evaluate = _skip_failed_evaluations(evaluate, driver)
     start, saved = prepared.task.initial_vector(), policy.snapshots if policy else None
-    if world and world.transport.survive and algorithm.passes_tokens:
-        policy = None  # it may resume, but its checkpoints would need all nodes
     with open_checkpointer(policy, driver, world, epoch) as checkpointer:
         if algorithm.is_asynchronous:
             segments = SegmentCheckpointer(checkpointer) if checkpointer else None

@@ -48,7 +48,7 @@ def _unused_elsewhere(experiment: Experiment, simulated: bool) -> Iterator[str]:
         yield "stragglers change nothing in simulated runs without `clock:`, which have no time"
     if experiment.precision == "tf32" and experiment.device == "cpu":
         yield "precision: tf32 changes nothing on the CPU; use bf16, or set device: cuda"
-    for key in _SURVIVAL_KEYS:
+    for key in (*_SURVIVAL_KEYS, "heal"):
         if key in transport.model_fields_set and not transport.survive:
             yield f"transport.{key} changes nothing without transport.survive"
     if not simulated and transport.interface is not None and transport.name == "shared-memory":

@@ -185,6 +185,9 @@ class Algorithm(Traits, ABC):
         `forget` too, and may have skipped rounds; or it has a state from `init` with another node's `x` and `local`.
         """
 
+    def come_back(self, state: Any, peer: Peer) -> None:
+        """Drop from the state of a node that comes back what the others have replaced meanwhile, such as tokens."""
+
     def follow_jump(self, state: Any) -> None:
         """Adapt the state of an asynchronous method to other weights in `state.x`: loaded ones, or a neighbor's."""
 

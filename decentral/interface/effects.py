@@ -43,7 +43,8 @@ class Ticket:
 SENDER_DIED = -1
 """The kind of the message, without a payload, that each neighbor receives once after a node failed.
 
-Delivered after the failed node's last message, and not before the receiver reaches that message's round.
+Delivered after the failed node's last message, and not before the receiver reaches that message's round. In a run with
+rounds, a node that is left out gets one with itself as the sender, and should end its step.
 """
 
 

@@ -28,6 +28,7 @@ class Guarantee(Flag):
     SIZE_AGREEMENT = auto()
     BATCH_GROWTH = auto()
     SAMPLE_ORDER = auto()
+    NEW_NEIGHBORS = auto()
 
 
 NOTHING = Guarantee(0)
@@ -47,6 +48,7 @@ WORDS = {
     Guarantee.SIZE_AGREEMENT: ("an exchange in which all neighbors meet", "has none"),
     Guarantee.BATCH_GROWTH: ("minibatches of any size", "chooses the samples of its batches itself"),
     Guarantee.SAMPLE_ORDER: ("a method that trains on the node's minibatches", "chooses its samples itself"),
+    Guarantee.NEW_NEIGHBORS: ("a method that takes new neighbors", "keeps to the links that it starts with"),
 }
 """What a part needs, and what is said of a part that lacks it and gives no reason."""
 

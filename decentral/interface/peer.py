@@ -124,6 +124,8 @@ class Peer:
         survives: True if the run goes on when nodes fail.
         lost: neighbors that have failed. The answer to an exchange in which one fails lacks it, and so does `row` from
             then on.
+        bridges: weights of the links that replace lost ones under `transport.heal`, by the node at the other end. `row`
+            has them; one that ends is among `lost`.
         meter: of the distance to the neighbors, for `decentral.stats`. It sees by itself where `state.x` is exchanged;
             a method that sends something else may tell it.
     """
@@ -140,14 +142,15 @@ class Peer:
     survives: bool = False
     lost: Collection[int] = ()
     meter: DistanceMeter = field(default_factory=DistanceMeter)
+    bridges: Mapping[int, float] = field(default_factory=dict)
 
     def row(self, turn: int | None = None) -> Row:
         """Return this node's row of the mixing matrix in a turn of the schedule; the current round's by default.
 
-        It has no lost neighbors.
+        It has no lost neighbors, and the bridges around them.
         """
         row = self.rows(self.round if turn is None else turn)
-        return row.without(self.lost) if self.lost else row
+        return row.without(self.lost).with_links(self.bridges) if self.lost else row
 
     def generator(self, purpose: str) -> torch.Generator:
         """Create a generator seeded by (seed, node, purpose): the same numbers each time for the same purpose."""

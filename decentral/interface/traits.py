@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from typing import ClassVar
 
-from decentral.interface.guarantees import EVERYTHING, NOTHING, Guarantee, Limits, Part
+from decentral.interface.guarantees import EVERYTHING, NOTHING, WORDS, Guarantee, Limits, Part
 from decentral.topology.stochastic_matrices import MatrixKind
 
 FLAGS = {
@@ -159,6 +159,11 @@ class Traits:
         return False
 
     @property
+    def resumes_from_models(self) -> bool:
+        """Whether a run can go on from the models and optimizers of some nodes, without the rest of their states."""
+        return self.survives and self.can_rejoin and not self.passes_tokens
+
+    @property
     def group_size(self) -> int:
         """Number of nodes that are one vertex of the topology."""
         return 1
@@ -172,6 +177,8 @@ class Traits:
             implied[Guarantee.EXTRA_GOSSIP] = "is centralized: its nodes hold the same model already"
         if self.is_asynchronous:
             implied |= dict.fromkeys((Guarantee.ROUNDS, Guarantee.SIZE_AGREEMENT), "is asynchronous")
+        if self.passes_tokens or self.group_size > 1 or self.mixing == "column-stochastic":
+            implied[Guarantee.NEW_NEIGHBORS] = WORDS[Guarantee.NEW_NEIGHBORS][1]
         whole = (Guarantee.BATCH_GROWTH, Guarantee.SAMPLE_ORDER) if self.takes_all_samples else ()
         return {**implied, **self.limits, **dict.fromkeys(whole, "takes all samples in every step")}
 

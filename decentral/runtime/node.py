@@ -58,6 +58,7 @@ class Node:
         self._initial_x = None  # a returning node starts from it again
         if peer.node in driver.lost_neighbors:
             peer.lost, self._initial_x = driver.lost_neighbors[peer.node], x.clone()
+            peer.bridges = driver.bridges.get(peer.node, {})
         self.state: State = algorithm.init(x, peer)
         self.x: Tensor = getattr(self.state, "x", x)  # a trial finds out if `init` has returned no State
         self.round = self.origin = self.effect_count = 0
@@ -172,10 +173,12 @@ class Node:
             if (back := self.driver.rejoin(number, end, self.hand_over)) is None:
                 break
             if back.snapshot is not None:
-                self.take_over(back.snapshot)
+                self.take_over(back.snapshot, self.x.clone() if back.keeps_model else None)
             elif self.needs_handover:
                 self._rank.leave("it has skipped rounds, and needs a neighbor's state")
                 continue
+            else:
+                self.algorithm.come_back(self.state, self.peer)
             if is_asynchronous:
                 self.segment, self.is_in_segment, self._must_resume = back.round, False, False
             else:
@@ -263,12 +266,15 @@ class Node:
         elapsed_s = self._rank.now_s() if self.is_in_segment else self.elapsed_s
         return Handover.build(self.state, initial_x, self.round, self.origin, elapsed_s, self.shared).to_bytes()
 
-    def take_over(self, content: bytes) -> None:
-        """Start anew from what a neighbor's `hand_over` has returned."""
+    def take_over(self, content: bytes, x: Tensor | None = None) -> None:
+        """Start anew from what a neighbor's `hand_over` has returned; with `x: (d,)` in place of its model."""
         handover = Handover.from_bytes(content)
         self._initial_x = handover.read_initial_x(self._initial_x)
         self.reset()
         self.round, self.origin, self.elapsed_s = handover.restore(self.state, self.shared)
+        if x is not None:
+            self.x.copy_(x)
+        self.algorithm.come_back(self.state, self.peer)
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the rounds and of the algorithm's state, without the model and the local optimizer."""

@@ -48,6 +48,13 @@ class Row(NamedTuple):
         given = None if self.given is None else {j: weight for j, weight in self.given.items() if j not in lost}
         return Row(self.node, weights, tuple(j for j in self.to if j not in lost), given)
 
+    def with_links(self, added: Mapping[int, float]) -> "Row":
+        """Return the row of a symmetric W with further neighbors, whose weights come out of the node's own."""
+        if not added:
+            return self
+        weights = {**self.weights, **added, self.node: self.weights[self.node] - sum(added.values())}
+        return Row(self.node, dict(sorted(weights.items())), tuple(sorted((*self.to, *added))))
+
 
 @dataclass(frozen=True, eq=False)
 class MixingMatrix:

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, PContext, start_processes
 
 from decentral.cli.main import run
+from decentral.experiment.results.run_folder import create_run_folder
 from decentral.runtime.launch.detection import STARTED_BY
 from decentral.runtime.launch.independent_ranks import Supervisor
 from decentral.runtime.launch.job_store import JobStore
@@ -126,6 +127,7 @@ class Forked(Supervisor):
 
 def forked(folder: Path, arguments: Sequence[str]) -> tuple[int, str]:
     told: list[str] = []
+    create_run_folder(folder / "run", "")
     job = Forked(JobStore.keep(LOOPBACK, PATIENCE_S), NODES, told.append)
     for rank in range(NODES):
         job.claim([rank])

@@ -72,6 +72,8 @@ def played_on(algorithm: TokenMethod, topology: Topology, rounds: int, deaths: M
     visits: Counter[int] = Counter()
     driver = MortalNodes([gradient(node, visits) for node in range(topology.nodes)], topology, deaths or {})
     peers, states = begun(algorithm, topology)
+    for node, peer in peers.items():
+        peer.lost = driver.lost_neighbors[node]
     losses, asked = [], [Counter[int]()]
     for round in range(rounds):
         asked.append(asked[-1].copy())

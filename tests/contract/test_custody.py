@@ -295,9 +295,22 @@ def test_it_does_not_wait_for_the_dead(by_hand: ByHand) -> None:
     assert by_hand.over
 
 
-def test_who_is_taken_for_dead_ends(by_hand: ByHand) -> None:
-    with pytest.raises(LostNeighborError, match="node 3 lost node 4, which is running"):
-        by_hand.takes(5, DEATH_REPORT, (torch.tensor([3, 4]), torch.full((2, 1), -1)))
+@pytest.mark.parametrize("has_arrived", [False, True])
+def test_a_token_that_is_lost_between_two_living_nodes_is_restored_by_its_sender(
+    by_hand: ByHand, has_arrived: bool
+) -> None:
+    by_hand.takes(5, TOKEN, token(0, 0))
+    receiver, sent = by_hand.state.custody.kept[0].holder, by_hand.state.custody.kept[0].token
+    by_hand.takes(receiver, SENDER_DIED)
+    report = torch.tensor([[-1], [sent.visit if has_arrived else -1]])
+    by_hand.takes(8 - receiver, DEATH_REPORT, (torch.tensor([receiver, 4, 0]), report))
+    assert by_hand.state.custody.generations.tolist() == [0 if has_arrived else 1]
+
+
+def test_who_is_left_out_ends_the_round_without_its_tokens(by_hand: ByHand) -> None:
+    by_hand.takes(5, TOKEN, token(VISITS, 0))
+    by_hand.takes(4, SENDER_DIED)
+    assert (by_hand.over, by_hand.state.held) == (True, {})
 
 
 def test_what_a_node_remembers_of_a_death_is_in_its_checkpoint() -> None:
@@ -363,6 +376,7 @@ def test_real_links_that_break_are_survived(wire: str, at: int) -> None:
         peers, states = begun(algorithm, topology)
         peer, state = peers[world.rank], states[world.rank]
         driver = build_rank(surviving_rank(world), topology, gradient(world.rank, made), run=7, epoch=1)
+        peer.lost = driver.lost_neighbors[world.rank]
         try:
             for peer.round in range(rounds):
                 step = algorithm.step(state, peer)

@@ -8,7 +8,6 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
-from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.interface.peer import Peer
 from decentral.runtime.simulator.cluster import Cluster
 from decentral.runtime.simulator.packets import Observer, Packet
@@ -50,22 +49,32 @@ class View:
     def living(self) -> list[int]:
         return [node for node in self.peers if node not in self.down]
 
+    @property
+    def must_be_connected(self) -> bool:
+        """Whether the graph heals, and nothing but deaths can part the living."""
+        is_cut = any(each.until_s == np.inf for each in self.schedule.faults.partitions)
+        return self.schedule.transport.heal and not is_cut and not self.schedule.faults.corruptions
+
     def list_links(self) -> set[tuple[int, int]]:
         """Return each living node with each neighbor that it has not lost."""
         neighbors = self.schedule.topology.neighbors
-        return {(i, j) for i in self.living for j in neighbors(i) if j not in self.peers[i].lost}
+        linked = {i: {*neighbors(i), *self.peers[i].bridges}.difference(self.peers[i].lost) for i in self.living}
+        return {(i, j) for i, others in linked.items() for j in others}
+
+    def find_weight(self, sender: int, receiver: int) -> float:
+        """Return that of an edge; or of a bridge, which is half the least one at its ends."""
+        rows = [self.schedule.topology.row(node, 0) for node in (receiver, sender)]
+        return rows[0].weights.get(sender) or min(row.weights[j] for row in rows for j in row.sources) / 2
 
     def list_missing_links(self) -> list[tuple[int, int]]:
         """Return the living nodes with the lost neighbors that are up, in reach for good, and not in quarantine."""
-        if isinstance(self.algorithm, TokenMethod):
-            return []
         gone = {node for node, _, until_s in self.schedule.crashes if until_s == np.inf}
         cuts = [each for each in self.schedule.faults.partitions if each.until_s == np.inf]
         banned = {frozenset((each.node, j)) for each in self.cluster.memberships for j in each.quarantined}
         return [
             (i, j)
             for i in self.living
-            for j in sorted({*self.peers[i].lost} - gone)
+            for j in sorted({*self.peers[i].lost}.intersection(self.schedule.topology.neighbors(i)) - gone)
             if {i, j} not in banned and not any(each.separates(i, j) for each in cuts)
         ]
 
@@ -217,6 +226,8 @@ class Recovery(Invariant):
             if missing := view.list_missing_links():
                 return f"the links {missing} are not made again"
             self.parts = view.find_parts()
+            if view.must_be_connected and len(self.parts) > 1:
+                return f"the parts {self.parts} are not linked"
             self.distances = self.measure_distances()
         if not view.agrees or ((found := self.measure_distances()) <= SHRINKING * self.distances + 1e-9).all():
             return None

@@ -119,7 +119,7 @@ class ExchangeLedger(Invariant):
         self.expected[node][:-1] -= LR * gradient
 
     def on_send(self, packet: Packet) -> None:
-        weight = self.view.schedule.topology.row(packet.receiver, 0).weights[packet.sender]
+        weight = self.view.find_weight(packet.sender, packet.receiver)
         self.sent[packet.sender, packet.receiver] = weight * read_payload(packet)
 
     def on_take(self, packet: Packet) -> None:
@@ -199,7 +199,7 @@ class TokenCount(Invariant):
 
     def on_round(self, round: int) -> None:
         self.round = round
-        if not self.view.down:
+        if not self.view.down and not any(state.custody.is_away for state in self.view.states.values()):
             self.on_end()
 
     def on_end(self) -> None:

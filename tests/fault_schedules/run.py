@@ -11,7 +11,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.data.minibatches import Batches
 from decentral.experiment.training.asynchronous_loop import train_asynchronously
 from decentral.experiment.training.hosted_nodes import HostedNodes
@@ -20,6 +19,7 @@ from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.segments import SegmentPolicy
 from decentral.interface.peer import LossAndGradient, Payload, Peer
 from decentral.runtime.simulator import Scenario
+from decentral.runtime.transport.bridges import compute_bridge_weights
 from tests.contract.problems import DIMENSION
 from tests.fault_schedules.faulty_network import FaultyNetwork
 from tests.fault_schedules.invariants import (
@@ -124,10 +124,10 @@ def run_schedule(label: str, seed: int) -> tuple[Counter[str], Any]:
         if recovery.is_over:
             raise Recovered
 
-    neighbors, can_return = [topology.neighbors(n) for n in nodes], not isinstance(algorithm, TokenMethod)
-    scenario = Scenario(
-        neighbors, schedule.transport, can_return, partial(FaultyNetwork, schedule.faults), observer, decode
-    )
+    neighbors = [topology.neighbors(n) for n in nodes]
+    weights = compute_bridge_weights(topology) if schedule.transport.heal else ()
+    network = partial(FaultyNetwork, schedule.faults)
+    scenario = Scenario(neighbors, schedule.transport, network, observer, decode, weights)
     simulator = SurvivingAsynchronousSimulator if algorithm.is_asynchronous else SurvivingMessageSimulator
     driver = simulator([partial(compute_gradient, n) for n in nodes], schedule.build_time(), scenario)
     view.cluster = driver.cluster

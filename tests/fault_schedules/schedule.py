@@ -9,6 +9,7 @@ import networkx as nx
 
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.config.experiment import Transport
+from decentral.interface.guarantees import Guarantee
 from decentral.runtime.simulator import Intervals, Outages, SimulatedLink, VirtualTime
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.topology import Topology
@@ -45,13 +46,19 @@ class Schedule:
         )
 
     def describe(self) -> str:
-        return f"edges {self.topology.graph.edges}\n{self.link}\ncrashes {self.crashes}\n{self.faults}"
+        edges = f"edges {self.topology.graph.edges}{', which heal' * self.transport.heal}"
+        return f"{edges}\n{self.link}\ncrashes {self.crashes}\n{self.faults}"
+
+
+def can_heal(method: Method, topology: Topology) -> bool:
+    is_fixed = topology.schedule.period == 1 and topology.schedule.kind == "symmetric"
+    return is_fixed and Guarantee.NEW_NEIGHBORS in method.algorithm.to_part("").guarantees
 
 
 def draw_schedule(method: Method, seed: int) -> Schedule:
     """Draw faults that a method promises to survive; one node is spared, so that a model is left.
 
-    Token methods promise less: one failure at a time, a graph that stays connected, no link that fails by itself.
+    Token methods promise less: failures of one node, a graph that stays connected, no link that fails by itself.
     """
     random, has_tokens = Random(seed), isinstance(method.algorithm, TokenMethod)
     nodes = random.choice([3, 4, 4, 4, 5, 6])
@@ -75,10 +82,12 @@ def draw_schedule(method: Method, seed: int) -> Schedule:
         Corruption(liar, draw_interval()[0], random.choice(values)) for _ in range(random.choice([0, 0, 1, 2]))
     ]
     if has_tokens:
-        crashes, corruptions = ([], corruptions[:1]) if len(corruptions) > 1 else (crashes[:1], [])
+        crashes = [crash for crash in crashes if crash[0] == crashes[0][0]]
+        crashes, corruptions = ([], corruptions[:1]) if len(corruptions) > 1 else (crashes, [])
         partitions = [each._replace(until_s=min(each.until_s, each.from_s + 0.7 * PATIENCE_S)) for each in partitions]
     delayed, duplicated, loss = (random.choice([0, 0.05, 0.3]) for _ in range(3))
     faults = NetworkFaults(seed, delayed, duplicated, random.choice([0.5, 3.0]), CALM_S, partitions, corruptions)
     link = SimulatedLink(random.choice([0.01, 0.1]), loss=loss, retransmit_s=0.25)
     transport = Transport(patience_s=PATIENCE_S, late="wait", max_refusals=random.choice([1, 3]))
+    transport = transport.model_copy(update={"heal": random.random() < 0.5 and can_heal(method, topology)})
     return Schedule(seed, topology, link, crashes, faults, transport)

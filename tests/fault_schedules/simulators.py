@@ -39,7 +39,7 @@ class SurvivingMessageSimulator(SurvivingRoundSimulator):
 
     def _notice_all(self, node: int) -> None:
         """Notice all closed links of a node, each with a message of the kind SENDER_DIED after the last one."""
-        for neighbor in self.cluster.memberships[node].neighbors:
+        for neighbor in self.cluster.memberships[node].edges:
             if neighbor not in self.cluster.lost[node] and self.cluster.notice(node, neighbor):
                 self.cluster.inboxes[node].append(Packet(neighbor, node, (SENDER_DIED,), ()))
 

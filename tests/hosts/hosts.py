@@ -119,6 +119,11 @@ class Hosts:
     def list_processes(self, host: int) -> list[int]:
         return sorted({*map(int, _run("ip", "netns", "pids", self._get_namespace(host)).split())} - self._keepers)
 
+    def list_ports(self, host: int) -> list[str]:
+        """Return the addresses at which a host listens, as `10.77.0.1:29400`."""
+        lines = _run("ip", "netns", "exec", self._get_namespace(host), "ss", "-Hltn").splitlines()
+        return [line.split()[3] for line in lines]
+
     def kill(self, host: int) -> None:
         """End all processes of a host; its kernel closes their connections."""
         while processes := self.list_processes(host):

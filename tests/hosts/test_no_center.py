@@ -2,38 +2,25 @@
 
 import json
 import sys
-from collections.abc import Callable, Iterable
-from time import monotonic, sleep
-from typing import Any
 
-import numpy as np
 import pytest
 
-from decentral.experiment.results.round_log import FOLDER_VARIABLE, read_round_log
-from tests.hosts.hosts import DECENTRAL, PORT, Command, Hosts
+from tests.hosts.hosts import DECENTRAL
+from tests.hosts.jobs import (
+    PATIENCE_S,
+    TRAIN,
+    VARIABLES,
+    CreateHosts,
+    find_pause,
+    finish,
+    read_rows,
+    ring,
+    start_again,
+    train_on,
+    write_job,
+)
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(900)]
-CreateHosts = Callable[[int], Hosts]
-PATIENCE_S = 240
-TRAIN = (*DECENTRAL, "train", "job.yaml", "--out", "run")
-VARIABLES = {FOLDER_VARIABLE: ".", "DECENTRAL_SECRET": "common"}
-PACED = '''\
-"""D-SGD that is slow until a file appears."""
-
-import time
-from dataclasses import dataclass
-from pathlib import Path
-
-from decentral.algorithms.gossip.dsgd import DSGD
-
-
-@dataclass(frozen=True, kw_only=True)
-class Paced(DSGD):
-    async def step(self, state, peer):
-        if not state.x.is_meta and not Path("hurry").exists():
-            time.sleep(0.06 if Path("fast").exists() else 0.2)
-        return await super().step(state, peer)
-'''
 SCRIPT = """\
 import time
 from pathlib import Path
@@ -59,60 +46,13 @@ Path("average").write_text(repr(average))
 """
 
 
-def write_job(hosts: Hosts, edges: Iterable[tuple[int, int]], rounds: int = 1000, **settings: Any) -> None:
-    hosts.write("paced.py", PACED)
-    hosts.write("graph.py", f"import networkx\n\ndef build(nodes):\n    return networkx.Graph({[*edges]})\n")
-    job = {"nodes": hosts.count, "rounds": rounds, "evaluate_every": 20, "diagnostics": [], "topology": "graph.py"}
-    job |= {"data": "digits", "model": "linear", "optimizer": {"lr": 0.1}, "algorithm": "paced:Paced"}
-    hosts.write("job.yaml", json.dumps(job | {"transport": {"survive": True}} | settings))
-
-
-def ring(count: int) -> list[tuple[int, int]]:
-    return [(node, (node + 1) % count) for node in range(count)]
-
-
-def start_again(hosts: Hosts, words: Iterable[str], host: int, through: int) -> Command:
-    """The command of the start, with the address of a living host."""
-    job = {"MASTER_ADDR": hosts.get_address(through), "MASTER_PORT": str(PORT), "WORLD_SIZE": str(hosts.count)}
-    return hosts.start(host, [*words], VARIABLES | job | {"RANK": str(host), "LOCAL_RANK": "0"})
-
-
-def wait_until(holds: Callable[[], object]) -> None:
-    deadline = monotonic() + PATIENCE_S
-    while not holds():
-        assert monotonic() < deadline
-        sleep(0.1)
-
-
-def train_on(hosts: Hosts, nodes: Iterable[int], rounds: int) -> None:
-    """Wait until some nodes have made further rounds."""
-
-    def count(node: int) -> int:
-        return len(read_round_log(hosts.get_disk(node), node)[0])
-
-    targets = {node: count(node) + rounds for node in nodes}
-    wait_until(lambda: all(count(node) >= target for node, target in targets.items()))
-
-
-def find_pause(hosts: Hosts, nodes: Iterable[int]) -> float:
-    return max(np.diff(read_round_log(hosts.get_disk(node), node)[1]).max() for node in nodes)
-
-
-def finish(hosts: Hosts, commands: Iterable[Command]) -> None:
-    hosts.write("hurry", "")
-    for command in commands:
-        assert command.wait(PATIENCE_S) == 0, command.output
-        assert "Traceback" not in command.output
-
-
-def read_rows(hosts: Hosts, host: int) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in (hosts.get_disk(host) / "run" / "metrics.jsonl").read_text().splitlines()]
-
-
-def test_each_of_five_hosts_in_turn_loses_power_and_comes_back_with_an_empty_disk(create_hosts: CreateHosts) -> None:
-    """Run with -s for the longest pause."""
-    hosts, pauses = create_hosts(5), []
-    write_job(hosts, ring(5), 2400)
+@pytest.mark.parametrize("method", ["DSGD", "Streaming"])
+def test_each_of_five_hosts_in_turn_loses_power_and_comes_back_with_an_empty_disk(
+    create_hosts: CreateHosts, method: str
+) -> None:
+    """Run with -s for the longest pause, and the accuracies."""
+    hosts, pauses, settings = create_hosts(5), [], {"rounds": 1200, "algorithm": f"paced:{method}"}
+    write_job(hosts, ring(5), **settings)
     commands = hosts.start_ranks(TRAIN, **VARIABLES)
     train_on(hosts, range(5), 10)
     for host in range(5):
@@ -121,16 +61,18 @@ def test_each_of_five_hosts_in_turn_loses_power_and_comes_back_with_an_empty_dis
         train_on(hosts, others, 5)
         pauses.append(find_pause(hosts, range(5)))
         hosts.erase(host)
-        write_job(hosts, ring(5), 2400)
+        write_job(hosts, ring(5), **settings)
         hosts.plug(host)
         commands[host] = start_again(hosts, TRAIN, host, through=(host + 2) % 5)
         commands[host].wait_for(f"node {host} is back, with the model of node", PATIENCE_S)
         train_on(hosts, range(5), 10)
     finish(hosts, commands)
-    last = read_rows(hosts, 0)[-1]
-    print(f"longest pause {max(*pauses, find_pause(hosts, range(5))):.1f} s, accuracy {last['accuracy']:.4f}")  # noqa: T201
-    assert last["round"] == 2400
-    assert min(last["node_accuracy"]) > 0.94
+    pause_s, last = max(*pauses, find_pause(hosts, range(5))), read_rows(hosts, 0)[-1]
+    finish(hosts, hosts.start_ranks([*TRAIN[:-1], "calm"], **VARIABLES))
+    calm = read_rows(hosts, 0, "calm")[-1]["accuracy"]
+    print(f"longest pause {pause_s:.2f} s, accuracy {last['accuracy']:.4f}, undisturbed {calm:.4f}")  # noqa: T201
+    assert (last["round"], None in last["node_accuracy"]) == (1200, False)
+    assert last["accuracy"] > calm - 0.01
 
 
 def test_without_the_first_host_the_others_measure_and_a_node_joins(create_hosts: CreateHosts) -> None:
@@ -214,29 +156,6 @@ def test_neighbors_that_cannot_connect_name_both_addresses(create_hosts: CreateH
         assert command.wait(PATIENCE_S) == 4
         line = command.output.splitlines()[-1]
         assert all(text in line for text in ("could not connect", hosts.get_address(1), hosts.get_address(2))), line
-
-
-def test_the_parts_of_a_partition_train_on_and_mix_when_they_meet(create_hosts: CreateHosts) -> None:
-    """Nodes 2 and 3 get far ahead meanwhile."""
-    hosts, cut = create_hosts(4), [(one, other) for one in (0, 1) for other in (2, 3)]
-    write_job(hosts, ring(4), 1000)
-    commands = hosts.start_ranks(TRAIN, **VARIABLES)
-    train_on(hosts, range(4), 5)
-    for host in (2, 3):
-        (hosts.get_disk(host) / "fast").touch()
-    for pair in cut:
-        hosts.block(*pair)
-    train_on(hosts, range(4), 45)
-    for pair in cut:
-        hosts.unblock(*pair)
-    for host in (0, 1):
-        commands[host].wait_for(f"node {host} is back, with its own model", PATIENCE_S)
-    train_on(hosts, range(4), 20)
-    finish(hosts, commands)
-    assert not any("with the model of" in command.output for command in commands)
-    last = read_rows(hosts, 0)[-1]
-    assert (last["round"], None in last["node_accuracy"]) == (1000, False)
-    print(f"longest pause {find_pause(hosts, range(4)):.1f} s")  # noqa: T201
 
 
 def test_the_script_for_torchrun_outlives_the_first_host(create_hosts: CreateHosts) -> None:

@@ -140,15 +140,6 @@ def ready(folder: Path, **more: Any) -> PreparedRun:
             "survive over mpi, which ends with the first failure; use gloo or shared-memory",
             ("transport", "survive"),
         ),
-        (
-            {
-                **WALK,
-                "transport": {"survive": True},
-                "checkpoint": {"every": 5},
-            },
-            "survive with checkpoint.every; checkpoints of sa-srrw need all nodes",
-            ("transport", "survive"),
-        ),
     ],
 )
 def test_what_is_refused(more: dict[str, Any], told: str, at: Sequence[str], tmp_path: Path) -> None:

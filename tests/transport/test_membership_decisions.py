@@ -72,7 +72,7 @@ def test_a_node_denies_a_false_rumor_of_its_end() -> None:
     for node, neighbor in ((0, 1), (1, 0)):  # only their link fails; each takes the other for gone
         nodes.all[node].lose(neighbor, "connection closed")
     nodes.run(10)
-    assert [node._census.describe_partition(must_stop=True) for node in nodes.all] == [None] * 6
+    assert [node._census.describe_partition() for node in nodes.all] == [None] * 6
     assert all(version % 2 == 0 for node in nodes.all for _, version, _ in node._census.rumors)
 
 
@@ -115,16 +115,20 @@ def test_calls_of_a_silent_store_fail_until_it_answers_again() -> None:
     assert not calls._is_silent
 
 
-@pytest.mark.parametrize(("lead", "is_linked", "skips"), [(1, True, False), (50, False, True), (-50, False, False)])
-def test_of_two_parts_that_meet_the_one_far_behind_skips_rounds(lead: int, is_linked: bool, skips: bool) -> None:
+@pytest.mark.parametrize(
+    ("rounds", "lead", "is_linked"),
+    [(1000, 1, True), (1000, 50, False), (1000, -50, False), (None, 0, True), (None, 1, False)],
+)
+def test_of_two_parts_that_meet_the_one_far_behind_skips_rounds(rounds: int | None, lead: int, is_linked: bool) -> None:
+    """An asynchronous run has segments, and no number of rounds."""
     nodes = Nodes(nx.path_graph(2))
     for node, round in zip(nodes.all, (100, 100 + lead), strict=True):
         node.lose(1 - node.node, "no answer")
-        node.admit(round, 1000)
+        node.admit(round, rounds)
     called, caller = nodes.all
     called._pace = 10.0
     request = caller.request_link(0)
     assert request is not None
     assert caller.take_answer(Wire(0), request, called.answer_request(Wire(1), request)) == is_linked
-    assert (called.is_left_out, called.keeps_state, called.guide == 1) == (skips,) * 3
+    assert called.is_left_out == (called.guide == 1) == (lead > 0 and not is_linked)
     assert not caller.is_left_out

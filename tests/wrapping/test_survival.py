@@ -109,29 +109,24 @@ def test_the_others_go_on_and_a_restarted_script_takes_over_from_a_neighbor(name
 
 
 def check_survival(name: str, device: str, wire: str) -> None:
-    is_back, can_rejoin = Event(), class_of(name).can_rejoin
+    is_back = Event()
 
     def work(world: World) -> Outcome | None:
         try:
             return run_script(world, name, is_back, device, dies=world.rank == KILLED)
         except KilledError:
             sleep(0.1)
-        if can_rejoin:
-            return run_script(replace(world, returns=True), name, is_back, device, dies=False)
-        with pytest.raises(ConfigError, match="cannot rejoin"):
-            run_script(replace(world, returns=True), name, is_back, device, dies=False)
-        is_back.set()
-        return None
+        return run_script(replace(world, returns=True), name, is_back, device, dies=False)
 
     first, *others = [outcome for outcome in on_ranks(3, work, wire=wire, survive=True) if outcome]
-    assert len(others) == 1 + can_rejoin
+    assert len(others) == 2
     assert first.losses[-1] < max(first.losses[0], 0.05)  # from about 1; the rank dies in the second epoch
     assert first.rate == pytest.approx(0.03 * 0.999 ** (EPOCH * first.epochs))
     for outcome in others:
         assert torch.equal(outcome.average, first.average)
         assert torch.equal(outcome.frozen, first.frozen)
         assert (outcome.rate, outcome.epochs) == (pytest.approx(first.rate), first.epochs)
-    assert not can_rejoin or others[0].steps[0] >= EPOCH
+    assert others[0].steps[0] >= EPOCH
 
 
 def test_what_needs_every_rank_is_refused() -> None:

@@ -31,7 +31,10 @@ from decentral.topology.topology import Topology
 @dataclass(frozen=True, kw_only=True)
 class PlainMean(Exact):
     guarantees: ClassVar[Guarantee] = Exact.guarantees & ~(Guarantee.KEPT_MEAN | Guarantee.EXTRA_GOSSIP)
-    limits: ClassVar[Limits] = {Guarantee.EXTRA_GOSSIP: "does not keep the mean, and its random links give no bound"}
+    limits: ClassVar[Limits] = {
+        Guarantee.EXTRA_GOSSIP: "does not keep the mean, and its random links give no bound",
+        Guarantee.NEW_NEIGHBORS: "draws its links anew in each round",
+    }
     mixing: ClassVar[MatrixKind] = "column-stochastic"
 
     async def mix_(self, state: ExactState, x: Tensor, peer: Peer, turn: int) -> None:  # noqa: ARG002

@@ -87,6 +87,7 @@ class RelaySGD(Algorithm):
     """
 
     limits: ClassVar[Limits] = {
+        Guarantee.NEW_NEIGHBORS: "keeps to its trees",
         Guarantee.EXTRA_GOSSIP: "relays sums with models of earlier rounds, which would be outdated",
         Guarantee.WHOLE_MODELS: "relays sums, in which no rule can tell a lie from the rest",
     }

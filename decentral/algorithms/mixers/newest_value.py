@@ -14,6 +14,7 @@ from decentral.algorithms.mixers.mixer import LOCAL_STEP
 from decentral.algorithms.sixteen_bits import widen
 from decentral.config.options import Internal
 from decentral.errors import ConfigError
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Arrival, Peer, weighted_sum
 from decentral.topology.influence_weights import compute_influence_weights
 from decentral.topology.lazy_mixing import check_static_mixing
@@ -51,6 +52,10 @@ class NewestValue(NewestValueOptions, AsynchronousMixer):
     @property
     def uses_weights(self) -> bool:  # type: ignore[override]
         return self.weights == "topology"
+
+    @property
+    def limits(self) -> Limits:  # type: ignore[override]
+        return {} if self.uses_weights else {Guarantee.NEW_NEIGHBORS: "computes weights: ccs for the whole graph"}
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         check_static_mixing(graph, "an asynchronous method whose nodes push to all neighbors")

@@ -4,12 +4,16 @@
   at a node, the holder sends the backup node the new state, so a backup lacks at most the current visit. If the backup
   node is dead, the holder's lowest living neighbor replaces it. The notice that a token rests names the backup node;
   all other backups are deleted.
-- A dead node's neighbors learn of its death after they have received everything that it had sent. Each floods a death
-  report: for each token, the newest state that it had sent to the node, and the newest that it had received from there.
-  Once all living neighbors of a connected group of dead nodes have reported, all nodes conclude the same: a token died
-  in the group if the newest state known to have entered is newer than the newest that left. The node with the newest
-  backup restores the token, in the next generation, and hosts it: a hop to a dead node becomes a stay. So tokens that
-  had been passed on are not doubled, and tokens that had not arrived are not lost.
+- A node learns of the end of a link after it has received everything that came over it. It floods a death report: for
+  each token, the newest state that it had sent there, and the newest that it had received from there. Nodes to which
+  no link without a report leads are dead. Once all living neighbors of a connected group of dead nodes have reported,
+  all nodes conclude the same: a token died in the group if the newest state known to have entered is newer than the
+  newest that left. The node with the newest backup restores the token, in the next generation, and hosts it: a hop to
+  a dead node becomes a stay. So tokens that had been passed on are not doubled, and tokens that had not arrived are
+  not lost. If both ends of a link report, the sender restores what was lost between them.
+- A node comes back without tokens. Both ends leave a new link unused for one round, which cannot end before the tokens
+  of the dead process are restored. Then they flood the news of the link, which voids the reports about the one before,
+  and tell each other all that they know of other links.
 - Nodes refuse tokens, backups and notices of an older generation than they know.
 - Walks hop among living nodes (`Neighborhood.without`).
 
@@ -20,7 +24,7 @@ and the restored token comes to rest in it. A token restored after its rest was 
 next round, and makes up for missing visits there. Death reports that arrive too late for a round are evaluated in the
 next, and at the end of a run `recover_missing_tokens` restores what is still missing.
 
-Links fail only if a node dies: a node that others consider dead ends with an error. The living must stay connected.
+The living must stay connected.
 """
 
 from collections.abc import Sequence
@@ -32,12 +36,12 @@ from torch import Tensor
 from decentral.algorithms.tokens.token import Token
 from decentral.algorithms.tokens.token_backups import BackupRecords, TokenBackup, format_nodes, lost_token_error, stamp
 from decentral.algorithms.tokens.token_round import NOTICE, TOKEN, TokenRound, TokenState, WalkingMethod
-from decentral.errors import LostNeighborError
+from decentral.errors import ExcludedNodeError, LostNeighborError
 from decentral.interface.peer import SENDER_DIED, Message, Payload, Peer
 from decentral.topology.walks.markov_chain import Chain
 from decentral.topology.walks.walk_steps import NO_NODE
 
-BACKUP, DEATH_REPORT = range(2, 4)
+BACKUP, DEATH_REPORT, NEW_LINK = range(2, 5)
 """Kinds of messages besides tokens and notices."""
 
 
@@ -49,18 +53,18 @@ class FaultTolerantMethod(WalkingMethod, Protocol):
 
 
 def build_fault_tolerant_message_kinds(carried: Sequence[Tensor], tokens: int) -> tuple[Payload, ...]:
-    """Return the payloads of a run by kind: a token with these tensors, a notice, a backup, a death report."""
+    """Return the payloads of a run by kind: a token with these tensors, a notice, a backup, a report, a link."""
     numbers, loss = torch.empty(5, dtype=torch.int64), torch.empty((), dtype=torch.float64)
-    death_report = torch.empty(2, dtype=torch.int64), torch.empty(2, tokens, dtype=torch.int64)
-    return (*carried, numbers, loss), (numbers, loss), (*carried, numbers, loss.view(1)), death_report
+    link, report = torch.empty(3, dtype=torch.int64), torch.empty(2, tokens, dtype=torch.int64)
+    return (*carried, numbers, loss), (numbers, loss), (*carried, numbers, loss.view(1)), (link, report), (link,)
 
 
 class FaultTolerantRound(TokenRound):
     """A round in progress at one node, in a run that survives the failure of nodes.
 
     Raises:
-        LostNeighborError: the living nodes are no longer connected, a token and all its backups were lost, or others
-            consider this node dead.
+        LostNeighborError: the living nodes are no longer connected, or a token and all its backups were lost.
+        ExcludedNodeError: this node has come back, and lost its link before it could use it.
     """
 
     def __init__(self, method: FaultTolerantMethod, state: TokenState, peer: Peer) -> None:
@@ -69,26 +73,52 @@ class FaultTolerantRound(TokenRound):
         assert state.custody is not None
         self.chain: Chain = method.chain
         self.custody: BackupRecords = state.custody
-        self.node = peer.node
+        self.node, self.neighbors = peer.node, self.chain.neighbors_of(peer.node)
         self.budget = (peer.round + 1) * method.visits
-        self.awaited_notices = {neighbor: set(range(method.tokens)) for neighbor in self.chain.neighbors_of(self.node)}
+        self.awaited_notices = {neighbor: set(range(method.tokens)) for neighbor in self.neighbors}
+
+    async def run(self) -> Tensor:
+        custody = self.custody
+        for neighbor in {*self.neighbors}.intersection(self.peer.lost):
+            custody.record_loss(neighbor)
+        due, custody.gone = custody.new_links, [j for j in custody.gone if j not in custody.new_links]
+        custody.new_links = [j for j in custody.gone if j not in self.peer.lost]
+        custody.is_away &= not due
+        if custody.is_away and not custody.new_links:
+            raise ExcludedNodeError(f"node {self.node} has lost the neighbor through which it came back")
         self.update_living_neighbors()
+        for neighbor in due:
+            await self.handle_link(self.node, neighbor, self.peer.round)
+        for neighbor in due:
+            await self.tell_of_links(neighbor)
+        return await super().run()
+
+    async def host_resting_tokens(self) -> None:
+        await super().host_resting_tokens()
+        if not self.custody.is_away:
+            await self.report_lost_links()
 
     def update_living_neighbors(self) -> None:
         """Update the living neighbors, and the walk among them."""
-        dead = self.custody.dead_nodes
-        self.living_neighbors = [neighbor for neighbor in self.chain.neighbors_of(self.node) if neighbor not in dead]
-        self.neighborhood = self.method.neighborhood(self.node).without(dead)
+        self.living_neighbors = [neighbor for neighbor in self.neighbors if neighbor not in self.custody.gone]
+        self.neighborhood = self.method.neighborhood(self.node).without(self.custody.gone)
 
     def is_over(self) -> bool:
-        waits = any(numbers and neighbor not in self.custody.gone for neighbor, numbers in self.awaited_notices.items())
-        return not waits and len(self.losses) == self.method.tokens
+        waits = any(self.awaited_notices[neighbor] for neighbor in self.living_neighbors)
+        return self.custody.is_away or (not waits and len(self.losses) == self.method.tokens)
+
+    def mean_loss(self) -> float:
+        return super().mean_loss() if self.losses else 0.0
 
     async def handle_message(self, message: Message) -> None:
         sender, kind = message.sender, message.kind
-        if kind == SENDER_DIED:
-            self.custody.gone.append(sender)
-            await self.handle_death_report(self.node, sender, self.custody.build_death_report(sender))
+        if kind == SENDER_DIED and sender == self.node:
+            self.state.held.clear()  # the others restore them
+            self.custody.is_away = True
+        elif kind == SENDER_DIED:
+            self.custody.record_loss(sender)
+            self.update_living_neighbors()
+            await self.report_lost_links()
         elif kind == NOTICE:
             number, visit, _, holder, _ = message.payload[0].tolist()
             if visit >= self.budget:
@@ -99,8 +129,8 @@ class FaultTolerantRound(TokenRound):
         elif kind in (TOKEN, BACKUP):
             await self.receive_token(self.read_token(message), sender, kind)
         else:
-            (reporter, dead), report = message.payload[0].tolist(), message.payload[1]
-            await self.handle_death_report(reporter, dead, report.clone())
+            await self.handle_link(*message.payload[0].tolist(), *(each.clone() for each in message.payload[1:]))
+            await self.report_lost_links()  # again, if this node did not know of the last link of an edge
 
     async def receive_token(self, token: Token, sender: int, kind: int) -> None:
         """Host a token or keep a backup, unless it is of an older generation."""
@@ -174,41 +204,61 @@ class FaultTolerantRound(TokenRound):
         for neighbor in self.living_neighbors:
             await self.peer.send(neighbor, payload, self.kinds)
 
-    async def handle_death_report(self, reporter: int, dead: int, report: Tensor) -> None:
-        """Record a neighbor's report about a dead node, `report: (2, K)`, and pass it on."""
-        if dead == self.node:
-            raise LostNeighborError(
-                f"node {reporter} lost node {dead}, which is running: the link between them failed; check the network"
-            )
-        reports = self.custody.testimonies.setdefault(dead, {})
-        if reporter in reports:
-            return
-        reports[reporter] = report
-        if len(reports) == 1:
-            await self.remove_dead_node(dead)
-        await self.send_to_living((torch.tensor([reporter, dead]), report))
-        await self.restore_lost_tokens()
+    async def report_lost_links(self) -> None:
+        """Report the links that this node has lost, and replace its backup nodes among them."""
+        custody = self.custody
+        for neighbor in [j for j in custody.gone if self.node not in custody.testimonies.get(j, ())]:
+            for number, token in sorted(self.state.held.items()):
+                if custody.custodians[number] == neighbor:
+                    await self.send_backup(token)
+            round = custody.read_first_round(self.node, neighbor)
+            await self.handle_link(self.node, neighbor, round, custody.build_death_report(neighbor))
 
-    async def remove_dead_node(self, dead: int) -> None:
-        """Continue without a node that was not known to be dead."""
-        self.update_living_neighbors()
-        alive = set(range(self.peer.nodes)).difference(self.custody.dead_nodes)
-        if len(components := self.chain.find_components(alive)) > 1:
+    async def handle_link(self, reporter: int, other: int, round: int, report: Tensor | None = None) -> None:
+        """Record and pass on that a link has begun in a round; with `report: (2, K)`, that it has ended too."""
+        custody, link = self.custody, torch.tensor([reporter, other, round])
+        is_new = custody.record_link(reporter, other, round)
+        if report is None:
+            if is_new:
+                await self.send_to_living((link,))
+        elif round == custody.read_first_round(reporter, other) and reporter not in custody.testimonies.get(other, ()):
+            custody.testimonies.setdefault(other, {})[reporter] = report
+            await self.send_to_living((link, report))
+            await self.restore_lost_tokens()
+
+    async def tell_of_links(self, neighbor: int) -> None:
+        """Tell a neighbor of all new links and all reports."""
+        for edge, round in self.custody.linked_since.items():
+            await self.peer.send(neighbor, (torch.tensor([*edge, round]),), self.kinds)
+        for lost, reports in self.custody.testimonies.items():
+            for reporter, report in reports.items():
+                link = torch.tensor([reporter, lost, self.custody.read_first_round(reporter, lost)])
+                await self.peer.send(neighbor, (link, report), self.kinds)
+
+    def find_dead_nodes(self) -> set[int]:
+        """Return the nodes that no token can reach from here; raise LostNeighborError if some may be alive."""
+        reached, unvisited, nodes = {self.node}, [self.node], {*range(self.peer.nodes)}
+        while unvisited:
+            one = unvisited.pop()
+            found = [j for j in self.chain.neighbors_of(one) if j not in reached and not self.custody.is_cut(one, j)]
+            reached.update(found)
+            unvisited += found
+        dead = self.custody.testimonies.keys() - reached
+        if len(reached) + len(dead) < len(nodes):
+            one, other, *_ = map(min, self.chain.find_components(nodes - dead))
             raise LostNeighborError(
-                f"without {format_nodes(self.custody.dead_nodes)}, which died, tokens cannot reach node "
-                f"{components[1][0]} from node {components[0][0]}; use a graph that stays connected without any "
-                "single node"
+                f"without {format_nodes([*dead])}, which died, tokens cannot reach node {other} from node {one}; use "
+                "a graph that stays connected without any single node"
             )
-        for number, token in sorted(self.state.held.items()):
-            if self.custody.custodians[number] == dead:
-                await self.send_backup(token)
+        return dead
 
     async def restore_lost_tokens(self) -> None:
         """Restore tokens that died, if all reports about their nodes are complete and the newest backup is here."""
-        death_reports = self.custody.testimonies
-        for group in self.chain.find_components(death_reports):
-            reporters = [(j, dead) for dead in group for j in self.chain.neighbors_of(dead) if j not in death_reports]
-            if not all(reporter in death_reports[dead] for reporter, dead in reporters):
+        for number in self.custody.find_dropped_tokens(self.node):
+            await self.restore_token(number)
+        for group in self.chain.find_components(self.find_dead_nodes()):
+            reporters = [(j, dead) for dead in group for j in self.chain.neighbors_of(dead) if j not in group]
+            if not all(reporter in self.custody.testimonies[dead] for reporter, dead in reporters):
                 continue
             for number, backup_node in self.custody.find_lost_tokens(group, reporters):
                 # The backup may have been used before, and the restored token have died with all newer backups.

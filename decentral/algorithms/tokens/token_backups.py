@@ -4,7 +4,7 @@ A stamp orders the states of a token: by generation, then by visits. `fault_tole
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
@@ -14,6 +14,7 @@ from torch import Tensor
 from decentral.algorithms.tokens.token import Token
 from decentral.errors import LostNeighborError
 from decentral.interface.peer import Peer
+from decentral.topology.walks.walk_steps import NO_NODE
 
 NEVER = -1
 """Stamp of what never happened; all others are larger."""
@@ -39,8 +40,11 @@ class BackupRecords:
     rested: Tensor  # (K,) int64 stamps of each token's last rest
     rested_at: Tensor  # (K,) int64 nodes of that rest
     came: dict[int, Tensor]  # (K,) int64 stamps of each token's last arrival from a neighbor
-    gone: list[int]  # neighbors that will send nothing more
-    testimonies: dict[int, dict[int, Tensor]]  # (2, K) int64 death reports, by dead node and its neighbor
+    gone: list[int]  # neighbors whose link is not in use
+    testimonies: dict[int, dict[int, Tensor]]  # (2, K) int64 death reports, by lost node and its neighbor
+    new_links: list[int] = field(default_factory=list)  # neighbors that are gone for one more round
+    linked_since: dict[tuple[int, int], int] = field(default_factory=dict)  # by edge, first round of its last new link
+    is_away: bool = False  # whether the node has been left out, and uses no link yet
 
     @classmethod
     def initial(
@@ -50,10 +54,35 @@ class BackupRecords:
         zeros = torch.zeros(len(starts), dtype=torch.int64)
         return cls(kept, custodians, zeros, zeros.clone(), torch.tensor(starts), {}, [], {})
 
-    @property
-    def dead_nodes(self) -> list[int]:
-        """All nodes known to be dead."""
-        return list(self.testimonies)
+    @classmethod
+    def after_absence(cls, tokens: int, neighbors: Iterable[int]) -> "BackupRecords":
+        """Return the records of a node that has been left out, and knows nothing."""
+        records = cls.initial([NO_NODE] * tokens, {}, {})
+        records.gone, records.is_away = [*neighbors], True
+        return records
+
+    def record_loss(self, neighbor: int) -> None:
+        """Record that the link to a neighbor has ended."""
+        self.gone += [] if neighbor in self.gone else [neighbor]
+        self.new_links = [other for other in self.new_links if other != neighbor]
+
+    def read_first_round(self, one: int, other: int) -> int:
+        """Return the first round of the newest known link between two nodes."""
+        return self.linked_since.get((min(one, other), max(one, other)), 0)
+
+    def record_link(self, one: int, other: int, round: int) -> bool:
+        """Record a link that began in a round; return whether that is new, and voids the reports about the edge."""
+        if round <= self.read_first_round(one, other):
+            return False
+        self.linked_since[min(one, other), max(one, other)] = round
+        for reporter, lost in ((one, other), (other, one)):
+            if self.testimonies.get(lost, {}).pop(reporter, None) is not None and not self.testimonies[lost]:
+                del self.testimonies[lost]
+        return True
+
+    def is_cut(self, one: int, other: int) -> bool:
+        """Return whether either end of an edge has reported its loss."""
+        return one in self.testimonies.get(other, ()) or other in self.testimonies.get(one, ())
 
     def is_outdated(self, number: int, generation: int) -> bool:
         """Return whether a newer generation of the token is known."""
@@ -110,13 +139,26 @@ class BackupRecords:
         )
         resting = torch.where(torch.isin(self.rested_at, torch.tensor(group)), self.rested, NEVER)
         entered = np.maximum(backup_stamps.max(0), resting.numpy())
-        # Leave out tokens that have been restored already.
-        died = (entered > arrival_stamps.max(0)) & (entered // _MAX_VISITS >= self.generations.numpy())
+        died = (entered > arrival_stamps.max(0)) & (entered >= self._find_oldest_stamps().numpy())
         newest, position = backup_stamps.max(0), backup_stamps.argmax(0)
         return [
             LostToken(number, None if newest[number] == NEVER else ordered[position[number]][0])
             for number in np.flatnonzero(died).tolist()
         ]
+
+    def find_dropped_tokens(self, node: int) -> list[int]:
+        """Return the tokens that `node`, whose records these are, has sent over a link that broke before they came."""
+        reports, oldest = self.testimonies.get(node, {}), self._find_oldest_stamps()
+        return [
+            number
+            for number, backup in self.kept.items()
+            if backup.holder in reports and backup.token.came_from == node
+            if stamp_of(backup) >= max(int(oldest[number]), int(reports[backup.holder][1, number]) + 1)
+        ]
+
+    def _find_oldest_stamps(self) -> Tensor:
+        """Return `(K,)` the least stamps that the tokens can have now: of their last rest, or their restoration."""
+        return torch.maximum(self.rested, self.generations * _MAX_VISITS)
 
 
 class LostToken(NamedTuple):

@@ -49,6 +49,7 @@ class ExchangeState(TokenState):
     gradient: Tensor  # (d,) g_i
     loss: Tensor  # () of the last gradient
     lr: float | None = field(default=None, kw_only=True)  # eta of the last gradient
+    is_back: bool = field(default=False, kw_only=True)  # whether g_i is unknown, but has been subtracted
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,6 +89,12 @@ class TokenExchange(TokenMethod):
         dual, gradient, loss = x.clone(), torch.zeros_like(x), torch.zeros(())
         return ExchangeState(**self.build_state_fields(x, peer), dual=dual, gradient=gradient, loss=loss)
 
+    def come_back(self, state: Any, peer: Peer) -> None:
+        """Stand in for the state that was lost, whose gradient is still in the sums of all others."""
+        super().come_back(state, peer)
+        state.dual.copy_(state.x)
+        state.is_back = True
+
     async def step(self, state: Any, peer: Peer) -> Tensor:
         for _ in range(self.count_gradients(peer.node, peer.round, peer)):
             await self._compute_gradient(state, peer)
@@ -108,6 +115,9 @@ class TokenExchange(TokenMethod):
         state.x.add_(change)
         loss, gradient = await peer.gradient(state.x)
         new_gradient = state.local.decay_(gradient)
+        if state.is_back:
+            state.gradient.copy_(new_gradient)
+            state.is_back = False
         state.dual.add_(change, alpha=1 + self.tokens / peer.nodes)
         lr = state.local.lr
         state.dual.sub_(new_gradient - state.gradient, alpha=lr)

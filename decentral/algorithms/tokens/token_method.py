@@ -69,7 +69,6 @@ class TokenMethod(Algorithm):
     replaces_optimizer: ClassVar[bool] = True
     survives: ClassVar[bool] = True
     works_on_request: ClassVar[bool] = True
-    can_rejoin: ClassVar[bool] = False
     model_walks: ClassVar[bool] = True
 
     kernel: Literal["simple", "weighted", "metropolis", "non-backtracking", "srrw", "hdt"] = "metropolis"
@@ -228,6 +227,14 @@ class TokenMethod(Algorithm):
         }
         own_backup_nodes = {k: backup_nodes[at] for k, at in enumerate(starts) if at == peer.node}
         return BackupRecords.initial(starts, backups, own_backup_nodes)
+
+    def forget(self, state: TokenState, neighbor: int) -> None:
+        assert state.custody is not None
+        state.custody.record_loss(neighbor)
+
+    def come_back(self, state: TokenState, peer: Peer) -> None:
+        assert self.chain is not None
+        state.held, state.custody = {}, BackupRecords.after_absence(self.tokens, self.chain.neighbors_of(peer.node))
 
     def initial_vectors(self, x: Tensor) -> list[Tensor]:
         """Return the vectors of a token at its start: the model, and zeros."""

@@ -98,13 +98,17 @@ class TokenRound:
 
     async def run(self) -> Tensor:
         """Run the round; return the mean loss `()` of its visits, the same at all nodes."""
-        tokens, self.state.held = self.state.held, {}
-        for _, token in sorted(tokens.items()):
-            await self.host(token)
+        await self.host_resting_tokens()
         while not self.is_over():
             await self.handle_message(await self.peer.receive(self.kinds))
         self.state.held = dict(sorted(self.state.held.items()))
         return torch.tensor(self.mean_loss(), dtype=self.state.x.dtype)
+
+    async def host_resting_tokens(self) -> None:
+        """Host the tokens that have rested here."""
+        tokens, self.state.held = self.state.held, {}
+        for _, token in sorted(tokens.items()):
+            await self.host(token)
 
     def mean_loss(self) -> float:
         """Return the mean loss of the round's visits."""

@@ -19,7 +19,7 @@ The proximal y+ is approximated by `inner_steps` steps, each with the next minib
 Reference: Mao, Yuan, Hu, Gu, Sayed and Yin 2020 (arXiv:1804.06568).
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Literal
 
 import torch
@@ -38,6 +38,7 @@ from decentral.interface.peer import Peer
 class WalkmanState(TokenState):
     y: Tensor  # (d,) y_i, the node's own model
     z: Tensor  # (d,) z_i, its scaled dual
+    is_back: bool = field(default=False, kw_only=True)  # whether a failure has lost y and z
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,8 +65,17 @@ class Walkman(TokenMethod):
     def init(self, x: Tensor, peer: Peer) -> WalkmanState:
         return WalkmanState(**self.build_state_fields(x, peer), y=x.clone(), z=torch.zeros_like(x))
 
+    def come_back(self, state: Any, peer: Peer) -> None:
+        super().come_back(state, peer)
+        state.is_back = True
+
     async def visit(self, state: Any, token: Token, peer: Peer) -> Tensor:
         x, y, z = token.x, state.y, state.z
+        if state.is_back:  # the token still has the share of the y and z that were lost; near a solution these are it
+            loss, gradient = await self._compute_gradient(state, y.copy_(x), peer)
+            torch.mul(gradient, state.local.lr, out=z)
+            state.is_back = False
+            return loss
         before = y - z
         if self.variant == "gradient":
             loss, gradient = await self._compute_gradient(state, y, peer)

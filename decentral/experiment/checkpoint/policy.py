@@ -36,6 +36,7 @@ class CheckpointPolicy:
         rounds: total rounds of the run.
         command: command that resumes the run.
         interval_s: seconds of real time between checkpoints; None if rounds or only signals cause them.
+        needs_all_nodes: whether a checkpoint that lacks a node cannot be resumed.
         restored: checkpoint to resume from; None starts from the beginning.
     """
 
@@ -45,6 +46,7 @@ class CheckpointPolicy:
     rounds: int
     command: str
     interval_s: float | None = None
+    needs_all_nodes: bool = False
     restored: RestoredCheckpoint | None = None
 
     @property

@@ -60,9 +60,12 @@ class SurvivorCheckpointer(Checkpointer):
         except LostMeetingError as error:
             warnings.warn(f"no checkpoint of round {round}: {error}", stacklevel=2)
             return
-        with suppress(FileNotFoundError):
-            self._commit(round, parse_reports(reports))
-            self._complete = round
+        if self.policy.needs_all_nodes and len(reports) < self._world.size:
+            warnings.warn("no checkpoint while a node is missing: this method resumes only with all", stacklevel=2)
+        else:
+            with suppress(FileNotFoundError):
+                self._commit(round, parse_reports(reports))
+                self._complete = round
         deadline = monotonic() + SIGNALS_APART_S
         while _STOPS in self._intents and not self._must_stop() and monotonic() < deadline:
             sleep(SIGNALS_APART_S / 100)

@@ -105,6 +105,8 @@ class Driver(ABC):
     bytes_sent: dict[int, int]  # by each hosted node so far, headers included
     lost_neighbors: Mapping[int, Collection[int]] = MappingProxyType({})
     """By hosted node, the neighbors that it goes on without at present, if the run survives failures."""
+    bridges: Mapping[int, Mapping[int, float]] = MappingProxyType({})
+    """By hosted node, the weights of its links around those, by the node at the other end."""
     down_nodes: Collection[int] = ()
     """Hosted nodes that are in an outage of an asynchronous simulation."""
     time_all_reduce: Callable[[Sequence[int], int], float] | None = None

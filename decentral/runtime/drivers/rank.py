@@ -12,12 +12,14 @@ from torch import Tensor
 from decentral.compression.deferred_checks import check_counts
 from decentral.errors import DivergedError, ExcludedNodeError, LostMeetingError, LostNeighborError
 from decentral.interface.peer import (
+    SENDER_DIED,
     AllReduce,
     Collect,
     Effect,
     Exchange,
     Gather,
     LossAndGradient,
+    Message,
     Mix,
     Now,
     Poll,
@@ -68,7 +70,7 @@ class RankDriver(Driver):
         self.hosted_nodes, self.bytes_sent = (run.node,), {run.node: 0}
         self.membership, self._neighbors = membership, membership or Neighbors(run, links)
         if membership is not None:
-            self.lost_neighbors = {run.node: membership.lost}
+            self.lost_neighbors, self.bridges = {run.node: membership.lost}, {run.node: membership.bridges}
         self.watch = watch or TransferWatch(run)
         self._exchanges = Exchanges(self._neighbors, self.bytes_sent, self.watch)
         self._channel = Channel(self._neighbors)
@@ -79,10 +81,12 @@ class RankDriver(Driver):
         self._world_group, build_group = world_group, build_group or (lambda _: world_group)
         self._collectives = RankCollectives(run, world_group, build_group, self.bytes_sent, self.watch)
         self._began_s = perf_counter()
-        self._failed, self._last_round = False, -1
+        self._failed, self._last_round, self._links_at_start = False, -1, 0
 
     def note_error(self, error: BaseException) -> None:
         """Note why a step was given up: after a failure, `close` waits for no neighbor."""
+        if isinstance(error, ExcludedNodeError):
+            self.leave(str(error))
         self._failed |= not isinstance(error, TimeOverError | ExcludedNodeError | LostMeetingError)
 
     def start_segment(self, number: int, elapsed_s: float, limit_s: float) -> None:
@@ -138,21 +142,28 @@ class RankDriver(Driver):
         """Whether the node sends messages in rounds; others then hold backups of what it had."""
         return self._messages.is_used and not self._channel.is_asynchronous
 
-    def _check_may_hold_tokens(self) -> None:
-        if self.is_left_out and self._passes_tokens:
-            raise ExcludedNodeError(f"node {self._node} was left out, and nodes of a token method cannot come back")
+    def _receive(self, effect: Receive) -> Message | None:
+        """Return the next message; to a node that is left out while it waits for tokens, that of its own death."""
+        message = self._receiver.receive(effect)
+        if self.membership is None or not self._passes_tokens:
+            return message
+        if self._links_at_start > 1 and not self._count_links():  # far more likely its own cable than so many deaths
+            self.leave("it has lost all its neighbors at once")
+        return Message(self._node, SENDER_DIED, ()) if self.is_left_out else message
+
+    def _count_links(self) -> int:
+        return len(self._neighbors.links.keys() - self._neighbors.lost)
 
     def rejoin(self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes]) -> Return | None:
         if self.membership is None:
             return None
         if self.is_left_out:
-            self._check_may_hold_tokens()
             self._responses.stop()
             back = self.membership.rejoin()
             self._world_group.skip_round(back.round - 1)
             return back
-        self.membership.admit(round, rounds, take_snapshot, repairs=not self._passes_tokens)
-        if rounds is None:
+        self.membership.admit(round, rounds, take_snapshot)
+        if not self._exchanges.is_used:
             self._channel.update()
         return None
 
@@ -166,6 +177,7 @@ class RankDriver(Driver):
         self._neighbors.round = round
         if self.membership is not None:
             self.membership.set_stepping(True)
+            self._links_at_start = self._count_links()
         # A round that is begun again goes on with the numbers of its collectives.
         if not self._channel.is_asynchronous and round != self._last_round:
             self._world_group.begin_round(round)
@@ -210,9 +222,7 @@ class RankDriver(Driver):
                 self._messages.send(effect)
                 return None
             case Receive():
-                message = self._receiver.receive(effect)
-                self._check_may_hold_tokens()
-                return message
+                return self._receive(effect)
             case Push():
                 self._pushes.push(effect)
                 return None

@@ -13,6 +13,7 @@ from decentral.config import Transport
 from decentral.runtime.launch.first_fault import read_first_fault, write_first_fault
 from decentral.runtime.launch.job_store import RankStores
 from decentral.runtime.transport.activity import RESPONSE_S
+from decentral.runtime.transport.bridges import compute_bridge_weights
 from decentral.runtime.transport.connect import Connector, Links
 from decentral.runtime.transport.control_links import RankEdge
 from decentral.runtime.transport.frames import RunInfo
@@ -52,7 +53,10 @@ class Survival:
         kinds = [links, *(connect_again(self.connector, name, [*links.by_neighbor]) for name in ("control", "sums"))]
         faults = partial(read_first_fault, store, run.epoch), partial(write_first_fault, store, run.epoch)
         recorder, liveness = Recorder(store, self.notify, *faults), Liveness(store)
-        membership = Membership[RankEdge](run.node, topology.directed_graph, transport, monotonic, recorder)
+        weights = compute_bridge_weights(topology) if transport.heal else ()
+        membership = Membership[RankEdge](
+            run.node, topology.directed_graph, transport, monotonic, recorder, bridge_weights=weights
+        )
         membership.address = address
         if returns:
             membership.incarnation = liveness.read_version(run.node) | 1

@@ -104,20 +104,18 @@ def check_survival(algorithm: Algorithm | None, transport: config.Transport, nod
     remedy = "leave survive out, or use a method such as dsgd, choco or gradient-tracking"
     check_parts(Part("survive", needs=Guarantee.SURVIVAL, remedy=remedy, at=at), describe_part(algorithm, name))
     check_surviving_transport(transport)
+    if transport.heal:
+        heal = Part("heal", needs=Guarantee.NEW_NEIGHBORS, remedy="leave heal out", at=(*transport.path, "heal"))
+        check_parts(heal, describe_part(algorithm, name))
+        if transport.partition == "stop":
+            raise ConfigError("heal with partition: stop, which ends the run before it heals; leave one out", heal.at)
     for key, is_set in {"restarts": transport.restarts > 0, "vacant": len(starting) < nodes}.items():
         if is_set and algorithm is not None and not algorithm.can_rejoin:
             raise ConfigError(f"{key}, but a node of {name} cannot come back; leave it out", (*transport.path, key))
 
 
-def check_surviving_checkpoints(algorithm: Algorithm | None, experiment: config.Experiment, name: str) -> None:
-    """Raise ConfigError if a run that survives failures is to write checkpoints that need all nodes."""
-    if experiment.transport.survive and experiment.checkpoint.every and algorithm and algorithm.passes_tokens:
-        at = (*experiment.transport.path, "survive")
-        raise ConfigError(f"survive with checkpoint.every; checkpoints of {name} need all nodes: leave one out", at)
-
-
 def can_return(experiment: config.Experiment) -> bool:
-    """Whether nodes of an experiment's own method can come to a running job: all but those of token methods."""
+    """Whether nodes of an experiment's own method can come to a running job; a user's method may rule that out."""
     section = experiment.algorithm
     is_own = isinstance(section, config.OwnCode)
     method = import_function(section.name, experiment.folder, section.path) if is_own else section.method
@@ -132,6 +130,16 @@ def check_surviving_topology(algorithm: Algorithm | None, graph: Topology | None
         raise ConfigError(
             f"the mixing matrix of {graph.name} is {kind}, so without a node the mean of the others would drift; "
             "transport.survive needs links in both directions, such as schedule: matchings, or sgp",
+            at,
+        )
+
+
+def check_healing_topology(graph: Topology | None, at: KeyPath) -> None:
+    """Raise ConfigError if bridges could not take the weights of lost neighbors."""
+    if graph is not None and (graph.schedule.period != 1 or graph.schedule.kind != "symmetric"):
+        raise ConfigError(
+            f"{graph.name} changes from round to round, or has one-way links; transport.heal needs a fixed, "
+            "undirected graph: leave heal out",
             at,
         )
 

@@ -24,6 +24,7 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.planning.method_loading import (
     bind_to_graph,
     build_node_topology,
+    check_healing_topology,
     check_optimizer,
     check_survival,
     check_surviving_topology,
@@ -227,6 +228,8 @@ def plan_node(
     original = None if graph is given_graph else given_graph
     if transport.survive:
         check_surviving_topology(algorithm, graph, keys.topology)
+    if transport.survive and transport.heal:
+        check_healing_topology(graph, keys.topology)
     graph = finish_graph(graph)
     algorithm = bind_to_graph(algorithm, graph, keys.algorithm)
     return NodePlan(algorithm, graph, nodes, keys, seed, transport.survive, original)

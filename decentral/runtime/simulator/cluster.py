@@ -37,17 +37,17 @@ class Scenario:
 
     Attributes:
         neighbors: of each node, in either direction.
-        can_return: whether nodes come back; those of token methods do not.
         network: builds the links of all nodes.
         decode: returns the numbers that a payload stands for at a node, as `Algorithm.decode_payload` does.
+        bridge_weights: from `compute_bridge_weights`, if the graph is to heal.
     """
 
     neighbors: Sequence[Sequence[int]]
     transport: Transport = PATIENT
-    can_return: bool = True
     network: Callable[..., Network] = Network
     observer: Observer = field(default_factory=Observer)
     decode: Callable[[int, Payload], Payload] = lambda _, payload: payload
+    bridge_weights: Sequence[float] = ()
 
 
 class SimulatedEdge(Edge):
@@ -79,6 +79,7 @@ class Cluster:
         time: without outages, since nothing waits for a node that is down.
         down: since when nodes are down.
         lost: by node, the neighbors that it goes on without.
+        bridges: by node, the weights of its links around those.
         inboxes: by node, unread messages in the order of arrival.
     """
 
@@ -91,6 +92,7 @@ class Cluster:
         self.queue, self._control = EventQueue(len(nodes)), EventQueue(len(nodes))
         self.down: dict[int, float] = {}
         self.lost: dict[int, set[int]] = {node: set() for node in nodes}
+        self.bridges: dict[int, dict[int, float]] = {node: {} for node in nodes}
         self.inboxes: list[list[Packet]] = [[] for _ in nodes]
         self.network = scenario.network(self.time, self.queue, self._observer, self._deliver, self._handle_close)
         self.memberships = [self._build_membership(node) for node in nodes]
@@ -107,11 +109,12 @@ class Cluster:
         self._tick(0.0)
 
     def _build_membership(self, node: int) -> Membership[SimulatedEdge]:
+        transport, weights = self._scenario.transport, self._scenario.bridge_weights
         membership = Membership[SimulatedEdge](
-            node, self._graph, self._scenario.transport, lambda: self._control.now_s, Listener(), spare_rounds=0
+            node, self._graph, transport, lambda: self._control.now_s, Listener(), 0, weights
         )
         self.lost[node].update(membership.lost)
-        membership.lost = self.lost[node]  # which the node's peer holds
+        membership.lost, membership.bridges.weights = self.lost[node], self.bridges[node]  # which the node's peer holds
         return membership
 
     def pop_event(self) -> Event | None:
@@ -221,9 +224,9 @@ class Cluster:
 
     def bring_back(self, read_clock: Callable[[int], float], round: int) -> Iterator[tuple[int, int, float]]:
         """Let the nodes that are up again ask to return from a round on; yield each with its neighbor and the time."""
-        for node in sorted(self.down) if self._scenario.can_return else ():
+        for node in sorted(self.down):
             membership = self.memberships[node]
-            living = [j for j in membership.neighbors if j not in self.down and j not in membership.quarantined]
+            living = [j for j in membership.list_ways_back() if self._call(node, j)]
             at_s = max(map(read_clock, living), default=-inf)
             if at_s < self.down[node] or not self._is_up(node, at_s):
                 continue
@@ -238,10 +241,14 @@ class Cluster:
 
     def repair(self, node: int, read_clock: Callable[[int], float]) -> None:
         """Let a node ask its lost neighbors for new links."""
-        for neighbor in self.memberships[node].list_neighbors_to_ask() if self._scenario.can_return else ():
+        for neighbor in self.memberships[node].list_neighbors_to_ask():
             at_s = max(read_clock(node), read_clock(neighbor))
-            if neighbor not in self.down and self._can_meet(node, neighbor, at_s):
+            if self._call(node, neighbor, self._can_meet(node, neighbor, at_s)):
                 self.ask(node, neighbor, at_s, None)
+
+    def _call(self, node: int, other: int, is_in_reach: bool = True) -> bool:
+        self.memberships[node].note_call(other, is_answered := is_in_reach and other not in self.down)
+        return is_answered
 
     def _is_up(self, node: int, at_s: float) -> bool:
         return next_up_s(at_s, self._outages.get(node, ())) == at_s
@@ -290,7 +297,7 @@ class Cluster:
         self._stop(node)
         self.memberships[node].drop_all()
         self.memberships[node].pop_lost_neighbors()
-        for neighbor in self._scenario.neighbors[node]:
+        for neighbor in self.memberships[node].edges:
             self.drop_unread(node, neighbor)
         self.inboxes[node].clear()
 

@@ -55,7 +55,7 @@ class SurvivingRoundSimulator(Simulator):
         self._steps: dict[int, Step] = {}  # that are running
         self._waiting: dict[int, tuple[Effect[Any], float]] = {}  # what for, and since when
         self.cluster = Cluster(scenario, time, self._wake, self._stop)
-        self.lost_neighbors = self.cluster.lost
+        self.lost_neighbors, self.bridges = self.cluster.lost, self.cluster.bridges
         self._time, self._queue = self.cluster.time, self.cluster.queue
         self.time_all_reduce = time.all_reduce_s
         self._round = -1

@@ -60,5 +60,8 @@ class Listener:
     def on_partition(self, number: int, line: str) -> None:
         """The graph has fallen apart, and the parts train on."""
 
+    def on_bridge(self, node: int, edge: Edge) -> None:
+        """The node begins to use a link around missing neighbors."""
+
     def on_link_closed(self, record: LinkRecord) -> None:
         """The node goes on without a link."""

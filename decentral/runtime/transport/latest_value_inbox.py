@@ -4,7 +4,7 @@ The threads that read the links fill the slots. The node's own thread empties th
 held for longer than it takes to swap a pointer.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from queue import Empty, Queue
 from typing import NamedTuple
@@ -29,17 +29,17 @@ class ReceivedPush(NamedTuple):
 class LatestValueInbox:
     """Slots of one node, one for each neighbor; only pushes of a connection that `is_current` are taken."""
 
-    def __init__(self, neighbors: Iterable[int], is_current: Callable[[Connection], bool]) -> None:
-        self._slots: dict[int, Slot[ReceivedPush]] = {neighbor: Slot() for neighbor in sorted(neighbors)}
+    def __init__(self, is_current: Callable[[Connection], bool]) -> None:
+        self._slots: dict[int, Slot[ReceivedPush]] = {}
         self._is_current = is_current
         self._bell: Queue[None] = Queue()
         self._in_use: dict[int, ReceivedPush] = {}
-        self._sums: dict[int, list[Payload]] = {neighbor: [] for neighbor in self._slots}  # free buffers
+        self._sums: dict[int, list[Payload]] = {}  # free buffers
 
     def put(self, push: ReceivedPush, adds: bool) -> None:
         """Store a push, or add it to an unread one; called only by the thread that reads the neighbor's link."""
         neighbor = push.connection.neighbor
-        slot = self._slots[neighbor]
+        slot = self._slots.get(neighbor) or self._slots.setdefault(neighbor, Slot())
         if adds:
             earlier = slot.swap(None)
             slot.swap(self._sum(neighbor, earlier, push) if earlier and earlier.connection is push.connection else push)
@@ -50,13 +50,16 @@ class LatestValueInbox:
 
     def _sum(self, neighbor: int, earlier: ReceivedPush, push: ReceivedPush) -> ReceivedPush:
         """Return the sum of two pushes in memory of its own: a frame may be the neighbor's memory."""
-        free = self._sums[neighbor]
+        free = self._sums.setdefault(neighbor, [])
         out = free.pop() if free else tuple(torch.empty_like(tensor) for tensor in push.payload)
         for total, a, b in zip(out, earlier.payload, push.payload, strict=True):
             torch.add(a, b, out=total)
         earlier.release()
         push.release()
         return push._replace(payload=out, release=lambda: free.append(out))
+
+    def _list_slots(self) -> list[tuple[int, Slot[ReceivedPush]]]:
+        return sorted(self._slots.copy().items())  # of a copy, since the reader of a new link adds its own
 
     def wake(self) -> None:
         """Wake the node if it waits for a push."""
@@ -69,7 +72,7 @@ class LatestValueInbox:
 
     def is_empty(self) -> bool:
         """Return True if no push is unread."""
-        return all(slot.is_empty() for slot in self._slots.values())
+        return all(slot.is_empty() for _, slot in self._list_slots())
 
     def take(self, like: Payload) -> Mapping[int, Arrival]:
         """Return all unread pushes, in ascending order of neighbors, and release the previous push of each of these."""
@@ -77,7 +80,7 @@ class LatestValueInbox:
             while True:
                 self._bell.get_nowait()
         taken = {}
-        for neighbor, slot in self._slots.items():
+        for neighbor, slot in self._list_slots():
             if (push := slot.swap(None)) is None or not self._is_current(push.connection):
                 continue
             if neighbor in self._in_use:
@@ -89,13 +92,13 @@ class LatestValueInbox:
 
     def discard_all(self) -> None:
         """Release all unread pushes; those taken before stay valid."""
-        for slot in self._slots.values():
+        for _, slot in self._list_slots():
             if (push := slot.swap(None)) is not None:
                 push.release()
 
     def release_all(self) -> None:
         """Release all pushes, whether taken or unread."""
-        for neighbor, slot in self._slots.items():
+        for neighbor, slot in self._list_slots():
             for push in (self._in_use.pop(neighbor, None), slot.swap(None)):
                 if push is not None:
                     push.release()

@@ -8,11 +8,12 @@ from concurrent.futures import Future
 from contextlib import suppress
 from threading import Thread
 from typing import NamedTuple, TypeVar
+from uuid import uuid4
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.runtime.transport.activity import RESPONSE_S
-from decentral.runtime.transport.edges import LinkRecord, Listener
+from decentral.runtime.transport.edges import Edge, LinkRecord, Listener
 from decentral.runtime.transport.notices import Failure, Rumor
 from decentral.runtime.transport.timed_store import StoreCalls, raise_number, read_number
 
@@ -24,6 +25,7 @@ class Return(NamedTuple):
 
     round: int
     snapshot: bytes | None  # None if the node has only skipped rounds, and keeps its own state
+    keeps_model: bool = False  # whether it has trained in another part of the graph, whose progress is to be mixed in
 
 
 class Liveness:
@@ -98,6 +100,10 @@ class Recorder(Listener):
         if number != self._partition:
             self._partition = number
             self._tell_if_first(f"partition/{number}", line)
+
+    def on_bridge(self, node: int, edge: Edge) -> None:
+        if node < edge.neighbor:
+            self._tell_if_first(uuid4().hex, f"node {node} links with node {edge.neighbor}, around missing nodes")
 
     def on_link_closed(self, record: LinkRecord) -> None:
         self.log_link(record)

@@ -1,74 +1,53 @@
 """Every decision of a node in a run that survives failures: a state machine over a clock and links, real or simulated.
 
-A node gives up a neighbor whose link breaks, whose heartbeats end, or whose message it refuses, and tells it so. That
-one is then left out, and tells its other neighbors. A node that lags leaves by itself, and begins no further exchange:
-so both ends of each edge leave out the same ones, and the mean of all models stays as it is.
+How links end is in `losses`.
 
 A node that is left out comes back like a new process: it asks a neighbor for a link, which grants it a new incarnation
 and a first round that neither has begun. Then it asks its other neighbors. A round has the same number at all nodes, so
 no two can wait for each other. Asynchronous runs have segments in place of rounds, and use a link from the next step.
 
 The parts of a graph that has fallen apart go on at their own pace. When they meet, a node that is far behind leaves,
-and comes back with its own model at the other part's round; its neighbors then do the same.
+and comes back at the other part's round, with a snapshot from there but its own model; its neighbors then do the same.
 
 Nothing here waits. Ranks feed it from their threads, under one lock (`surviving_neighbors`), and simulators from their
 events (`simulator.cluster`).
 """
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Sequence
 from math import inf
-from typing import Generic, TypeVar
 
 import networkx as nx
 
 from decentral.config import Transport
-from decentral.runtime.transport.activity import Activity, compute_silence_s
-from decentral.runtime.transport.edges import Edge, LinkRecord, Listener
-from decentral.runtime.transport.links import NO_ANSWER
+from decentral.runtime.transport.bridges import Bridges
+from decentral.runtime.transport.edges import Listener
+from decentral.runtime.transport.losses import E, Losses
 from decentral.runtime.transport.notices import (
     NEVER,
     NO_EXCHANGE,
     NOT_NOW,
     Departure,
-    ExchangeId,
-    Expulsion,
-    Failure,
-    Heartbeat,
     LinkAnswer,
     LinkRequest,
-    Notice,
-    Proposal,
-    Rumor,
 )
-from decentral.runtime.transport.partitions import Census
 
 RETRY_INTERVAL_S = 0.5
 """Seconds between two attempts to link with a lost neighbor."""
 CATCH_UP_S = 1.0
 """Seconds for which one part of a graph may wait for another to reach its round."""
 
-E = TypeVar("E", bound=Edge)
 
-
-class Membership(Generic[E]):
-    """Which neighbors of one node take part, and whether it does itself. It is left out until `start` or a return.
+class Membership(Losses[E]):
+    """With which nodes one node links, and from which round on.
 
     Args:
         graph: directed, of all nodes.
         clock: returns seconds.
         spare_rounds: between the next round and the first one of a new link, so that the neighbor can get ready.
+        bridge_weights: from `compute_bridge_weights`, if the graph is to heal.
 
     Attributes:
-        edges: by neighbor, the last link that the node has used.
-        lost: neighbors that the node goes on without. Only the calls of its own steps change this, never a notice.
-        quarantined: neighbors with which it does not link again.
-        keeps_state: whether the node, if it is left out, comes back with its own model.
-        round: the current one, for the user; in an asynchronous run, the node's own step.
-        guide: the neighbor whose round it is to take then, if it has left for that.
-        address: of the store in which the node can be called.
-        tick_s: seconds between two calls of `tick`.
-        on_proposal: called with each notice for the `RoundAgreement`.
+        guide: the neighbor whose round the node is to take, if it has left for that.
     """
 
     def __init__(
@@ -79,199 +58,16 @@ class Membership(Generic[E]):
         clock: Callable[[], float],
         listener: Listener,
         spare_rounds: int = 1,
+        bridge_weights: Sequence[float] = (),
     ) -> None:
-        self.node, self.neighbors = node, sorted({*nx.all_neighbors(graph, node)} - {node})
-        self._transport, self._listener, self._nodes, self._spare_rounds = transport, listener, len(graph), spare_rounds
-        self.activity, self._census = Activity(transport, clock), Census(graph, transport.vacant)
-        self._silence_s = compute_silence_s(transport)
-        self.tick_s = self._silence_s / 10
-        self.incarnation, self.round, self.is_left_out, self.keeps_state = 0, 0, True, False
-        self.edges: dict[int, E] = {}
-        self._new_edges: dict[int, E] = {}  # whose first round has not come
-        self.lost, self.quarantined = {*self.neighbors}, set[int]()
-        self._unforgotten: list[int] = []
-        self._refusals: Counter[int] = Counter()
-        self._next_round, self._is_admitting = 0, False
+        super().__init__(node, graph, transport, clock, listener, Bridges(node, graph, bridge_weights, clock))
+        self._spare_rounds, self._next_round = spare_rounds, 0
+        self._wanted, self._wanted_s = set[int](), -inf  # ends of bridges, and when they were found
         self._rounds: float | None = 0
         self._asked: set[int] = set()  # for a link, without an answer so far
         self._retry_s: dict[int, float] = {}
-        self._census_due_s, self.address = inf, ""
         self.guide: int | None = None
         self._pace, self._paced_at = 0.0, (0, inf)  # rounds a second; a round and its time
-        self.on_proposal: Callable[[E, Proposal], None] = lambda *_: None
-
-    def start(self, edges: Iterable[E]) -> None:
-        """Take part from the beginning of the run, with the neighbors that do."""
-        for edge in edges:
-            edge.heard_s = self.activity.read_clock() + self._transport.connect_timeout_s  # it may still be linking
-            self.edges[edge.neighbor] = edge
-        self.lost.difference_update(self.edges)
-        self.is_left_out, self._unforgotten = False, sorted(self.lost)
-
-    @property
-    def open_edges(self) -> list[E]:
-        """The links that this node has not closed, new ones too."""
-        return [edge for edge in (*self.edges.values(), *self._new_edges.values()) if edge.is_open]
-
-    def tick(self) -> None:
-        """Send heartbeats, and give up the neighbors that are silent or too late."""
-        now_s = self.activity.read_clock()
-        for edge in self.open_edges:
-            is_late = self.activity.has_waited_too_long(edge.neighbor, edge.heartbeat, self._nodes)
-            if now_s - edge.heard_s >= self._silence_s or (is_late and edge is self.edges.get(edge.neighbor)):
-                self.give_up(edge, NO_ANSWER)
-            else:
-                edge.send(self.activity.build_heartbeat(edge.neighbor))
-
-    def receive(self, edge: E, notice: Notice | None) -> None:
-        """Handle a neighbor's notice; with None, the end of its notices, which the link's messages may outlast."""
-        if not edge.is_open:
-            return
-        edge.heard_s = inf if notice is None else self.activity.read_clock()
-        match notice:
-            case Heartbeat():
-                edge.heartbeat = notice
-                self.leave_if_lagging(notice.awaited, notice.waited_s)
-            case Expulsion():
-                self._depart(notice.line, keeps_state=False)
-            case Departure():
-                edge.departure = notice
-                self._end_hopeless_wait()
-            case Failure():
-                edge.has_failed = True
-                self._listener.on_failure(notice)
-            case Rumor():
-                self._spread(notice)
-            case Proposal():
-                self.on_proposal(edge, notice)
-
-    def begin_exchange(self, exchange: ExchangeId) -> None:
-        """Prepare for an exchange, before anything of it is sent."""
-        self.drop_all() if self.is_left_out else self.activity.begin_exchange(exchange)
-
-    def begin_wait(self, neighbor: int, exchange: ExchangeId, allowed_s: float) -> None:
-        """Wait for a neighbor's part of an exchange; its link is closed if that is in vain."""
-        self.activity.begin_wait(neighbor, exchange, allowed_s)
-        self._end_hopeless_wait()
-
-    def _end_hopeless_wait(self) -> None:
-        if (wait := self.activity.wait) is not None:
-            edge = self.edges[wait.neighbor]
-            if edge.departure is not None and edge.departure.begun < wait.exchange:
-                self.give_up(edge, None)
-
-    def end_wait(self, is_complete: bool) -> None:
-        """Wait no longer."""
-        if self.activity.wait is not None:
-            self.edges[self.activity.wait.neighbor].exchanges += is_complete
-            self.activity.end_wait()
-
-    def give_up(self, edge: E, reason: str | None) -> None:
-        """Close a link and leave its neighbor out, ahead of `lose`; without a reason if it has left by itself."""
-        if not edge.is_open:
-            return
-        if not self.is_left_out and not edge.has_failed:
-            line = edge.departure.line if edge.departure else self._describe(edge.neighbor, reason)
-            self._listener.on_left_out(edge.neighbor, edge.incarnation, line)
-            if reason is not None:
-                edge.send(Expulsion(line))
-            if self._new_edges.get(edge.neighbor, edge) is edge:  # else it is back already
-                self._spread(self._census.build_rumor(edge.neighbor, is_gone=True))
-        self._close(edge)
-
-    def lose(self, neighbor: int, reason: str) -> None:
-        """Go on without a neighbor whose link has failed.
-
-        Raises:
-            LostNeighborError: the graph has fallen apart, and that ends the run.
-        """
-        if neighbor not in self.lost:
-            self.give_up(self.edges[neighbor], reason)
-            self._drop(neighbor)
-            self._check_connected()
-
-    def refuse(self, faults: Mapping[int, str], others: int = 0) -> None:
-        """Go on without neighbors that have sent something wrong, while `others` have not; raises as `lose` does."""
-        if len(faults) > max(others, 1):  # then it is this node that is wrong
-            self.leave("it refused what most neighbors sent")
-        most = self._transport.max_refusals
-        for neighbor, fault in faults.items():
-            self._refusals[neighbor] += not self.is_left_out
-            if (count := self._refusals[neighbor]) >= most:
-                self.quarantined.add(neighbor)
-            self.lose(neighbor, f"node {self.node} refused its message ({count} of at most {most}): {fault}")
-
-    def _close(self, edge: E) -> None:
-        if edge.is_open:
-            edge.is_open = False
-            edge.close()
-        if self._new_edges.get(edge.neighbor) is edge:
-            del self._new_edges[edge.neighbor]
-
-    def _drop(self, neighbor: int) -> None:
-        if neighbor not in self.lost:
-            self.lost.add(neighbor)
-            self._unforgotten.append(neighbor)
-            edge, keeps_state = self.edges[neighbor], self.keeps_state or not self.is_left_out
-            record = LinkRecord(self.node, self.incarnation, neighbor, edge.incarnation, edge.exchanges, keeps_state)
-            self._listener.on_link_closed(record)
-            self._close(edge)
-
-    def drop_all(self) -> None:
-        """Close all links, whose neighbors then go on without this node."""
-        self.activity.end_wait()
-        for neighbor in self.edges:
-            self._drop(neighbor)
-        for edge in self.open_edges:
-            self._close(edge)
-
-    def pop_lost_neighbors(self) -> list[int]:
-        """Return the neighbors lost since the last call, which the method is to forget before its next step."""
-        neighbors, self._unforgotten = self._unforgotten, []
-        return neighbors
-
-    def leave(self, reason: str, keeps_state: bool = False) -> None:
-        """Let the others go on without this node, unless they do already."""
-        if not self.is_left_out:
-            self._depart(self._describe(self.node, reason), keeps_state)
-
-    def leave_if_lagging(self, awaited: ExchangeId, waited_s: float) -> None:
-        """Leave if another node has waited too long for this one's step."""
-        if self.activity.lags(awaited, waited_s):
-            reason = f"it lags, with a step that has taken {self.activity.busy_s:.1f} s so far"
-            self.leave(reason, keeps_state=self._transport.late == "skip")
-
-    def _depart(self, line: str, keeps_state: bool) -> None:
-        self.keeps_state = keeps_state
-        if not self.is_left_out:
-            self.is_left_out, self._is_admitting = True, False
-            self._listener.on_left_out(self.node, self.incarnation, line)
-            self.note(self._census.build_rumor(self.node, is_gone=True))
-            for edge in self.open_edges:
-                edge.send(Departure(line, self.activity.begun))
-
-    def _describe(self, node: int, reason: str | None) -> str:
-        return f"node {node} is left out in round {self.round}: {reason}"
-
-    def note(self, rumor: Rumor) -> bool:
-        """Take note of a rumor without passing it on; return whether it is new."""
-        if is_new := self._census.add(rumor):
-            self._listener.on_rumor(rumor)
-        return is_new
-
-    def _spread(self, rumor: Rumor) -> None:
-        if not self.note(rumor):
-            return
-        if rumor.node == self.node and not self.is_left_out:
-            self.note(rumor := self._census.build_rumor(self.node, False, self.address))
-        self._census_due_s = self.activity.read_clock() + self._silence_s  # by then a false one is answered
-        for edge in self.open_edges:
-            edge.send(rumor)
-
-    def _check_connected(self) -> None:
-        self._census_due_s = inf
-        if not self.is_left_out and (parts := self._census.describe_partition(self._transport.partition == "stop")):
-            self._listener.on_partition(*parts)
 
     def admit(self, round: int, rounds: float | None) -> list[E]:
         """Take and return the links that are used from now on; called before each step. Raises as `lose` does.
@@ -287,7 +83,15 @@ class Membership(Generic[E]):
             self._pace, self._paced_at = max((round - paced_round) / (now_s - paced_s), 0.0), (round, now_s)
         if now_s >= self._census_due_s:
             self._check_connected()
-        return self._take_new_edges(round)
+        edges = self._take_new_edges(round)
+        while len(self.bridges.weights) > self.bridges.count_room(self.lost):
+            needless = min(self.bridges.weights, key=self._find_wanted().__contains__)
+            self.edges[needless].send(Departure("", self.activity.begun))
+            self._drop(needless)
+        return edges
+
+    def _find_wanted(self) -> set[int]:
+        return self.bridges.find_wanted(self.lost, self._census.gone)
 
     def stop_admitting(self) -> list[E]:
         """Link with no further neighbor until the next `admit`; return the links that were agreed on."""
@@ -297,17 +101,37 @@ class Membership(Generic[E]):
     def _take_new_edges(self, round: int) -> list[E]:
         due = [edge for edge in self._new_edges.values() if edge.first_round <= round]
         for edge in due:
-            self._drop(edge.neighbor)  # if its failure has not been noticed yet
+            if edge.neighbor in self.edges:  # if its failure has not been noticed yet
+                self._drop(edge.neighbor)
             self.edges[edge.neighbor] = self._new_edges.pop(edge.neighbor)
             self.lost.discard(edge.neighbor)
+            if edge.neighbor not in self.neighbors:
+                self.bridges.use(edge.neighbor)
+                self._listener.on_bridge(self.node, edge)
         return due
 
     def list_neighbors_to_ask(self) -> list[int]:
-        """Return the lost neighbors with which to try a link now."""
-        now_s, missing = self.activity.read_clock(), self.lost - self.quarantined - self._new_edges.keys()
-        due = [neighbor for neighbor in sorted(missing) if self._retry_s.get(neighbor, -inf) <= now_s]
+        """Return the nodes with which to try a link now: lost neighbors, and the ends of missing bridges."""
+        if (now_s := self.activity.read_clock()) >= self._wanted_s + RETRY_INTERVAL_S / 2:
+            self._wanted, self._wanted_s = self._find_wanted(), now_s
+        missing = filter(self._lacks_link, sorted({*self.neighbors, *self._wanted} - self.quarantined))
+        due = [neighbor for neighbor in missing if self._retry_s.get(neighbor, -inf) <= now_s]
         self._retry_s |= dict.fromkeys(due, now_s + RETRY_INTERVAL_S)
         return due
+
+    def note_call(self, other: int, is_answered: bool) -> None:
+        """Record whether a node could be reached for a link."""
+        self.bridges.note_call(other, is_answered)
+        if not is_answered and self.bridges.count_room(self.lost) and self._lacks_link(other) and self.open_edges:
+            self._spread(self._census.build_rumor(other, is_gone=True))
+
+    def _lacks_link(self, other: int) -> bool:
+        return (other in self.lost or other not in self.edges) and other not in self._new_edges
+
+    def list_ways_back(self) -> list[int]:
+        """Return the nodes that one which is left out may ask for its first link."""
+        guides = () if self.guide is None else (self.guide,)
+        return sorted({*self.neighbors, *guides, *self._find_wanted()} - self.quarantined)
 
     def request_return(self, earliest_round: int) -> LinkRequest:
         """Return the request for the first link of a node that is left out and has dropped all others."""
@@ -316,16 +140,19 @@ class Membership(Generic[E]):
 
     def request_link(self, neighbor: int) -> LinkRequest | None:
         """Return the request for a further link, if it is still needed. Do not `admit` before `take_answer`."""
-        if not self._is_admitting or neighbor not in self.lost or neighbor in self._new_edges:
+        if not self._is_admitting or not self._lacks_link(neighbor):
             return None
         self._asked.add(neighbor)
         return LinkRequest(self.incarnation, self._next_round, False)
 
     def find_refusal(self, neighbor: int) -> int | None:
         """Return why a neighbor gets neither a snapshot nor a link; None if it may."""
-        if neighbor in self.quarantined or neighbor not in self.neighbors:
+        if neighbor in self.quarantined:
             return NEVER
-        return None if self._is_admitting else NOT_NOW
+        bridges = {*self.bridges.weights, *self._new_edges, neighbor}.difference(self.neighbors)
+        room = self.bridges.count_room(self.lost)  # one more replaces a needless one
+        has_room = neighbor in self.neighbors or (room > 0 and len(bridges) <= room + 1)
+        return None if self._is_admitting and has_room else NOT_NOW
 
     def answer_request(self, edge: E, request: LinkRequest) -> LinkAnswer:
         """Take a new link or not, which the caller then closes."""
@@ -342,17 +169,19 @@ class Membership(Generic[E]):
         return LinkAnswer(self.incarnation, first_round, granted)
 
     def _choose_first_round(self, neighbor: int, request: LinkRequest) -> int:
-        earliest_round = request.earliest_round
-        if self._rounds is None:
-            return earliest_round if earliest_round == self._next_round else NOT_NOW
-        lead, is_of_another_part = earliest_round - self._next_round, self._census.read_version(neighbor) % 2
-        if is_of_another_part and not request.is_return and abs(lead) > self._pace * CATCH_UP_S + self._nodes:
-            if lead > 0 and earliest_round + self._spare_rounds < self._rounds:
+        earliest_round, rounds = request.earliest_round, inf if self._rounds is None else self._rounds
+        lead, most = earliest_round - self._next_round, self._pace * CATCH_UP_S + self._nodes
+        is_of_another_part = self._census.read_version(neighbor) % 2 or neighbor not in self.neighbors
+        if is_of_another_part and not request.is_return and abs(lead) > (0 if self._rounds is None else most):
+            if lead > 0 and earliest_round + self._spare_rounds < rounds:
                 self.guide = neighbor
-                self.leave(f"it skips {lead} rounds to meet node {neighbor}", keeps_state=True)
+                unit = "segments" if self._rounds is None else "rounds"
+                self.leave(f"it skips {lead} {unit} to meet node {neighbor}")
             return NOT_NOW  # if this node is ahead, its own request has that effect
+        if self._rounds is None:
+            return NOT_NOW if lead else earliest_round
         first_round = max(self._next_round + self._spare_rounds, earliest_round)
-        return first_round if first_round < self._rounds else NOT_NOW
+        return first_round if first_round < rounds else NOT_NOW
 
     def take_answer(self, edge: E, request: LinkRequest, answer: LinkAnswer | None) -> bool:
         """Take the answer to a request, or None if the link broke; return False if the caller is to close the link."""

@@ -28,7 +28,7 @@ class Expulsion(NamedTuple):
 class Departure(NamedTuple):
     """The sender is left out, and begins no further exchange."""
 
-    line: str
+    line: str  # empty if it only closes a bridge
     begun: ExchangeId
 
 

@@ -4,10 +4,9 @@ Each rumor is passed on to all neighbors once. A node that hears that it is gone
 version, as in SWIM (Das, Gupta and Motivala, 2002); that is also how a return becomes known.
 """
 
-from collections.abc import Iterable
-
 import networkx as nx
 
+from decentral.config import Transport
 from decentral.errors import LostNeighborError
 from decentral.runtime.transport.notices import Rumor
 
@@ -19,11 +18,16 @@ class Census:
 
     Args:
         graph: directed, of all nodes.
-        vacant: nodes that are missing from the start.
     """
 
-    def __init__(self, graph: nx.DiGraph, vacant: Iterable[int]) -> None:
-        self._graph, self._rumors = graph, {node: Rumor(node, 1) for node in vacant}
+    def __init__(self, graph: nx.DiGraph, transport: Transport) -> None:
+        self._graph, self._transport = graph, transport
+        self._rumors = {node: Rumor(node, 1) for node in transport.vacant}
+
+    @property
+    def gone(self) -> set[int]:
+        """The nodes that are known to be gone."""
+        return {rumor.node for rumor in self._rumors.values() if rumor.version % 2}
 
     @property
     def rumors(self) -> list[Rumor]:
@@ -45,14 +49,14 @@ class Census:
             self._rumors[rumor.node] = rumor
         return is_new
 
-    def describe_partition(self, must_stop: bool) -> tuple[int, str] | None:
+    def describe_partition(self) -> tuple[int, str] | None:
         """Return a number that stands for the partition at all nodes, and a line; None if the graph holds together.
 
         Raises:
             LostNeighborError: the partition ends the run.
         """
         gone = tuple(rumor for rumor in self.rumors if rumor.version % 2)
-        living = self._graph.subgraph(self._graph.nodes - {rumor.node for rumor in gone})
+        living = self._graph.subgraph(self._graph.nodes - self.gone)
         parts = sorted(map(sorted, nx.strongly_connected_components(living)))
         if len(parts) < 2:
             return None
@@ -60,9 +64,11 @@ class Census:
         text += "; ".join(map(_name_nodes, parts[:_NAMED_NODES]))
         if nx.number_weakly_connected_components(living) < len(parts):
             raise LostNeighborError(f"{text}; one would only send, and diverge: choose a graph with more edges")
-        if must_stop:
+        if self._transport.partition == "stop":
             raise LostNeighborError(f"{text}; choose a graph with more edges, or set transport.partition: continue")
-        return hash(gone), f"{text}; each trains on by itself"
+        return hash(
+            gone
+        ), f"{text}; {'they link where they can' if self._transport.heal else 'each trains on by itself'}"
 
 
 def _name_nodes(nodes: list[int]) -> str:

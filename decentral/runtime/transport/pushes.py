@@ -40,7 +40,7 @@ class Pushes:
         self._channel, self._neighbors = channel, channel.neighbors
         self._node, self._timeout_s = channel.neighbors.run.node, channel.neighbors.run.timeout_s
         self._bytes_sent, self._counted, self._clock = bytes_sent, 0, clock
-        self._inbox = LatestValueInbox({*channel.connections, *channel.neighbors.lost}, channel.is_current)
+        self._inbox = LatestValueInbox(channel.is_current)
         self._outboxes: dict[int, LatestValueOutbox] = {}
         self._polling_thread: PollingThread | None = None
         self.windows: dict[int, Window] = {}  # by neighbor

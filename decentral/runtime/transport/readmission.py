@@ -80,13 +80,11 @@ class Readmission:
             self._threads = [*filter(Thread.is_alive, self._threads), thread]
         return thread
 
-    def admit(
-        self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes], repairs: bool
-    ) -> list[RankEdge]:
+    def admit(self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes]) -> list[RankEdge]:
         """Call `Membership.admit`, and take a snapshot if neighbors ask; threads send it, and call lost neighbors."""
         with self._asking, self.lock:
             edges = self.membership.admit(round, rounds)
-            missing = self.membership.list_neighbors_to_ask() if self.membership.lost and repairs else []
+            missing = self.membership.list_neighbors_to_ask() if self.membership.lost else []
         for neighbor in missing:
             if neighbor not in self._repairing or not self._repairing[neighbor].is_alive():
                 self._repairing[neighbor] = self._start_thread(self._repair, neighbor)
@@ -146,10 +144,11 @@ class Readmission:
         deadline = monotonic() + self._relinker.connect_timeout_s
         membership, is_dead = self.membership, self._liveness.is_dead
         while (obstacle := self._find_obstacle(deadline)) is None:
-            for neighbor in sorted(membership.neighbors, key=lambda j: (j != membership.guide, is_dead(j))):
-                if neighbor not in membership.quarantined:
-                    with suppress(*_FAILURES):
-                        return self._come_back_through(neighbor)
+            with self.lock:
+                ways = membership.list_ways_back()
+            for neighbor in sorted(ways, key=lambda j: (j != membership.guide, is_dead(j))):
+                with suppress(*_FAILURES):
+                    return self._come_back_through(neighbor)
             sleep(RETRY_INTERVAL_S)
         raise ExcludedNodeError(f"node {self._node} cannot come back: {obstacle}")
 
@@ -163,12 +162,12 @@ class Readmission:
         return "no neighbor has answered within transport.connect_timeout_s" if monotonic() > deadline else None
 
     def _come_back_through(self, neighbor: int) -> Return:
-        keeps_state = self.membership.keeps_state
+        keeps_state, keeps_model = self.membership.keeps_state, self.membership.guide is not None
         earliest, snapshot = (self.membership.round + 1, None) if keeps_state else self._fetch_snapshot(neighbor)
         first_round = self._request_link(neighbor, lambda _: self.membership.request_return(earliest))
-        model = "its own model" if snapshot is None else f"the model of node {neighbor}"
+        model = "its own model" if keeps_state or keeps_model else f"the model of node {neighbor}"
         self._notify(f"node {self._node} is back, with {model}")
-        return Return(first_round, snapshot)
+        return Return(first_round, snapshot, keeps_model)
 
     def _repair(self, neighbor: int) -> None:
         with suppress(*_FAILURES):
@@ -176,7 +175,13 @@ class Readmission:
                 self._request_link(neighbor, self.membership.request_link)
 
     def _call(self, purpose: str, neighbor: int, pool: FramePool | None = None) -> list[Link]:
-        return self._relinker.call(purpose, neighbor, self._liveness.is_dead(neighbor), pool)
+        links: list[Link] = []
+        try:
+            links = self._relinker.call(purpose, neighbor, self._liveness.is_dead(neighbor), pool)
+        finally:
+            with self.lock:
+                self.membership.note_call(neighbor, is_answered=bool(links))
+        return links
 
     def _fetch_snapshot(self, neighbor: int) -> tuple[int, bytes]:
         with closing(SharedFramePool("decentral")) as pool, closing(self._call("snapshot", neighbor, pool)[0]) as link:

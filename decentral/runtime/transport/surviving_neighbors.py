@@ -31,6 +31,7 @@ class SurvivingNeighbors(Neighbors):
 
     Attributes:
         decode: returns the numbers of a payload of a round; raises ValueError if a compressed one is invalid.
+        bridges: weights of the links around missing neighbors, by the node at the other end.
         recorder: tells the user and the job's store what has been decided.
         agreement: on the round of a checkpoint.
     """
@@ -46,6 +47,7 @@ class SurvivingNeighbors(Neighbors):
         self._membership, self._lock, self._readmission = readmission.membership, readmission.lock, readmission
         super().__init__(run, links)
         self.lost, self.recorder = self._membership.lost, recorder
+        self.bridges = self._membership.bridges.weights
         self.decode: Callable[[Payload, int], Payload] = lambda payload, _: payload
         self.agreement = RoundAgreement(run.nodes, lambda: self._membership.open_edges, self._lock)
         self._membership.on_proposal = self.agreement.receive
@@ -134,15 +136,14 @@ class SurvivingNeighbors(Neighbors):
         with self._lock:
             return self._membership.pop_lost_neighbors()
 
-    def admit(self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes], repairs: bool) -> None:
+    def admit(self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes]) -> None:
         """Help neighbors to come back, and take the links of those that take part from now on; called between steps.
 
         Args:
             round: the next one; in an asynchronous run, the number of the segment.
             rounds: number of rounds of the run; None in an asynchronous run.
-            repairs: whether to call lost neighbors.
         """
-        self._use(self._readmission.admit(round, rounds, take_snapshot, repairs))
+        self._use(self._readmission.admit(round, rounds, take_snapshot))
 
     def stop_admitting(self) -> None:
         """Link with no further neighbor until the next `admit`."""

@@ -30,7 +30,7 @@ from decentral.algorithms.mixers.streams.groups import Stream
 from decentral.algorithms.mixers.streams.member import answer_requests, end_offer, take_reply
 from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers, list_kinds
 from decentral.algorithms.mixers.streams.owner import begin_polls, end_poll, take_answer
-from decentral.algorithms.mixers.streams.state import Hold, Offer, OwnerPoll, StreamsState
+from decentral.algorithms.mixers.streams.state import Hold, Offer, OwnerPoll, StreamsState, StreamState
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from decentral.compression.block_levels import LEVELS
@@ -59,6 +59,7 @@ class StreamResponder:
         if not node.state.streams:
             node.set_up()
         node.follow_replacement()
+        follow_bridges(node)
         for number, neighbor in pace.neighbors.items():
             neighbor.is_dead = number in node.peer.lost
         node.apply_pending_()
@@ -81,6 +82,7 @@ class StreamResponder:
         node = self.node
         node.now_s = now_s
         node.follow_replacement()
+        follow_bridges(node)
         if message is not None and message.sender in node.state.pace.neighbors:
             if message.kind == SENDER_DIED:
                 forget_member(node, message.sender)
@@ -145,6 +147,21 @@ def forget_member(node: StreamingNode, member: int) -> None:
                     end_poll(node, hold)
 
 
+def follow_bridges(node: StreamingNode) -> None:
+    """Keep a stream of 16 bits on each link around lost neighbors; its index follows from its two members."""
+    state, me, nodes, first = node.state, node.peer.node, node.peer.nodes, len(node.options.streams)
+    present = {first + min(me, other) * nodes + max(me, other) for other in [*node.peer.bridges]}
+    for index in present.union(index for index in state.streams if index >= first):
+        node.streams[index] = stream = Stream(divmod(index - first, nodes), 16)
+        other = sum(stream.members) - me
+        if index not in state.streams:
+            state.streams[index] = StreamState(None, [0] * len(node.parts), [0.0] * len(node.parts))
+            state.pace.meet(other, node.now_s)
+        elif index not in present:
+            forget_member(node, other)
+            del state.streams[index], node.streams[index], state.pace.neighbors[other]
+
+
 class _Plan(NamedTuple):
     """What never changes at a node."""
 
@@ -202,7 +219,7 @@ class Streams(PacingOptions, StreamMixer):
     def build_responder(self, state: StreamsState, x: Tensor, peer: Peer, **events: bool) -> StreamResponder:
         """Return the responder of a node, which knows whether that `has_stepped`, or the step `is_last`."""
         plan = self._plan(peer.node, len(x))
-        node = StreamingNode(self, plan.streams, plan.parts, plan.window, plan.pool, state, x, peer)
+        node = StreamingNode(self, {**plan.streams}, plan.parts, plan.window, plan.pool, state, x, peer)
         return StreamResponder(node, plan.kinds, plan.depth, self.budget, **events)
 
     @cached_property

@@ -24,7 +24,7 @@ from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.compression.block_levels import LEVELS
 from decentral.config.section import Section
 from decentral.errors import ConfigError
-from decentral.interface.guarantees import Guarantee
+from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer
 
 MAX_IN_FLIGHT = 128
@@ -47,6 +47,7 @@ class ScheduledStreams(StreamMixer):
     """Streams that begin a fixed number of fragments in each step, and apply them a fixed number of steps later."""
 
     guarantees: ClassVar[Guarantee] = Guarantee.ROUNDS | Guarantee.KEPT_MEAN | Guarantee.SURVIVAL
+    limits: ClassVar[Limits] = {Guarantee.NEW_NEIGHBORS: "has a fixed schedule of its streams"}
     sends_whole_model: ClassVar[bool] = False
 
     fragments_per_step: FragmentsPerStep = 2

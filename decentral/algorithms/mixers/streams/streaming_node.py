@@ -1,6 +1,6 @@
 """A node's model as its streams see it, and what it does alike as an owner and as a member."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf
 from zlib import crc32
@@ -34,7 +34,7 @@ class StreamingNode:
     """
 
     options: StreamMixer
-    streams: Mapping[int, Stream]
+    streams: dict[int, Stream]
     parts: Sequence[slice]
     window: int
     pool: VectorPool
