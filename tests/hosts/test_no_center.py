@@ -58,7 +58,7 @@ def test_each_of_five_hosts_in_turn_loses_power_and_comes_back_with_an_empty_dis
     for host in range(5):
         others = [other for other in range(5) if other != host]
         hosts.power_off(host)
-        train_on(hosts, others, 5)
+        train_on(hosts, others, 40)  # longer than the patience, also where no node waits
         pauses.append(find_pause(hosts, range(5)))
         hosts.erase(host)
         write_job(hosts, ring(5), **settings)
