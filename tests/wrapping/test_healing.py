@@ -34,7 +34,7 @@ def train(world: World, name: str, pulls: dict[int, float]) -> None:
         inputs = torch.randn(16, 6, generator=generator)
         optimizer.zero_grad()
         optimizer.step(lambda inputs=inputs: (model(inputs) - world.rank * inputs[:, :1]).square().mean().backward())
-        if (bridged := bridged + bool(membership.bridges)) > 120:
+        if (bridged := bridged + (2 - world.rank in wrapped.driver.linked_nodes)) > 120:
             pulls[world.rank] = max(abs(model.weight[0, 0].item() - world.rank), pulls[world.rank])
         if world.rank == 1 or min(pulls.values()) > 0.25:
             break
