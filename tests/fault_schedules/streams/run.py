@@ -155,7 +155,19 @@ class Run(Network):
         starved = self.ledger.find_starved(self.nodes.keys() - {self.schedule.faults[0].node})
         require(not starved, f"during the standstill, {starved}")
 
+    def _check_references(self) -> None:
+        """Members that have the same tag for a fragment have the same reference, but for rounding."""
+        parts = self.schedule.mixer.split_model(self.schedule.size)
+        for one, other in combinations([node.state.streams for node in self.nodes.values()], 2):
+            for ours, theirs in ((one[index], other[index]) for index in one.keys() & other.keys()):
+                if ours.reference is not None:
+                    a, b = ours.reference.numpy(), theirs.reference.numpy()
+                    same = [part for part, *tags in zip(parts, ours.tags, theirs.tags, strict=True) if len({*tags}) < 2]
+                    apart = max((abs(a[part] - b[part]).max() for part in same), default=0.0)
+                    require(apart < NEAR * max(1.0, abs(a).max()), f"references of one tag are {apart:.2g} apart")
+
     def _look_for_end(self) -> None:
+        self._check_references()
         self._unmet = "a segment goes on" if self.ends else self.ledger.find_starved(self.nodes) or self._find_apart()
         self.is_over, calm_s = not self._unmet, self.now_s - self.schedule.calm_s
         require(self.is_over or calm_s < MOST_CALM_S, f"in the calm, {self._unmet}")

@@ -38,6 +38,12 @@ def test_an_owner_copies_in_16_bits(seed: int) -> None:
     run_schedule(seed)
 
 
+@pytest.mark.long
+def test_a_node_that_returns_repeats_no_tag_of_its_earlier_process() -> None:
+    """A slow member would take its old reference for the stream's, and stay apart from the others for ever."""
+    run_schedule(1798310008154513)
+
+
 def do_nothing(*_: Any) -> None:
     return None
 

@@ -72,7 +72,7 @@ class StreamsState(Arrivals):
     holds: dict[int, Hold] = field(default_factory=dict)
     overdue: dict[int, Offer] = field(default_factory=dict)  # offers to owners that are late, which hold nothing up
     waiting: list[Hold] = field(default_factory=list)  # requests that are not answered yet
-    requests: int = 0  # made so far
+    requests: int = 0  # the number of the last one
     averages: int = 0  # of fragments, in which the node has taken part
     averages_at_step: int = 0  # the same at the end of the last step
     catches_up: bool = False  # whether the changes since then bring it far, after a pause

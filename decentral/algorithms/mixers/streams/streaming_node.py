@@ -49,6 +49,8 @@ class StreamingNode:
         state, start = self.state, self.x.to(torch.promote_types(self.x.dtype, torch.float32))
         state.momentum = OuterMomentum.start_at(start, self.options)
         state.averaged_s = [-inf] * len(self.parts)
+        # With the numbers of an earlier process of this node, other references would get the same tags.
+        state.requests = crc32(repr(self.now_s).encode())
         for index, stream in self.streams.items():
             reference = start.clone() if stream.bits < 16 and len(stream.members) > 1 else None
             tags = [0 if reference is None else crc32(reference[part].cpu().numpy().data) for part in self.parts]
