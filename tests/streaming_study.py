@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import redirect_stderr
 from dataclasses import dataclass
 from io import StringIO
-from itertools import cycle, pairwise, product
+from itertools import combinations, cycle, pairwise, product
 from math import inf, isfinite
 from pathlib import Path
 from statistics import geometric_mean
@@ -46,11 +46,17 @@ class Network:
     lines: tuple[float, ...]
     across: float = 0.0
     groups: Any = "cliques"  # the streams that fit it
+    edges: list[list[int]] | None = None  # of those streams, if they leave some pairs out
 
     @property
     def merge_steps(self) -> float:
         """Time of an all-reduce in which each node owns an equal part, and which uses all links at once."""
         return 2 * max((len(self.lines) - 1) * max(self.lines), self.across) / len(self.lines)
+
+    @property
+    def last_merge_steps(self) -> float:
+        """Along a tree, in which the slow node is a leaf, 16 pieces cross its line and come back, overlapping."""
+        return max(self.lines) * 17 / 16 if self.edges else self.merge_steps
 
     def build_rates(self, task: str) -> list[list[float | None]]:
         nodes = range(len(self.lines))
@@ -60,10 +66,11 @@ class Network:
 
 
 SITES = [[0, 1, 2, 3], [4, 5, 6, 7], [*range(8)]]
+HANGING = [[0, 1], *map(list, combinations(range(1, 8), 2))]
 NETWORKS = {
     "equal-8": Network((8,) * 8),
     "equal-100": Network((100,) * 8),
-    "slow-node": Network((100,) + (2,) * 7, groups=[[*range(1, 8)], [0, 1]]),
+    "slow-node": Network((100,) + (2,) * 7, groups=[[*range(1, 8)], [0, 1]], edges=HANGING),
     "left-out": Network((2,) * 7),
     "two-sites": Network((2,) * 8, across=400, groups=SITES),  # 100 for the four links of a host together
     "two-sites-100": Network((2,) * 8, across=100, groups=SITES),
@@ -218,6 +225,8 @@ class Study:
         nodes, merge = len(network.lines), network.merge_steps
         groups = {"groups": network.groups} if method.fits_groups else {}
         settings = {"algorithm": method.algorithm | groups, "nodes": nodes}
+        if method.fits_groups and network.edges:
+            settings["topology"] = {"name": "edges", "edges": network.edges}
         settings |= {} if method.has_inner_momentum else NO_MOMENTUM[self.task]
         if every := values.get(EVERY):
             times = {steps: steps + (steps - 1) // every * merge for steps in range(1, STEPS + 1)}
@@ -227,7 +236,7 @@ class Study:
             settings, used = settings | {"rounds": steps, "clock.node_rate_bit_s": line}, times[steps]
         else:
             settings, used = settings | {"clock.rates": network.build_rates(self.task)}, STEPS
-        return settings | values, used + merge
+        return settings | values, used + network.last_merge_steps
 
     def compute_efficiency(self, loss: float, used: float, seed: int) -> float:
         limit = {steps: self.measure_limit(steps, seed) for steps in LIMIT_LR[self.task]}
@@ -261,7 +270,7 @@ class Study:
         yield " ".join(f"{loss:.3f}" for loss, _ in runs)
         yield " ".join(f"{each:.2f}" for each in found)
         yield f"{mean:.3f}"
-        yield f"{mean * runs[0][1] / (runs[0][1] - network.merge_steps):.3f}"
+        yield f"{mean * runs[0][1] / (runs[0][1] - network.last_merge_steps):.3f}"
 
 
 def main() -> None:

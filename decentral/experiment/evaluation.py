@@ -28,16 +28,10 @@ from decentral.experiment.training.scoring import TIMEOUT_FACTOR, Score, score
 from decentral.experiment.training.task import Task
 from decentral.interface.absence import average_losses, read_loss
 from decentral.interface.double_precision import squared_norm
-from decentral.runtime.averaged_model import (
-    StateDict,
-    average_buffers,
-    average_vectors,
-    copy_state_dict,
-    load_buffers,
-    merge_models,
-)
+from decentral.runtime.averaged_model import StateDict, average_buffers, average_vectors, copy_state_dict, load_buffers
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.matched_models import match_models
+from decentral.runtime.merge import merge_models
 from decentral.topology.topology import Topology
 
 T = TypeVar("T")
@@ -137,7 +131,7 @@ class Evaluator:
         vectors = {node: vector for node, (vector, _) in shares.items()} if shares else models
         weights = {node: weight for node, (_, weight) in shares.items()} if shares else None
         if self.counts_merge and self._is_last(round, seconds, free):
-            average, merge_s, self._merge_bytes = merge_models(self._driver, vectors, weights)
+            average, merge_s, self._merge_bytes = merge_models(self._driver, vectors, weights, self._task.layout)
             seconds += merge_s
         else:
             average = average_vectors(self._driver, vectors, weights)

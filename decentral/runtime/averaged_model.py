@@ -1,14 +1,11 @@
 """The averaged model of a run: the mean of the nodes' parameters and of their running statistics."""
 
 from collections.abc import Mapping, Sequence
-from time import perf_counter
-from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from decentral.runtime.drivers.driver import Driver, all_reduce_bytes
-from decentral.runtime.transport.devices import synchronize
+from decentral.runtime.drivers.driver import Driver
 
 StateDict = dict[str, Tensor]
 """Parameters and buffers on the CPU, under the module's names."""
@@ -37,26 +34,6 @@ def average_vectors(
     mean = driver.mean(vectors, weights)
     rests = {node: vector - (mean if weights is None else mean * weights[node]) for node, vector in vectors.items()}
     return mean.add_(driver.mean(rests, weights).nan_to_num_(0, 0, 0))  # an attention mask has infinite numbers
-
-
-class Merge(NamedTuple):
-    """The one model with which a method ends, and what it has cost each node."""
-
-    model: Tensor  # (d,)
-    seconds: float  # by the driver's clock
-    nbytes: int
-
-
-def merge_models(driver: Driver, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None) -> Merge:
-    """Return `driver.mean`, which takes one all-reduce, with the time and the bytes of that."""
-    driver.gather({node: [0.0] for node in vectors})  # so that the time includes no wait for a node's evaluation
-    began = perf_counter()
-    model = driver.mean(vectors, weights)
-    synchronize(model.device)
-    living, seconds = driver.living_nodes, perf_counter() - began
-    if driver.time_all_reduce is not None:
-        seconds = driver.time_all_reduce(living, model.nbytes)
-    return Merge(model, seconds, all_reduce_bytes(model, len(living)))
 
 
 def average_buffers(

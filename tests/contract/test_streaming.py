@@ -185,9 +185,10 @@ def test_the_last_merge_counts_in_time_and_bytes(name: str, monkeypatch: pytest.
     monkeypatch.setattr(STREAMING_METHODS[name], "ends_with_merge", False)
     *same, free = evaluate(algorithm=name)
     assert [row.seconds for row in earlier] == [row.seconds for row in same]
-    assert last.test_loss == pytest.approx(free.test_loss, rel=1e-5)
-    assert last.bytes_per_node - free.bytes_per_node == 2 * 3 / 4 * MODEL_BYTES
-    assert last.seconds - free.seconds == pytest.approx(2 * 3 / 4 * MODEL_BYTES / 1e6)
+    assert last.test_loss == pytest.approx(free.test_loss, rel=1e-4)
+    merged = 2 * 3 / 4 * (MODEL_BYTES / 2 + 8 + 16 * 4)  # 16 bits a number; the weight; two numbers for each block
+    assert last.bytes_per_node - free.bytes_per_node == merged
+    assert last.seconds - free.seconds == pytest.approx(merged / 1e6)
 
 
 @pytest.mark.long

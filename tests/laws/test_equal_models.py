@@ -77,14 +77,9 @@ def choose_optimizer(algorithm: Any, gain: float) -> tuple[str, dict[str, float]
     return "AdamW" if takes_adam else "SGD", {"lr": 0.01, "weight_decay": 0.1 * gain}
 
 
-def list_moved(first: dict[str, Tensor], models: Iterable[dict[str, Tensor]], tolerance: float = 0.0) -> set[str]:
+def list_moved(first: dict[str, Tensor], models: Iterable[dict[str, Tensor]]) -> set[str]:
     """Return the layers that differ from the first model in any of the models."""
-    return {
-        key.split(".")[0]
-        for model in models
-        for key in first
-        if not torch.allclose(model[key], first[key], tolerance, 0.0)
-    }
+    return {key.split(".")[0] for model in models for key in first if not torch.equal(model[key], first[key])}
 
 
 def train_in_experiment(name: str, gain: float, **settings: Any) -> set[str]:
@@ -94,11 +89,7 @@ def train_in_experiment(name: str, gain: float, **settings: Any) -> set[str]:
     rows: list[Any] = []
     modules = simulate(run, rows.append)
     first, averaged = run.task.initial_model.state_dict(), [modules.averaged_model] if modules.averaged_model else []
-    # The merge of streaming saves the second all-reduce that would correct the last bit. No step starts from it.
-    tolerance = 1e-6 if class_of(name).ends_with_merge else 0.0
-    return list_moved(first, [module.state_dict() for module in modules.values()]) | list_moved(
-        first, averaged, tolerance
-    )
+    return list_moved(first, [*(module.state_dict() for module in modules.values()), *averaged])
 
 
 def train_in_own_loop(session: Session, name: str, gain: float) -> set[str]:

@@ -59,4 +59,4 @@ def test_the_statistics_count_the_merge() -> None:
         with wrapped.use_average(20.0):
             return wrapped.read_statistics()["bytes_sent"] - before
 
-    assert in_sessions(work) == [round(2 * (NODES - 1) / NODES * 4 * 128)] * NODES
+    assert in_sessions(work) == [round(2 * (NODES - 1) / NODES * (2 * 128 + 24))] * NODES

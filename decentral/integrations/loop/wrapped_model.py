@@ -38,11 +38,12 @@ from decentral.integrations.loop.step_guard import StepGuard
 from decentral.integrations.loop.weight_matching import check_same_matching, fit_matching, match_summand
 from decentral.nn.weight_matching import WeightMatching
 from decentral.optim.state import iterate_state_tensors
-from decentral.runtime.averaged_model import average_vectors, merge_models, to_summation_dtype
+from decentral.runtime.averaged_model import average_vectors, to_summation_dtype
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.step_counts import SAME_NUMBER, StepCounts, poll
 from decentral.runtime.launch.world import World
+from decentral.runtime.merge import merge_models
 from decentral.runtime.statistics import Statistics, build_statistics, read_statistics
 from decentral.runtime.transport.devices import is_capturing_graph
 
@@ -195,7 +196,8 @@ class WrappedModel:
         if not self.rounds.node.algorithm.ends_with_merge:
             return self._compute_mean(summand, weight)
         node, wide = self.world.rank, to_summation_dtype(summand).contiguous()
-        model, seconds, nbytes = merge_models(self.driver, {node: wide}, None if weight is None else {node: weight})
+        weights = None if weight is None else {node: weight}
+        model, seconds, nbytes = merge_models(self.driver, {node: wide}, weights, self.model.layout)
         self._merges.update(waited_s=seconds, bytes_sent=nbytes)
         return model
 

@@ -173,6 +173,10 @@ class Driver(ABC):
         """Nodes, ascending, that took part in the last `mean` or `gather`: all, unless the run survived a failure."""
 
     @abstractmethod
+    def add_up(self, vectors: Mapping[int, Tensor]) -> Tensor:
+        """Return the sum over all living nodes of one vector `(d,)` each, given those of the hosted nodes."""
+
+    @abstractmethod
     def mean(self, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None = None) -> Tensor:
         """Return the mean over all living nodes of one vector `(d,)` each, given those of the hosted nodes.
 
@@ -223,12 +227,13 @@ class Simulator(Driver):
     def living_nodes(self) -> tuple[int, ...]:
         return tuple(node for node in self.hosted_nodes if node not in self._unmeasured)
 
+    def add_up(self, vectors: Mapping[int, Tensor]) -> Tensor:
+        return total_of([vectors[node] for node in self.living_nodes])
+
     def mean(self, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None = None) -> Tensor:
-        living = self.living_nodes
-        total = total_of([vectors[node] for node in living])
-        return total.div_(
-            len(living) if weights is None else sum(w for node, w in weights.items() if node not in self._unmeasured)
-        )
+        if weights is None:
+            return self.add_up(vectors).div_(len(self.living_nodes))
+        return self.add_up(vectors).div_(sum(w for node, w in weights.items() if node not in self._unmeasured))
 
     def gather(self, values: Mapping[int, list[float]], patience_s: float = 0.0) -> list[list[float]]:  # noqa: ARG002
         return [values[node] for node in self.hosted_nodes]

@@ -281,12 +281,16 @@ class RankDriver(Driver):
         members = self._world_group.members or tuple(range(self._run.nodes))
         return tuple(node for node in members if node not in self._unmeasured) or members
 
+    def add_up(self, vectors: Mapping[int, Tensor]) -> Tensor:
+        own = vectors[self._node]
+        return self._collectives.sum(torch.zeros_like(own) if self._node in self._unmeasured else own).to(own.device)
+
     def mean(self, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None = None) -> Tensor:
         own = vectors[self._node]
         if weights is not None:  # appended to the vector, so that one all-reduce over the same nodes sums both
             own = torch.cat([own, own.new_tensor([weights[self._node]])])
-        total = self._collectives.sum(torch.zeros_like(own) if self._node in self._unmeasured else own)
-        return (total.div_(len(self.living_nodes)) if weights is None else total[:-1].div_(total[-1])).to(own.device)
+        total = self.add_up({self._node: own})
+        return total.div_(len(self.living_nodes)) if weights is None else total[:-1].div_(total[-1])
 
     def sum(self, x: Tensor) -> Tensor:
         """Return the sum of `x: (d,)` over all living ranks, whether they are measured or not."""

@@ -111,7 +111,7 @@ class RankCollectives:
         members = self._all if x.device.type != "cpu" and not self._run.survive else None
         group = self._world_group if members is None else self._get_group(members)
         out = torch.empty_like(x, device=_memory(x, group)).copy_(x)
-        self.run("evaluation", x.nbytes, partial(group.all_reduce, out), members)
+        self.run("evaluation", x.nbytes, partial(group.sum_over_all_links, out), members)
         self._watch_transfer("evaluation", x.nbytes, members)
         return out
 

@@ -6,10 +6,14 @@ Decentralized methods never involve all ranks at once.
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from datetime import timedelta
+from functools import reduce
 from typing import Any
 
+import torch
 from torch import Tensor
+from torch.distributed import AllToAllOptions
 from torch.distributed.distributed_c10d import AllgatherOptions, AllreduceOptions, BroadcastOptions  # type: ignore[attr-defined]
+from torch.nn.functional import pad
 
 from decentral.runtime.transport.gloo import LinkErrors
 from decentral.runtime.transport.transfer_watch import Transfer
@@ -33,6 +37,10 @@ class ProcessGroup(ABC):
     @abstractmethod
     def all_reduce(self, x: Tensor, timeout_s: float) -> None:
         """Replace `x: (d,)` by the sum over these ranks; the backend chooses the order of summation."""
+
+    def sum_over_all_links(self, x: Tensor, timeout_s: float) -> None:
+        """Do a rare all-reduce, which may take more memory to be quick also if some hosts are far apart."""
+        self.all_reduce(x, timeout_s)
 
     def average(self, x: Tensor, out: Tensor, ranks: int, timeout_s: float) -> None:
         """Write the mean of `x: (d,)` over these ranks, whose number is `ranks`, into `out`."""
@@ -85,6 +93,19 @@ class GlooGroup(WorldGroup):
     def all_reduce(self, x: Tensor, timeout_s: float) -> None:
         self._perform(AllreduceOptions(), timeout_s, lambda group, options: group.allreduce([x], options))
 
+    def sum_over_all_links(self, x: Tensor, timeout_s: float) -> None:
+        """Each rank gets one part from all, and returns its sum to all; a ring would send all over the slowest link."""
+        parts = pad(x.view(-1), (0, -x.numel() % self._size)).view(self._size, -(-x.numel() // self._size))
+        received = torch.empty_like(parts)
+
+        def swap(group: Any, options: Any) -> Any:
+            return group.alltoall_base(received, parts, [], [], options)
+
+        self._perform(AllToAllOptions(), timeout_s, swap)
+        parts.copy_(reduce(Tensor.add_, received))
+        self._perform(AllToAllOptions(), timeout_s, swap)
+        x.view(-1).copy_(received.view(-1)[: x.numel()])
+
     def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
         rows = own.new_empty((self._size, *own.shape)) if out is None else out
         self._perform(AllgatherOptions(), timeout_s, lambda group, options: group.allgather([[*rows]], [own], options))
@@ -128,6 +149,9 @@ class SelectedGroup(WorldGroup):
 
     def all_reduce(self, x: Tensor, timeout_s: float) -> None:
         self._connected().all_reduce(x, timeout_s)
+
+    def sum_over_all_links(self, x: Tensor, timeout_s: float) -> None:
+        self._connected().sum_over_all_links(x, timeout_s)
 
     def average(self, x: Tensor, out: Tensor, ranks: int, timeout_s: float) -> None:
         self._connected().average(x, out, ranks, timeout_s)

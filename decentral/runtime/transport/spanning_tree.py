@@ -5,12 +5,13 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 from zlib import crc32
 
+import networkx as nx
 from torch import Tensor
 
 from decentral.runtime.transport.courier import NO_DATA, PIECE_BYTES
 
 _CHILDREN = 2
-_PIECES, _SMALLEST_PIECE_BYTES = 16, 1 << 14  # a node passes a piece on only when it has all of it
+_PIECES, _SMALLEST_PIECE_BYTES = 16, 1 << 11  # a node passes a piece on only when it has all of it
 
 
 class Adjacency(NamedTuple):
@@ -31,16 +32,10 @@ class Tree(NamedTuple):
 
 def find_tree(node: int, accounts: Mapping[int, Adjacency]) -> Tree | None:
     """Return the tree of the nodes that are connected to one; None while the ends of one of their edges disagree."""
-    reached, unvisited = {node}, [node]
-    while unvisited:
-        one = unvisited.pop()
-        for other in accounts[one].neighbors:
-            if one not in accounts[other].neighbors:
-                return None
-            if other not in reached:
-                reached.add(other)
-                unvisited.append(other)
-    members = tuple(sorted(reached))
+    claims = nx.DiGraph({one: [*account.neighbors] for one, account in accounts.items()})
+    members = tuple(sorted({node, *nx.descendants(claims, node)}))
+    if not all(claims.has_edge(other, one) for one, other in claims.edges(members)):
+        return None
     parents = choose_parents(members[0], {member: accounts[member].neighbors for member in members})
     name = crc32(repr([(member, *accounts[member]) for member in members]).encode())
     return Tree(name, members, parents[node], tuple(child for child in members if parents[child] == node))
