@@ -15,6 +15,7 @@ from typing import Any
 
 from torch import Tensor
 
+from decentral.errors import LostMeetingError
 from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, Effect, Peer
@@ -237,6 +238,8 @@ class Node:
             self._rank.drain(self.serve if self.tracer is None else self.tracer.trace_serving(self.serve))
         except BaseException as error:
             self.abort(error)
+            if isinstance(error, LostMeetingError):  # all go on, and may meet at the end of the next segment
+                self.segment, self._must_resume = self.segment + 1, True
             raise
         finally:
             self.elapsed_s, self.waited_s = self._rank.now_s(), self.waited_s + monotonic() - began

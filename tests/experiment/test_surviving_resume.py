@@ -15,6 +15,7 @@ from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.results.run_folder import read_metrics
 from decentral.runtime.drivers.driver import GradientFunction
 from decentral.runtime.transport.checkpoint_coordinator import CheckpointRequest
+from decentral.runtime.transport.graph_group import GraphGroup, SkippedOperationError
 from tests.experiment.test_resume import NODES, Place
 
 pytestmark = pytest.mark.timeout(90)
@@ -60,6 +61,28 @@ def test_the_others_finish_and_all_resume(algorithm: Any, tmp_path: Path, monkey
     assert (last.round, last.living_nodes) == (24, everyone)
     assert last.test_loss is not None
     assert last.test_loss < (rows[-1].test_loss or 0)
+
+
+@pytest.mark.parametrize("algorithm", ["streaming", "ad-psgd"])
+@pytest.mark.parametrize("numbers", [3, 4], ids=["while draining", "while gathering the progress"])
+@pytest.mark.long
+def test_a_skipped_measurement_is_made_up_for(
+    algorithm: str, numbers: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """An asynchronous run used to end without any further evaluation or checkpoint."""
+    find_result = GraphGroup._find_result
+
+    def fail_once(group: GraphGroup, own: torch.Tensor, *more: Any) -> Any:
+        if (group._node, group._key[0], own.nbytes) == (1, 1, 8 * NODES * numbers):
+            raise SkippedOperationError("no answer")
+        return find_result(group, own, *more)
+
+    monkeypatch.setattr(GraphGroup, "_find_result", fail_once)
+    folder = Place(tmp_path, **SURVIVING, algorithm=algorithm).on_ranks("run")
+    assert sum("skips a measurement" in line for line in caplog.messages) == 1
+    rows = read_metrics(folder / "metrics.jsonl")
+    assert [(row.round, row.living_nodes) for row in rows] == [(round, [*range(NODES)]) for round in (0, 4, 8, 12, 14)]
+    assert CheckpointStore(folder).list_rounds()[-1] == 14
 
 
 @pytest.mark.long

@@ -20,6 +20,9 @@ from decentral.experiment.training.segments import SegmentPolicy
 from decentral.experiment.training.snapshot import Snapshot, capture
 from decentral.interface.fused import warm_up
 
+MOST_SKIPS = 3
+"""Segments in a row at whose end the nodes fail to meet, after which a run measures no more."""
+
 
 def train_asynchronously(
     hosted: HostedNodes,
@@ -38,7 +41,7 @@ def train_asynchronously(
         measure: called with the mean number of steps in place of the round.
         segments: the segments after which the run is checkpointed; one segment by default.
         saved: by hosted node, the snapshots to resume from; by default the run starts anew.
-        on_skip: called with a message if the run goes on without evaluations.
+        on_skip: called with a message if the run goes on without a measurement.
 
     Returns:
         The final model `(d,)` of each hosted node.
@@ -68,20 +71,35 @@ def train_asynchronously(
             evaluation.take_snapshots(0, dict.fromkeys(nodes, 0.0))
             if driver.lost_neighbors:  # at once: the nodes that have these snapshots may fail
                 evaluation.evaluate_rows(0, 0)
-        segments.begin(snapshots)
 
-    try:
-        if not driver.is_left_out:
-            with suppress(ExcludedNodeError):
-                begin()
-        while driver.is_left_out or not run.is_over:
-            if not run.run_segment():
-                continue
+    def run_segment() -> None:
+        if run.run_segment():
             with suppress(ExcludedNodeError):
                 run.synchronize(driver)
                 segments.end_segment(run.round, run.is_over, snapshots)
                 segments.number += 1
+
+    if not driver.is_left_out:
+        with suppress(ExcludedNodeError):
+            _try_to_meet(begin, on_skip)
+            segments.begin(snapshots)
+    skips = 0  # in a row
+    while skips or driver.is_left_out or not run.is_over:
+        if _try_to_meet(run_segment, on_skip):
+            skips = 0
+            continue
+        skips, segments.number = skips + 1, segments.number + 1
+        if skips == MOST_SKIPS:
+            run.finish_unmeasured()
+            break
+    return {number: node.x for number, node in nodes.items()}
+
+
+def _try_to_meet(act: Callable[[], None], on_skip: Callable[[str], None]) -> bool:
+    """Call a function in which all nodes act together; return False if they go on without that."""
+    try:
+        act()
     except LostMeetingError as error:
         on_skip(str(error))
-        run.finish_unmeasured()
-    return {number: node.x for number, node in nodes.items()}
+        return False
+    return True
