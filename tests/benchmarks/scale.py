@@ -78,12 +78,12 @@ def measure_costs(survive: bool) -> Figures:
     return figures
 
 
-def measure_memory(survive: bool) -> Figures:
+def measure_memory(survive: bool, rounds: int = ROUNDS) -> Figures:
     _, train = build_loop(survive)
     figures: Figures = {}
     for tenth in range(1, 11):
-        train(ROUNDS // 10)
-        figures[str(tenth * ROUNDS // 10)] = int(Path("/proc/self/statm").read_text().split()[1]) * 4096 / 1e6
+        train(rounds // 10)
+        figures[str(tenth * rounds // 10)] = int(Path("/proc/self/statm").read_text().split()[1]) * 4096 / 1e6
     return figures
 
 

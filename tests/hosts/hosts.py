@@ -159,6 +159,21 @@ class Hosts:
         for host, hidden in ((one, other), (other, one)):
             _run("ip", "-n", self._get_namespace(host), "neigh", "del", self.get_address(hidden), "dev", "eth0")
 
+    def hide_behind_nat(self, host: int, router: int) -> str:
+        """Plug a host into another one, which masquerades it; return its new address."""
+        inner, outer, address = self._get_namespace(host), self._get_namespace(router), "10.1.7.2"
+        _run("ip", "-n", inner, "link", "del", "eth0")
+        _run("ip", "-n", outer, "link", "add", "name", "lan", "type", "veth", "peer", "name", "eth0", "netns", inner)
+        rules = "table ip nat { chain out { type nat hook postrouting priority 100; oifname eth0 masquerade; }; }"
+        scripts = {
+            outer: f"ip addr add 10.1.7.1/24 dev lan; ip link set lan up; echo '{rules}' | nft -f -; "
+            "echo 1 > /proc/sys/net/ipv4/ip_forward",
+            inner: f"ip addr add {address}/24 dev eth0; ip link set eth0 up; ip route add default via 10.1.7.1",
+        }
+        for namespace, script in scripts.items():
+            _run("ip", "netns", "exec", namespace, "sh", "-ec", script)
+        return address
+
     def _get_namespace(self, host: int | str) -> str:
         return f"netlab-{self._name}-{host}"
 

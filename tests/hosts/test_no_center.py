@@ -72,7 +72,7 @@ def test_each_of_five_hosts_in_turn_loses_power_and_comes_back_with_an_empty_dis
     calm = read_rows(hosts, 0, "calm")[-1]["accuracy"]
     print(f"longest pause {pause_s:.2f} s, accuracy {last['accuracy']:.4f}, undisturbed {calm:.4f}")  # noqa: T201
     assert (last["round"], None in last["node_accuracy"]) == (1200, False)
-    assert last["accuracy"] > calm - 0.01
+    assert last["accuracy"] >= calm - 0.005
 
 
 def test_without_the_first_host_the_others_measure_and_a_node_joins(create_hosts: CreateHosts) -> None:
