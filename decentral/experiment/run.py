@@ -293,7 +293,7 @@ def _train_and_evaluate(
     if world and world.transport.survive:
         evaluate = _skip_failed_evaluations(evaluate, driver)
     start, saved = prepared.task.initial_vector(), policy.snapshots if policy else None
-    with open_checkpointer(policy, driver, world, epoch) as checkpointer:
+    with open_checkpointer(policy, driver, world, epoch, prepared.topology) as checkpointer:
         if algorithm.is_asynchronous:
             segments = SegmentCheckpointer(checkpointer) if checkpointer else None
             report = partial(_report_skip, driver)

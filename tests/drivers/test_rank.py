@@ -296,7 +296,7 @@ def test_a_frame_of_the_right_length_and_the_wrong_stamp_is_refused(difference: 
         other, round, payload = 1 - world.rank, settings.pop("round"), settings.pop("payload")
         wires = world.build_connector(epoch=0).connect([other])
         run = RunInfo(settings["run"], settings["epoch"], world.rank, 2, PATIENCE_S)
-        driver = SteppedRank(RankDriver(run, wires, world.build_world_group(0)), gradient)
+        driver = SteppedRank(RankDriver(run, wires, world.prepare_groups(0).build_world_group()), gradient)
         return lost(lambda: exchange(driver, payload, (other,), round))
 
     said = on_ranks(2, work)[0]

@@ -35,7 +35,7 @@ def run_on_ranks(folder: Path) -> None:
         store.set(f"ready/{world.rank}", "")
         store.wait([f"ready/{rank}" for rank in range(4)])
         run_main_method(
-            replace(world, store=store, lasting_store=store, transport=experiment.transport),
+            replace(world, store=store, transport=experiment.transport),
             experiment,
             Recording(out, "", silent, writes=world.rank == 0),
             ResumePoint(out, checkpoint_name) if checkpoint_name else None,

@@ -76,7 +76,7 @@ def test_all_reduce_takes_the_link_that_the_system_has(
     imitate(monkeypatch)
 
     def work(world: World) -> tuple[str, float]:
-        group, x = world.build_world_group(0), torch.ones(1)
+        group, x = world.prepare_groups(0).build_world_group(), torch.ones(1)
         group.all_reduce(x, 20.0)
         group.close()
         return group.name, float(x)

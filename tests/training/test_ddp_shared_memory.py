@@ -33,7 +33,7 @@ def draw(rank: int) -> list[Tensor]:
 
 
 def build_averager(world: World, timeout_s: float = 20.0) -> GradientAverager:
-    group = world.build_gradient_group(0)
+    group = world.prepare_groups(0).build_gradient_group()
     assert group is not None
     return GradientAverager(group, world.size, timeout_s)
 
@@ -75,4 +75,4 @@ def test_a_lost_rank_fails_all_buckets_and_is_remembered() -> None:
 
 
 def test_over_gloo_ddp_averages_itself() -> None:
-    assert on_ranks(2, lambda world: world.build_gradient_group(0), wire="gloo") == [None, None]
+    assert on_ranks(2, lambda world: world.prepare_groups(0).build_gradient_group(), wire="gloo") == [None, None]

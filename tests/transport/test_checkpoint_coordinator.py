@@ -3,15 +3,17 @@
 import random
 import threading
 import time
-from collections.abc import Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import pytest
-from torch.distributed import HashStore, PrefixStore
 
+from decentral.errors import LostNeighborError
+from decentral.runtime.launch.world import World
 from decentral.runtime.transport import checkpoint_coordinator
 from decentral.runtime.transport.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
+from decentral.runtime.transport.courier import PIECE_BYTES
+from tests.contract.ranks import on_ranks
 
 
 @dataclass
@@ -23,26 +25,28 @@ class Job:
     pauses: list[float]
     asking: dict[int, list[tuple[int, CheckpointRequest]]]  # by rank: the rounds in which it asks, and what for
     apart: int | None = None  # how many rounds nobody may be ahead of the slowest
-    store: HashStore = field(default_factory=HashStore)
+    wire: str = "gloo"
+    padding: str = ""  # of each report
     saved: list[list[tuple[int, CheckpointRequest]]] = field(default_factory=list)
     whole: list[int] = field(default_factory=list)
     told: list[tuple[int, int, str]] = field(default_factory=list)
 
     def run(self) -> "Job":
         self.at, self.last = [0] * self.size, threading.Barrier(self.size)
-        with ThreadPoolExecutor(self.size) as pool:
-            self.saved = list(pool.map(self._rank, range(self.size)))
+        self.saved = on_ranks(self.size, self._rank, wire=self.wire)
         return self
 
-    def _rank(self, rank: int) -> list[tuple[int, CheckpointRequest]]:
-        def whole(round: int, reports: Mapping[int, str]) -> str:
+    def _rank(self, world: World) -> list[tuple[int, CheckpointRequest]]:
+        rank = world.rank
+
+        def whole(round: int, reports: Sequence[str]) -> str:
             self.whole.append(round)
-            return " ".join(reports[other] for other in range(self.size))
+            return " ".join(sorted(reports))
 
         def told(round: int, text: str) -> None:
             self.told.append((rank, round, text))
 
-        part = CheckpointCoordinator(PrefixStore("run/0", self.store), rank, self.size, 20.0, whole, told)
+        part = CheckpointCoordinator(world.connect_tree(0, "checkpoints", None), 20.0, whole, told)
         part.start(0)
         saved = []
         for round in range(self.rounds + 1):
@@ -54,7 +58,7 @@ class Job:
             wish = part.begin_round(round)
             if wish:
                 saved.append((round, wish))
-                part.report_written(round, f"{rank}@{round}")
+                part.report_written(round, f"{rank}@{round}{self.padding}")
             if wish is CheckpointRequest.STOP:
                 part.wait_until_complete(round)
                 break
@@ -95,10 +99,13 @@ def test_a_signal_to_all_makes_one_checkpoint() -> None:
     assert [round <= limit for (round, _), limit in zip(job.saved[0], (14, 44), strict=True)] == [True, True]
 
 
-def test_everyone_learns_what_node_0_made_of_the_reports() -> None:
-    job = Job(3, 200, [0.001] * 3, {2: [(5, CheckpointRequest.SAVE)]}, apart=1).run()
+@pytest.mark.parametrize("wire", ["gloo", "shared-memory"])
+def test_everyone_learns_what_node_0_made_of_the_reports(wire: str) -> None:
+    padding = "." * (PIECE_BYTES // 3)  # together longer than a frame
+    job = Job(4, 30, [0.001] * 4, {3: [(5, CheckpointRequest.SAVE)]}, 1, wire, padding).run()
     ((round, _),) = job.saved[0]
-    assert sorted(job.told) == [(rank, round, f"0@{round} 1@{round} 2@{round}") for rank in (1, 2)]
+    text = " ".join(f"{rank}@{round}{padding}" for rank in range(4))
+    assert sorted(job.told) == [(rank, round, text) for rank in (1, 2, 3)]
 
 
 def test_a_request_close_to_the_end_lets_the_run_end() -> None:
@@ -106,20 +113,38 @@ def test_a_request_close_to_the_end_lets_the_run_end() -> None:
     assert job.saved == [[(30, CheckpointRequest.STOP)]] * 2
 
 
+def connect_four() -> list[CheckpointCoordinator]:
+    """Node 3 hangs on node 1, and nodes 1 and 2 on node 0."""
+    trees = on_ranks(4, lambda world: world.connect_tree(0, "checkpoints", None))
+    assert [tree.children for tree in trees] == [[1, 2], [3], [], []]
+    return [CheckpointCoordinator(tree, 5.0, lambda *_: "", lambda *_: None) for tree in trees]
+
+
 def test_a_node_that_does_not_answer_refuses_the_request_and_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkpoint_coordinator, "ANSWER_S", 0.3)
-    store = HashStore()
-
-    def part(rank: int) -> CheckpointCoordinator:
-        return CheckpointCoordinator(PrefixStore("run/0", store), rank, 3, 5.0, lambda *_: "", lambda *_: None)
-
-    alive = [part(0), part(1)]  # node 2 has never come
+    monkeypatch.setattr(checkpoint_coordinator, "HOP_S", 0.0)
+    *alive, frozen = parts = connect_four()
     for one in alive:
         one.start(0)
-    assert alive[0].begin_round(0) is CheckpointRequest.NOTHING
-    assert not alive[1].request_checkpoint(CheckpointRequest.STOP, 4)
-    began = threading.Event()
-    threading.Thread(target=lambda: (alive[0].begin_round(1), began.set()), daemon=True).start()
-    assert began.wait(3)
+    assert not alive[2].request_checkpoint(CheckpointRequest.STOP, 0)
+    assert [one.begin_round(0) for one in alive] == [CheckpointRequest.NOTHING] * 3
+    monkeypatch.undo()
+    frozen.start(7)  # its late answer to the first question must not count for the second
+    assert frozen.begin_round(9) is CheckpointRequest.NOTHING
+    assert alive[2].request_checkpoint(CheckpointRequest.SAVE, 1)
+    assert alive[2].get_request(10) is CheckpointRequest.SAVE
+    for one in parts:
+        one.close(graceful=True)
+
+
+def test_all_learn_that_a_node_is_gone_and_wait_for_no_checkpoint() -> None:
+    *alive, dying = parts = connect_four()
+    for one in parts:
+        one.start(0)
+    dying.close(graceful=False)
+    for one in alive:
+        assert not one.request_checkpoint(CheckpointRequest.STOP, 0)
+        with pytest.raises(LostNeighborError, match="cannot checkpoint without node 3"):
+            one.wait_until_complete(0)
     for one in alive:
         one.close(graceful=True)

@@ -30,7 +30,7 @@ def short_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def connect(world: World) -> WorldGroup:
-    group = world.build_world_group(0)
+    group = world.prepare_groups(0).build_world_group()
     group.connect()
     assert group.name == ("gloo" if world.transport.name == "gloo" else "shared memory")
     return group
@@ -161,7 +161,7 @@ def test_ranks_of_different_hosts_use_gloo_unless_shared_memory_is_required(monk
     monkeypatch.setattr(shared_memory_group, "memory_domain", lambda: None)
 
     def work(world: World) -> str:
-        group = world.build_world_group(0)
+        group = world.prepare_groups(0).build_world_group()
         x = torch.ones(3)
         group.all_reduce(x, PATIENCE_S)
         group.close()

@@ -41,7 +41,7 @@ from decentral.interface.peer import SENDER_DIED, Message, Payload, Peer
 from decentral.topology.walks.markov_chain import Chain
 from decentral.topology.walks.walk_steps import NO_NODE
 
-BACKUP, DEATH_REPORT, NEW_LINK = range(2, 5)
+BACKUP, DEATH_REPORT = range(2, 4)
 """Kinds of messages besides tokens and notices."""
 
 

@@ -4,15 +4,15 @@ import json
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from socket import gethostname
-from typing import Any
 
-from decentral.errors import ConfigError, LostNeighborError, MissingEnvironmentError, PreemptedError
+from decentral.errors import ConfigError, MissingEnvironmentError, PreemptedError
 from decentral.experiment.checkpoint.policy import CheckpointPolicy, Signals
 from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore, ManifestEntry
 from decentral.experiment.training.segments import SnapshotFunction
 from decentral.experiment.training.snapshot import Snapshot
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
+from decentral.runtime.transport.tree_messages import TreeMessages
 
 Entries = dict[str, ManifestEntry]
 
@@ -110,16 +110,12 @@ class Checkpointer:
 class RankCheckpointer(Checkpointer):
     """Checkpointer of a run whose nodes are ranks: each writes its own files, and node 0 completes the checkpoint."""
 
-    def __init__(
-        self, policy: CheckpointPolicy, signals: Signals, hosted: Sequence[int], world: World, store: Any
-    ) -> None:
-        super().__init__(policy, signals, hosted)
+    def __init__(self, policy: CheckpointPolicy, signals: Signals, world: World, tree: TreeMessages) -> None:
+        super().__init__(policy, signals, [world.rank])
         self._world = world
         self._refused = 0
         patience_s = max(world.transport.timeout_s, world.transport.connect_timeout_s)
-        self._coordinator = CheckpointCoordinator(
-            store, world.rank, world.size, patience_s, self._complete_checkpoint, self._store_manifest
-        )
+        self._coordinator = CheckpointCoordinator(tree, patience_s, self._complete_checkpoint, self._store_manifest)
 
     def _begin(self, round: int) -> None:
         self._coordinator.start(round)
@@ -136,12 +132,9 @@ class RankCheckpointer(Checkpointer):
         return self._coordinator.begin_round(number)
 
     def _request_checkpoint(self, request: CheckpointRequest, round: int) -> None:
-        try:
-            if self._coordinator.request_checkpoint(request, round):
-                self._signals.request = CheckpointRequest.NOTHING
-                return
-        except LostNeighborError as error:
-            raise self._preemption_error(f"no checkpoint was written: {error}") from error
+        if self._coordinator.request_checkpoint(request, round):
+            self._signals.request = CheckpointRequest.NOTHING
+            return
         self._refused += 1
         if self._refused < _ATTEMPTS:
             return
@@ -158,8 +151,8 @@ class RankCheckpointer(Checkpointer):
     def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:  # noqa: ARG002
         self._coordinator.report_written(round, format_report(self._write(round, snapshots), self._world))
 
-    def _complete_checkpoint(self, round: int, reports: Mapping[int, str]) -> str:
-        return self._commit(round, parse_reports(reports.values())).decode()
+    def _complete_checkpoint(self, round: int, reports: Sequence[str]) -> str:
+        return self._commit(round, parse_reports(reports)).decode()
 
     def _store_manifest(self, round: int, manifest: str) -> None:
         # No effect if the ranks share a disk: node 0 has written the same file.

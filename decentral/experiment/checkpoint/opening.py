@@ -9,11 +9,12 @@ from decentral.experiment.checkpoint.survivors import SurvivorCheckpointer
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
+from decentral.topology.topology import Topology
 
 
 @contextmanager
 def open_checkpointer(
-    policy: CheckpointPolicy | None, driver: Driver, world: World | None, epoch: int
+    policy: CheckpointPolicy | None, driver: Driver, world: World | None, epoch: int, topology: Topology | None
 ) -> Iterator[Checkpointer | None]:
     """Open what the training loop calls between rounds or segments; None without a policy.
 
@@ -21,6 +22,7 @@ def open_checkpointer(
         policy: checkpoint policy; None for a run that is not checkpointed.
         world: all ranks; None in a simulator.
         epoch: number of the run in this job.
+        topology: None for a centralized method.
     """
     if policy is None:
         yield None
@@ -33,7 +35,7 @@ def open_checkpointer(
         assert isinstance(driver, RankDriver)
         checkpointer = SurvivorCheckpointer(policy, signals, driver, world)
     else:
-        checkpointer = RankCheckpointer(policy, signals, hosted, world, world.checkpoint_store(epoch))
+        checkpointer = RankCheckpointer(policy, signals, world, world.connect_tree(epoch, "checkpoints", topology))
     with signals.catch():
         succeeded = False
         try:

@@ -117,7 +117,7 @@ def ddp_group(world: World, epoch: int) -> Iterator[GradientAverager | None]:
         LostNeighborError: another rank failed or timed out.
     """
     timeout_s = max(world.transport.timeout_s, world.transport.connect_timeout_s)
-    store, backend = world.run_store(epoch, "ddp"), world.ddp_backend(epoch)
+    store, backend = world.run_store(epoch, "ddp"), world.prepare_groups(epoch).choose_ddp_backend()
     averager = None
     try:
         with world.gloo_interface():
@@ -126,7 +126,7 @@ def ddp_group(world: World, epoch: int) -> Iterator[GradientAverager | None]:
             )
         if backend == "gloo":
             authenticate_group(dist.group.WORLD, store)
-        if (group := world.build_gradient_group(epoch)) is not None:
+        if (group := world.prepare_groups(epoch).build_gradient_group()) is not None:
             averager = GradientAverager(group, world.size, timeout_s)
         yield averager
     except (RuntimeError, BrokenLinkError) as error:

@@ -77,11 +77,7 @@ def init(
     launched = detect_launcher()
     if (warning := describe_separate_jobs(launched)) is not None and (launched is None or launched.rank == 0):
         warnings.warn(warning, stacklevel=2)
-    world = (
-        World.single_rank(section)
-        if launched is None
-        else World.join(launched, section, launched.size, 0, None, writes_checkpoints=False)
-    )
+    world = World.single_rank(section) if launched is None else World.join(launched, section, launched.size, 0, None)
     _overrides = Overrides.of_job(world)
     _log = None if _overrides.measurement is None else StepLog.open(world, _overrides.measurement)
     _session = Session(world.select_counterparts(ranks_per_node), _RUN_NUMBERS, _log)

@@ -64,7 +64,11 @@ class DDPReducer:
     ) -> None:
         self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._has_buffers = next(module.buffers(), None) is not None
-        group = world.build_gradient_group(number) if world.size > 1 and self._parameters[0].is_cpu else None
+        group = (
+            world.prepare_groups(number).build_gradient_group()
+            if world.size > 1 and self._parameters[0].is_cpu
+            else None
+        )
         self._averager = None if group is None else GradientAverager(group, world.size, world.transport.timeout_s)
         self._node, communication.averager = node, self._averager
         node.connect(communication, _Nothing(module))

@@ -10,7 +10,7 @@ from torch.distributed import PrefixStore, Store, rendezvous  # type: ignore[att
 from decentral.config import Transport
 from decentral.errors import MissingEnvironmentError
 from decentral.runtime.launch.admission import enter_store, prepare_store
-from decentral.runtime.launch.detection import TORCHRUN, LaunchedRank, count_restarts
+from decentral.runtime.launch.detection import LaunchedRank, count_restarts
 from decentral.runtime.launch.stores import (
     LOOPBACK,
     StoreAddress,
@@ -31,7 +31,7 @@ from decentral.runtime.transport.interfaces import (
 from decentral.runtime.transport.liveness import was_linked
 from decentral.runtime.transport.mpi_context import MPIContext
 from decentral.runtime.transport.signed_store import select_part
-from decentral.runtime.transport.timed_store import TimedStore, call_within
+from decentral.runtime.transport.timed_store import call_within
 
 _MAX_ADDRESSES = 16
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
@@ -134,24 +134,6 @@ def choose_store_host(transport: Transport, one_machine: bool) -> str:
 
 def _get_named_interface(transport: Transport) -> str:
     return transport.interface or os.environ.get(INTERFACE_VARIABLE, "").split(",")[0]
-
-
-def open_lasting_store(launched: LaunchedRank, meeting: Meeting, transport: Transport) -> Store:
-    """Return a store that outlives the launcher, for checkpoints: torchrun's own store ends with torchrun.
-
-    In a run that survives failures it must outlive every rank instead, so that is the launcher's.
-    """
-    timeout_s = transport.connect_timeout_s
-    if launched.launcher != TORCHRUN.launcher or transport.survive:
-        return meeting.store
-    if launched.rank == 0:  # the others reach it where they reach its links
-        named = choose_store_host(transport, launched.one_machine or transport.interface == loopback_interface())
-        store = host_store(StoreAddress(LOOPBACK, named or None), timeout_s)
-        part = prepare_store(store)
-        meeting.store.set("lasting store", f"{store.port} {named}")
-        return part
-    port, _, host = TimedStore(lambda: meeting.store, timeout_s).get("lasting store").decode().partition(" ")
-    return _enter(connect_to_store(host or meeting.host, int(port), timeout_s), launched, transport)
 
 
 def _list_meeting_addresses(launched: LaunchedRank, transport: Transport) -> list[str]:

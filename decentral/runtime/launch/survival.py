@@ -78,10 +78,8 @@ class Survival:
 
 def connect_again(connector: Connector, purpose: str, neighbors: list[int]) -> Links:
     """Return further links to some neighbors, in main memory, whose waits end when they are closed."""
-    store, name = (
-        PrefixStore(purpose, connector.store),
-        "auto" if connector.transport == "nccl" else connector.transport,
-    )
+    store = PrefixStore(purpose, connector.store)
+    name = "auto" if connector.transport in ("nccl", "mpi") else connector.transport
     connector = replace(
         connector, store=store, transport=name, make_mpi_link=None, largest=0, backend=None, survive=True
     )

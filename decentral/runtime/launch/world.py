@@ -22,7 +22,8 @@ from decentral.runtime.launch.admission import admit
 from decentral.runtime.launch.detection import SUPERVISED_ALONE, TORCHRUN, LaunchedRank
 from decentral.runtime.launch.first_fault import end_rank, read_first_fault, report_fault
 from decentral.runtime.launch.job_store import RankStores, open_rank_stores
-from decentral.runtime.launch.meeting import choose_interface, meet, open_lasting_store, select_nccl_interface
+from decentral.runtime.launch.meeting import choose_interface, meet, select_nccl_interface
+from decentral.runtime.launch.process_groups import GroupBuilder
 from decentral.runtime.launch.process_settings import (
     end_with_parent,
     raise_file_limit,
@@ -34,37 +35,31 @@ from decentral.runtime.launch.survival import Survival, connect_again
 from decentral.runtime.launch.tls import check_tls
 from decentral.runtime.launch.transport_choice import choose_backend, init_mpi
 from decentral.runtime.timeline import Timeline
-from decentral.runtime.transport import nccl
-from decentral.runtime.transport.authentication import authenticate_group
-from decentral.runtime.transport.collectives import GlooGroup, ProcessGroup, SelectedGroup, WorldGroup
+from decentral.runtime.transport.collectives import WorldGroup
 from decentral.runtime.transport.connect import (
-    MAIN_MEMORY,
     Connector,
     Links,
     MakeLink,
-    describe_memory,
-    separate_hosts_error,
 )
 from decentral.runtime.transport.devices import CPU, describe_device
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.gloo import (
     INTERFACE_VARIABLE,
     create_gloo_device,
-    create_gloo_group,
     loopback_interface,
 )
 from decentral.runtime.transport.graph_group import GraphGroup
 from decentral.runtime.transport.links import Link
 from decentral.runtime.transport.liveness import Liveness, announce_linked, was_linked
-from decentral.runtime.transport.mpi import MPIGroup, MPILink
+from decentral.runtime.transport.mpi import MPILink
 from decentral.runtime.transport.mpi_context import MPIContext
 from decentral.runtime.transport.notices import Rumor
-from decentral.runtime.transport.process_group_links import Backend, StreamGroup
-from decentral.runtime.transport.shared_memory_group import SeparateHostsError, SharedMemoryGroup, connect_host_group
+from decentral.runtime.transport.process_group_links import Backend
 from decentral.runtime.transport.signed_store import select_part
 from decentral.runtime.transport.spanning_tree import choose_parents
 from decentral.runtime.transport.surviving_group import SteppingGroup
 from decentral.runtime.transport.transfer_watch import TransferWatch
+from decentral.runtime.transport.tree_messages import TreeMessages
 from decentral.topology.edge_coloring import split_into_matchings
 from decentral.topology.topology import Topology
 
@@ -86,7 +81,6 @@ class World:
     backend: Backend | None = None  # of process-group links (NCCL), if this node computes on a GPU
     compute_device: torch.device = CPU
     ranks_per_node: int = 1  # ranks that share one model; this world then has one rank of each node
-    lasting_store: Store | None = None  # for checkpoints, if another store than `store`
     on_linked: Callable[[str], None] | None = None  # called with a description of the first run's links
     notify: Callable[[str], None] = log_membership  # called with a line about a node that fails or comes back
     returns: bool = False  # whether this process comes to a running job, whose agreements it only reads
@@ -101,14 +95,12 @@ class World:
         nodes: int,
         digest: int,
         device: torch.device | None = CPU,
-        writes_checkpoints: bool = True,
     ) -> "World":
         """Connect to the other ranks.
 
         Args:
             digest: digest of the experiment, which must be the same on all ranks.
             device: on which this rank computes; None if it is not known yet: see `with_device`.
-            writes_checkpoints: whether the ranks will agree on checkpoints, as those of an experiment do.
 
         Raises:
             ConfigError: there are more or fewer ranks than nodes, or rank 0 has another experiment or secret.
@@ -142,7 +134,6 @@ class World:
             None if transport.survive else mpi_context,
             backend,
             compute_device,
-            lasting_store=open_lasting_store(launched, meeting, transport) if writes_checkpoints else None,
             returns=transport.survive and was_linked(store, launched.rank),
             own_store=own_store,
             own_address=own_address,
@@ -251,10 +242,6 @@ class World:
         """Return the part of the store for one purpose in one run."""
         return self.open_store(f"run/{epoch}/{name}")
 
-    def checkpoint_store(self, epoch: int) -> Store:
-        """Return the store in which the nodes agree on checkpoints of one run."""
-        return PrefixStore(f"run/{epoch}/checkpoint", self.lasting_store or self.store)
-
     def build_driver(
         self,
         topology: Topology | None,
@@ -301,22 +288,38 @@ class World:
             world_group: WorldGroup = living
             build_group = partial(SteppingGroup, living, self.rank)
         else:
-            world_group = all_pairs = self.build_world_group(epoch)
-            build_group = partial(world.build_group, epoch, all_pairs)
+            groups = world.prepare_groups(epoch)
+            world_group = all_pairs = groups.build_world_group()
+            build_group = partial(groups.build_group, all_pairs)
             if topology is not None and not self.connects_all_pairs and transport.name not in ("mpi", "shared-memory"):
-                world_group = self._build_graph_group(epoch, topology.graph)
+                world_group = self._build_graph_group(epoch, topology.graph) or all_pairs
         stream = None if world.backend is None else world.backend.stream
         watch = TransferWatch(info, stream, partial(end_rank, self.store, epoch, self.rank))
         return RankDriver(info, links, world_group, build_group, membership, watch)
 
-    def _build_graph_group(self, epoch: int, graph: nx.Graph) -> WorldGroup:
+    def prepare_groups(self, epoch: int) -> GroupBuilder:
+        """Return what builds this rank's process groups in one run."""
+        parts = self.device, self.transport, self.one_machine, self.mpi_context, self.backend, self.compute_device
+        return GroupBuilder(self.rank, self.size, self.open_store(f"run/{epoch}"), *parts)
+
+    def _build_graph_group(self, epoch: int, graph: nx.Graph) -> WorldGroup | None:
         """Build the group of all ranks over a spanning tree of the graph: hosts may reach only their neighbors."""
-        parents = choose_parents(0, {node: sorted(graph[node]) for node in graph})
-        tree = nx.Graph((child, parent) for child, parent in parents.items() if parent is not None)
-        if len(tree) < self.size or nx.density(graph) >= 1:  # if all are neighbors, gloo's ring is faster
-            return self.build_world_group(epoch)
-        links = connect_again(self.build_connector(epoch), "collectives", [*tree[self.rank]])
-        return GraphGroup(self.rank, tree.adj, links)
+        if nx.density(graph) >= 1 or not nx.is_connected(graph):  # if all are neighbors, gloo is faster
+            return None
+        parents, links = self._link_tree(epoch, "collectives", graph)
+        return GraphGroup(self.rank, nx.Graph([edge for edge in parents.items() if None not in edge]).adj, links)
+
+    def connect_tree(self, epoch: int, purpose: str, topology: Topology | None) -> TreeMessages:
+        """Link all ranks in a tree, for messages of their own; all call this together."""
+        graph = topology.graph if topology is not None and nx.is_connected(topology.graph) else None
+        return TreeMessages(self.rank, *self._link_tree(epoch, purpose, graph))
+
+    def _link_tree(self, epoch: int, purpose: str, graph: nx.Graph | None) -> tuple[dict[int, int | None], Links]:
+        """Return each rank's parent in a tree of the graph, or of any pairs, and new links to this one's neighbors."""
+        ranks = range(self.size)
+        parents = choose_parents(0, {rank: ranks if graph is None else sorted(graph[rank]) for rank in ranks})
+        neighbors = [rank for rank in ranks if parents[rank] == self.rank or rank == parents[self.rank]]
+        return parents, connect_again(self.build_connector(epoch), purpose, neighbors)
 
     def _describe_links(self, links: Links) -> str:
         """Describe this node's device and links, as `node 0 on host1 computes on cuda:0, linked by NCCL to 1, 3`."""
@@ -339,77 +342,6 @@ class World:
         colored = enumerate(split_into_matchings(topology.graph))
         colors = {sum(edge) - self.rank: color for color, edges in colored for edge in edges if self.rank in edge}
         return connector.connect(neighbors, colors)
-
-    def build_group(self, epoch: int, world_group: WorldGroup, among: tuple[int, ...]) -> ProcessGroup:
-        """Build the process group of some nodes, for their collectives in one run."""
-        store = self.run_store(epoch, f"circle/{'-'.join(map(str, among))}")
-        patience_s, own = self.transport.connect_timeout_s, among.index(self.rank)
-        if (backend := self._get_common_backend(epoch, among)) is not None:
-            return StreamGroup(backend, lambda: backend.make_group(store, own, len(among), patience_s))
-        if len(among) == self.size:
-            return world_group
-        if self.mpi_context is not None and self.transport.name == "mpi":
-            return MPIGroup(self.mpi_context, among)
-        return self._build_host_group(store, among)
-
-    def ddp_backend(self, epoch: int) -> str:
-        """Return the backend for DDP: NCCL, the usual choice, if every rank has its own GPU; else gloo."""
-        backend = self._get_common_backend(epoch, tuple(range(self.size)))
-        return "nccl" if backend is not None and backend.name == nccl.NAME else "gloo"
-
-    def build_gradient_group(self, epoch: int) -> ProcessGroup | None:
-        """Build a group of all ranks for DDP's gradients; None if its own process group is to average them.
-
-        Raises:
-            BrokenLinkError: a rank did not take part in time.
-        """
-        if self.compute_device.type != "cpu":
-            return None
-        group = self._build_host_group(self.run_store(epoch, "gradients"), tuple(range(self.size)))
-        group = group.select() if isinstance(group, SelectedGroup) else group
-        if isinstance(group, GlooGroup):  # not connected: the first rank to drop it would fail those that still connect
-            return None
-        group.connect()
-        return group
-
-    def _get_common_backend(self, epoch: int, among: tuple[int, ...]) -> Backend | None:
-        """Return this node's backend if each of these ranks computes on a GPU of its own, as NCCL requires, else None.
-
-        All of these ranks call this function, those on the CPU too.
-        """
-        store, backend = self.run_store(epoch, "memory"), self.backend
-        store.set(str(self.rank), describe_memory(backend, self.rank))
-        if backend is None:
-            return None
-        memories = {store.get(str(rank)).decode() for rank in among}
-        return backend if len(memories) == len(among) and MAIN_MEMORY not in memories else None
-
-    def build_world_group(self, epoch: int) -> WorldGroup:
-        """Build the process group of all ranks for one run."""
-        if self.mpi_context is not None and self.transport.name == "mpi":
-            return MPIGroup(self.mpi_context)
-        return self._build_host_group(self.run_store(epoch, "all"), tuple(range(self.size)))
-
-    def _build_host_group(self, store: Store, among: tuple[int, ...]) -> WorldGroup:
-        """Build the process group of some nodes: over shared memory if they are on one host, else over gloo."""
-        own, patience_s = among.index(self.rank), self.transport.connect_timeout_s
-
-        def connect() -> Any:
-            return authenticate_group(create_gloo_group(store, own, len(among), self.device, patience_s), store)
-
-        gloo = GlooGroup(connect, len(among))
-        if self.transport.name not in ("auto", "shared-memory"):
-            return gloo
-
-        def select() -> WorldGroup:
-            try:
-                return connect_host_group(store, own, len(among), patience_s)
-            except SeparateHostsError as error:
-                if self.transport.name == "shared-memory":
-                    raise separate_hosts_error(*(among[rank] for rank in error.ranks)) from error
-                return gloo
-
-        return SelectedGroup(select, SharedMemoryGroup.name if self.one_machine else gloo.name)
 
     def build_connector(self, epoch: int, largest: int = 0, pushed: int = 0) -> Connector:
         """Build the connector that links this node to others in one run."""

@@ -66,9 +66,8 @@ class Census:
             raise LostNeighborError(f"{text}; one would only send, and diverge: choose a graph with more edges")
         if self._transport.partition == "stop":
             raise LostNeighborError(f"{text}; choose a graph with more edges, or set transport.partition: continue")
-        return hash(
-            gone
-        ), f"{text}; {'they link where they can' if self._transport.heal else 'each trains on by itself'}"
+        outlook = "they link where they can" if self._transport.heal else "each trains on by itself"
+        return hash(gone), f"{text}; {outlook}"
 
 
 def _name_nodes(nodes: list[int]) -> str:

@@ -1,0 +1,104 @@
+"""Choose and build the process groups of one run: over NCCL, MPI, shared memory or gloo."""
+
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
+
+from decentral.config import Transport
+from decentral.runtime.transport import nccl
+from decentral.runtime.transport.authentication import authenticate_group
+from decentral.runtime.transport.collectives import GlooGroup, ProcessGroup, SelectedGroup, WorldGroup
+from decentral.runtime.transport.connect import MAIN_MEMORY, describe_memory, separate_hosts_error
+from decentral.runtime.transport.gloo import create_gloo_group
+from decentral.runtime.transport.mpi import MPIGroup
+from decentral.runtime.transport.mpi_context import MPIContext
+from decentral.runtime.transport.process_group_links import Backend, StreamGroup
+from decentral.runtime.transport.shared_memory_group import SeparateHostsError, SharedMemoryGroup, connect_host_group
+
+
+@dataclass(frozen=True)
+class GroupBuilder:
+    """One rank's part; the attributes are those of its `World`, with the store of this run alone."""
+
+    rank: int
+    size: int
+    store: Store
+    device: Any
+    transport: Transport
+    one_machine: bool
+    mpi_context: MPIContext | None
+    backend: Backend | None
+    compute_device: torch.device
+
+    def build_group(self, world_group: WorldGroup, among: tuple[int, ...]) -> ProcessGroup:
+        """Build the process group of some nodes, for their collectives."""
+        store = PrefixStore(f"circle/{'-'.join(map(str, among))}", self.store)
+        patience_s, own = self.transport.connect_timeout_s, among.index(self.rank)
+        if (backend := self._get_common_backend(among)) is not None:
+            return StreamGroup(backend, lambda: backend.make_group(store, own, len(among), patience_s))
+        if len(among) == self.size:
+            return world_group
+        if self.mpi_context is not None and self.transport.name == "mpi":
+            return MPIGroup(self.mpi_context, among)
+        return self._build_host_group(store, among)
+
+    def choose_ddp_backend(self) -> str:
+        """Return the backend for DDP: NCCL, the usual choice, if every rank has its own GPU; else gloo."""
+        backend = self._get_common_backend(tuple(range(self.size)))
+        return "nccl" if backend is not None and backend.name == nccl.NAME else "gloo"
+
+    def build_gradient_group(self) -> ProcessGroup | None:
+        """Build a group of all ranks for DDP's gradients; None if its own process group is to average them.
+
+        Raises:
+            BrokenLinkError: a rank did not take part in time.
+        """
+        if self.compute_device.type != "cpu":
+            return None
+        group = self._build_host_group(PrefixStore("gradients", self.store), tuple(range(self.size)))
+        group = group.select() if isinstance(group, SelectedGroup) else group
+        if isinstance(group, GlooGroup):  # not connected: the first rank to drop it would fail those that still connect
+            return None
+        group.connect()
+        return group
+
+    def _get_common_backend(self, among: tuple[int, ...]) -> Backend | None:
+        """Return this node's backend if each of these ranks computes on a GPU of its own, as NCCL requires, else None.
+
+        All of these ranks call this function, those on the CPU too.
+        """
+        store, backend = PrefixStore("memory", self.store), self.backend
+        store.set(str(self.rank), describe_memory(backend, self.rank))
+        if backend is None:
+            return None
+        memories = {store.get(str(rank)).decode() for rank in among}
+        return backend if len(memories) == len(among) and MAIN_MEMORY not in memories else None
+
+    def build_world_group(self) -> WorldGroup:
+        """Build the process group of all ranks."""
+        if self.mpi_context is not None and self.transport.name == "mpi":
+            return MPIGroup(self.mpi_context)
+        return self._build_host_group(PrefixStore("all", self.store), tuple(range(self.size)))
+
+    def _build_host_group(self, store: Store, among: tuple[int, ...]) -> WorldGroup:
+        """Build the process group of some nodes: over shared memory if they are on one host, else over gloo."""
+        own, patience_s = among.index(self.rank), self.transport.connect_timeout_s
+
+        def connect() -> Any:
+            return authenticate_group(create_gloo_group(store, own, len(among), self.device, patience_s), store)
+
+        gloo = GlooGroup(connect, len(among))
+        if self.transport.name not in ("auto", "shared-memory"):
+            return gloo
+
+        def select() -> WorldGroup:
+            try:
+                return connect_host_group(store, own, len(among), patience_s)
+            except SeparateHostsError as error:
+                if self.transport.name == "shared-memory":
+                    raise separate_hosts_error(*(among[rank] for rank in error.ranks)) from error
+                return gloo
+
+        return SelectedGroup(select, SharedMemoryGroup.name if self.one_machine else gloo.name)
