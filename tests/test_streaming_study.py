@@ -27,6 +27,6 @@ def test_a_method_that_blocks_makes_the_steps_that_fit_and_no_run_is_repeated(tm
     runs = []
     monkeypatch.setattr(Study, "_simulate", lambda _, settings, __: runs.append(settings) or {"loss": 1, "seconds": 0})
     study, values = Study("images", tmp_path / "runs.jsonl"), {LR: 0.1, EVERY: 200}
-    for network in ("equal-100", "slow-node"):
-        assert study.measure(METHODS["diloco"], NETWORKS[network], values, 0) == (1, 600 + 3 * 175)
+    for network, last_merge in (("equal-100", 175), ("slow-node", 106.25)):
+        assert study.measure(METHODS["diloco"], NETWORKS[network], values, 0) == (1, 600 + 2 * 175 + last_merge)
     assert [settings["rounds"] for settings in runs] == [600]

@@ -69,7 +69,7 @@ class Job:
         self.at[rank] = self.rounds * 2
         for round, _ in saved:
             part.wait_until_complete(round)
-        part.close(graceful=True)
+        part.close(graceful=False)  # as after a SIGTERM
         return saved
 
 

@@ -129,7 +129,7 @@ class CheckpointCoordinator:
         self._tree.tell_self(["end"])
         if self._listener.is_alive():
             self._listener.join(self._timeout_s if graceful else ANSWER_S)
-        self._tree.close(ANSWER_S if graceful else 0.0)
+        self._tree.close(ANSWER_S)  # also after a SIGTERM, the others must get the manifest
 
     def _listen(self) -> None:
         while (message := self._tree.receive(self._deadline_s - monotonic())) != ["end"]:

@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress
 from queue import Empty, SimpleQueue
+from time import monotonic
 from typing import Any
 
 import torch
@@ -66,9 +67,10 @@ class TreeMessages:
 
     def close(self, timeout_s: float) -> None:
         """Close the links, once each neighbor has all that was sent, or has taken longer than `timeout_s`."""
+        deadline = monotonic() + timeout_s
         for courier in self._couriers.values():
             courier.send([])
         for courier in self._couriers.values():
-            courier.has_ended.wait(timeout_s)
+            courier.has_ended.wait(deadline - monotonic())
             courier.abort()
         self._links.close()
