@@ -24,7 +24,7 @@ from decentral.errors import (
     PreemptedError,
 )
 from decentral.experiment.checkpoint.asynchronous_policy import SegmentCheckpointer
-from decentral.experiment.checkpoint.opening import open_checkpointer
+from decentral.experiment.checkpoint.opening import link_checkpointers, open_checkpointer
 from decentral.experiment.checkpoint.policy import CheckpointPolicy
 from decentral.experiment.evaluation import EvaluationCallback, Evaluator, ShareFunction
 from decentral.experiment.gradient_times import read_gradient_seconds
@@ -70,6 +70,7 @@ from decentral.runtime.simulator import (
 )
 from decentral.runtime.timeline import Timeline
 from decentral.runtime.transport.bridges import compute_bridge_weights
+from decentral.runtime.transport.tree_messages import TreeMessages
 
 
 def simulate(
@@ -171,14 +172,18 @@ def run_rank(
         check_same_inputs(world, prepared, epoch)
         objective = prepared.training_task.build_objective(world.rank)
         driver = build_driver(world, prepared, run, epoch, timeline)
-        with closing(driver), _share_faults(world, epoch, driver):
+        with (
+            closing(driver),
+            link_checkpointers(policy, world, epoch, prepared.topology) as tree,
+            _share_faults(world, epoch, driver),
+        ):
             for model in task.initial_models:
                 copies = [objective.module] if model is task.for_node(world.rank).initial_model else []
                 broadcast_initial_model(driver, model, *copies, patience_s=world.transport.connect_timeout_s)
             policy, shared = resume(driver) if resume else policy, partial(share, driver) if share else None
             hosting = _host_node(world, epoch, prepared, driver, objective, timeline)
             with limit_node_cpu(prepared, world.rank), hosting as hosted:
-                trained = _train_and_evaluate(prepared, hosted, observe, policy, world, epoch, timeline, shared)
+                trained = _train_and_evaluate(prepared, hosted, observe, policy, world, tree, timeline, shared)
             if not world.transport.survive:
                 trained.transport = gather_transports(driver, hosted.transports)
             return trained
@@ -263,7 +268,7 @@ def _train_and_evaluate(
     observe: EvaluationCallback,
     policy: CheckpointPolicy | None,
     world: World | None = None,
-    epoch: int = 0,
+    tree: TreeMessages | None = None,
     timeline: Timeline | None = None,
     share: ShareFunction | None = None,
 ) -> TrainedModules:
@@ -293,7 +298,7 @@ def _train_and_evaluate(
     if world and world.transport.survive:
         evaluate = _skip_failed_evaluations(evaluate, driver)
     start, saved = prepared.task.initial_vector(), policy.snapshots if policy else None
-    with open_checkpointer(policy, driver, world, epoch, prepared.topology) as checkpointer:
+    with open_checkpointer(policy, driver, world, tree) as checkpointer:
         if algorithm.is_asynchronous:
             segments = SegmentCheckpointer(checkpointer) if checkpointer else None
             report = partial(_report_skip, driver)

@@ -3,7 +3,7 @@
 import random
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 import pytest
@@ -46,7 +46,7 @@ class Job:
         def told(round: int, text: str) -> None:
             self.told.append((rank, round, text))
 
-        part = CheckpointCoordinator(world.connect_tree(0, "checkpoints", None), 20.0, whole, told)
+        part = CheckpointCoordinator(tree := world.connect_tree(0, "checkpoints", None), 20.0, whole, told)
         part.start(0)
         saved = []
         for round in range(self.rounds + 1):
@@ -70,6 +70,7 @@ class Job:
         for round, _ in saved:
             part.wait_until_complete(round)
         part.close(graceful=False)  # as after a SIGTERM
+        tree.close()
         return saved
 
 
@@ -113,17 +114,23 @@ def test_a_request_close_to_the_end_lets_the_run_end() -> None:
     assert job.saved == [[(30, CheckpointRequest.STOP)]] * 2
 
 
-def connect_four() -> list[CheckpointCoordinator]:
+@pytest.fixture
+def parts() -> Iterator[list[CheckpointCoordinator]]:
     """Node 3 hangs on node 1, and nodes 1 and 2 on node 0."""
     trees = on_ranks(4, lambda world: world.connect_tree(0, "checkpoints", None))
     assert [tree.children for tree in trees] == [[1, 2], [3], [], []]
-    return [CheckpointCoordinator(tree, 5.0, lambda *_: "", lambda *_: None) for tree in trees]
+    yield (parts := [CheckpointCoordinator(tree, 5.0, lambda *_: "", lambda *_: None) for tree in trees])
+    for part, tree in zip(parts, trees, strict=True):
+        part.close(graceful=True)
+        tree.close()
 
 
-def test_a_node_that_does_not_answer_refuses_the_request_and_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_that_does_not_answer_refuses_the_request_and_holds_nobody_up(
+    parts: list[CheckpointCoordinator], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(checkpoint_coordinator, "ANSWER_S", 0.3)
     monkeypatch.setattr(checkpoint_coordinator, "HOP_S", 0.0)
-    *alive, frozen = parts = connect_four()
+    *alive, frozen = parts
     for one in alive:
         one.start(0)
     assert not alive[2].request_checkpoint(CheckpointRequest.STOP, 0)
@@ -133,18 +140,14 @@ def test_a_node_that_does_not_answer_refuses_the_request_and_holds_nobody_up(mon
     assert frozen.begin_round(9) is CheckpointRequest.NOTHING
     assert alive[2].request_checkpoint(CheckpointRequest.SAVE, 1)
     assert alive[2].get_request(10) is CheckpointRequest.SAVE
-    for one in parts:
-        one.close(graceful=True)
 
 
-def test_all_learn_that_a_node_is_gone_and_wait_for_no_checkpoint() -> None:
-    *alive, dying = parts = connect_four()
+def test_all_learn_that_a_node_is_gone_and_wait_for_no_checkpoint(parts: list[CheckpointCoordinator]) -> None:
+    *alive, dying = parts
     for one in parts:
         one.start(0)
-    dying.close(graceful=False)
+    dying._tree.close()
     for one in alive:
         assert not one.request_checkpoint(CheckpointRequest.STOP, 0)
         with pytest.raises(LostNeighborError, match="cannot checkpoint without node 3"):
             one.wait_until_complete(0)
-    for one in alive:
-        one.close(graceful=True)

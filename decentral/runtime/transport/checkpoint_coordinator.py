@@ -39,7 +39,7 @@ class CheckpointCoordinator:
     """One rank's part in agreeing on a round, and in completing a checkpoint.
 
     Args:
-        tree: of all nodes, with node 0 as its root; this object closes it.
+        tree: of all nodes, with node 0 as its root.
         timeout_s: seconds that the nodes may take to reach the agreed round.
         complete_checkpoint: called on node 0's listener with a round and all reports, once all nodes have written
             their files; completes the checkpoint and returns a text for the others.
@@ -129,7 +129,6 @@ class CheckpointCoordinator:
         self._tree.tell_self(["end"])
         if self._listener.is_alive():
             self._listener.join(self._timeout_s if graceful else ANSWER_S)
-        self._tree.close(ANSWER_S)  # also after a SIGTERM, the others must get the manifest
 
     def _listen(self) -> None:
         while (message := self._tree.receive(self._deadline_s - monotonic())) != ["end"]:

@@ -30,6 +30,7 @@ DEPTH = 12
 """Pieces that may travel at once over a link."""
 LOOK_S, REMIND_S = 0.05, 0.2
 """Seconds of waiting between two looks at the links, and between two reminders to the neighbors."""
+_RARELY = 10  # one in so many reminders goes also to neighbors that take part, since each takes some of a slow line
 _COPY = -1  # in place of the name of a tree
 
 Key = tuple[int, int]
@@ -112,6 +113,7 @@ class GraphGroup(WorldGroup):
         self._key = key = self._passed[0], self._passed[1] + 1
         self._kind = f"{'broadcast' if is_broadcast else 'sum'} of {own.numel()} {own.dtype}"
         self._began = self._progressed = self._reminded = monotonic()
+        self._reminders = 0
         try:
             attempt = self._find_result(own.detach().reshape(-1), timeout_s, is_broadcast)
             self._pass_on(attempt, timeout_s)
@@ -162,11 +164,12 @@ class GraphGroup(WorldGroup):
             raise SkippedOperationError(f"node {min(skipping)} has gone on without it")
         if (now := monotonic()) < self._reminded + REMIND_S:
             return
-        self._reminded = now
-        self._tell(["waiting", *self._key, self._kind, now - self._began])
-        late = []
+        is_for_all, late = self._reminders % _RARELY == 0, []
+        self._reminded, self._reminders = now, self._reminders + 1
         for neighbor, courier in self._couriers.items():
             key, kind = self.arrivals.get(courier, (None, ""))
+            if is_for_all or (key, kind) != (self._key, self._kind):
+                courier.send(["waiting", *self._key, self._kind, now - self._began])
             if key != self._key and neighbor not in mail.done:
                 late.append(neighbor)
             elif key == self._key and kind != self._kind:

@@ -11,6 +11,8 @@ from typing import Any, TypeVar
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
+from decentral.errors import LostNeighborError
+
 T = TypeVar("T")
 
 SILENCE_S = 10.0
@@ -18,6 +20,10 @@ SILENCE_S = 10.0
 _SLICES, _IDLE_S = 8, 0.1
 _POLL_INTERVALS_S = 1e-3, 5e-2  # first and longest pause between two queries of the store
 _IS_COPY, _IS_ALONE = "is a copy", "has lost its original"
+
+
+class SilentStoreError(LostNeighborError, RuntimeError):
+    """A store has not answered. Callers catch it as any error of a store; else it ends the run with its one line."""
 
 
 class StoreCalls:
@@ -66,7 +72,7 @@ class StoreCalls:
                 return outcome.result()
             with self._lock:
                 self._is_silent = bool(self._queue)
-        raise RuntimeError(f"no answer within {self._timeout_s:.3g} s")
+        raise SilentStoreError(f"the host at which the job has met gave no answer within {self._timeout_s:.3g} s")
 
 
 def call_within(timeout_s: float, function: Callable[[], T]) -> T:

@@ -15,6 +15,8 @@ from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.courier import FOR_EVER_S, Courier
 from decentral.runtime.transport.spanning_tree import split_into_pieces
 
+_DELIVERY_S = 5.0  # after which a silent neighbor is not waited for
+
 
 class TreeMessages:
     """One node's links in a tree. A message is a list that JSON can write; `["lost", NODE]` ends each link.
@@ -65,9 +67,9 @@ class TreeMessages:
             return self._inbox.get(timeout=min(max(timeout_s, 0.0), FOR_EVER_S))
         return None
 
-    def close(self, timeout_s: float) -> None:
-        """Close the links, once each neighbor has all that was sent, or has taken longer than `timeout_s`."""
-        deadline = monotonic() + timeout_s
+    def close(self) -> None:
+        """Close the links, once the neighbors have all that was sent."""
+        deadline = monotonic() + _DELIVERY_S
         for courier in self._couriers.values():
             courier.send([])
         for courier in self._couriers.values():
