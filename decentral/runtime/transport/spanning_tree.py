@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from math import inf
 from typing import NamedTuple
 from zlib import crc32
 
@@ -28,6 +29,7 @@ class Tree(NamedTuple):
     members: tuple[int, ...]
     parent: int | None
     children: tuple[int, ...]
+    depth: int = 0  # edges to the root
 
 
 def find_tree(node: int, accounts: Mapping[int, Adjacency]) -> Tree | None:
@@ -38,7 +40,10 @@ def find_tree(node: int, accounts: Mapping[int, Adjacency]) -> Tree | None:
         return None
     parents = choose_parents(members[0], {member: accounts[member].neighbors for member in members})
     name = crc32(repr([(member, *accounts[member]) for member in members]).encode())
-    return Tree(name, members, parents[node], tuple(child for child in members if parents[child] == node))
+    depths: dict[int | None, int] = {None: -1}
+    for child, parent in parents.items():  # each comes after its parent
+        depths[child] = depths[parent] + 1
+    return Tree(name, members, parents[node], tuple(one for one in members if parents[one] == node), depths[node])
 
 
 def choose_parents(root: int, graph: Mapping[int, Sequence[int]]) -> dict[int, int | None]:
@@ -77,11 +82,13 @@ class TreeSum:
         self.tree, self.total, self._send = tree, own.clone(), send
         pieces = split_into_pieces(self.total)
         self._rising, self._falling = deque([NO_DATA] if is_broadcast else pieces), deque(pieces)
+        # If all of a short vector queued on a slow line, TCP's acknowledgments of the way back would wait behind it.
+        self._window = inf if is_broadcast or own.nbytes > _PIECES * PIECE_BYTES else 2 * tree.depth + 1
 
     def advance(self, received: Mapping[int, deque[Tensor]]) -> bool:
         """Use up what has come from parent and children; return whether the result is complete."""
         parent, children = self.tree.parent, self.tree.children
-        while self._rising and all(received[child] for child in children):
+        while self._rising and all(received[child] for child in children) and self._may_rise(received):
             piece = self._rising.popleft()
             for summand in [received[child].popleft() for child in children]:
                 if piece.numel():
@@ -95,6 +102,10 @@ class TreeSum:
             for child in children:
                 self._send(child, piece)
         return not self._falling
+
+    def _may_rise(self, received: Mapping[int, deque[Tensor]]) -> bool:
+        parent = self.tree.parent
+        return parent is None or len(self._falling) - len(received[parent]) - len(self._rising) < self._window
 
     def _is_due(self, received: Mapping[int, deque[Tensor]]) -> bool:
         if self.tree.parent is not None:
