@@ -13,7 +13,7 @@ import sys
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
 from contextlib import redirect_stderr
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from io import StringIO
 from itertools import combinations, cycle, pairwise, product
 from math import inf, isfinite
@@ -23,7 +23,9 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import decentral
+from decentral.algorithms.centralized.diloco import DiLoCo, DiLoCoState
 from decentral.errors import DivergedError
+from decentral.interface.peer import Peer
 
 Settings = dict[str, Any]  # keys of an experiment, as `decentral.simulate` takes them
 
@@ -88,6 +90,19 @@ class Method:
     trials: int = TRIALS
 
 
+@dataclass(frozen=True, kw_only=True)
+class GrowingDiLoCo(DiLoCo):
+    """DiLoCo with the outer momentum of `streaming`, which is at most k / (k + 3) in the k-th outer step."""
+
+    async def step(self, state: DiLoCoState, peer: Peer) -> Any:
+        k, rest = divmod(peer.round + 1, self.every)
+        if rest:
+            return await DiLoCo.step(self, state, peer)
+        before, now = (min(self.outer_momentum, each / (each + 3)) for each in (k - 1, k))
+        state.momentum.mul_(before / now)
+        return await DiLoCo.step(replace(self, outer_momentum=now), state, peer)
+
+
 def start_local_sgd(task: str, network: Network) -> Settings:
     return {LR: {"images": 0.056, "text": 0.02}[task], EVERY: 32 if network.merge_steps < 50 else 200}
 
@@ -95,6 +110,11 @@ def start_local_sgd(task: str, network: Network) -> Settings:
 def start_diloco(task: str, network: Network) -> Settings:
     fast, slow = {"images": ((0.256, 32, 0.8), (0.3, 200, 0.6)), "text": ((0.008, 32, 0.6), (0.012, 200, 0.5))}[task]
     return dict(zip((LR, EVERY, OUTER), fast if network.merge_steps < 50 else slow, strict=True))
+
+
+def start_growing_diloco(task: str, network: Network) -> Settings:
+    fast = {"images": {LR: 0.358}, "text": {LR: 0.0112, EVERY: 21}}[task] if network.merge_steps < 50 else {}
+    return start_diloco(task, network) | fast | {OUTER: 0.86}
 
 
 def start_streaming_diloco(task: str, network: Network) -> Settings:
@@ -109,6 +129,11 @@ def start_streaming(task: str, _: Network) -> Settings:
 METHODS = {
     "local-sgd": Method({"name": "fedavg", "compression": "bf16"}, start_local_sgd),
     "diloco": Method({"name": "diloco", "compression": "bf16", "outer_lr": 1}, start_diloco, has_inner_momentum=False),
+    "diloco-growing": Method(
+        {"name": "tests.streaming_study:GrowingDiLoCo", "compression": "bf16", "outer_lr": 1},
+        start_growing_diloco,
+        has_inner_momentum=False,
+    ),
     "streaming-diloco": Method({"name": "streaming-diloco"}, start_streaming_diloco, has_inner_momentum=False),
     "streaming": Method({"name": "streaming"}, start_streaming, fits_groups=True),
     "streaming-untuned": Method(
