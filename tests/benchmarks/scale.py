@@ -1,6 +1,7 @@
-"""What a rank costs in jobs of several sizes: `python -m tests.benchmarks.scale [ranks] [virtual] [memory]`, on Linux.
+"""What a rank costs in jobs of several sizes: `python -m tests.benchmarks.scale [PART]...`, on Linux.
 
-Ranks are forked processes of a wrapped loop on a ring, linked by gloo. docs/results.md has the tables.
+Ranks are forked processes on a ring, linked by gloo. The parts are `ranks` (of a wrapped loop), `experiment`, `virtual`
+and `memory`. docs/results.md has the tables.
 """
 
 import json
@@ -11,10 +12,13 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
+from math import nan
 from multiprocessing import get_context
 from pathlib import Path
 from statistics import median
+from tempfile import TemporaryDirectory
 from time import monotonic, sleep
 from typing import Any
 
@@ -23,18 +27,24 @@ import torch
 
 import decentral
 from decentral.config import Transport
+from decentral.experiment.jobs.train import train_experiment
 from decentral.experiment.report.console import print_table
 from decentral.interface.fused import warm_up
-from decentral.runtime.launch.detection import SUPERVISED_SCRIPT
+from decentral.runtime.launch.detection import STARTED_BY, SUPERVISED_SCRIPT
 from decentral.runtime.launch.job_store import JobStore
 from decentral.runtime.launch.stores import LOOPBACK
 from decentral.runtime.simulator import Scenario, SimulatedLink, VirtualTime
 from decentral.runtime.simulator.cluster import Cluster, SimulatedEdge
 from decentral.runtime.simulator.event_queue import Phase
+from tests.transport.test_round_agreement import count_notices as count_proposals
 
 QUIET_S, STEPS, ROUNDS, VIRTUAL_S = 4.0, 20, 100_000, 20.0
 _BYTES_ACKED = slice(120, 128)  # of Linux's tcp_info
 Figures = dict[str, float]
+EXPERIMENT = """
+{data: digits, model: {name: mlp, hidden: [8]}, optimizer: {lr: 0.1}, batch_size: 8, algorithm: dsgd, topology: ring,
+ rounds: 40, evaluate_every: 20, checkpoint: {every: 10}}
+"""
 
 
 def list_sent_bytes() -> Iterator[int]:
@@ -78,6 +88,25 @@ def measure_costs(survive: bool) -> Figures:
     return figures
 
 
+def measure_experiment(survive: bool, folder: Path) -> Figures:
+    """Train with evaluations and checkpoints, and return the most that the rank has at any time."""
+    inherited, most = len(os.listdir("/proc/self/fd")), Counter[str]()
+
+    def watch() -> None:
+        nonlocal most
+        while True:
+            files, threads = len(os.listdir("/proc/self/fd")) - inherited, threading.active_count() - 1
+            most |= {"connections": len([*list_sent_bytes()]), "files": files, "threads": threads}
+            sleep(0.2)
+
+    threading.Thread(target=watch, daemon=True).start()
+    os.environ |= {STARTED_BY: str(os.getppid())} if survive else {}
+    transport = {"name": "gloo", "survive": survive, "patience_s": 60, "timeout_s": 240, "connect_timeout_s": 240}
+    settings = [f"nodes={os.environ['WORLD_SIZE']}", f"transport={json.dumps(transport)}"]
+    train_experiment(folder / "ring.yaml", settings, out=folder / "run")
+    return {**most, "bytes/s": nan}
+
+
 def measure_memory(survive: bool, rounds: int = ROUNDS) -> Figures:
     _, train = build_loop(survive)
     figures: Figures = {}
@@ -88,20 +117,21 @@ def measure_memory(survive: bool, rounds: int = ROUNDS) -> Figures:
 
 
 def run_ranks(count: int, measure: Callable[[bool], Figures], survive: bool) -> list[Figures]:
-    """Return the figures of each rank of a job, whose store is in a further process, as under a launcher."""
+    """Return the figures of each rank of a job that is started by hand, or that survives under a supervisor."""
     with socket.create_server((LOOPBACK, 0)) as free:
         job = JobStore(None, LOOPBACK, free.getsockname()[1])  # type: ignore[arg-type]
     context = get_context("fork")
     results = context.SimpleQueue()
 
     def run(rank: int) -> None:
-        os.environ.update(job.build_environment(rank, count), LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
-        os.environ[SUPERVISED_SCRIPT] = "1"
+        variables = job.build_environment(rank, count) | {SUPERVISED_SCRIPT: "1"}
+        by_hand = {name: variables[name] for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")}
+        os.environ.update(variables if survive else by_hand, LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
         results.put(json.dumps([rank, measure(survive)]))
         decentral.shutdown()
 
     def keep_store() -> None:
-        kept = JobStore.keep(LOOPBACK, 120, job.port)
+        kept = survive and JobStore.keep(LOOPBACK, 120, job.port)
         while kept:
             sleep(1)
 
@@ -142,10 +172,14 @@ def main(parts: Sequence[str]) -> None:
     torch.optim.SGD([torch.zeros(1)], 0.1)  # so that the ranks inherit what these load
     warm_up(torch.float32)
     import_module("decentral.integrations.loop.session")
-    if "ranks" in parts:
+    for part in (part for part in ("ranks", "experiment") if part in parts):
         rows = []
         for survive, count in ((survive, count) for survive in (True, False) for count in (8, 24, 48)):
-            first, *others = run_ranks(count, measure_costs, survive)
+            with TemporaryDirectory() as folder:
+                Path(folder, "ring.yaml").write_text(EXPERIMENT)
+                Path(folder, "run").mkdir()
+                measure = measure_costs if part == "ranks" else partial(measure_experiment, folder=Path(folder))
+                first, *others = run_ranks(count, measure, survive)
             cells = (
                 f"{first[key]:.0f}, {median(each[key] for each in others):.0f}, {max(each[key] for each in others):.0f}"
                 for key in first
@@ -153,7 +187,10 @@ def main(parts: Sequence[str]) -> None:
             rows.append((str(survive), str(count), *cells))
         print_table(("survive", "ranks", *(f"{key}: rank 0, median, most" for key in first)), rows)
     if "virtual" in parts:
-        counts = {nodes: count_notices(nodes) for nodes in (8, 48, 1000)}
+        counts = {
+            nodes: count_notices(nodes) | {"Proposal, on a link": count_proposals(nx.cycle_graph(nodes))}
+            for nodes in (8, 48, 1000)
+        }
         print_table(("nodes", *counts[8]), [(str(nodes), *map(str, each.values())) for nodes, each in counts.items()])
     if "memory" in parts:
         first, _ = run_ranks(2, measure_memory, survive=True)
@@ -161,4 +198,4 @@ def main(parts: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:] or ("ranks", "virtual", "memory"))
+    main(sys.argv[1:] or ("ranks", "experiment", "virtual", "memory"))

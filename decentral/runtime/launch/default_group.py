@@ -33,6 +33,7 @@ UNCONNECTED = "unconnected"
 """Backend of the default group in a process that was started again."""
 _INIT, _NEW_GROUP = dist.init_process_group, dist.new_group
 LOCAL_ADDRESSES = ("localhost", "127.0.0.1", "::1")
+_CALLS = count()  # of all sessions, since a launcher's store keeps the addresses of earlier groups
 _KEPT_STORES: list[Any] = []  # a script's own group may outlast the job's, and torch keeps no store of Python alive
 
 
@@ -94,7 +95,7 @@ class DefaultGroup:
     """
 
     def __init__(self, world: World) -> None:
-        self._world, self._calls = world, count()
+        self._world = world
         self._own: Any = None
         self._original: Callable[..., None] = dist.init_process_group
         self._guard = CollectiveGuard(world) if world.transport.survive and world.size > 1 else None
@@ -127,14 +128,14 @@ class DefaultGroup:
                 "call init_process_group first, or start the script with torchrun"
             )
         if self._own is not None:
-            _KEPT_STORES[:] = [self._world.store]
+            _KEPT_STORES[:] = [self._world.store, self._world.keeper]
         if self._guard is not None:
             self._init_guarded(self._guard)
             return
         self._destroy_own()
         if store is None and init_method in (None, "env://"):
             init_method, rank, world_size = None, self._world.rank, self._world.size
-            store = self._world.open_store(f"default group/{next(self._calls)}")
+            store = self._world.open_store(f"default group/{next(_CALLS)}")
         with self._world.gloo_interface():
             self._original(
                 backend,
@@ -155,7 +156,7 @@ class DefaultGroup:
             _init_unconnected(world.rank, world.size)
         else:
             guard.check(call, range(world.size))
-            store = world.open_store(f"default group/{next(self._calls)}").clone()  # type: ignore[attr-defined]
+            store = world.open_store(f"default group/{next(_CALLS)}").clone()  # type: ignore[attr-defined]
             with world.gloo_interface():
                 init = partial(_INIT, "gloo", store=store, rank=world.rank, world_size=world.size)
                 guard.watch(call, range(world.size), init)
@@ -174,6 +175,8 @@ class DefaultGroup:
             _replace_everywhere("new_group", self._new_group, _NEW_GROUP)
             self._guard.close()
         self._destroy_own()
+        if self._world.keeper is not None and not dist.is_initialized():  # so that the port is free for a new group
+            self._world.keeper.end()
 
     def _destroy_own(self) -> None:
         if self._own is not None and dist.group.WORLD is self._own:

@@ -5,12 +5,13 @@ from datetime import timedelta
 from functools import partial
 from typing import NamedTuple
 
-from torch.distributed import PrefixStore, Store, rendezvous  # type: ignore[attr-defined]
+from torch.distributed import PrefixStore, Store, TCPStore, rendezvous  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import MissingEnvironmentError
 from decentral.runtime.launch.admission import enter_store, prepare_store
 from decentral.runtime.launch.detection import LaunchedRank, count_restarts
+from decentral.runtime.launch.store_keeper import StoreKeeper
 from decentral.runtime.launch.stores import (
     LOOPBACK,
     StoreAddress,
@@ -34,6 +35,8 @@ from decentral.runtime.transport.signed_store import select_part
 from decentral.runtime.transport.timed_store import call_within
 
 _MAX_ADDRESSES = 16
+MOST_CLIENTS = 16
+"""Ranks for which rank 0 keeps the store itself; a `StoreKeeper` takes seconds to start."""
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
 _PATIENCE_S = 5.0
 """Seconds after its own timeout that torch may take to give up."""
@@ -44,16 +47,22 @@ class Meeting(NamedTuple):
 
     store: Store
     host: str
+    keeper: StoreKeeper | None = None  # of the store, if this rank has started one
 
 
 def meet(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None) -> Meeting:
     """Return the part of `open_meeting`'s store for this attempt."""
-    store, host = open_meeting(launched, transport, mpi_context)
-    return Meeting(select_attempt(store, count_restarts()), host)
+    meeting = open_meeting(launched, transport, mpi_context, is_apart=launched.size > MOST_CLIENTS)
+    return meeting._replace(store=select_attempt(meeting.store, count_restarts()))
 
 
-def open_meeting(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None) -> Meeting:
+def open_meeting(
+    launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None, is_apart: bool = False
+) -> Meeting:
     """Connect to the store of the job, which rank 0 or its launcher hosts, and return the job's part of it.
+
+    Args:
+        is_apart: whether rank 0 leaves the store to a process of its own.
 
     Raises:
         ConfigError: this process has another secret than rank 0.
@@ -62,10 +71,10 @@ def open_meeting(launched: LaunchedRank, transport: Transport, mpi_context: MPIC
     """
     try:
         if mpi_context is not None and launched.master is None:
-            return _meet_by_mpi(launched, transport, mpi_context)
-        connect = partial(_meet_at_address, launched.rendezvous_url, launched, transport)
-        store = call_within(transport.connect_timeout_s + _PATIENCE_S, connect)
-        return Meeting(_enter(store, launched, transport, _uses_launcher_store()), str(launched.master))
+            return _meet_by_mpi(launched, transport, mpi_context, is_apart)
+        connect = partial(_meet_at_address, launched, transport, is_apart)
+        store, keeper = call_within(transport.connect_timeout_s + _PATIENCE_S, connect)
+        return Meeting(_enter(store, launched, transport, _uses_launcher_store()), str(launched.master), keeper)
     except TimeoutError as error:
         raise MissingEnvironmentError(
             f"rank {launched.rank} reaches {launched.master}:{launched.port}, where another program than rank 0 "
@@ -98,28 +107,37 @@ def _uses_launcher_store() -> bool:
     return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == str(True)
 
 
-def _meet_at_address(url: str, launched: LaunchedRank, transport: Transport) -> Store:
-    timeout_s = transport.connect_timeout_s
+def _meet_at_address(launched: LaunchedRank, transport: Transport, is_apart: bool) -> tuple[Store, StoreKeeper | None]:
+    timeout_s, url = transport.connect_timeout_s, launched.rendezvous_url
     if _uses_launcher_store():
         store, _, _ = next(rendezvous(url, launched.rank, launched.size, timeout=timedelta(seconds=timeout_s)))
-        return store  # type: ignore[no-any-return]
+        return store, None
     # With a named interface, rank 0 may call its host localhost although the others are elsewhere.
     is_alone = launched.local_size == launched.size or choose_store_host(transport, launched.one_machine) == LOOPBACK
     address, port = locate_store(str(launched.master), is_alone), launched.port or 0
-    if launched.rank == 0:
-        prepare_store(store := host_store(address, timeout_s, port))  # at once; the next client waits for all ranks
-        return host_store(address, timeout_s, store.port, launched.size)
-    return connect_to_store(address.host, port, timeout_s, launched.size)
+    if launched.rank != 0:
+        return connect_to_store(address.host, port, timeout_s, launched.size), None
+    store, keeper = _start_store(address, timeout_s, port, is_apart)
+    prepare_store(store)  # at once; the next client waits for all ranks
+    return store if keeper else host_store(address, timeout_s, store.port, launched.size), keeper
 
 
-def _meet_by_mpi(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext) -> Meeting:
+def _start_store(
+    address: StoreAddress, timeout_s: float, port: int, is_apart: bool
+) -> tuple[TCPStore, StoreKeeper | None]:
+    if keeper := StoreKeeper.start(address.listening, port) if is_apart else None:
+        return connect_to_store(address.listening or address.host, keeper.port, timeout_s), keeper
+    return host_store(address, timeout_s, port), None
+
+
+def _meet_by_mpi(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext, is_apart: bool) -> Meeting:
     """Meet at a free port of rank 0, whose addresses MPI broadcasts."""
     hosts, timeout_s = _list_meeting_addresses(launched, transport), transport.connect_timeout_s
     if launched.rank == 0:
         only = select_only_address(hosts)
         hosts = [only] if only else hosts[:_MAX_ADDRESSES]
-        store = host_store(StoreAddress(hosts[0], only), timeout_s)
-        meeting = Meeting(prepare_store(store), hosts[0])
+        store, keeper = _start_store(StoreAddress(hosts[0], only), timeout_s, 0, is_apart)
+        meeting = Meeting(prepare_store(store), hosts[0], keeper)
         mpi_context.broadcast_text(" ".join([str(store.port), *hosts]))
         return meeting
     port, *hosts = mpi_context.broadcast_text("").split()

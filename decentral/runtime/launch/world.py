@@ -30,6 +30,7 @@ from decentral.runtime.launch.process_settings import (
     use_environment,
     warn_of_file_limit,
 )
+from decentral.runtime.launch.store_keeper import StoreKeeper
 from decentral.runtime.launch.stores import find_own_address
 from decentral.runtime.launch.survival import Survival, connect_again
 from decentral.runtime.launch.tls import check_tls
@@ -86,6 +87,7 @@ class World:
     returns: bool = False  # whether this process comes to a running job, whose agreements it only reads
     own_store: Store | None = None  # in which neighbors call this rank, if another store than `store`
     own_address: str = ""  # of that store, if it is a supervisor's
+    keeper: StoreKeeper | None = None  # of `store`, which so lives as long as this world
 
     @classmethod
     def join(
@@ -137,6 +139,7 @@ class World:
             returns=transport.survive and was_linked(store, launched.rank),
             own_store=own_store,
             own_address=own_address,
+            keeper=meeting.keeper,
         )
 
     @classmethod

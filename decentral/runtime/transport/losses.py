@@ -84,6 +84,10 @@ class Losses(Generic[E]):
         """The links that this node has not closed, new ones too."""
         return [edge for edge in (*self.edges.values(), *self._new_edges.values()) if edge.is_open]
 
+    def is_first(self) -> bool:
+        """Whether this node has the lowest number among those that it is connected with, as far as it has heard."""
+        return self._census.is_first(self.node)
+
     def tick(self) -> None:
         """Send heartbeats, and give up the neighbors that are silent or too late."""
         now_s = self.activity.read_clock()

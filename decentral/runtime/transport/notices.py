@@ -48,10 +48,11 @@ class Rumor(NamedTuple):
 
 
 class Proposal(NamedTuple):
-    """All nodes within `depth` edges of the sender wait before this round, until they have agreed on one."""
+    """The sender waits before this round, until all have agreed on one. The highest proposal holds."""
 
     round: int
-    depth: int
+    is_agreed: bool = False
+    wave: int = 0  # that finds out whether all wait; 0 before the first
 
 
 Notice = Heartbeat | Expulsion | Departure | Failure | Rumor | Proposal

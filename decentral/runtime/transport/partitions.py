@@ -49,6 +49,11 @@ class Census:
             self._rumors[rumor.node] = rumor
         return is_new
 
+    def is_first(self, node: int) -> bool:
+        """Whether no path leads from a node to one of a lower number, without nodes that are gone."""
+        living = nx.restricted_view(self._graph, self.gone - {node}, [])
+        return all(other > node for _, other in nx.dfs_edges(living, node))
+
     def describe_partition(self) -> tuple[int, str] | None:
         """Return a number that stands for the partition at all nodes, and a line; None if the graph holds together.
 

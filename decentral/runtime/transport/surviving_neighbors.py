@@ -49,7 +49,7 @@ class SurvivingNeighbors(Neighbors):
         self.lost, self.recorder = self._membership.lost, recorder
         self.bridges = self._membership.bridges.weights
         self.decode: Callable[[Payload, int], Payload] = lambda payload, _: payload
-        self.agreement = RoundAgreement(run.nodes, lambda: self._membership.open_edges, self._lock)
+        self.agreement = RoundAgreement(run.nodes, self._membership, self._lock)
         self._membership.on_proposal = self.agreement.receive
         self._max_magnitude, self._is_closing = transport.max_magnitude, Event()
         self._ticking = Thread(target=self._tick, name="heartbeat", daemon=True)
