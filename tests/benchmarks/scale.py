@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
-from math import nan
 from multiprocessing import get_context
 from pathlib import Path
 from statistics import median
@@ -101,10 +100,11 @@ def measure_experiment(survive: bool, folder: Path) -> Figures:
 
     threading.Thread(target=watch, daemon=True).start()
     os.environ |= {STARTED_BY: str(os.getppid())} if survive else {}
-    transport = {"name": "gloo", "survive": survive, "patience_s": 60, "timeout_s": 240, "connect_timeout_s": 240}
+    transport = {"name": "gloo", "timeout_s": 240, "connect_timeout_s": 240}
+    transport |= {"survive": True, "patience_s": 60} if survive else {}
     settings = [f"nodes={os.environ['WORLD_SIZE']}", f"transport={json.dumps(transport)}"]
     train_experiment(folder / "ring.yaml", settings, out=folder / "run")
-    return {**most, "bytes/s": nan}
+    return {key: most[key] for key in ("connections", "files", "threads")}
 
 
 def measure_memory(survive: bool, rounds: int = ROUNDS) -> Figures:
