@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from decentral.cli.console import print_json
-from decentral.cli.options import AsJson, Out
+from decentral.cli.options import AsJson, Emulate, Out, locate_network
 from decentral.config.notices import print_stderr
 from decentral.errors import INTERRUPTED, ConfigError
 from decentral.experiment.report.console import print_table, stdout
@@ -54,6 +54,7 @@ def compare(
             "--seconds", min=0.1, metavar="S", help="End each run after so much training; default: 10 without --until."
         ),
     ] = None,
+    emulate: Emulate = None,
     out: Out = None,
     json: AsJson = False,
 ) -> None:
@@ -79,6 +80,7 @@ def compare(
         rates=parse_rates(lr),
         steps=steps,
         seconds=seconds,
+        network=emulate and locate_network(emulate),
     )
     folder = create_run_folder(out, "compare")
     comparer = ScriptComparer(plan, folder, print_stderr)

@@ -1,5 +1,6 @@
 """Arguments and options shared by several commands."""
 
+import json
 import os
 import warnings
 from collections.abc import Sequence
@@ -72,6 +73,15 @@ Netlab = Annotated[
     int | None,
     typer.Option("--netlab", min=2, metavar="HOSTS", help="Hosts of a network lab to run in, one per node (root)."),
 ]
+Emulate = Annotated[
+    str | None,
+    typer.Option(
+        "--emulate",
+        metavar="NETWORK",
+        help="Pace messages, without root: home-lines, two-sites, cloud-regions, a rate, a CSV file of rates, or "
+        "'{rates: 100mbit, latencies: 10ms}'.",
+    ),
+]
 Rate = Annotated[
     str | None,
     typer.Option(
@@ -135,3 +145,13 @@ def add_override(overrides: Sequence[str], key: str, value: str, option: str) ->
         if override.partition("=")[0].partition(".")[0].strip() == key:
             raise ConfigError(f"found {option} and -s {override}, which both set {key}; leave one of them out")
     return [*overrides, f"{key}={value}"]
+
+
+def add_emulation(overrides: Sequence[str], network: str | None) -> list[str]:
+    """Return the overrides of `-s` and that of `--emulate`, whose file is found from the current folder."""
+    return [*overrides, *([] if network is None else [f"transport.emulate={locate_network(network)}"])]
+
+
+def locate_network(network: str) -> str:
+    """Return the value of `--emulate` as YAML, with the full path of a file."""
+    return json.dumps(os.path.abspath(network)) if os.path.isfile(network) else network

@@ -9,6 +9,7 @@ import typer
 from decentral.cli.console import print_json
 from decentral.cli.options import (
     AsJson,
+    Emulate,
     File,
     Jitter,
     Latency,
@@ -22,6 +23,7 @@ from decentral.cli.options import (
     Trace,
     TraceRounds,
     Tune,
+    add_emulation,
 )
 from decentral.errors import ConfigError
 from decentral.experiment.progress import show_progress
@@ -47,6 +49,7 @@ def speedup(
     straggler: Stragglers = None,
     trace: Trace = False,
     trace_rounds: TraceRounds = None,
+    emulate: Emulate = None,
     netlab: Netlab = None,
     rate: Rate = None,
     latency: Latency = None,
@@ -60,13 +63,15 @@ def speedup(
     from decentral.experiment.jobs.netlab import build_lab
     from decentral.experiment.jobs.speedup import measure_speedup
 
-    overrides, traced = add_straggler_override(set_ or [], straggler), parse_trace_rounds(trace, trace_rounds)
+    overrides = add_emulation(add_straggler_override(set_ or [], straggler), emulate)
+    traced = parse_trace_rounds(trace, trace_rounds)
     lab = build_lab(netlab, rate=rate, latency=latency, jitter=jitter, loss=loss)
     if predict:
         predicted = load_experiment(file, overrides)
         _check_predict(predicted, tune)
     if simulated:
-        _refuse_when_simulated({"--nproc": nproc, "--netlab": netlab, "--trace": traced, "--predict": predict or None})
+        real = {"--nproc": nproc, "--netlab": netlab, "--emulate": emulate, "--trace": traced}
+        _refuse_when_simulated(real | {"--predict": predict or None})
         report_comparison(_simulate(file, load_experiment(file, overrides), overrides, out, tune), json)
         return
     folder = measure_speedup(file, overrides, out=out, tune=tune, nproc=nproc, lab=lab, traced_rounds=traced)

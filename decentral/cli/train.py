@@ -6,6 +6,7 @@ from decentral.cli.console import print_json
 from decentral.cli.options import (
     AsJson,
     Continue,
+    Emulate,
     File,
     From,
     Jitter,
@@ -20,6 +21,7 @@ from decentral.cli.options import (
     Stragglers,
     Trace,
     TraceRounds,
+    add_emulation,
 )
 from decentral.experiment.report.console import print_captioned, stdout
 
@@ -36,6 +38,7 @@ def train(
     straggler: Stragglers = None,
     trace: Trace = False,
     trace_rounds: TraceRounds = None,
+    emulate: Emulate = None,
     netlab: Netlab = None,
     rate: Rate = None,
     latency: Latency = None,
@@ -48,7 +51,8 @@ def train(
     from decentral.experiment.jobs.netlab import build_lab
     from decentral.experiment.jobs.train import train_experiment
 
-    overrides, traced = add_straggler_override(set_ or [], straggler), parse_trace_rounds(trace, trace_rounds)
+    overrides = add_emulation(add_straggler_override(set_ or [], straggler), emulate)
+    traced = parse_trace_rounds(trace, trace_rounds)
     folder = train_experiment(
         file,
         overrides,

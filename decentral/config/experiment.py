@@ -9,6 +9,7 @@ from decentral.config.algorithms import Algorithm, Optimizer
 from decentral.config.batch_sizes import AdaptiveBatch
 from decentral.config.clock import Clock, SlowTime
 from decentral.config.data import Data, Models, Partition, Shift
+from decentral.config.networks import NetworkOrName
 from decentral.config.order import DataOrder
 from decentral.config.participation import Participation, ParticipationShorthand
 from decentral.config.regularizers import Regularizers
@@ -32,6 +33,8 @@ class Transport(Section):
     """Seconds that processes wait for each other at the start."""
     interface: str | None = None
     """Network interface for messages between hosts, such as eth0; by default, the one over which ranks meet."""
+    emulate: NetworkOrName = None
+    """A network to whose rates and latencies the messages between processes of one machine are paced, over gloo."""
     survive: bool = False
     """Whether `train` goes on when nodes fail or stand still; over gloo or shared memory."""
     patience_s: float = Field(5.0, gt=0, le=86_400)

@@ -122,7 +122,7 @@ def _remove_names(rows: Sequence[Row], header: list[str]) -> list[Row]:
     nodes, names = len(rows), [row.fields[0] for row in rows]
     is_wide = max(len(fields) for fields in (header, *(row.fields for row in rows))) > nodes
     is_numbered = is_wide and _is_numbering(names)
-    has_names = is_numbered or all(name and not _is_value(name) for name in names)
+    has_names = is_numbered or all(name and not is_value(name) for name in names)
     if is_numbered:
         rows, names = sorted(rows, key=lambda row: int(row.fields[0])), sorted(names, key=int)
     columns = header[-nodes:]
@@ -142,20 +142,21 @@ def _remove_names(rows: Sequence[Row], header: list[str]) -> list[Row]:
     return square
 
 
-def _is_value(text: str) -> bool:
+def is_value(text: str) -> bool:
+    """Whether a text is the content of a cell, and no name."""
     found = _VALUE.fullmatch(text)
     is_number = found is not None and re.fullmatch(r"s?|[^\W\d][/a-zA-Z]+", found[2]) is not None
     return is_number or text.lower() in (*_EMPTY, *_UNLIMITED)
 
 
 def _is_note(row: Row) -> bool:
-    return not any(row.fields[1:]) and not _is_value(row.fields[0])
+    return not any(row.fields[1:]) and not is_value(row.fields[0])
 
 
 def _is_header(fields: Sequence[str], rows_below: int) -> bool:
     names = [field for field in fields[1:] if field]
     is_numbered = len(fields) >= rows_below > 0 and _is_numbering(fields[-rows_below:])
-    return is_numbered or (bool(names) and not any(_is_value(name) for name in names))
+    return is_numbered or (bool(names) and not any(is_value(name) for name in names))
 
 
 def _is_numbering(names: Sequence[str]) -> bool:

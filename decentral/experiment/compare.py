@@ -25,6 +25,7 @@ from decentral.experiment.results.comparison import (
     Comparison,
     Evaluation,
     MethodResult,
+    Network,
     ScoreName,
     SeedResult,
 )
@@ -271,7 +272,7 @@ def write_comparison(
         parameters=first.parameter_count,
         models=len(first.initial_models),
         versions={**collect_versions(), **first.data.versions},
-        network=read_network() if clock == "wall" else None,
+        network=_find_network(experiment) if clock == "wall" else None,
         tuned=chosen and chosen.setup,
         unequal=has_unequal_speeds(experiment, clock),
         topologies={key: summarize_topology(topology) for key, topology in graphs.items()},
@@ -280,3 +281,9 @@ def write_comparison(
     if recording.writes:
         write_json(recording.folder / COMPARISON_FILE, document.model_dump(mode="json"))
     return document
+
+
+def _find_network(experiment: Experiment) -> Network | None:
+    if (section := experiment.transport.emulate) is None:
+        return read_network()
+    return Network.of_emulated(section.read(experiment.nodes, experiment.folder))

@@ -32,7 +32,7 @@ from decentral.runtime.launch.own_device import describe_shared_gpu, resolve_own
 from decentral.runtime.launch.process_settings import end_with_parent, use_environment
 from decentral.runtime.launch.rank_count import REMEDY, describe_idle_hosts, describe_separate_jobs
 from decentral.runtime.launch.tls import check_tls
-from decentral.runtime.launch.transport_choice import check_transport_device
+from decentral.runtime.launch.transport_choice import check_transport_device, read_emulated_links
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.devices import describe_unused_accelerator, resolve_device, select_device
@@ -96,7 +96,8 @@ def check_before_launch(nproc: int | None, experiment: Experiment, lab: NetworkL
         MissingEnvironmentError: this machine does not have the GPU, or cannot create the network lab.
     """
     nodes = experiment.nodes
-    check_transport_device(experiment.transport, resolve_own_device(experiment.device))
+    check_transport_device(experiment.transport, device := resolve_own_device(experiment.device))
+    read_emulated_links(experiment.transport, nodes, experiment.folder, device, one_machine=lab is None)
     check_tls()
     if lab is not None:
         if (transport := experiment.transport).survive:
@@ -296,7 +297,7 @@ def join_world(this: LaunchedRank, experiment: Experiment, digest: int) -> World
         if notice is not None:
             warnings.warn(notice, Notice, stacklevel=2)
     with advise_if_left_over():
-        world = World.join(this, experiment.transport, experiment.nodes, digest, device)
+        world = World.join(this, experiment.transport, experiment.nodes, digest, device, experiment.folder)
     return replace(world, on_linked=log_links if world.rank == 0 else None)
 
 

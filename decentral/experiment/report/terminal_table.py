@@ -40,7 +40,7 @@ def build_comparison_table(comparison: Comparison) -> TerminalTable:
     caption = Text("\n".join(lines), style="dim")
     caption.append("".join(f"\n{row.name}, {line}" for row in rows for line in row.failures), style="red")
     return TerminalTable(
-        "" if comparison.network is None else f"network lab: {describe_network(comparison.network)}",
+        "" if comparison.network is None else f"{comparison.network.kind}: {describe_network(comparison.network)}",
         ["Method", *(column.title for column in select_columns(comparison))],
         [[_format_name(row), *map(_format_cell, row.cells)] for row in rows],
         caption,

@@ -1,7 +1,9 @@
 """Results of a comparison of methods: one document, from which tables and reports are made."""
 
+from math import inf
 from typing import Literal
 
+from decentral.config.networks import LinkTable
 from decentral.experiment.results.document import Document as Document
 from decentral.experiment.results.paired_ratio import Finding
 from decentral.experiment.results.privacy import Privacy
@@ -355,7 +357,7 @@ class TopologySummary(Document):
 
 
 class Network(Document):
-    """Links of the network lab that the ranks ran in; null if not limited."""
+    """Links of the network lab that the ranks ran in, or that were emulated; null if not limited."""
 
     hosts: int
     rate_bit_s: float | None
@@ -369,6 +371,22 @@ class Network(Document):
     """In place of rate_bit_s: by sender and receiver, with the hosts' own lines on the diagonal."""
     latencies: list[list[float | None]] | None = None
     """In place of latency_s: by sender and receiver."""
+    is_emulated: bool = False
+    """Whether the processes paced their own messages, without a lab."""
+
+    @property
+    def kind(self) -> str:
+        """What tables call it."""
+        return "emulated links" if self.is_emulated else "network lab"
+
+    @classmethod
+    def of_emulated(cls, table: LinkTable) -> "Network":
+        """Describe emulated links."""
+        rates = [[None if rate == inf else rate for rate in row] for row in table.rates]
+        latencies = [[value or None for value in row] for row in table.latencies]
+        given = {key: rows for key, rows in {"rates": rates, "latencies": latencies}.items() if any(map(any, rows))}
+        unused = dict.fromkeys(("rate_bit_s", "latency_s", "jitter_s", "loss"))
+        return cls.model_validate({"hosts": len(rates), "is_emulated": True, **unused, **given})
 
     @property
     def matrices(self) -> dict[str, list[list[float | str]]]:

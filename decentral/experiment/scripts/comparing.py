@@ -14,7 +14,7 @@ from decentral.experiment.scripts.running import LOG_FILE, run_command
 from decentral.experiment.scripts.statistics import build_notes, choose_baseline, compute_ratio
 from decentral.experiment.scripts.target import Target
 from decentral.experiment.scripts.variants import SCRIPT, Variant, choose_variants
-from decentral.integrations.loop.overrides import MEASUREMENT, RATE
+from decentral.integrations.loop.overrides import EMULATE, MEASUREMENT, RATE, read_emulation
 from decentral.integrations.loop.step_log import Measurement
 
 UNKNOWN_RANKS = "the pattern matches no line that a rank has printed from Python, so the first rank to arrive counts"
@@ -30,6 +30,7 @@ class Plan:
         rates: learning rates of which each variant uses the best; empty to leave them.
         steps: after which a run ends.
         seconds: of training after which a run ends.
+        network: to emulate, as `transport.emulate` in YAML.
     """
 
     command: Sequence[str]
@@ -39,6 +40,15 @@ class Plan:
     rates: Sequence[str] = ()
     steps: int | None = None
     seconds: float | None = None
+    network: str | None = None
+
+    def __post_init__(self) -> None:
+        read_emulation(self.variables)
+
+    @property
+    def variables(self) -> dict[str, str]:
+        """Those of all runs."""
+        return {} if self.network is None else {EMULATE: self.network}
 
 
 class ScriptComparer:
@@ -125,7 +135,7 @@ class ScriptComparer:
         folder.mkdir(parents=True)
         pattern = target.pattern.pattern if target and target.pattern else None
         measurement = Measurement(str(folder), plan.steps, plan.seconds, target is not None, pattern)
-        variables = {**variables, MEASUREMENT: measurement.to_json()}
+        variables = {**variables, **plan.variables, MEASUREMENT: measurement.to_json()}
         outcome = run_command(plan.command, variables, folder, target, self._log)
         logs = RunLogs.read(folder)
         variant.method = logs.method or variant.method
@@ -179,6 +189,7 @@ class ScriptComparer:
             ranks=ranks,
             hosts=hosts,
             cores=cores,
+            network=self._plan.network,
             variants=variants,
             baseline=None if baseline is None else baseline.name,
             ratios=ratios,

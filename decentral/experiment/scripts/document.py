@@ -82,6 +82,8 @@ class ScriptComparison(Document):
     hosts: int
     cores: int
     """Cores that a rank may use on its host."""
+    network: str | None = None
+    """What `--emulate` said; null without it."""
     variants: list[ScriptVariant]
     baseline: str | None
     """Variant that the others are compared with; null if none has finished a run."""

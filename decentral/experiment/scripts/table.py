@@ -110,8 +110,9 @@ def build_caption(comparison: ScriptComparison) -> str:
     ranks = f"{comparison.ranks} rank{'s' if comparison.ranks > 1 else ''}"
     where = f"{comparison.hosts} hosts" if comparison.hosts > 1 else "one host"
     transports = summarize_transports({variant.name: variant.transport for variant in comparison.variants})
+    links = f", on emulated links ({comparison.network})" if comparison.network else ""
     return (
-        f"Medians of the repetitions, with their range below; {ranks} on {where} with {comparison.cores} cores. "
+        f"Medians of the repetitions, with their range below; {ranks} on {where} with {comparison.cores} cores{links}. "
         "Seconds count from the end of the first step, without evaluations of the averaged model. Waiting is "
         f"communication that computation does not hide. {transports}"
     ).rstrip()

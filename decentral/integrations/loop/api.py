@@ -2,6 +2,7 @@
 
 import atexit
 import logging
+import os
 import warnings
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
@@ -18,7 +19,7 @@ from decentral.integrations.loop.batch_agreement import agree_between_steps
 from decentral.integrations.loop.crash_report import CrashReport
 from decentral.integrations.loop.joining import Joined
 from decentral.integrations.loop.optimizer import GossipOptimizer
-from decentral.integrations.loop.overrides import Overrides
+from decentral.integrations.loop.overrides import Overrides, read_emulation
 from decentral.integrations.loop.reported_values import to_numbers
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.settings import SectionSpec, prefix_errors_with_key, resolve_transport
@@ -73,7 +74,8 @@ def init(
         )
     adopt_ranks()
     with prefix_errors_with_key():
-        section = resolve_transport(transport, timeout_s=timeout_s, connect_timeout_s=connect_timeout_s)
+        timeouts = {"timeout_s": timeout_s, "connect_timeout_s": connect_timeout_s}
+        section = resolve_transport(transport, **timeouts, emulate=read_emulation(os.environ))
     launched = detect_launcher()
     if (warning := describe_separate_jobs(launched)) is not None and (launched is None or launched.rank == 0):
         warnings.warn(warning, stacklevel=2)

@@ -21,7 +21,7 @@ from decentral.runtime.launch.world import World
 from decentral.topology import gallery
 
 ALGORITHM, TOPOLOGY, RATE = "DECENTRAL_ALGORITHM", "DECENTRAL_TOPOLOGY", "DECENTRAL_LR"
-MEASUREMENT = "DECENTRAL_MEASUREMENT"
+MEASUREMENT, EMULATE = "DECENTRAL_MEASUREMENT", "DECENTRAL_EMULATE"
 """Set by `decentral compare`."""
 _FACTOR = re.compile(r"x(.+)|(.+)x", re.IGNORECASE)
 
@@ -118,6 +118,17 @@ def check_topology(value: Any) -> None:
     """Raise ConfigError if a value is no topology."""
     with prefix_errors_with_key():
         gallery.find(validate_sections(topology=value).topology.name, Path())
+
+
+def read_emulation(variables: Mapping[str, str]) -> Any:
+    """Return what replaces `transport.emulate` of `decentral.init`, or None; raises ConfigError if it is invalid."""
+
+    def check(value: Any) -> None:
+        network = validate_sections(transport={"emulate": value}).transport.emulate
+        if isinstance(value, str) and network is not None and not Path(value).is_file():
+            network.read(2)  # only a matrix depends on the number of nodes
+
+    return _parse(variables, EMULATE, check)
 
 
 def _parse(variables: Mapping[str, str], name: str, check: Callable[[Any], None]) -> Any:

@@ -61,7 +61,8 @@ class DDPCommunication:
                 f"{_MPS_FALLBACK}=1"
             )
         model = DistributedDataParallel(module, bucket_cap_mb=self._options.bucket_mb)
-        averager = None if self._options.compression in _NEEDS_TORCH_GROUP else self.averager
+        is_paced = self.averager is not None and self.averager.is_paced
+        averager = None if self._options.compression in _NEEDS_TORCH_GROUP and not is_paced else self.averager
         self.transport = describe_torch_backend() if averager is None else averager.name
         hook, state = self._choose_hook(averager)
         if self.straggler is not None:
@@ -72,15 +73,14 @@ class DDPCommunication:
 
     def _choose_hook(self, averager: GradientAverager | None) -> tuple[Any, Any]:
         """Return a hook and its state; None for DDP's default."""
+        if self._options.compression == "low-rank":
+            return powerSGD_hook, PowerSGDState(averager, self._options.rank, WARM_UP, MIN_COMPRESSION_RATE)
         if averager is not None:
             return averager.build_hook(_SENT_DTYPES.get(self._options.compression)), None
         if self._options.compression == "bf16":
             return _average_in_bf16, None
         if self._options.compression == "fp16":
             return fp16_compress_hook, None
-        if self._options.compression == "low-rank":
-            state = PowerSGDState(None, self._options.rank, WARM_UP, MIN_COMPRESSION_RATE)
-            return powerSGD_hook, state
         return None, None
 
     def count_bytes(self, rounds: int) -> int:

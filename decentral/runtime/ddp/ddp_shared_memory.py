@@ -1,13 +1,15 @@
-"""Averages DDP's gradients over shared memory, while the backward pass goes on."""
+"""Averages DDP's gradients over shared memory or emulated links, while the backward pass goes on."""
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
 
+from decentral.runtime.emulation.paced_groups import PacedGroup
 from decentral.runtime.transport.collectives import ProcessGroup
 from decentral.runtime.transport.links import BrokenLinkError
 
@@ -21,7 +23,7 @@ class GradientAverager:
     """
 
     def __init__(self, group: ProcessGroup, ranks: int, timeout_s: float) -> None:
-        self.name = group.name
+        self.name, self.is_paced = group.name, isinstance(group, PacedGroup)
         self.failure: BrokenLinkError | None = None
         """Error that ended the averaging; DDP itself raises a RuntimeError without a reason."""
         self._group, self._ranks, self._timeout_s = group, ranks, timeout_s
@@ -37,6 +39,16 @@ class GradientAverager:
             return averaged
 
         return average
+
+    def size(self) -> int:
+        """Return the number of ranks; with `allreduce`, this can be the process group of torch's own hooks."""
+        return self._ranks
+
+    def allreduce(self, tensors: list[Tensor], _options: Any) -> Any:
+        """Sum the one tensor at once, in the caller's thread: those hooks wait for sums within callbacks."""
+        self._group.all_reduce(tensors[0], self._timeout_s)
+        (done := torch.futures.Future[list[Tensor]]()).set_result(tensors)
+        return SimpleNamespace(get_future=lambda: done)
 
     def _average(self, gradients: Tensor, dtype: torch.dtype, future: torch.futures.Future[Tensor]) -> None:
         try:

@@ -7,6 +7,8 @@ import torch
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
+from decentral.runtime.emulation.paced_groups import PacedGroup
+from decentral.runtime.emulation.paced_links import Pacer
 from decentral.runtime.transport import nccl
 from decentral.runtime.transport.authentication import authenticate_group
 from decentral.runtime.transport.collectives import GlooGroup, ProcessGroup, SelectedGroup, WorldGroup
@@ -31,6 +33,7 @@ class GroupBuilder:
     mpi_context: MPIContext | None
     backend: Backend | None
     compute_device: torch.device
+    pacer: Pacer | None
 
     def build_group(self, world_group: WorldGroup, among: tuple[int, ...]) -> ProcessGroup:
         """Build the process group of some nodes, for their collectives."""
@@ -89,6 +92,8 @@ class GroupBuilder:
         def connect() -> Any:
             return authenticate_group(create_gloo_group(store, own, len(among), self.device, patience_s), store)
 
+        if self.pacer is not None:
+            return PacedGroup(connect, among, self.pacer)
         gloo = GlooGroup(connect, len(among))
         if self.transport.name not in ("auto", "shared-memory"):
             return gloo

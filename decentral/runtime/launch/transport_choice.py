@@ -1,8 +1,11 @@
 """Whether a rank may use NCCL and MPI, given its device, its launcher and the experiment's transport."""
 
+from pathlib import Path
+
 import torch
 
 from decentral.config import Transport
+from decentral.config.networks import LinkTable
 from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.runtime.launch.detection import LaunchedRank
 from decentral.runtime.launch.mpi_library import select_mpi_library
@@ -66,3 +69,33 @@ def init_mpi(launched: LaunchedRank, transport: Transport) -> MPIContext | None:
         if needed:
             raise
         return None
+
+
+def read_emulated_links(
+    transport: Transport, nodes: int, folder: Path, device: torch.device, one_machine: bool = True
+) -> LinkTable | None:
+    """Return the links of `transport.emulate`; None without it.
+
+    Raises:
+        ConfigError: they are invalid, or this job cannot be paced.
+    """
+    if transport.emulate is None:
+        return None
+    at = (*transport.path, "emulate")
+    if transport.name not in ("auto", "gloo"):
+        raise ConfigError(
+            f"found transport: {transport.name}; emulated links are those of gloo: leave the name out", at
+        )
+    if not one_machine:
+        raise ConfigError("found several hosts; emulated links need the clock of one machine: leave emulate out", at)
+    check_emulated_device(transport, device)
+    return transport.emulate.read(nodes, folder)
+
+
+def check_emulated_device(transport: Transport, device: torch.device) -> None:
+    """Raise ConfigError if links are emulated and the model is on a GPU, where DDP would not be paced."""
+    if transport.emulate is not None and device.type != "cpu":
+        raise ConfigError(
+            f"found a model on {device.type}; links are emulated for models on the CPU only: leave emulate out",
+            (*transport.path, "emulate"),
+        )

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import networkx as nx
@@ -17,6 +18,7 @@ from decentral.errors import ConfigError, DecentralError, LostNeighborError
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.rank_collectives import BuildGroup
 from decentral.runtime.drivers.traced_links import trace_links
+from decentral.runtime.emulation.paced_links import Pacer
 from decentral.runtime.events import log_membership
 from decentral.runtime.launch.admission import admit
 from decentral.runtime.launch.detection import SUPERVISED_ALONE, TORCHRUN, LaunchedRank
@@ -34,7 +36,12 @@ from decentral.runtime.launch.store_keeper import StoreKeeper
 from decentral.runtime.launch.stores import find_own_address
 from decentral.runtime.launch.survival import Survival, connect_again
 from decentral.runtime.launch.tls import check_tls
-from decentral.runtime.launch.transport_choice import choose_backend, init_mpi
+from decentral.runtime.launch.transport_choice import (
+    check_emulated_device,
+    choose_backend,
+    init_mpi,
+    read_emulated_links,
+)
 from decentral.runtime.timeline import Timeline
 from decentral.runtime.transport.collectives import WorldGroup
 from decentral.runtime.transport.connect import (
@@ -88,6 +95,7 @@ class World:
     own_store: Store | None = None  # in which neighbors call this rank, if another store than `store`
     own_address: str = ""  # of that store, if it is a supervisor's
     keeper: StoreKeeper | None = None  # of `store`, which so lives as long as this world
+    pacer: Pacer | None = None  # if the network is emulated
 
     @classmethod
     def join(
@@ -97,12 +105,14 @@ class World:
         nodes: int,
         digest: int,
         device: torch.device | None = CPU,
+        folder: Path = Path(),
     ) -> "World":
         """Connect to the other ranks.
 
         Args:
             digest: digest of the experiment, which must be the same on all ranks.
             device: on which this rank computes; None if it is not known yet: see `with_device`.
+            folder: in which relative paths of `transport.emulate` start.
 
         Raises:
             ConfigError: there are more or fewer ranks than nodes, or rank 0 has another experiment or secret.
@@ -112,7 +122,9 @@ class World:
         check_tls()
         if launched.launcher == TORCHRUN.launcher and SUPERVISED_ALONE not in os.environ:
             end_with_parent()
-        compute_device = device or CPU
+        compute_device, pacer = device or CPU, None
+        if (table := read_emulated_links(transport, nodes, folder, compute_device, launched.one_machine)) is not None:
+            transport, pacer = transport.model_copy(update={"name": "gloo"}), Pacer(launched.rank, table)
         backend = choose_backend(transport, device) if device is not None else None
         if launched.size != nodes:
             raise ConfigError(
@@ -140,6 +152,7 @@ class World:
             own_store=own_store,
             own_address=own_address,
             keeper=meeting.keeper,
+            pacer=pacer,
         )
 
     @classmethod
@@ -170,6 +183,10 @@ class World:
             return self
         if self.transport.name == "mpi":
             raise ConfigError("found ranks_per_node with transport: mpi, whose links are between all ranks; use auto")
+        if self.pacer is not None:
+            raise ConfigError(
+                "found ranks_per_node with transport.emulate, which gives each rank a line; leave one out"
+            )
         node, part = divmod(self.rank, ranks_per_node)
         return replace(
             self,
@@ -189,6 +206,7 @@ class World:
         """
         if self.backend is not None:
             return self
+        check_emulated_device(self.transport, device)
         return replace(self, backend=choose_backend(self.transport, device), compute_device=device)
 
     def broadcast_text(self, key: str, value: str) -> str:
@@ -303,7 +321,7 @@ class World:
     def prepare_groups(self, epoch: int) -> GroupBuilder:
         """Return what builds this rank's process groups in one run."""
         parts = self.device, self.transport, self.one_machine, self.mpi_context, self.backend, self.compute_device
-        return GroupBuilder(self.rank, self.size, self.open_store(f"run/{epoch}"), *parts)
+        return GroupBuilder(self.rank, self.size, self.open_store(f"run/{epoch}"), *parts, self.pacer)
 
     def _build_graph_group(self, epoch: int, graph: nx.Graph) -> WorldGroup | None:
         """Build the group of all ranks over a spanning tree of the graph: hosts may reach only their neighbors."""
@@ -353,7 +371,7 @@ class World:
         make_mpi_link = (
             None if self.mpi_context is None else self._mpi_link_factory(self.mpi_context, epoch, largest, pushed)
         )
-        return Connector(
+        connector = Connector(
             self.rank,
             store,
             self.device,
@@ -367,6 +385,7 @@ class World:
             transport.survive,
             "" if self.one_machine else find_own_address(transport.interface) or socket.gethostname(),
         )
+        return connector if self.pacer is None else replace(connector, pace=self.pacer.pace)
 
     def _mpi_link_factory(self, mpi_context: MPIContext, epoch: int, largest: int, pushed: int) -> MakeLink:
         # Otherwise shared memory links the ranks of this host.

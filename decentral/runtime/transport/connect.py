@@ -97,6 +97,7 @@ class Connector:
     pinned: bool = False  # whether the node computes on a GPU, so that frames in main memory should be page-locked
     survive: bool = False  # whether the node must outlive whatever a neighbor sends
     address: str = ""  # of this host, for errors
+    pace: Callable[[GlooLink, int], Link] = lambda link, _: link  # returns the link to a neighbor as the node uses it
 
     def connect(self, neighbors: Iterable[int], colors: Mapping[int, int] | None = None) -> Links:
         """Connect to each neighbor.
@@ -239,7 +240,7 @@ class Connector:
                 kind = GuardedGlooLink if self.survive else GlooLink
                 link = partial(kind, edge, int(self.node == high), self.device, timeout_s, self.largest, self.pinned)
                 # gloo tries again and again if packets vanish, far beyond its timeout.
-                return call_within(timeout_s + _GRACE_S, link)
+                return self.pace(call_within(timeout_s + _GRACE_S, link), neighbor)
             except (RuntimeError, TimeoutError) as error:
                 raise self._connect_error(neighbor, error, addresses[neighbor]) from error
 

@@ -34,8 +34,8 @@ from decentral.runtime.transport.links import (
     WrongSizeError,
 )
 
-_FOR_EVER_S = 30 * 86_400.0
-_UNUSED_TAG = 2**31 - 1
+FOR_EVER_S = 30 * 86_400.0
+_UNUSED_TAG, _ASIDE_TAG = 2**31 - 1, 2**31 - 2
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
 
 
@@ -105,9 +105,21 @@ class GlooLink(Link):
                 buffer = self._buffers.acquire(size)
                 posted.append((buffer, group.recv([buffer], self._other, _choose_tag(self._message_bound))))
         buffer, receive = posted.popleft()
-        self._wait(receive, _FOR_EVER_S)
+        self._wait(receive, FOR_EVER_S)
         self._in_use[buffer.data_ptr()] = buffer
         return buffer
+
+    def send_aside(self, numbers: Tensor) -> Wait:
+        """Begin to send numbers that are no frame; the neighbor calls `receive_aside` for as many."""
+        group = self._get_group()
+        with LinkErrors():
+            return partial(self._wait, group.send([numbers], self._other, _ASIDE_TAG))
+
+    def receive_aside(self, numbers: Tensor) -> Wait:
+        """Begin to receive the next of those."""
+        group = self._get_group()
+        with LinkErrors():
+            return partial(self._wait, group.recv([numbers], self._other, _ASIDE_TAG))
 
     def _get_group(self) -> Any:
         if (group := self._group) is None:
@@ -185,10 +197,10 @@ class GuardedGlooLink(GlooLink):
         self._posts_ahead = False
         group = self._get_group()
         with LinkErrors():
-            if not 0 < (found := self._receive_size(group)(_FOR_EVER_S)) <= size:
+            if not 0 < (found := self._receive_size(group)(FOR_EVER_S)) <= size:
                 raise WrongSizeError(found, size)
             buffer = self._buffers.acquire(found)
-            self._finish([group.recv([buffer], self._other, _choose_tag(found))], buffer, found, _FOR_EVER_S)
+            self._finish([group.recv([buffer], self._other, _choose_tag(found))], buffer, found, FOR_EVER_S)
         return buffer
 
     def _send_with_size(self, group: Any, frame: Tensor) -> list[Any]:
@@ -213,7 +225,7 @@ class GuardedGlooLink(GlooLink):
 
 
 def _choose_tag(size: int) -> int:
-    return 1 + size % (_UNUSED_TAG - 1) if size else 0
+    return 1 + size % (_ASIDE_TAG - 1) if size else 0
 
 
 def abort_gloo_group(group: Any) -> None:

@@ -110,7 +110,8 @@ class Relinker:
 
     def _link_by_gloo(self, neighbor: int, store: Store) -> Link:
         connector = self._connector
-        return GuardedGlooLink(store, int(self._node > neighbor), connector.device, self.timeout_s, 0, connector.pinned)
+        link = GuardedGlooLink(store, int(self._node > neighbor), connector.device, self.timeout_s, 0, connector.pinned)
+        return connector.pace(link, neighbor)
 
     def stop_listening(self) -> None:
         """Take no further call."""

@@ -1,0 +1,72 @@
+"""A gloo group whose operations end when gloo's algorithms would, on the network, after the last rank has come.
+
+An operation has the lines to itself: frames on links at the same time do not slow it.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from time import monotonic, sleep
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentral.runtime.emulation.paced_links import PacedLink, Pacer
+from decentral.runtime.simulator.all_reduces import compute_ring_s
+from decentral.runtime.transport.collectives import GlooGroup, WorldGroup
+from decentral.runtime.transport.links import NO_ANSWER, BrokenLinkError
+
+
+class PacedGroup(WorldGroup):
+    """The group of some nodes; `make` returns gloo's."""
+
+    name = PacedLink.name
+
+    def __init__(self, make: Callable[[], Any], members: Sequence[int], pacer: Pacer) -> None:
+        self._group, self._members, self._pacer = GlooGroup(make, len(members)), members, pacer
+
+    def connect(self) -> None:
+        self._group.connect()
+
+    def all_reduce(self, x: Tensor, timeout_s: float) -> None:
+        with self._last(self._compute_ring_s(x.nbytes), timeout_s):
+            self._group.all_reduce(x, timeout_s)
+
+    def sum_over_all_links(self, x: Tensor, timeout_s: float) -> None:
+        with self._last(2 * self._compute_spread_s(x.nbytes / len(self._members)), timeout_s):
+            self._group.sum_over_all_links(x, timeout_s)
+
+    def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
+        with self._last(self._compute_ring_s(own.nbytes * len(self._members)) / 2, timeout_s):
+            return self._group.all_gather(own, timeout_s, out)
+
+    def broadcast(self, x: Tensor, timeout_s: float) -> None:
+        members, seconds = self._members, 0.0
+        for distance in (1 << power for power in range((len(members) - 1).bit_length())):  # a binomial tree
+            pairs = zip(members[:distance], members[distance:], strict=False)
+            seconds += max(self._pacer.compute_message_s(i, j, x.nbytes) for i, j in pairs)
+        with self._last(seconds, timeout_s):
+            self._group.broadcast(x, timeout_s)
+
+    def _compute_ring_s(self, nbytes: int) -> float:
+        return compute_ring_s(self._members, nbytes, self._pacer.compute_message_s)
+
+    def _compute_spread_s(self, nbytes: float) -> float:
+        """Return the seconds in which this node sends so many bytes to each other one, and gets as many."""
+        node, message_s = self._pacer.node, self._pacer.compute_message_s
+        others = [other for other in self._members if other != node]
+        lines_s = (message_s(i, i, nbytes * len(others)) - message_s(i, i, 0) for i in self._members)
+        links_s = (message_s(*ends, nbytes) for j in others for ends in ((node, j), (j, node)))
+        return max([max(lines_s) + max((message_s(node, j, 0) for j in others), default=0.0), *links_s])
+
+    @contextmanager
+    def _last(self, seconds: float, timeout_s: float) -> Iterator[None]:
+        began_s = monotonic()
+        end_s = float(self._group.all_gather(torch.tensor([began_s + seconds], dtype=torch.float64), timeout_s).max())
+        yield
+        sleep(max(min(end_s, began_s + timeout_s) - monotonic(), 0.0))
+        if end_s > began_s + timeout_s:
+            raise BrokenLinkError(NO_ANSWER)
+
+    def close(self) -> None:
+        self._group.close()
