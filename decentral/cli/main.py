@@ -33,6 +33,7 @@ from decentral.cli import (
     supervise,
     topology,
     topology_explain,
+    topology_plan,
     topology_population,
     topology_rank,
     topology_walk,
@@ -71,6 +72,7 @@ app.command("report")(report.report)
 app.command("doctor")(doctor.doctor)
 app.command("export", help=export.HELP)(export.export)
 topology.app.command("explain")(topology_explain.explain)
+topology.app.command("plan")(topology_plan.plan)
 topology.app.command("rank")(topology_rank.rank)
 topology.app.command("walk")(topology_walk.walk)
 topology.app.command("population")(topology_population.population)

@@ -70,7 +70,7 @@ def speedup(
         predicted = load_experiment(file, overrides)
         _check_predict(predicted, tune)
     if simulated:
-        real = {"--nproc": nproc, "--netlab": netlab, "--emulate": emulate, "--trace": traced}
+        real: dict[str, object] = {"--nproc": nproc, "--netlab": netlab, "--emulate": emulate, "--trace": traced}
         _refuse_when_simulated(real | {"--predict": predict or None})
         report_comparison(_simulate(file, load_experiment(file, overrides), overrides, out, tune), json)
         return

@@ -1,7 +1,7 @@
 """The section of the whole experiment, and those of transport, checkpoints, tuning and compared methods."""
 
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import Field, PrivateAttr
 
@@ -235,6 +235,7 @@ class Experiment(Section):
     root: Path | None = None
     """Folder in which relative paths start; by default that of the experiment file."""
     _folder: Path = PrivateAttr(default=Path())
+    _plans: dict[str, Any] = PrivateAttr(default={})  # of `topology: auto`, by the JSON of the section
 
     @property
     def folder(self) -> Path:

@@ -12,6 +12,7 @@ from decentral.config.link_matrices import LATENCIES, RATES, Matrix, MatrixSourc
 from decentral.config.section import Section
 from decentral.errors import ConfigError, locate_at, suggest_name
 
+Preset = Literal["home-lines", "two-sites", "cloud-regions"]
 Link = tuple[float, float]
 """Bits per second, and seconds one way; from a node to itself, the rate of its own line."""
 
@@ -66,7 +67,7 @@ class LinkTable:
 class Network(Section):
     """Rates and latencies between the nodes. A plain text is the name of a preset, or else `rates`."""
 
-    preset: Literal["home-lines", "two-sites", "cloud-regions"] | None = None
+    preset: Preset | None = None
     """A network that ships; `rates` and `latencies` replace its own."""
     rates: MatrixSource | None = None
     """Rate of each node's line, such as 100mbit; or a matrix or its CSV file, as in `clock.rates`."""

@@ -50,7 +50,8 @@ class Topology(OpenSection):
     """A name of `decentral topology list`, or a file: .py, .txt, .csv, .tsv, .edgelist, .edges, .adjlist, .json,
     .graphml, .gml, .gexf, .dot, .gv, .net, .npy, .npz, .mtx or .mat. Edge lists have the option `directed`: true if
     only the first node of an edge sends to the second. Or `edges`, with the edges of a small graph as an option:
-    `{name: edges, edges: [[0, 1], [1, 2]]}`."""
+    `{name: edges, edges: [[0, 1], [1, 2]]}`. Or `auto`, which plans groups that fit the network, with the options
+    `graph`, `rates`, `latencies`, `preset` and `file`; or the .yaml file of such a plan."""
     weights: Literal["metropolis", "uniform", "given", "column-stochastic", "fastest"] | None = None
     """metropolis: 1/(1 + the larger degree of the two nodes). uniform: 1/(1 + degree), regular graphs only. given: the
     edges' `weight`. column-stochastic: the sender's 1/(1 + degree), for push-sum. fastest: the least max(|l_2|, |l_n|),

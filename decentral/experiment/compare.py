@@ -46,6 +46,7 @@ from decentral.experiment.results.throughput import has_unequal_speeds, remove_t
 from decentral.experiment.run import experiment_digest, run_rank, simulate
 from decentral.experiment.simulator_setup import clock_kind
 from decentral.experiment.sites import load_own_site
+from decentral.experiment.stream_plans import add_plans
 from decentral.experiment.tracing.recording import TraceSettings
 from decentral.experiment.tuning import Progress, TunedMethods, tune
 from decentral.runtime.averaged_model import TrainedModules
@@ -105,7 +106,7 @@ def compare_on_ranks(
         ConfigError: bad input, found before the first run of its seed.
         LostNeighborError: a rank failed.
     """
-    epochs = count()
+    epochs, experiment = count(), add_plans(experiment, resolve_methods(experiment), world)
 
     def perform(method: PreparedRun, run_folder: Path) -> Runner:
         tracing = TraceSettings(run_folder, trace_rounds) if trace_rounds else None
@@ -140,7 +141,7 @@ def compare_simulated(
     Raises:
         ConfigError: bad input, found before the first run of its seed.
     """
-    steps = load_consensus_steps(folder)
+    steps, experiment = load_consensus_steps(folder), add_plans(experiment, resolve_methods(experiment))
     chosen = TunedMethods(candidates or select_simulatable(resolve_methods(experiment)))
     if tuning:
         untuned = select_simulatable(resolve_methods(with_common_learning_rate(experiment)))

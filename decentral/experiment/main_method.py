@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from decentral.config import Experiment
+from decentral.config.resolved_methods import resolve_methods
 from decentral.experiment.checkpoint.policy import CheckpointPolicy
 from decentral.experiment.checkpoint.store import METRICS_FILE, Manifest
 from decentral.experiment.compare import LogCallback, Recording, Runner, describe_run, run_and_record, write_comparison
@@ -21,6 +22,7 @@ from decentral.experiment.run import check_simulatable, experiment_digest, run_r
 from decentral.experiment.shared_record import SharedMetricsWriter
 from decentral.experiment.simulator_setup import clock_kind
 from decentral.experiment.sites import load_own_site
+from decentral.experiment.stream_plans import add_plans, keep_plan
 from decentral.experiment.tracing.recording import TraceSettings
 from decentral.experiment.tuning import Progress
 from decentral.runtime.drivers.rank import RankDriver
@@ -48,7 +50,8 @@ def run_main_method(
         PreemptedError: SIGTERM ended the run.
     """
     folder, command = recording.folder, recording.command
-    experiment = keep_table_rules(experiment, folder)
+    experiment = keep_plan(keep_table_rules(experiment, folder), folder if origin else None)
+    experiment = add_plans(experiment, resolve_methods(experiment)[:1], world)
     prepared = prepare_main_method(
         experiment, load_consensus_steps(folder, world, log), load_own_site(experiment, world)
     )

@@ -23,6 +23,7 @@ from decentral.experiment.separate_models import check_models, has_averaged_mode
 from decentral.experiment.simulator_setup import build_virtual_time
 from decentral.experiment.sites import check_samples_stay
 from decentral.experiment.stragglers import add_stragglers, build_straggler
+from decentral.experiment.stream_plans import find_plan
 from decentral.experiment.training.loop import TrainingSchedule
 from decentral.experiment.training.objective import flat_parameters
 from decentral.experiment.training.task import Task, build_task
@@ -41,6 +42,7 @@ from decentral.runtime.planning.method_loading import (
 from decentral.runtime.planning.node_plan import MethodKeys, NodePlan, plan_node
 from decentral.runtime.stragglers import Straggler
 from decentral.topology import gallery
+from decentral.topology.auto.request import AUTO
 from decentral.topology.topology import Topology
 
 
@@ -246,7 +248,9 @@ def _plan_method(experiment: Experiment, method: ResolvedMethod, local: TorchOpt
     algorithm = adapt_method(build_algorithm(method.algorithm, local, experiment.folder), method, experiment)
 
     def load_graph(vertices: int) -> Topology:
-        graph = gallery.load(section, vertices, experiment.folder, mixes=algorithm is None or algorithm.uses_weights)
+        plan = find_plan(experiment, section) if section.name == AUTO and vertices == experiment.nodes else None
+        mixes = algorithm is None or algorithm.uses_weights
+        graph = gallery.load(section, vertices, experiment.folder, mixes=mixes, plan=plan)
         check_mixing_weights(algorithm, section, keys.name)
         return graph
 

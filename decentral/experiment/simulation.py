@@ -17,6 +17,7 @@ from decentral.experiment.recorded_experiment import keep_table_rules
 from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
 from decentral.experiment.resume import ResumePoint, select_checkpoint
 from decentral.experiment.run import check_simulatable
+from decentral.experiment.stream_plans import add_plans, keep_plan
 from decentral.experiment.training.precision import Precision
 from decentral.experiment.tuning import Progress, build_trial_task
 from decentral.experiment.unused_settings import warn_unused_settings
@@ -40,10 +41,12 @@ def simulate_experiment(
         DivergedError: a loss is not finite; the evaluations until then are kept.
         PreemptedError: SIGTERM ended the run.
     """
-    experiment = keep_table_rules(loaded.experiment, origin.run_folder if origin else None)
+    resumed = origin.run_folder if origin else None
+    experiment = keep_plan(keep_table_rules(loaded.experiment, resumed), resumed)
     with configure_torch(experiment), loaded.document.locate_errors():
         resolve_own_device(experiment.device)
-        steps = load_consensus_steps(origin.run_folder if origin else None, log=log_consensus_step)
+        steps = load_consensus_steps(resumed, log=log_consensus_step)
+        experiment = add_plans(experiment, resolve_methods(experiment)[:1])
         prepared = prepare_main_method(experiment, steps)
         check_simulatable(prepared)
         origin = origin and select_checkpoint(origin)

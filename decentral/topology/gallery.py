@@ -24,16 +24,23 @@ from types import ModuleType
 from typing import Any
 
 import networkx as nx
+from pydantic import ValidationError
 
 from decentral import config
 from decentral.config import KeyPath
+from decentral.config.link_matrices import MatrixSource
+from decentral.config.networks import Network, Preset
 from decentral.config.shipped import find_shipped_folder
 from decentral.config.signatures import read_signature
 from decentral.config.user_code import allow_imports, call_user_function, describe_error, get_function, validate_options
-from decentral.errors import ConfigError, suggest_name
+from decentral.errors import ConfigError, locate_at, suggest_name
+from decentral.topology.auto.plan import SUFFIXES as PLAN_SUFFIXES
+from decentral.topology.auto.plan import Plan
+from decentral.topology.auto.request import AUTO, Request
 from decentral.topology.builder import RawTopology, build_topology
 from decentral.topology.files.file_graph import FileGraph
 from decentral.topology.files.graph_files import PARSERS, PARSERS_WITH_DIRECTED, find_parser, read_file
+from decentral.topology.graph_validation import validate_graph
 from decentral.topology.topology import Topology
 
 SUFFIXES = (".py", *PARSERS)
@@ -41,7 +48,9 @@ LISTED_EDGES = "edges"
 """Name of the topology whose edges the experiment lists."""
 
 
-def load(section: config.Topology, nodes: int, folder: Path, *, mixes: bool = True) -> Topology:
+def load(
+    section: config.Topology, nodes: int, folder: Path, *, mixes: bool = True, plan: Plan | None = None
+) -> Topology:
     """Load the topology of an experiment's section.
 
     Args:
@@ -49,16 +58,73 @@ def load(section: config.Topology, nodes: int, folder: Path, *, mixes: bool = Tr
         nodes: required number of nodes.
         folder: base of relative paths.
         mixes: False if the method uses no mixing weights.
+        plan: for `auto`; by default it is planned from the section alone.
 
     Raises:
         ConfigError: the file is missing or faulty, or its options, graph or weights are not valid.
     """
     try:
+        if (plan := plan or _find_plan(section, nodes, folder)) is not None:
+            if plan.nodes != nodes:
+                raise ConfigError(f"found a plan for {plan.nodes} nodes; required: {nodes}; edit or remove its file")
+            raw = RawTopology([plan.build_graph()], section.name)
+            return replace(build_topology(raw, section, nodes, mixes=mixes), plan=plan)
         return build_topology(_load_raw_topology(section, nodes, folder), section, nodes, mixes=mixes)
     except ConfigError as error:
         if error.at is None:
             error.at = section.path
         raise
+
+
+def _find_plan(section: config.Topology, nodes: int, folder: Path) -> Plan | None:
+    if section.name == AUTO:
+        request = read_request(section, nodes, folder)
+        return request.read_kept() or request.plan()
+    if Path(section.name).suffix not in PLAN_SUFFIXES:
+        return None
+    for key in section.options:
+        raise ConfigError(f"unknown key; {section.name} is a plan and takes no options", (*section.path, key))
+    return Plan.read(find(section.name, folder))
+
+
+def read_request(section: config.Topology, nodes: int, folder: Path, graph: nx.Graph | None = None) -> Request:
+    """Read the options of `auto`; a networkx graph may take the place of the option `graph`.
+
+    Raises:
+        ConfigError: an option is unknown or invalid.
+    """
+    options = validate_options(_auto, section.options, section.path)
+    if (given := options.pop("graph", None)) is not None:
+        try:
+            inner = config.Topology.model_validate({"name": given} if isinstance(given, str) else given)
+        except ValidationError as error:
+            raise ConfigError(f"found {given}; required: a topology, such as ring", (*section.path, "graph")) from error
+        inner._path = (*section.path, "graph")
+        with locate_at(inner.path):
+            graph = _load_raw_topology(inner, nodes, folder).graphs[0]
+    with locate_at(section.path):
+        if graph is not None:
+            validate_graph(graph, nodes, "the graph of auto")
+        file, network = options.pop("file", None), Network(**options)
+        network._path = section.path
+        return Request.read(nodes, graph, network, file, folder)
+
+
+def _auto(
+    *,
+    graph: str | dict[str, Any] | None = None,
+    preset: Preset | None = None,
+    rates: MatrixSource | None = None,
+    latencies: MatrixSource | None = None,
+    file: Path | None = None,
+) -> None:
+    """Declare the options of `auto`."""
+
+
+def check_name(name: str, folder: Path) -> None:
+    """Raise ConfigError if no topology has a name."""
+    if name != AUTO:
+        find(name, folder)
 
 
 def find(name: str, folder: Path) -> Path:
@@ -76,10 +142,10 @@ def find(name: str, folder: Path) -> Path:
         known = _list_shipped_files()
         if name not in known:
             own = [f"{name}{suffix}" for suffix in SUFFIXES if _locate_file(f"{name}{suffix}", folder)]
-            hint = f"; did you mean './{own[0]}'?" if own else suggest_name(name, known)
+            hint = f"; did you mean './{own[0]}'?" if own else suggest_name(name, [*known, AUTO])
             raise ConfigError(f"the gallery has no topology {name!r}{hint}")
         return known[name]
-    if Path(name).suffix != ".py" and find_parser(Path(name)) is None:
+    if Path(name).suffix not in (".py", *PLAN_SUFFIXES) and find_parser(Path(name)) is None:
         raise ConfigError(
             f"{name} has the suffix {Path(name).suffix!r}; a topology file is one of {', '.join(SUFFIXES)}"
         )
@@ -95,7 +161,11 @@ def count_nodes(name: str, folder: Path) -> int | None:
     Raises:
         ConfigError: there is no such graph, or the file cannot be read.
     """
+    if name == AUTO:
+        return None
     path = find(name, folder)
+    if path.suffix in PLAN_SUFFIXES:
+        return Plan.read(path).nodes
     if path.suffix != ".py":
         return len(read_file(path).graph)
     default = next((parameter.default for parameter in _read_parameters(path).values()), None)
@@ -106,7 +176,7 @@ def read_names(name: str, folder: Path) -> dict[int, str]:
     """Return the names that a data file gives its nodes; empty for others, and if the file cannot be read."""
     try:
         path = find(name, folder)
-        graph = nx.Graph() if path.suffix == ".py" else read_file(path).graph
+        graph = nx.Graph() if path.suffix in (".py", *PLAN_SUFFIXES) else read_file(path).graph
     except ConfigError:
         return {}
     return {node: str(given) for node, given in graph.nodes(data="name") if given}
@@ -153,7 +223,8 @@ def _list_shipped_files() -> dict[str, Path]:
 
 
 def _is_path(name: str) -> bool:
-    return "/" in name or "\\" in name or Path(name).suffix == ".py" or find_parser(Path(name)) is not None
+    is_known = Path(name).suffix in (".py", *PLAN_SUFFIXES) or find_parser(Path(name)) is not None
+    return "/" in name or "\\" in name or is_known
 
 
 def _load_raw_topology(section: config.Topology, nodes: int, folder: Path) -> RawTopology:

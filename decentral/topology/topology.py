@@ -7,6 +7,7 @@ from zlib import crc32
 import networkx as nx
 import numpy as np
 
+from decentral.topology.auto.plan import Plan
 from decentral.topology.mixing import Row, build_mixing_matrix
 from decentral.topology.participation import ParticipationSchedule
 from decentral.topology.schedule import CyclicSchedule, TopologySchedule
@@ -26,12 +27,14 @@ class Topology:
         graph: the links, undirected: pairs of nodes that communicate in some turn, in one direction or both.
         schedule: the mixing matrix of each turn, which is 0 wherever there is no link.
         participation: the nodes that are present in each round; None for all. `schedule` and `row` are of all nodes.
+        plan: the groups whose links these are, if the topology was planned.
     """
 
     name: str
     graph: nx.Graph
     schedule: TopologySchedule
     participation: ParticipationSchedule | None = None
+    plan: Plan | None = None
 
     @classmethod
     def static(cls, name: str, graph: nx.Graph, weights: str) -> "Topology":
@@ -63,7 +66,7 @@ class Topology:
             rounded = np.round(matrix.data, 4) + 0.0  # -0.0 and 0.0 are one number
             for part in (matrix.indptr.astype("<i8"), matrix.indices.astype("<i8"), rounded.astype("<f8")):
                 checksum = crc32(part.tobytes(), checksum)
-        return checksum
+        return checksum if self.plan is None else checksum ^ self.plan.fingerprint
 
     @cached_property
     def directed_graph(self) -> nx.DiGraph:

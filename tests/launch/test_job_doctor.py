@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from decentral.runtime.launch.job_doctor import ALL_PAIRS, _choose_pairs, _find_clocks, _find_limits, _find_versions
+from decentral.runtime.launch.job_doctor import _find_clocks, _find_limits, _find_versions
+from decentral.runtime.launch.link_probes import ALL_PAIRS, choose_pairs
 from tests.launch.conftest import netlab
 
 
@@ -31,8 +32,8 @@ def test_what_differs_between_hosts_is_named_with_them() -> None:
 
 
 def test_all_pairs_of_few_hosts_are_measured_and_some_of_many() -> None:
-    assert len(_choose_pairs(ALL_PAIRS)) == ALL_PAIRS * (ALL_PAIRS - 1) // 2
-    many = _choose_pairs(1000)
+    assert len(choose_pairs(ALL_PAIRS)) == ALL_PAIRS * (ALL_PAIRS - 1) // 2
+    many = choose_pairs(1000)
     assert len(many) == 10_000
     assert {host for pair in many for host in pair} == {*range(1000)}
 

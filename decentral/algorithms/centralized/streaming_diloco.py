@@ -11,7 +11,7 @@ make while a fragment is in flight, and need no coordinator.
 Reference: Douillard et al. 2025 (arXiv:2501.18512), Algorithm 2, whose gamma and beta are the defaults.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Any
 
 import networkx as nx
@@ -38,6 +38,6 @@ class StreamingDiLoCo(StreamingMethod):
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         if len(graph.edges) == graph.nodes * (graph.nodes - 1) // 2:
-            return graph, ""
+            return graph if graph.plan is None else replace(graph, plan=None), ""
         complete = Topology.static("complete", nx.complete_graph(graph.nodes), "metropolis")
         return complete, f"an all-reduce links all nodes, so Streaming DiLoCo does not keep to {graph.name}"

@@ -28,9 +28,9 @@ from decentral.experiment.recorded_encoding import ENCODING_FILE, RecordedEncodi
 from decentral.experiment.recorded_experiment import restore_experiment
 from decentral.experiment.report import tables
 from decentral.experiment.report.console import print_captioned
-from decentral.experiment.report.figures import TITLES, Series, draw_curves
+from decentral.experiment.report.figures import COLORS, TITLES, Series, draw_curves
 from decentral.experiment.report.page import write_report
-from decentral.experiment.report.series import COLORS, align_runs, read_series
+from decentral.experiment.report.series import align_runs, read_series
 from decentral.experiment.report.terminal_table import build_comparison_table
 from decentral.experiment.results.comparison import COMPARISON_FILE
 from decentral.experiment.results.reading import read_comparison, read_evaluations

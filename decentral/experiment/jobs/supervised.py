@@ -33,6 +33,7 @@ from decentral.experiment.results.run_folder import adopt_run_folder, lock_run_f
 from decentral.experiment.resume import ResumePoint
 from decentral.experiment.run import experiment_digest
 from decentral.experiment.sites import load_present_sites
+from decentral.experiment.stream_plans import keep_plan
 from decentral.runtime.launch.admission import admit, check_experiment
 from decentral.runtime.launch.detection import BY_HAND, SUPERVISED_ALONE, TORCHRUN, LaunchedRank, count_restarts
 from decentral.runtime.launch.independent_ranks import Supervisor
@@ -129,7 +130,9 @@ def _run_launched(
         _run(supervisor, invocation, experiment, folder)
     if not (folder / COMPARISON_FILE).exists():
         prepared = prepare_main_method(
-            keep_table_rules(experiment, folder), load_consensus_steps(folder), load_present_sites(experiment)
+            keep_plan(keep_table_rules(experiment, folder), folder),
+            load_consensus_steps(folder),
+            load_present_sites(experiment),
         )
         command = ranks.format_command("train", invocation.file, invocation.overrides)
         write_missing_comparison(folder, command, prepared, supervisor.finished_host)

@@ -23,6 +23,7 @@ from decentral.experiment.results.run_folder import create_run_folder, lock_run_
 from decentral.experiment.resume import ResumePoint, build_checkpoint_policy, select_checkpoint, validate_checkpoint
 from decentral.experiment.run import experiment_digest
 from decentral.experiment.stragglers import check_cpu_limits
+from decentral.experiment.stream_plans import keep_plan
 from decentral.experiment.unused_settings import warn_unused_settings
 from decentral.runtime.events import log_consensus_step
 from decentral.runtime.launch.detection import BY_HAND, LaunchedRank, detect_launcher
@@ -109,7 +110,7 @@ class _TrainingJob:
         """Check the job, start all of its ranks, and wait for them."""
         resume_point = self.resume_point or resuming.find_begun_run(self.out, self.continues)
         resumed = resume_point.run_folder if resume_point else None
-        experiment, command = keep_table_rules(self.experiment, resumed), self.invocation.command
+        experiment, command = keep_plan(keep_table_rules(self.experiment, resumed), resumed), self.invocation.command
         with ranks.check_before_launch(self.nproc, experiment, lab):
             steps = load_consensus_steps(resumed, log=log_consensus_step)
             prepared = prepare_main_method(experiment, steps)

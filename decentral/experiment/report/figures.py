@@ -6,6 +6,7 @@ tones, so that figures suit light and dark pages.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import combinations
 from typing import Any
 
 import matplotlib
@@ -30,6 +31,8 @@ from decentral.experiment.results.comparison import MetricDescription, TopologyS
 from decentral.topology.drawing.picture import ACCENT, INK, RC_PARAMS, Picture, render_svg
 from decentral.topology.stochastic_matrices import Floats
 
+COLORS = ("#3b82d6", "#d9730d", "#2e9e5b", "#9b5de5", "#d6456b", "#1a9ba8", "#a67c00", "#c04fc0")
+"""Of methods, and of a plan's streams."""
 DRAWN_EDGES = 3000
 DRAWN_NODES = 2000
 
@@ -131,8 +134,17 @@ def topology_svg(topology: TopologySummary, *, prefix: str, label: str) -> str:
     weights = np.array([abs(weight) for _, _, weight in edges])
     thin = float(np.clip((60 / max(len(edges), 1)) ** 0.5, 0.2, 1))
     widths = thin * (0.4 + 1.8 * weights / weights.max(initial=1e-12))
+    colors: Any = INK
+    if topology.plan is not None:  # each edge has the color of its first stream, and later streams lie below
+        groups = [*enumerate(topology.plan.groups)][::-1]
+        first = {pair: index for index, group in groups for pair in combinations(sorted(group.nodes), 2)}
+        edges = sorted(edges, key=lambda edge: -first[edge[:2]])
+        colors = [choose_color(first[i, j]) for i, j, _ in edges]
+        widths = np.full(len(edges), 1.8 * thin)
     axes.add_collection(
-        LineCollection([positions[[i, j]] for i, j, _ in edges], linewidths=widths, colors=INK, alpha=0.6 * thin**0.5)
+        LineCollection(
+            [positions[[i, j]] for i, j, _ in edges], linewidths=widths, colors=colors, alpha=0.6 * thin**0.5
+        )
     )
     numbered = topology.nodes <= 20
     size = 150 if numbered else max(6.0, 2600 / topology.nodes)
@@ -140,6 +152,11 @@ def topology_svg(topology: TopologySummary, *, prefix: str, label: str) -> str:
     for node, (x, y) in enumerate(positions if numbered else []):
         axes.text(x, y, str(node), ha="center", va="center_baseline", size=8, color="white", weight="bold")
     return render_svg(figure, prefix, label)
+
+
+def choose_color(index: int) -> str:
+    """Return the color of a plan's stream."""
+    return COLORS[index % len(COLORS)]
 
 
 def _draw(axes: Axes, series: Series, x: str, y: str) -> Line2D:
@@ -238,7 +255,9 @@ def _compute_positions(topology: TopologySummary) -> Floats:
     graph.add_nodes_from(range(topology.nodes))
     graph.add_edges_from((i, j) for i, j, _ in topology.edges)
     hubs = [node for node, degree in graph.degree if degree == topology.nodes - 1 > 2]
-    if all(graph.has_edge((i + 1) % topology.nodes, (j + 1) % topology.nodes) for i, j in graph.edges):
+    if topology.plan is not None:  # the members of the fastest groups side by side
+        layout = nx.circular_layout([*dict.fromkeys(node for group in topology.plan.groups for node in group.nodes)])
+    elif all(graph.has_edge((i + 1) % topology.nodes, (j + 1) % topology.nodes) for i, j in graph.edges):
         layout = nx.circular_layout(graph)
     elif len(hubs) == 1:
         layout = {**nx.circular_layout([node for node in graph if node not in hubs]), hubs[0]: np.zeros(2)}

@@ -15,6 +15,7 @@ from decentral.experiment.report.figures import (
     DRAWN_NODES,
     TITLES,
     Series,
+    choose_color,
     draw_curves,
     format_title,
     topology_svg,
@@ -30,6 +31,7 @@ from decentral.experiment.report.walk_gain import compute_repulsions
 from decentral.experiment.results.atomic_write import write_atomically
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.reading import read_comparison
+from decentral.topology.auto.plan import LISTED_GROUPS
 from decentral.topology.drawing.picture import render_svg
 
 BETWEEN = (
@@ -141,7 +143,9 @@ def _graphs(comparison: Comparison) -> list[dict[str, Any]]:
         drawing = topology_svg(graph, prefix=f"graph-{position}", label=label) if drawable else ""
         users = [to_printable(m.name) for m in comparison.methods if m.topology == name]
         thinned = drawable and len(graph.edges) > DRAWN_EDGES
-        found.append(
-            {"name": to_printable(name), "of": graph, "svg": Markup(drawing), "users": users, "thinned": thinned}
-        )
+        heading, *lines = graph.plan.describe() if graph.plan else [""]
+        is_listed = graph.plan is not None and len(graph.plan.groups) <= LISTED_GROUPS
+        streams = [(choose_color(index) if is_listed else "", line) for index, line in enumerate(lines)]
+        texts = {"name": to_printable(name), "users": users, "plan": to_printable(heading), "streams": streams}
+        found.append({"of": graph, "svg": Markup(drawing), "thinned": thinned, **texts})
     return found

@@ -9,13 +9,12 @@ import numpy as np
 
 from decentral.errors import ConfigError
 from decentral.experiment.report import tables
-from decentral.experiment.report.figures import TITLES, Series
+from decentral.experiment.report.figures import COLORS, TITLES, Series
 from decentral.experiment.report.quantities import to_printable
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, Evaluation, SeedResult
 from decentral.experiment.results.reading import EXPECTED_CONTENT, read_evaluations
 from decentral.topology.stochastic_matrices import Floats
 
-COLORS = ("#3b82d6", "#d9730d", "#2e9e5b", "#9b5de5", "#d6456b", "#1a9ba8", "#a67c00", "#c04fc0")
 BASELINE_COLORS = ("#7c8694", "#a87a58", "#5f8f8a")
 
 

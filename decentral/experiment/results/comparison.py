@@ -8,6 +8,7 @@ from decentral.experiment.results.document import Document as Document
 from decentral.experiment.results.paired_ratio import Finding
 from decentral.experiment.results.privacy import Privacy
 from decentral.experiment.results.tuning import TuningResult, TuningSetup
+from decentral.topology.auto.plan import Plan
 
 COMPARISON_FILE = "comparison.json"
 """Name of the document in a run folder."""
@@ -354,6 +355,8 @@ class TopologySummary(Document):
     """n_W(0.9) of Vogels et al. 2022, mean over nodes; null if it is not defined or the graph is large."""
     names: dict[int, str] | None = None
     """Names that a file gives its nodes; null without names."""
+    plan: Plan | None = None
+    """The groups whose links these are; null unless the topology was planned."""
 
 
 class Network(Document):

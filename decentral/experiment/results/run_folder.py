@@ -31,6 +31,8 @@ from decentral.runtime.averaged_model import StateDict, copy_state_dict
 from decentral.topology.analysis.effective_neighbors import compute_effective_neighbors
 from decentral.topology.analysis.spectrum import EXACT_NODES
 from decentral.topology.analysis.summary import mean_matrix_and_gap
+from decentral.topology.auto.plan import PLAN_FILE
+from decentral.topology.auto.request import write_plan
 from decentral.topology.topology import Topology
 
 PACKAGES = ("torch", "numpy", "networkx", "scipy", "pydantic", "safetensors", "scikit-learn", "pyarrow", "pillow")
@@ -182,6 +184,7 @@ def summarize_topology(topology: Topology) -> TopologySummary:
         spectral_gap=gap,
         max_degree=max((len(topology.neighbors(node)) for node in range(topology.nodes)), default=0),
         effective_neighbors=neighbors and neighbors.mean,
+        plan=topology.plan,
         names=nx.get_node_attributes(topology.graph, "name") or None,
     )
 
@@ -203,6 +206,8 @@ def write_run_description(
     }
     write_json(folder / "config.json", shared | own)
     write_json(folder / "versions.json", collect_versions())
+    if topology is not None and topology.plan is not None:
+        write_plan(topology.plan, folder / PLAN_FILE)
     if topology is not None:
         write_json(
             folder / "topology.json", {"name": topology.name} | summarize_topology(topology).model_dump(mode="json")

@@ -127,7 +127,7 @@ def wrap(
             these as `name` and the algorithm's options; "ddp" for torch's DistributedDataParallel, "none" for no
             communication.
         topology: a name of the gallery, the path of a graph file, a networkx graph on the nodes 0..size-1, or a mapping
-            with one of these as `name`, `weights` and the graph's options.
+            with one of these as `name`, `weights` and the graph's options; "auto" for groups that fit the network.
         compression: of the messages, such as "bf16", for algorithms that support it; None for no compression.
         buffers: "local": each node keeps its running statistics; "average": `evaluate_averaged` averages them.
         synchronize: start every node with node 0's parameters and buffers; otherwise each keeps its own.

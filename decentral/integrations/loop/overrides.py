@@ -117,7 +117,7 @@ def check_algorithm(value: Any) -> None:
 def check_topology(value: Any) -> None:
     """Raise ConfigError if a value is no topology."""
     with prefix_errors_with_key():
-        gallery.find(validate_sections(topology=value).topology.name, Path())
+        gallery.check_name(validate_sections(topology=value).topology.name, Path())
 
 
 def read_emulation(variables: Mapping[str, str]) -> Any:

@@ -39,6 +39,9 @@ from decentral.runtime.node import Node
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.planning.method_loading import report_equal_weighting
 from decentral.runtime.planning.node_plan import MethodKeys, NodePlan, plan_node
+from decentral.runtime.planning.stream_plans import agree_on_plan
+from decentral.topology.auto.plan import Plan as StreamPlan
+from decentral.topology.auto.request import Request
 
 
 @dataclass
@@ -128,8 +131,9 @@ class Planner:
         local: UserOptimizer,
         synchronize: bool,
         seed: int,
+        number: int,
     ) -> Plan:
-        """Resolve the arguments of `wrap`.
+        """Resolve the arguments of `wrap`, for the job's wrapped model of a number.
 
         Raises:
             ConfigError: they are invalid, or do not fit each other, the model or the optimizer.
@@ -150,7 +154,7 @@ class Planner:
                 nodes,
                 transport,
                 keys,
-                lambda vertices: resolve_topology(topology, vertices, method),
+                lambda vertices: resolve_topology(topology, vertices, method, partial(self._agree_on_plan, number)),
                 seed=seed,
                 warns=self._world.rank == 0,
             )
@@ -161,7 +165,14 @@ class Planner:
         method, graph = self._consensus_steps.resolve(method, plan.mixed_graph, space), plan.topology
         assert graph is not None
         description = f"{describe_algorithm(method)} on {graph.name} of {graph.nodes}, {len(graph.edges)} edges"
+        if graph.plan is not None:  # so that a plan fits the states that it has saved, also as a file
+            description = f"{describe_algorithm(method)} on the plan {graph.plan.fingerprint:08x} of {graph.nodes}"
         return GossipPlan(description, method, plan, flat, local)
+
+    def _agree_on_plan(self, number: int, request: Request) -> StreamPlan:
+        if request.nodes != self._world.size:  # of groups of nodes, whose links are not probed
+            return request.plan()
+        return agree_on_plan(self._world, f"plan/{number}", request)
 
     def _check_loop(self, method: Algorithm, synchronize: bool) -> None:
         """Raise ConfigError if a method needs what an experiment has, and the user's loop has not."""

@@ -8,6 +8,7 @@
     algorithm, tree                tensors by name, and their structure (`state_serialization`), of the State's fields
                                    other than the model and the local optimizer, which have state dicts of their own
     job_step                       only for asynchronous methods: the steps of the mean node
+    plan                           only for a planned topology: the text of its file
     unrounded                      only for parameters of 16 bits: the float32 vector whose rounding they are
 
 Version 1 has no `origin`, `layout`, `weights` and `tree`: its `algorithm` holds the fields themselves.
@@ -60,6 +61,7 @@ class StateSaver:
                 field that cannot be stored.
         """
         self._end_begun_round("saved")
+        graph = self.plan.node_plan.topology
         return {
             "version": VERSION,
             "node": self.world.rank,
@@ -68,6 +70,7 @@ class StateSaver:
             "layout": self._compute_layout_checksum(),
             "weights": None if self.new_start is None else self.new_start.loads.list_checksums(),
             **self.rounds.node.state_dict(),
+            **({"plan": graph.plan.to_yaml()} if graph and graph.plan else {}),
             **({"unrounded": self.model.x.clone()} if self.model.is_rounded else {}),
         }
 
@@ -112,6 +115,11 @@ class StateSaver:
                     "has saved, or load the model alone"
                 )
         if difference := find_difference(saved["method"], self.plan.description, self.plan.options):
+            if difference.key == "topology" and "plan" in saved:
+                raise ConfigError(
+                    "found a checkpoint of another plan of streams; write its entry 'plan' to a .yaml file and give "
+                    "that as the topology, or load the model and the optimizer alone"
+                )
             raise ConfigError(
                 f"found a checkpoint whose `{difference.key}` is {difference.saved}; required: {difference.required}; "
                 "give decentral.wrap the arguments that it had then, or load the model and the optimizer alone"

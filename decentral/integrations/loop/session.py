@@ -52,6 +52,7 @@ class Session:
     def __init__(self, world: World, epochs: Iterator[int] | None = None, log: StepLog | None = None) -> None:
         self.world, self._log = world, log
         self._run_numbers = count() if epochs is None else epochs
+        self._unused_number: int | None = None  # after invalid arguments, which only this rank may have given
         self._has_wrapped = False
         self._wrapped: list[ref[WrappedModel]] = []
         self._abandoned: list[RankDriver] = []  # of models that exist no more; see `_close_abandoned`
@@ -83,13 +84,14 @@ class Session:
             check_not_data_parallel(model, optimizer)
         flat = FlatModel(model, optimizer)
         local = UserOptimizer(optimizer, flat, rate_factor)
-        plan = self._planner.plan(algorithm, compression, topology, flat, local, synchronize, seed)
+        epoch = self._unused_number = next(self._run_numbers) if self._unused_number is None else self._unused_number
+        plan = self._planner.plan(algorithm, compression, topology, flat, local, synchronize, seed, epoch)
         if (matching := fit_matching(weight_matching, flat)) is not None:
             plan.match_weights(matching)
         graph, layout = plan.node_plan.topology, [tuple(block) for block in flat.layout]
         fingerprint = None if graph is None else graph.fingerprint
         run = _digest(plan.description, fingerprint, layout, flat.dtype, buffers, seed)
-        epoch = next(self._run_numbers)
+        self._unused_number = None
         with prefix_errors_with_key():
             world = self.world.with_device(flat.x.device)
         check_own_device(world, epoch, flat.x.device)

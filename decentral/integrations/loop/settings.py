@@ -1,7 +1,7 @@
 """Validates the arguments of `init` and `wrap` as sections of an experiment: same names, bounds and messages."""
 
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,6 +17,8 @@ from decentral.interface.optimizer import OptimizerFactory
 from decentral.runtime.launch.detection import is_first_rank
 from decentral.runtime.planning.method_loading import build_algorithm, build_user_algorithm, check_mixing_weights
 from decentral.topology import gallery
+from decentral.topology.auto.plan import Plan
+from decentral.topology.auto.request import AUTO, Request
 from decentral.topology.builder import build_from_graph
 from decentral.topology.option_wording import rewrite_options_in_warnings
 from decentral.topology.topology import Topology
@@ -105,8 +107,13 @@ def resolve_algorithm(
     return method
 
 
-def resolve_topology(topology: SectionSpec | nx.Graph, nodes: int, algorithm: Algorithm) -> Topology:
+def resolve_topology(
+    topology: SectionSpec | nx.Graph, nodes: int, algorithm: Algorithm, agree: Callable[[Request], Plan] = Request.plan
+) -> Topology:
     """Build the topology from the argument of `wrap`: a name, path or graph, or a mapping whose `name` is one of these.
+
+    Args:
+        agree: returns the plan of `auto`.
 
     Raises:
         ConfigError: the graph does not exist, is invalid or is not on the nodes 0..nodes-1, or an option is unknown or
@@ -124,8 +131,12 @@ def resolve_topology(topology: SectionSpec | nx.Graph, nodes: int, algorithm: Al
             section = validate_sections(topology={**options, "name": "graph"}).topology
             check_mixing_weights(algorithm, section, type(algorithm).__name__)
             return build_from_graph(graph, section, nodes, mixes=algorithm.uses_weights)
+        limit = options.pop("graph") if graph == AUTO and isinstance(options.get("graph"), nx.Graph) else None
         section = validate_sections(topology=options).topology
         check_mixing_weights(algorithm, section, type(algorithm).__name__)
+        if section.name == AUTO:
+            plan = agree(gallery.read_request(section, nodes, Path(), limit))
+            return gallery.load(section, nodes, Path(), mixes=algorithm.uses_weights, plan=plan)
         if nodes == 1:  # a ring of one node has no edges, and other graphs do not exist in this size
             gallery.find(section.name, Path())
             return Topology.static(section.name, nx.empty_graph(1), "metropolis")

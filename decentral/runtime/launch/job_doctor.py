@@ -8,34 +8,27 @@ import platform
 import resource
 import socket
 from collections.abc import Sequence
-from itertools import combinations
-from statistics import median
 from time import perf_counter, sleep, time_ns
 from typing import Any
 
 import networkx as nx
 import torch
-from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral import __version__
 from decentral.config import Transport
 from decentral.errors import LostNeighborError
 from decentral.runtime.launch.detection import LaunchedRank
 from decentral.runtime.launch.doctor import Finding
+from decentral.runtime.launch.link_probes import ANSWER_S, Probe, choose_pairs, connect_both_ways
 from decentral.runtime.launch.process_settings import count_cores
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.clock_offset import measure_clock_offset
-from decentral.runtime.transport.gloo import create_gloo_group, describe_error
-from decentral.runtime.transport.interfaces import list_addresses
+from decentral.runtime.transport.gloo import describe_error
 from decentral.topology.edge_coloring import split_into_matchings
 
-ALL_PAIRS = 12
-"""Up to so many hosts, each pair is measured; of more, each host with those 1, 2, 4, ... further."""
 MAX_CLOCK_DIFFERENCE_S = 1.0
 FEW_FILES = 4096
-_FIRST_BYTES, _MAX_BYTES, _MEASURED_S = 1 << 18, 1 << 26, 0.5
-_PINGS = 20
-_ANSWER_S, _CONNECT_S, _POLL_S = 20.0, 5.0, 0.02
+_MAX_BYTES, _MEASURED_S, _POLL_S = 1 << 26, 0.5, 0.02
 
 
 def examine_job(launched: LaunchedRank) -> list[Finding]:
@@ -63,7 +56,7 @@ def examine_job(launched: LaunchedRank) -> list[Finding]:
         _find_limits(ranks),
         *(Finding(**link) for links_of_rank in links for link in links_of_rank),
     ]
-    end = perf_counter() + _ANSWER_S
+    end = perf_counter() + ANSWER_S
     while world.store.add("done", 0) < world.size - 1 and perf_counter() < end:  # this rank may host the store
         sleep(_POLL_S)
     return found
@@ -93,7 +86,7 @@ def _measure_links(world: World, hosts: Sequence[str], first_ranks: dict[str, in
     if world.rank not in numbers:
         return []
     found = []
-    for matching in split_into_matchings(nx.Graph(_choose_pairs(len(hosts)))):
+    for matching in split_into_matchings(nx.Graph(choose_pairs(len(hosts)))):
         for pair in matching:
             ends = sorted(numbers[host] for host in pair)
             if world.rank in ends:
@@ -103,44 +96,16 @@ def _measure_links(world: World, hosts: Sequence[str], first_ranks: dict[str, in
     return found
 
 
-def _choose_pairs(hosts: int) -> list[tuple[int, int]]:
-    if hosts <= ALL_PAIRS:
-        return list(combinations(range(hosts), 2))
-    steps = [1 << power for power in range(hosts.bit_length()) if 1 << power < hosts]
-    return [(host, (host + step) % hosts) for host in range(hosts) for step in steps]
-
-
 def _measure_link(world: World, ends: Sequence[int], names: str) -> dict[str, Any]:
     """Measure round trips and rates of the link between two ranks, which both call this."""
     own = ends.index(world.rank)
     store = world.run_store(0, f"link/{ends[0]}/{ends[1]}")
-    if problems := _connect_both_ways(world, store, own):
+    if problems := connect_both_ways(world, store, own):
         remedy = "open all TCP ports above 1023, or set GLOO_SOCKET_IFNAME on each host"
         return _describe_broken_link(names, f"{'; '.join(problems)}; {remedy}")
     try:
-        group = create_gloo_group(store, own, 2, world.device, _ANSWER_S)
-        buffer = torch.zeros(_FIRST_BYTES, dtype=torch.uint8)
-
-        def send(size: int) -> None:
-            group.send([buffer[:size]], 1 - own, 0).wait()
-
-        def receive(size: int) -> None:
-            group.recv([buffer[:size]], 1 - own, 0).wait()
-
-        def exchange(size: int) -> float:
-            """Send `size` bytes there and as many back, and return the seconds."""
-            began = perf_counter()
-            first, second = (send, receive) if own == 0 else (receive, send)
-            first(size)
-            second(size)
-            return perf_counter() - began
-
-        round_trip_s = median(exchange(1) for _ in range(_PINGS))
-        rough_s = exchange(_FIRST_BYTES)
-        size = torch.tensor([int(min(_MAX_BYTES, max(_FIRST_BYTES, _FIRST_BYTES * _MEASURED_S / rough_s)))])
-        group.broadcast([size]).wait()
-        buffer = torch.zeros(int(size), dtype=torch.uint8)
-        rate_bit_s = 16 * int(size) / exchange(int(size))
+        probe = Probe(world, store, own, _MAX_BYTES)
+        rate_bit_s, round_trip_s = probe.measure_rate(_MEASURED_S), probe.round_trip_s
     except RuntimeError as error:
         return _describe_broken_link(names, describe_error(error))
     text = f"{names}: {rate_bit_s / 1e6:,.0f} Mbit/s, round trip {1e3 * round_trip_s:.2f} ms"
@@ -151,23 +116,6 @@ def _measure_link(world: World, ends: Sequence[int], names: str) -> dict[str, An
 def _describe_broken_link(names: str, problem: str) -> dict[str, Any]:
     text = f"{names}: {problem}"
     return {"topic": "link", "verdict": "broken", "text": text, "required": True, "facts": {"hosts": names}}
-
-
-def _connect_both_ways(world: World, store: Store, own: int) -> list[str]:
-    """Let both ends connect to each other's address, and return what failed."""
-    addresses = [address for name, address in list_addresses() if name == world.transport.interface]
-    with socket.create_server(((addresses or ["127.0.0.1"])[0], 0)) as server:
-        host, port = server.getsockname()[:2]
-        store.set(f"address/{own}", f"{host} {port}")
-        host, port = store.get(f"address/{1 - own}").decode().split()
-        try:
-            socket.create_connection((host, int(port)), _CONNECT_S).close()
-            problem = ""
-        except OSError as error:
-            problem = f"{socket.gethostname()} does not reach {host} ({error.strerror or error})"
-        store.set(f"problem/{own}", problem)
-        found = [store.get(f"problem/{end}").decode() for end in (0, 1)]
-    return [problem for problem in found if problem]
 
 
 def _find_hosts(ranks: Sequence[dict[str, Any]], hosts: Sequence[str]) -> Finding:

@@ -36,6 +36,8 @@ def build_streams(topology: Topology, groups: str | Sequence[Any], bits: Bits) -
     Raises:
         ConfigError: a listed group is no clique of the graph, or the groups do not connect all nodes.
     """
+    if groups == "cliques" and topology.plan is not None:
+        return tuple(Stream(tuple(sorted(group.nodes)), group.bits or bits) for group in topology.plan.groups)
     if isinstance(groups, str):
         found = topology.edges if groups == "edges" else cover_with_cliques(topology)
         return tuple(Stream(members, bits) for members in found or [(0,)])

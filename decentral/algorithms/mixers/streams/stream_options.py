@@ -23,8 +23,8 @@ class StreamOptions:
     """Options of both mixers, and of `streaming`."""
 
     groups: Annotated[str | Sequence[Any], InFile(Groups)] = "cliques"
-    """The streams: cliques that cover the graph, its edges, or a list of groups of neighbors, which may overlap. A
-    group is a list of nodes, or `{nodes: [0, 4], bits: 4}`."""
+    """The streams: cliques that cover the graph or those of its plan, its edges, or a list of groups of neighbors,
+    which may overlap. A group is a list of nodes, or `{nodes: [0, 4], bits: 4}`."""
     bits: Bits = 16
     """Bits of a number in a message, besides one scale for each block. Below 16, differences are sent."""
     fragment: Annotated[int | None, Field(ge=1)] = None
