@@ -174,6 +174,10 @@ class Algorithm(Traits, ABC):
         """Return how often the node used information that was 0, 1, 2, ... steps old; empty for synchronous methods."""
         return []
 
+    def read_statistics(self, state: Any, peer: Peer) -> dict[str, int | float]:  # noqa: ARG002
+        """Return what `decentral.stats` has besides the keys of all methods, such as what a method has chosen."""
+        return {}
+
     async def serve(self, state: Any, peer: Peer) -> Tensor:  # noqa: ARG002
         """Answer other nodes after this node's last step, until all nodes are done; most methods do nothing."""
         return torch.zeros(())

@@ -43,7 +43,8 @@ def read_statistics(node: Node, neighbors: Collection[int]) -> Statistics:
     if count == 0 or (distance == UNKNOWN and algorithm.centralized and algorithm.needs_equal_models):
         distance = 0.0
     staleness = algorithm.staleness(node.state)
-    return build_statistics(node.round, driver.bytes_sent[peer.node], node.waited_s, count, lost, staleness, distance)
+    common = build_statistics(node.round, driver.bytes_sent[peer.node], node.waited_s, count, lost, staleness, distance)
+    return common | algorithm.read_statistics(node.state, peer)
 
 
 def measure_distances(node: Node) -> None:

@@ -92,7 +92,7 @@ def test_cliques_cover_every_edge_and_no_other_pair(seed: int) -> None:
 
 def test_listed_groups_may_overlap_and_have_their_own_bits() -> None:
     streams = build_streams(shipped("complete", 4), [[1, 0], [2, 3], {"nodes": [0, 2], "bits": 2}, [3]], 8)
-    assert streams == (((0, 1), 8), ((2, 3), 8), ((0, 2), 2), ((3,), 8))
+    assert [stream[:2] for stream in streams] == [((0, 1), 8), ((2, 3), 8), ((0, 2), 2), ((3,), 8)]
 
 
 @pytest.mark.parametrize(

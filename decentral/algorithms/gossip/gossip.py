@@ -187,6 +187,9 @@ class Gossip(Algorithm):
     def staleness(self, state: GossipState) -> list[int]:
         return self.parts[1].staleness(state.mixer)
 
+    def read_statistics(self, state: GossipState, peer: Peer) -> dict[str, int | float]:
+        return self.parts[1].read_statistics(state.mixer, state.x, peer)
+
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
         return self.parts[1].decode_payload(payload, x, peer)
 

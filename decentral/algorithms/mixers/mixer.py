@@ -83,6 +83,9 @@ class Mixer(ABC):
     def staleness(self, state: Any) -> list[int]:  # noqa: ARG002
         return []
 
+    def read_statistics(self, state: Any, x: Tensor, peer: Peer) -> dict[str, int | float]:  # noqa: ARG002
+        return {}
+
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:  # noqa: ARG002
         return payload
 

@@ -138,7 +138,7 @@ def topology_svg(topology: TopologySummary, *, prefix: str, label: str) -> str:
     if topology.plan is not None:  # each edge has the color of its first stream, and later streams lie below
         groups = [*enumerate(topology.plan.groups)][::-1]
         first = {pair: index for index, group in groups for pair in combinations(sorted(group.nodes), 2)}
-        edges = sorted(edges, key=lambda edge: -first[edge[:2]])
+        edges = sorted((edge for edge in edges if edge[:2] in first), key=lambda edge: -first[edge[:2]])
         colors = [choose_color(first[i, j]) for i, j, _ in edges]
         widths = np.full(len(edges), 1.8 * thin)
     axes.add_collection(

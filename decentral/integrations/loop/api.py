@@ -250,6 +250,9 @@ def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
       numbers it is estimated from a sample. It is -1 before the first exchange, and where a node never sees its
       neighbors' models: at a hub, and with tokens, relay-sgd, power-gossip and alone.
 
+    Streams that fit themselves to their links add `streams`, the node's number of them, and of its slowest one: `bits`,
+    `fragment` (numbers in a message), `window` (messages), `pass_s` and `round_trip_s`.
+
     Args:
         optimizer: the optimizer that `wrap` returned, or the model.
 

@@ -44,6 +44,8 @@ class Plan(Section):
     """Number of nodes."""
     groups: list[PlannedGroup] = Field(min_length=1)
     """They may overlap, and must connect all nodes."""
+    spares: list[tuple[int, int]] = Field([])
+    """Links that become streams while a node is dead with which both ends share one."""
     source: str = "a file"
     """Where rates and latencies came from, for the reader."""
 
@@ -79,30 +81,33 @@ class Plan(Section):
             raise ConfigError(f"{path}: cannot be read ({getattr(error, 'strerror', 'no text')})") from error
 
     def _check(self, name: str) -> None:
-        for members in (group.nodes for group in self.groups):
+        for members in [*(group.nodes for group in self.groups), *map(list, self.spares)]:
             if len({*members}) < len(members) or not all(0 <= node < self.nodes for node in members):
                 required = f"different nodes from 0 to {self.nodes - 1}"
                 raise ConfigError(f"{name}: found the group {members}; required: {required}")
-        if apart := sorted({*range(self.nodes)} - nx.node_connected_component(self.build_graph(), 0)):
+        if apart := sorted({*range(self.nodes)} - nx.node_connected_component(self.build_graph(with_spares=False), 0)):
             raise ConfigError(f"{name}: found no chain of groups from node 0 to node {apart[0]}; add one to join them")
 
     def to_yaml(self) -> str:
         """Return the text of its file."""
-        lines = ["# Give this file as `topology`. Only nodes, and the bits that a group may have, change the run."]
+        lines = [
+            "# Give this file as `topology`. A group may also have `bits`; source, mbit_s and ms are for the reader."
+        ]
         lines += [f"nodes: {self.nodes}", f"source: {json.dumps(self.source)}", "groups:"]
         for group in self.groups:
             values = group.model_dump(exclude_none=True).items()
             lines.append(f"  - {{{', '.join(f'{key}: {value}' for key, value in values)}}}")
-        return "\n".join([*lines, ""])
+        return "\n".join([*lines, *([f"spares: {[*map(list, self.spares)]}"] if self.spares else []), ""])
 
     @property
     def fingerprint(self) -> int:
         """CRC of all that changes a run."""
-        return crc32(repr([(sorted(group.nodes), group.bits) for group in self.groups]).encode())
+        return crc32(repr([(sorted(group.nodes), group.bits) for group in self.groups] + self.spares).encode())
 
-    def build_graph(self) -> nx.Graph:
+    def build_graph(self, with_spares: bool = True) -> nx.Graph:
         """Return the links that the groups need."""
         graph = nx.empty_graph(self.nodes)
+        graph.add_edges_from(self.spares if with_spares else ())
         graph.add_edges_from(edge for group in self.groups for edge in combinations(group.nodes, 2))
         return graph
 
@@ -110,6 +115,7 @@ class Plan(Section):
         """Return a few lines; in a large job, one for each size of groups."""
         degree, count = max(degree for _, degree in self.build_graph().degree), len(self.groups)
         kind = "one stream, an all-reduce" if count == 1 else f"{count} streams"
+        kind += f" and {len(self.spares)} spare link{'s' * (len(self.spares) > 1)}" if self.spares else ""
         lines = [f"plan from {self.source}: {kind}; a node has up to {degree} of {self.nodes - 1} others as neighbors"]
         if count <= LISTED_GROUPS:
             return lines + [f"  nodes {_name_nodes(group.nodes)}{group.describe_links()}" for group in self.groups]

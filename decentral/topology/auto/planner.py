@@ -9,6 +9,7 @@ dealt into cliques that mix the clusters, in as many layers as it takes. So two 
 from math import ceil, inf
 from typing import NamedTuple
 
+import networkx as nx
 import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import csr_array
@@ -53,7 +54,21 @@ def arrange_groups(links: Links) -> Plan:
     while planner.clusters.max() > 0:
         planner.add_level()
     groups = [_describe(members, links) for members in planner.groups or [[0]]]
-    return Plan(nodes=len(links.rates), groups=groups, source=links.source)
+    plan = Plan(nodes=len(links.rates), groups=groups, source=links.source)
+    return plan.model_copy(update={"spares": _choose_spares(plan.build_graph(), planner.costs)})
+
+
+def _choose_spares(graph: nx.Graph, costs: Floats) -> list[tuple[int, int]]:
+    """Return the best links between the neighbors of each node without which the groups would fall apart."""
+    blocks, spares = sorted(nx.biconnected_components(graph), key=len, reverse=True), set()
+    known = np.where(np.isnan(costs), np.finfo(float).max, costs)
+    for node in nx.articulation_points(graph):
+        joined, *others = (sorted(block & {*graph[node]}) for block in blocks if node in block)
+        for side in others:
+            if np.isfinite((between := known[np.ix_(side, joined)]).min()):
+                i, j = np.unravel_index(between.argmin(), between.shape)
+                spares.add((min(side[i], joined[j]), max(side[i], joined[j])))
+    return sorted(spares)
 
 
 class _Planner:

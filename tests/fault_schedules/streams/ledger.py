@@ -1,4 +1,4 @@
-"""What each model must be, by the messages on the links; and who has been averaged with whom.
+"""What each model must be, by the letters that are sent and read; and who has been averaged with whom.
 
 A reply m to an offer q moves m - q from the owner, when it is sent, to the member, when it is read. So the sum of all
 models changes by nothing but steps, outer steps, copies, and replies that a death keeps from being read.
@@ -7,15 +7,14 @@ models changes by nothing but steps, outer steps, copies, and replies that a dea
 from collections import Counter, defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import networkx as nx
 import torch
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.messages import LEVELS, Act, Head
+from decentral.algorithms.mixers.streams.messages import LEVELS, Act, Head, Numbers
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
-from decentral.interface.effects import Outgoing, Payload
 from tests.fault_schedules.invariants import require
 from tests.fault_schedules.streams.schedule import Schedule
 
@@ -70,13 +69,15 @@ class Ledger:
             references = {index: each.reference[part].clone() for index, each in streams if each.reference is not None}
             self._snapshots[len(node.queued)] = Outdated(snapshot.clone(), references)
 
-    def see_sent(self, node: int, outgoing: Outgoing, heads: list[Head]) -> None:
+    def see_sent(self, node: int, letters: list[tuple[int, Head, Numbers | None]]) -> None:
         account, outdated = self.accounts[node], None
         copied: dict[int, tuple[Outdated, list[Encoded]]] = {}
-        for position, ((to, payload), head) in enumerate(zip(outgoing, heads, strict=True)):
+        for position, (to, head, numbers) in enumerate(letters):
+            self.counts["moves"] += head.act == Act.MOVE
+            sent: Any = numbers and numbers.packed
             outdated = self._snapshots.get(position, outdated)
             if head.act == Act.OFFER:
-                account.sent[to, head.number] = head, payload[1]
+                account.sent[to, head.number] = head, sent
             elif head.act == Act.COPY and (to, head.number) not in self._void:
                 assert outdated is not None
                 packed = torch.empty(LEVELS[16].count_bytes(len(outdated.snapshot)), dtype=torch.uint8)
@@ -84,7 +85,7 @@ class Ledger:
                 account.sent[to, head.number] = head._replace(bits=16), packed
             elif head.act == Act.REPLY and (offer := account.read.pop((to, head.number), None)) and head.bits:
                 self.met[head.stream, head.fragment].add((node, to))
-                self._move(account, (head, payload[1]), offer, -1.0)
+                self._move(account, (head, sent), offer, -1.0)
                 if outdated:
                     copied.setdefault(head.number, (outdated, []))[1].append(offer)
         for outdated, offers in copied.values():
@@ -100,14 +101,14 @@ class Ledger:
             if head.is_relative:
                 model.add_(outdated.references[head.stream], alpha=1 / len(offers))
 
-    def see_read(self, node: int, sender: int, head: Head, payload: Payload) -> None:
+    def see_read(self, node: int, sender: int, head: Head, packed: Any) -> None:
         account = self.accounts[node]
         if head.act == Act.OFFER:
-            account.read[sender, head.number] = head, payload[1]
+            account.read[sender, head.number] = head, packed
         is_reply = head.act in (Act.REPLY, Act.NO_LEADER)
         if is_reply and (offer := account.sent.pop((sender, head.number), None)) and head.bits:
             self.counts["copies" if offer[0].act == Act.COPY else "averages"] += 1
-            self._move(account, (head, payload[1]), offer, 1.0)
+            self._move(account, (head, packed), offer, 1.0)
 
     def see_loss(self, node: int, neighbor: int) -> None:
         account = self.accounts[node]

@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.messages import Act, Head
+from decentral.algorithms.mixers.streams.messages import HEAD_BYTES, Act, Head, read_letters
 from decentral.algorithms.mixers.streams.state import StreamsState
 from decentral.interface.effects import SENDER_DIED, Message, Outgoing, Responder
 from decentral.interface.peer import Peer
@@ -100,9 +100,11 @@ class Network:
 
     def _send(self, node: Node, outgoing: Outgoing) -> None:
         assert node.responder is not None
-        heads = [Head.read(payload[0]) for _, payload in outgoing]
-        self.ledger.see_sent(node.number, outgoing, heads)
-        for (to, payload), head in zip(outgoing, heads, strict=True):
+        for to, payload in outgoing:
+            head = Head.read(payload[0][:HEAD_BYTES])
+            require(
+                [*map(len, payload)] in [[*map(len, kind)] for kind in node.responder.kinds], "a message of no kind"
+            )
             self.counts["messages"] += 1
             self.counts["declines"] += head.act == Act.DECLINE
             if to in self.nodes and to not in node.lost:
@@ -137,7 +139,8 @@ class Network:
             message, head = node.inbox.popleft()
             if head is not None:
                 node.unread[message.sender] -= 1
-                self.ledger.see_read(node.number, message.sender, head, message.payload)
+                for letter in read_letters(message.payload)[0]:
+                    self.ledger.see_read(node.number, message.sender, *letter)
             else:
                 node.lost.add(message.sender)
                 self.ledger.see_loss(node.number, message.sender)

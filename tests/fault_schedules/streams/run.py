@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from decentral.algorithms.mixers.streams import streaming_node
+from decentral.algorithms.mixers.streams.rearrangement import take_judgment
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from tests.fault_schedules.invariants import require
 from tests.fault_schedules.streams.ledger import find_components
@@ -38,7 +39,7 @@ class Run(Network):
         self.farthest = dict.fromkeys(nodes, 0.0)
         self.may_copy: set[int] = set()
         # 1 and 2 bits take ten times as long to reach the rounding, so only some seeds wait for that.
-        is_slow = any(stream.bits <= 2 for stream in schedule.mixer.streams) and schedule.seed % 16
+        is_slow = any(stream.bits <= 2 or stream.adapts for stream in schedule.mixer.streams) and schedule.seed % 16
         self._most_spread = NEAR if is_slow else ROUNDING
         self._unmet = "the calm has not begun"
         self.pairs = {pair for stream in schedule.mixer.streams for pair in combinations(stream.members, 2)}
@@ -97,7 +98,17 @@ class Run(Network):
         node.peer.round += 1
         self.counts["steps"] += 1
         self._check_bounds(node.number, x)
+        self._judge_at_random(node)
         self._begin_step(node)
+
+    def _judge_at_random(self, node: Node) -> None:
+        """Let members leave a plan's groups far more often than slow links would."""
+        is_planned = self.schedule.mixer.spares is not None and self.schedule.task != "straight"
+        if is_planned and self.now_s < self.schedule.calm_s and self.random.random() < 3 / self.schedule.calm_s:
+            streams = self.schedule.mixer.streams
+            index = self.random.choice([index for index, each in enumerate(streams) if node.number in each.members])
+            take_judgment(node.responder.node, -1, index)  # type: ignore[union-attr]
+            self._send(node, node.responder.respond(None, self.now_s - self.origin_s))  # type: ignore[union-attr]
 
     def _check_bounds(self, number: int, x: Any) -> None:
         if self.schedule.task != "straight":
@@ -168,7 +179,9 @@ class Run(Network):
 
     def _look_for_end(self) -> None:
         self._check_references()
-        self._unmet = "a segment goes on" if self.ends else self.ledger.find_starved(self.nodes) or self._find_apart()
+        has_moved = any(node.state.partners for node in self.nodes.values())  # so a group need not join its members
+        starved = "" if has_moved else self.ledger.find_starved(self.nodes)
+        self._unmet = "a segment goes on" if self.ends else starved or self._find_apart()
         self.is_over, calm_s = not self._unmet, self.now_s - self.schedule.calm_s
         require(self.is_over or calm_s < MOST_CALM_S, f"in the calm, {self._unmet}")
         if not self.is_over:
@@ -219,9 +232,15 @@ def run_schedule(seed: int) -> Counter[str]:
         run.ledger.see_snapshot(node, fragment, taken)
         return taken
 
+    def watch_letters(node: StreamingNode) -> Any:
+        run.ledger.see_sent(node.peer.node, node.queued)
+        return take_outgoing(node)
+
+    take_outgoing = StreamingNode.take_outgoing
     room = 0 if run.schedule.has_little_room else streaming_node.PENDING_NUMBERS
     with (
         patch.object(StreamingNode, "take_snapshot", watch_snapshot),
+        patch.object(StreamingNode, "take_outgoing", watch_letters),
         patch.object(streaming_node, "PENDING_NUMBERS", room),
     ):
         run.finish()

@@ -1,13 +1,15 @@
 """The streams, the times and the faults of a seed. The fastest step takes about a second."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import inf
 from random import Random
 from typing import Any, Literal, NamedTuple
 
 import networkx as nx
+import numpy as np
 
 from decentral.algorithms.mixers.streams.free_running import Streams
+from decentral.topology.auto.planner import Links, arrange_groups
 from decentral.topology.graph_validation import validate_graph
 from decentral.topology.topology import Topology
 
@@ -71,8 +73,10 @@ def draw_schedule(seed: int) -> Schedule:
     length, fragments = random.choice([3, 16, 70]), random.choice([1, 1, 2, 2, 2, 3, 3, 4, random.randint(5, 12)])
     size = length * fragments - random.randrange(length)
     momentum = random.choice({"still": [0, 0, 0.8], "quadratic": [0, 0.6, 0.8, 0.8], "straight": [0]}[task])
-    nodes, mixer = _draw_streams(random, fragment=length, outer_momentum=momentum, window=random.choice([1, 2, 2, 4]))
-    links = sorted({(i, j) for stream in mixer.streams for i in stream.members for j in stream.members if i != j})
+    options = {"fragment": length, "outer_momentum": momentum, "window": random.choice([1, 2, 2, 4])}
+    nodes, mixer = _draw_streams(random, seed % 7 == 3, **options)
+    groups = [*(stream.members for stream in mixer.streams), *(mixer.spares or ())]
+    links = sorted({(i, j) for members in groups for i in members for j in members if i != j})
     calm_s = random.choices([15.0, 100.0, 400.0, 2500.0], [4, 5, 4, 1 if fragments < 5 else 0.3])[0]
     schedule = Schedule(
         *(seed, mixer, nodes, size, task),
@@ -87,7 +91,7 @@ def draw_schedule(seed: int) -> Schedule:
     return schedule
 
 
-def _draw_streams(random: Random, **options: Any) -> tuple[int, Streams]:
+def _draw_streams(random: Random, is_planned: bool, **options: Any) -> tuple[int, Streams]:
     nodes, layout = random.choice([2, 3, 3, 3, 4, 4, 4, 5, 6]), random.choice(["edges", "cliques", "all", "sites"])
     graph = nx.gnp_random_graph(nodes, {"edges": 0.2, "cliques": 0.5}.get(layout, 1), seed=random)
     graph.add_edges_from(nx.random_labeled_tree(nodes, seed=random).edges)
@@ -99,6 +103,10 @@ def _draw_streams(random: Random, **options: Any) -> tuple[int, Streams]:
         across = [node for site in sites for node in random.sample(site, random.randint(1, len(site)))]
         groups = [{"nodes": members, "bits": random.choice(widths)} for members in (*sites, across)]
     topology = Topology.static("drawn", validate_graph(graph, nodes, "drawn"), "metropolis")
+    if is_planned:
+        rates = nx.to_numpy_array(graph, range(nodes)) * [random.choice([1e6, 1e8, 1e8]) for _ in range(nodes)]
+        plan = arrange_groups(Links(np.minimum(rates, rates.T), 0 * rates, "drawn"))
+        return nodes, Streams(**options | {"window": None}).for_topology(replace(topology, plan=plan))
     return nodes, Streams(groups=groups, bits=random.choice(widths), **options).for_topology(topology)  # type: ignore[arg-type]
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from decentral.algorithms.mixers.streams import free_running, member, pace
+from decentral.algorithms.mixers.streams import member, pace, responder
 from decentral.algorithms.mixers.streams.messages import Numbers
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.pace import Pace
@@ -73,7 +73,7 @@ MUTATIONS = {
     "endless patience": (Pace, "compute_patience_s", lambda *_: inf, 15, "during the standstill"),
     "no probes": (Pace, "begin_probes", lambda *_: [], 360, "during the standstill"),
     "late members are asked again": (StreamingNode, "is_absent", is_dead, 15, "more than `depth`"),
-    "the dead are not forgotten": (free_running, "forget_member", do_nothing, 9, "deadlock"),
+    "the dead are not forgotten": (responder, "forget_member", do_nothing, 9, "deadlock"),
 }
 """What is replaced and by what, the seed from which to search, and words of the violation."""
 

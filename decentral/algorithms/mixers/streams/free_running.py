@@ -25,141 +25,19 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.mixers.mixer import LOCAL_STEP
+from decentral.algorithms.mixers.streams.adaptation import MOST_IN_FLIGHT, WIDTHS, Adaptation
 from decentral.algorithms.mixers.streams.allocation import VectorPool
 from decentral.algorithms.mixers.streams.groups import Stream
-from decentral.algorithms.mixers.streams.member import answer_requests, end_offer, take_reply
-from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers, list_kinds
-from decentral.algorithms.mixers.streams.owner import begin_polls, end_poll, take_answer
-from decentral.algorithms.mixers.streams.state import Hold, Offer, OwnerPoll, StreamsState, StreamState
+from decentral.algorithms.mixers.streams.messages import Numbers, list_kinds, read_letters
+from decentral.algorithms.mixers.streams.responder import StreamResponder
+from decentral.algorithms.mixers.streams.state import StreamsState
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from decentral.compression.block_levels import LEVELS
 from decentral.interface.algorithm import OUTDATED_WEIGHT
-from decentral.interface.effects import Outgoing
 from decentral.interface.guarantees import Guarantee
-from decentral.interface.peer import SENDER_DIED, Message, Payload, Peer
+from decentral.interface.peer import Payload, Peer
 from decentral.topology.topology import Topology
-
-
-@dataclass(slots=True)
-class StreamResponder:
-    """The `Responder` of a node; it keeps nothing but in the node's state."""
-
-    node: StreamingNode
-    kinds: tuple[Payload, ...]
-    depth: int
-    budget: float
-    has_stepped: bool = False
-    is_last: bool = False
-    wake_s: float = inf
-
-    def settle(self, now_s: float) -> Outgoing:
-        node, pace = self.node, self.node.state.pace
-        node.now_s = now_s
-        if not node.state.streams:
-            node.set_up()
-        node.follow_replacement()
-        follow_bridges(node)
-        for number, neighbor in pace.neighbors.items():
-            neighbor.is_dead = number in node.peer.lost
-        node.apply_pending_()
-        if self.has_stepped:
-            pace.count_step(now_s)
-            node.state.averages_at_step = node.state.averages
-            for number in pace.begin_probes(now_s):
-                node.send(number, Head(Act.PROBE))
-        elif pace.stepped_s == -inf:
-            node.state.rewind(now_s)
-            pace.mark_active(now_s)
-        if self.is_last:
-            pace.is_done = True
-            for number in sorted(pace.neighbors.keys() - node.peer.lost):
-                node.send(number, Head(Act.NEWS))
-        self._go_on()
-        return node.take_outgoing()
-
-    def respond(self, message: Message | None, now_s: float) -> Outgoing:
-        node = self.node
-        node.now_s = now_s
-        node.follow_replacement()
-        follow_bridges(node)
-        if message is not None and message.sender in node.state.pace.neighbors:
-            if message.kind == SENDER_DIED:
-                forget_member(node, message.sender)
-            else:
-                head, request = Head.read(message.payload[0]).split()
-                self._handle(message.sender, head, *message.payload[1:])
-                if request is not None:
-                    self._go_on()  # or the sender's requests could keep a fragment from the node's own for ever
-                    self._handle(message.sender, request)
-        self._go_on()
-        return node.take_outgoing()
-
-    def _handle(self, sender: int, head: Head, packed: Tensor | None = None) -> None:
-        node, pace = self.node, self.node.state.pace
-        pace.hear(sender, head, node.now_s)
-        if head.act == Act.REQUEST:
-            node.state.waiting.append(Hold(sender, head, node.now_s, pace.steps))
-        elif head.act in (Act.REPLY, Act.NO_LEADER):
-            take_reply(node, sender, head, packed)
-        elif head.act == Act.PROBE:
-            node.send(sender, Head(Act.ECHO))
-        elif head.act == Act.ECHO:
-            pace.end_probe(sender, node.now_s)
-        elif head.act != Act.NEWS:
-            take_answer(node, sender, head, packed)
-
-    def _go_on(self) -> None:
-        """Do all that can be done now, and find the time of the next deadline."""
-        node, state = self.node, self.node.state
-        for poll in [
-            hold for hold in state.holds.values() if isinstance(hold, OwnerPoll) and hold.deadline_s <= node.now_s
-        ]:
-            end_poll(node, poll)
-        self.wake_s = answer_requests(node) if state.waiting else inf
-        for index in sorted(state.streams, key=self._find_turn_s):
-            begin_polls(node, index)
-        if state.pace.is_done:
-            node.apply_pending_()
-        self.wake_s = min(
-            [self.wake_s, *(hold.deadline_s for hold in state.holds.values() if isinstance(hold, OwnerPoll))]
-        )
-
-    def _find_turn_s(self, index: int) -> float:
-        stream = self.node.state.streams[index]
-        return stream.turns_s[stream.queue[0]] if stream.queue else 0.0
-
-
-def forget_member(node: StreamingNode, member: int) -> None:
-    """End all exchanges with a neighbor that is gone."""
-    state = node.state
-    state.pace.meet(member, node.now_s)
-    state.pace.neighbors[member].is_dead = True
-    state.waiting = [request for request in state.waiting if request.owner != member]
-    for holds in (state.holds, state.overdue):
-        for fragment, hold in [*holds.items()]:
-            if isinstance(hold, Offer) and hold.owner == member:
-                del holds[fragment]
-                end_offer(node, hold, None)
-            elif isinstance(hold, OwnerPoll) and member in hold.awaited:
-                hold.awaited.remove(member)
-                if not hold.awaited:
-                    end_poll(node, hold)
-
-
-def follow_bridges(node: StreamingNode) -> None:
-    """Keep a stream of 16 bits on each link around lost neighbors; its index follows from its two members."""
-    state, me, nodes, first = node.state, node.peer.node, node.peer.nodes, len(node.options.streams)
-    present = {first + min(me, other) * nodes + max(me, other) for other in [*node.peer.bridges]}
-    for index in present.union(index for index in state.streams if index >= first):
-        node.streams[index] = stream = Stream(divmod(index - first, nodes), 16)
-        other = sum(stream.members) - me
-        if index not in state.streams:
-            state.streams[index] = StreamState(None, [0] * len(node.parts), [0.0] * len(node.parts))
-            state.pace.meet(other, node.now_s)
-        elif index not in present:
-            forget_member(node, other)
-            del state.streams[index], node.streams[index], state.pace.neighbors[other]
 
 
 class _Plan(NamedTuple):
@@ -168,6 +46,8 @@ class _Plan(NamedTuple):
     streams: dict[int, Stream]
     parts: list[slice]
     window: int
+    linked: set[int]
+    spares: dict[int, set[int]]
     kinds: tuple[Payload, ...]
     depth: int
     pool: VectorPool
@@ -219,8 +99,9 @@ class Streams(PacingOptions, StreamMixer):
     def build_responder(self, state: StreamsState, x: Tensor, peer: Peer, **events: bool) -> StreamResponder:
         """Return the responder of a node, which knows whether that `has_stepped`, or the step `is_last`."""
         plan = self._plan(peer.node, len(x))
-        node = StreamingNode(self, {**plan.streams}, plan.parts, plan.window, plan.pool, state, x, peer)
-        return StreamResponder(node, plan.kinds, plan.depth, self.budget, **events)
+        node = StreamingNode(self, {**plan.streams}, *plan[1:5], plan.pool, state, x, peer)
+        is_fixed = self.window is not None, self.fragment is not None
+        return StreamResponder(node, plan.kinds, plan.depth, self.budget, *is_fixed, **events)
 
     @cached_property
     def _plan(self) -> Callable[[int, int], _Plan]:
@@ -230,16 +111,23 @@ class Streams(PacingOptions, StreamMixer):
         own = {index: stream for index, stream in enumerate(self.streams) if node in stream.members}
         parts, shared = self.split_model(size), Counter(j for s in own.values() for j in s.members if j != node)
         window = self.window or (2 if len(parts) >= 8 * self.largest_group else 1)
-        kinds = list_kinds(parts[0].stop, {stream.bits for stream in self.streams})
+        widths = {stream.bits for stream in self.streams}.union(WIDTHS if self.adapts else ())
+        spares = {
+            other: {j for stream in self.streams if other in stream.members for j in stream.members} & shared.keys()
+            for other in (sum(link) - node for link in self.spares or () if node in link)
+        }
         # A window each of requests, offers and replies; a probe, an echo, and the news of the last step.
-        return _Plan(own, parts, window, kinds, 3 * window * max(shared.values(), default=0) + 3, VectorPool())
+        most = max(min(len(parts), MOST_IN_FLIGHT), window) if self.adapts and self.window is None else window
+        depth = 3 * most * max(shared.values(), default=0) + 3 + 3 * self.adapts * (window + 2)
+        kinds = list_kinds(parts[0].stop, widths, self.adapts)
+        return _Plan(own, parts, window, {*shared, *spares}, spares, kinds, depth, VectorPool())
 
     def resume(self, state: StreamsState, peer: Peer) -> None:  # noqa: ARG002
         state.pace.is_done, state.pace.stepped_s = False, -inf
         for stream in state.streams.values():
             stream.tried.clear()
         for neighbor in state.pace.neighbors.values():
-            neighbor.is_done = False
+            neighbor.is_done, neighbor.round_trip_s = False, inf
 
     def follow_jump(self, state: StreamsState) -> None:
         state.is_replaced = True  # for the responder, which may be at work in another thread
@@ -253,10 +141,29 @@ class Streams(PacingOptions, StreamMixer):
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
         if len(payload) == 1:
             return payload
-        bits, length = Head.read(payload[0]).bits, self._plan(peer.node, len(x)).parts[0].stop
-        if bits not in LEVELS or LEVELS[bits].count_bytes(length) != len(payload[1]):
-            raise ValueError(f"its {len(payload[1])} bytes are not {length} numbers of {bits} bits")
-        return (Numbers(bits, False, payload[1]).add_to_(torch.zeros(length)),)
+        length, decoded = self._plan(peer.node, len(x)).parts[0].stop, []
+        for head, packed in read_letters(payload)[0]:
+            assert packed is not None
+            if head.bits not in LEVELS or LEVELS[head.bits].count_bytes(length) != len(packed):
+                raise ValueError(f"its {len(packed)} bytes are not {length} numbers of {head.bits} bits")
+            decoded.append(Numbers(head.bits, False, packed).add_to_(torch.zeros(length)))
+        return tuple(decoded)
+
+    def read_statistics(self, state: StreamsState, x: Tensor, peer: Peer) -> dict[str, int | float]:
+        if not self.adapts:
+            return {}
+        plan, streams = self._plan(peer.node, len(x)), [*state.streams.values()]
+        owning = [(each.adaptation, each) for each in streams if each.adaptation and len(each.present) > 1]
+        own, stream = max(owning, key=lambda pair: pair[0].slowness / pair[0].bits, default=(None, None))
+        own, length = own or Adaptation(plan.window), plan.parts[0].stop
+        return {
+            "streams": len(owning),
+            "bits": own.bits,
+            "fragment": own.bundle * length,
+            "window": own.window // own.bundle,
+            "pass_s": len(stream.queue) / own.exchanges_s if stream and own.exchanges_s else 0.0,
+            "round_trip_s": state.pace.find_round_trip_s(stream.present) if stream else 0.0,
+        }
 
     def describe_traffic(self) -> str:
         return ": one pass over the model in each stream, which is the most; on slow links a pass takes many steps"

@@ -11,6 +11,7 @@ from decentral.errors import ConfigError
 from decentral.topology.topology import Topology
 
 Bits = Literal[16, 8, 4, 2, 1]
+Width = Literal[16, 8, 4, 2, 1, "auto"]
 
 
 class Group(Section):
@@ -28,24 +29,30 @@ Groups = Literal["cliques", "edges"] | list[list[int] | Group]
 class Stream(NamedTuple):
     members: tuple[int, ...]  # ascending
     bits: Bits
+    adapts: bool = False  # whether owners choose the bits, of which `bits` are the most
+
+    @classmethod
+    def build(cls, members: Sequence[int], bits: Width) -> "Stream":
+        """Return the stream of some nodes."""
+        return cls(tuple(sorted(members)), 8, adapts=True) if bits == "auto" else cls(tuple(sorted(members)), bits)
 
 
-def build_streams(topology: Topology, groups: str | Sequence[Any], bits: Bits) -> tuple[Stream, ...]:
+def build_streams(topology: Topology, groups: str | Sequence[Any], bits: Width) -> tuple[Stream, ...]:
     """Return the streams that the option `groups` describes, the same on all nodes.
 
     Raises:
         ConfigError: a listed group is no clique of the graph, or the groups do not connect all nodes.
     """
     if groups == "cliques" and topology.plan is not None:
-        return tuple(Stream(tuple(sorted(group.nodes)), group.bits or bits) for group in topology.plan.groups)
+        return tuple(Stream.build(group.nodes, group.bits or bits) for group in topology.plan.groups)
     if isinstance(groups, str):
         found = topology.edges if groups == "edges" else cover_with_cliques(topology)
-        return tuple(Stream(members, bits) for members in found or [(0,)])
+        return tuple(Stream.build(members, bits) for members in found or [(0,)])
     sections = [Group.model_validate(group) if isinstance(group, Mapping) else group for group in groups]
-    listed: list[tuple[Any, Bits]] = [
+    listed: list[tuple[Any, Width]] = [
         (group.nodes, group.bits) if isinstance(group, Group) else (group, bits) for group in sections
     ]
-    streams = tuple(Stream(tuple(sorted(nodes)), own_bits) for nodes, own_bits in listed)
+    streams = tuple(Stream.build(nodes, own_bits) for nodes, own_bits in listed)
     for stream in streams:
         _check_members(stream.members, topology)
     _check_connected(streams, topology.nodes)

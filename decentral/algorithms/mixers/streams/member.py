@@ -9,6 +9,14 @@ from decentral.algorithms.mixers.streams.state import Hold, Offer
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 
 
+def take_request(node: StreamingNode, owner: int, head: Head) -> None:
+    """Keep a request for its answer; decline one of a stream that the node does not take part in now."""
+    if head.stream in node.state.streams and head.stream not in node.closing:
+        node.state.waiting.append(Hold(owner, head, node.now_s, node.state.pace.steps))
+    else:
+        node.send(owner, head._replace(act=Act.DECLINE, tag=~head.tag % (1 << 32), turn_s=inf))
+
+
 def answer_requests(node: StreamingNode) -> float:
     """Answer the requests that need not wait; return the time at which to try again, if nothing happens before."""
     state, again_s = node.state, inf
@@ -46,7 +54,7 @@ def find_holder(node: StreamingNode, fragment: int) -> Hold | None:
 def _offer(node: StreamingNode, request: Hold) -> None:
     head, state = request.request, node.state
     snapshot, leap, copies = node.take_snapshot(head.fragment)
-    numbers = node.encode(snapshot, head.stream, None if copies else node.get_reference(head))
+    numbers = node.encode(snapshot, head, None if copies else node.get_reference(head))
     state.holds[head.fragment] = Offer(request.owner, head, node.now_s, state.pace.steps, numbers, leap, copies)
     node.send(request.owner, head._replace(act=Act.COPY if copies else Act.OFFER), None if copies else numbers)
 
@@ -70,7 +78,7 @@ def take_reply(node: StreamingNode, owner: int, head: Head, packed: Tensor | Non
             state.streams[head.stream].turns_s[fragment] = node.now_s
             if head.act == Act.NO_LEADER:
                 node.mark_averaged(offer)
-    if mean is not None:
+    if mean is not None and head.stream in state.streams:
         _move_reference(node, owner, head, mean)
 
 

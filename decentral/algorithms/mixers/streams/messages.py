@@ -1,6 +1,9 @@
 """The messages of free-running streams: a short head, and in offers and replies the numbers of a fragment."""
 
+from collections import deque
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
+from itertools import islice
 from struct import Struct
 from typing import NamedTuple, Self
 from zlib import crc32
@@ -11,9 +14,11 @@ from torch import Tensor
 from decentral.compression.block_levels import LEVELS
 from decentral.interface.peer import Payload
 
-_HEAD = Struct("<3B?IIIIfdfIIIf")
+_HEAD = Struct("<3B?IIIIfdfIIIfB")
 _TAG = Struct("<III")
 HEAD_BYTES = _HEAD.size
+BUNDLES = (1, 2, 4)
+"""How many heads a message may have; each has as many numbers."""
 
 
 class Act(IntEnum):
@@ -28,6 +33,10 @@ class Act(IntEnum):
     NEWS = 6  # only the sender's pace
     PROBE = 7  # of a silent neighbor, which echoes it at once
     ECHO = 8
+    PING = 9  # the same, to measure the round trip
+    PONG = 10
+    SLOW = 11  # the receiver holds up the stream
+    MOVE = 12  # the sender has left the stream for a pair with the node `number`; or is back, if that is its own
 
 
 class Head(NamedTuple):
@@ -46,6 +55,7 @@ class Head(NamedTuple):
     next_number: int = 0
     next_tag: int = 0
     next_turn_s: float = 0.0
+    width: int = 0  # bits that the request asks for, also one that rides along
 
     @classmethod
     def read(cls, tensor: Tensor) -> Self:
@@ -57,7 +67,11 @@ class Head(NamedTuple):
     def carry(self, request: Self) -> Self:
         """Return this head with a request of the same stream, which so takes no message of its own."""
         return self._replace(
-            next_fragment=request.fragment, next_number=request.number, next_tag=request.tag, next_turn_s=request.turn_s
+            next_fragment=request.fragment,
+            next_number=request.number,
+            next_tag=request.tag,
+            next_turn_s=request.turn_s,
+            width=request.width,
         )
 
     def split(self) -> tuple[Self, Self | None]:
@@ -101,8 +115,58 @@ class Numbers(NamedTuple):
         return target
 
 
-def list_kinds(length: int, widths: set[int]) -> tuple[Payload, ...]:
+Letter = tuple[Head, Tensor | None]
+"""A head, and the packed numbers that belong to it."""
+
+
+def list_kinds(length: int, widths: set[int], bundles: bool = False) -> tuple[Payload, ...]:
     """Return an example of each payload, for fragments of `length` numbers in streams of these bits."""
-    head = torch.empty(HEAD_BYTES, dtype=torch.uint8)
-    sizes = sorted({LEVELS[bits].count_bytes(length) for bits in widths | {16}})
-    return (head,), *((head, torch.empty(size, dtype=torch.uint8)) for size in sizes)
+    counts = BUNDLES if bundles else (1,)
+    sizes = [(count, bits) for bits in sorted(widths | {16}) for count in counts if count <= _count_most(bits)]
+    heads = {count: torch.empty(count * HEAD_BYTES, dtype=torch.uint8) for count in counts}
+    packed = dict.fromkeys((count, count * LEVELS[bits].count_bytes(length)) for count, bits in sizes)
+    return (
+        *((each,) for each in heads.values()),
+        *((heads[count], torch.empty(size, dtype=torch.uint8)) for count, size in packed),
+    )
+
+
+def _count_most(bits: int) -> int:
+    return min(max(8 // (bits or 1), 1), BUNDLES[-1])
+
+
+def bundle_letters(letters: Sequence[Letter], bundles: bool) -> Iterator[Payload]:
+    """Yield the messages for the letters to one node, whose order stays.
+
+    A request rides on a letter of its stream before it. With `bundles`, like letters in a row share a message.
+    """
+    left = deque(letters)
+    while left:
+        first, count = left[0][0], 1
+        while bundles and 2 * count <= min(_count_most(first.bits), len(left)):
+            if any(_sort(head) != _sort(first) for head, _ in islice(left, count, 2 * count)):
+                break
+            count *= 2
+        taken = [left.popleft() for _ in range(count)]
+        heads, numbers = [head for head, _ in taken], [packed for _, packed in taken if packed is not None]
+        for place, head in enumerate(heads):
+            if left and left[0][0].act == Act.REQUEST and left[0][0].stream == head.stream:
+                heads[place] = head.carry(left.popleft()[0])
+        written = torch.frombuffer(bytearray(b"".join(_HEAD.pack(*head) for head in heads)), dtype=torch.uint8)
+        if first.bits:
+            yield written, (numbers[0] if count == 1 else torch.cat(numbers)).cpu()
+        else:
+            yield (written,)
+
+
+def _sort(head: Head) -> tuple[int, int, bool]:
+    return head.bits, head.stream, head.act == Act.REQUEST
+
+
+def read_letters(payload: Payload) -> tuple[list[Letter], list[Head]]:
+    """Return the letters of a message, and the requests that ride on them, which come after all."""
+    split = [Head._make(fields).split() for fields in _HEAD.iter_unpack(payload[0].numpy().data)]
+    numbers: Sequence[Tensor | None] = payload[1:] if len(split) == 1 else [*payload[-1].chunk(len(split))]
+    numbers = numbers if len(payload) > 1 else [None] * len(split)
+    letters = [(head, packed) for (head, _), packed in zip(split, numbers, strict=True)]
+    return letters, [request for _, request in split if request is not None]

@@ -5,6 +5,7 @@ from math import inf
 from numpy import float32
 from torch import Tensor
 
+from decentral.algorithms.mixers.streams.adaptation import LEAST_PASS
 from decentral.algorithms.mixers.streams.member import find_holder
 from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers
 from decentral.algorithms.mixers.streams.state import OwnerPoll
@@ -18,17 +19,21 @@ def begin_polls(node: StreamingNode, index: int) -> None:
     """Fill the node's window in a stream, as long as some member steps."""
     state, me = node.state, node.peer.node
     stream, pace = state.streams[index], state.pace
-    if stream.polls >= node.window:
+    window, bundle = (node.window, 1) if (own := stream.adaptation) is None else (own.window, own.bundle)
+    if stream.polls > window - bundle or index in node.closing:
         return
-    if (present := [j for j in node.streams[index].members if not node.is_absent(j)]) != stream.present:
+    has_left = (index, me) in state.partners
+    present = [j for j in node.streams[index].members if not node.is_absent(j)]
+    present = [j for j in present if ((index, j) in state.partners) == has_left] if state.partners else present
+    if present != stream.present:
         _take_fragments(node, index, present)
-    if present == [me] and state.momentum is None:  # alone, an exchange is only an outer step
+    if present == [me] and (state.momentum is None or has_left):  # alone, an exchange is only an outer step
         return
     if pace.is_done and all(j == me or pace.neighbors[j].is_done for j in present):
         return
     # A node whose step takes long goes on for the sake of the others.
     serves_others = len(present) > 2 and node.now_s >= pace.outrun_s
-    while stream.polls < node.window and (serves_others or node.has_room(index, me)):
+    while stream.polls < window and (serves_others or node.has_room(index, me)):
         if (fragment := _choose_fragment(node, index)) is None:
             return
         _begin(node, index, fragment)
@@ -50,9 +55,12 @@ def _take_fragments(node: StreamingNode, index: int, present: list[int]) -> None
 def _choose_fragment(node: StreamingNode, index: int) -> int | None:
     """Return the first fragment of the queue that is free, unless the stream has to wait for one before it."""
     stream, pace = node.state.streams[index], node.state.pace
+    pause_s = 0.0 if stream.adaptation is None or pace.step_s == inf else LEAST_PASS * pace.step_s
     for fragment in stream.queue[: len(node.state.holds) + _LOOKAHEAD]:
         news, tried_s = stream.tried.get(fragment, (0, -inf))
         if pace.news == news or node.now_s - tried_s < pace.step_s / 2:  # about once a step at most
+            continue
+        if node.now_s - tried_s < pause_s and stream.turns_s[fragment] >= tried_s:
             continue
         if (holder := find_holder(node, fragment)) is None:
             return fragment
@@ -70,6 +78,7 @@ def _begin(node: StreamingNode, index: int, fragment: int) -> None:
         stream.tags[fragment] = (stream.tags[fragment] + 1) % (1 << 32)
     turn_s = float(float32(stream.turns_s[fragment]))  # as the members read it: all must agree on the order
     head = Head(Act.REQUEST.value, 0, False, False, index, fragment, state.requests, stream.tags[fragment], turn_s)
+    head = head._replace(width=(stream.adaptation or node.streams[index]).bits)
     # Each owner begins with the member after itself. In one order for all, they would queue at one line after another.
     awaited = sorted((j for j in stream.present if j != me), key=lambda j: (j < me, j))
     deadline_s = node.now_s + max(map(state.pace.compute_patience_s, awaited), default=0.0)
@@ -92,6 +101,8 @@ def take_answer(node: StreamingNode, member: int, head: Head, packed: Tensor | N
             node.send(member, head._replace(act=Act.REPLY))
         return
     pace.record_answer(member, poll.began_s, node.now_s)
+    if (own := node.state.streams[head.stream].adaptation) is not None and head.act == Act.OFFER:
+        own.answers_s[member] = min(own.answers_s.get(member, inf), node.now_s - poll.began_s)
     poll.awaited.remove(member)
     poll.answers[member] = head
     if packed is not None:
@@ -125,6 +136,8 @@ def end_poll(node: StreamingNode, poll: OwnerPoll) -> None:
             node.mark_averaged(poll)
         if acts:  # all have declined, so the fragment stays first in the queue
             return
+    if stream.adaptation is not None:
+        stream.adaptation.exchanges += 1
     if head.fragment in stream.queue:
         stream.queue.remove(head.fragment)
         stream.queue.append(head.fragment)
@@ -142,8 +155,8 @@ def _average(node: StreamingNode, poll: OwnerPoll, snapshot: Tensor, copies: boo
     mean.div_(len(poll.offers) + (not copies))
     needs_whole = any(answer.act != Act.DECLINE and not answer.is_relative for answer in poll.answers.values())
     # Those who get the whole mean take it as their reference, so the others' must move as far.
-    step = node.encode(mean, head.stream, reference, is_wide=needs_whole or copies) if relative else None
-    whole = node.encode(mean, head.stream, None) if needs_whole else None
+    step = node.encode(mean, head, reference, is_wide=needs_whole or copies) if relative else None
+    whole = node.encode(mean, head, None) if needs_whole else None
     for member, answer in poll.answers.items():
         follows = answer.is_relative or (answer.act == Act.DECLINE and answer.tag == head.tag)
         if (reply := step if follows else whole) and (follows or answer.act != Act.DECLINE):

@@ -29,6 +29,8 @@ class Neighbor:
     step_s: float = inf
     answer_s: float = inf  # how long it usually takes to answer a request; infinite before the first answer
     probed_s: float = inf  # when the node sent the probe that it has yet to echo
+    pinged_s: float = inf  # the same of a ping
+    round_trip_s: float = inf  # the shortest since the links were last idle, at the beginning of a segment
     overdue: dict[int, float] = field(default_factory=dict)  # by number, when the requests began that were given up
     is_done: bool = False
     is_dead: bool = False
@@ -136,3 +138,15 @@ class Pace:
         neighbor.overdue.pop(_PROBE, None)
         self.record_answer(node, neighbor.probed_s, now_s)
         neighbor.probed_s = inf
+
+    def end_ping(self, node: int, now_s: float) -> None:
+        """Record the answer to a ping."""
+        neighbor = self.neighbors[node]
+        if neighbor.pinged_s <= now_s:
+            neighbor.round_trip_s = min(neighbor.round_trip_s, now_s - neighbor.pinged_s)
+        neighbor.pinged_s = inf
+
+    def find_round_trip_s(self, nodes: list[int]) -> float:
+        """Return the longest known round trip to some nodes."""
+        trips_s = (self.neighbors[node].round_trip_s for node in nodes if node in self.neighbors)
+        return max((trip_s for trip_s in trips_s if trip_s < inf), default=0.0)

@@ -56,6 +56,8 @@ class ScheduledStreams(StreamMixer):
     """Steps from the snapshot of a fragment to its change, during which its messages travel."""
 
     def __post_init__(self) -> None:
+        if self.bits == "auto":
+            raise ConfigError("found `bits: auto` with a fixed schedule, whose bits cannot follow links; give a number")
         if (in_flight := self.fragments_per_step * (self.delay + 1)) > MAX_IN_FLIGHT:
             raise ConfigError(
                 f"found fragments_per_step x (delay + 1) = {in_flight:g} fragments in flight; required: at most "
@@ -65,7 +67,7 @@ class ScheduledStreams(StreamMixer):
 
     @cached_property
     def _has_references(self) -> bool:
-        return min((stream.bits for stream in self.streams), default=self.bits) < 16
+        return any(stream.bits < 16 for stream in self.streams) if self.streams else self.bits not in (None, 16)
 
     @cached_property
     def _find_schedule(self) -> Callable[[int], FixedSchedule]:
@@ -79,7 +81,7 @@ class ScheduledStreams(StreamMixer):
         fragments = len(self.split_model(len(x)))
         references = {
             index: StreamReference(x.clone(), [-1] * fragments)
-            for index, (members, bits) in enumerate(self.streams)
+            for index, (members, bits, _) in enumerate(self.streams)
             if peer.node in members and len(members) > 1 and bits < 16
         }
         return ScheduledState(OuterMomentum.start_at(x, self), references)
@@ -125,7 +127,7 @@ class ScheduledStreams(StreamMixer):
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
         if not payload or payload[0].dtype != torch.uint8:
             return payload
-        parts, widths = self.split_model(len(x)), {bits for members, bits in self.streams if peer.node in members}
+        parts, widths = self.split_model(len(x)), {bits for members, bits, _ in self.streams if peer.node in members}
         sizes = {part.stop - part.start for part in (parts[0], parts[-1])}
         kinds = [(bits, n) for bits in widths for n in sizes if LEVELS[bits].count_bytes(n) == len(payload[0])]
         if len(kinds) != 1:  # the bytes do not tell

@@ -6,6 +6,7 @@ from typing import ClassVar
 from torch import Tensor
 
 from decentral.algorithms.asynchronous.asynchronous_method import Arrivals
+from decentral.algorithms.mixers.streams.adaptation import Adaptation
 from decentral.algorithms.mixers.streams.messages import Head, Numbers
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.pace import Pace
@@ -57,6 +58,9 @@ class StreamState:
     queue: list[int] = field(default_factory=list)  # the fragments that the node then owns, the next one first
     tried: dict[int, tuple[int, float]] = field(default_factory=dict)  # `Pace.news` and time of their last requests
     polls: int = 0  # under way
+    adaptation: Adaptation | None = None
+    moves: int = 0  # how often the node has left the group
+    moved_s: float = 0.0  # when it last did
 
 
 @dataclass(slots=True)
@@ -72,6 +76,7 @@ class StreamsState(Arrivals):
     holds: dict[int, Hold] = field(default_factory=dict)
     overdue: dict[int, Offer] = field(default_factory=dict)  # offers to owners that are late, which hold nothing up
     waiting: list[Hold] = field(default_factory=list)  # requests that are not answered yet
+    partners: dict[tuple[int, int], int] = field(default_factory=dict)  # by stream and member that has left it
     requests: int = 0  # the number of the last one
     averages: int = 0  # of fragments, in which the node has taken part
     averages_at_step: int = 0  # the same at the end of the last step
@@ -88,6 +93,8 @@ class StreamsState(Arrivals):
             for times_s in lists:
                 times_s[:] = [time_s - back_s for time_s in times_s]
             pace.stood_until_s -= back_s
+            for stream in self.streams.values():
+                stream.moved_s -= back_s
             for neighbor in pace.neighbors.values():
                 neighbor.heard_s -= back_s
 

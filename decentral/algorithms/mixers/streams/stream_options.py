@@ -2,12 +2,13 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Annotated, Any, ClassVar, Self
 
 from pydantic import Field
 
 from decentral.algorithms.mixers.mixer import Mixer
-from decentral.algorithms.mixers.streams.groups import Bits, Groups, Stream, build_streams
+from decentral.algorithms.mixers.streams.groups import Groups, Stream, Width, build_streams
 from decentral.config.options import InFile, Internal
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.topology.stochastic_matrices import MatrixKind
@@ -25,8 +26,9 @@ class StreamOptions:
     groups: Annotated[str | Sequence[Any], InFile(Groups)] = "cliques"
     """The streams: cliques that cover the graph or those of its plan, its edges, or a list of groups of neighbors,
     which may overlap. A group is a list of nodes, or `{nodes: [0, 4], bits: 4}`."""
-    bits: Bits = 16
-    """Bits of a number in a message, besides one scale for each block. Below 16, differences are sent."""
+    bits: Width | None = None
+    """Bits of a number in a message, besides one scale for each block. Below 16, differences are sent. With auto, each
+    stream fits bits, messages and window to its links. By default 16; auto for free-running streams of a plan."""
     fragment: Annotated[int | None, Field(ge=1)] = None
     """Numbers in a fragment; by default a 32nd of the model, but about 1,000 at least, and 1 MB at most as sent.
     A fixed schedule has no such upper limit, and takes smaller fragments if it needs more."""
@@ -48,9 +50,18 @@ class StreamMixer(StreamOptions, Mixer):
     """Those of all nodes, set by `for_topology`."""
     grows_momentum: Internal[bool] = False
     """Whether the outer momentum begins smaller, if `outer_lr` is 1."""
+    spares: Internal[tuple[tuple[int, int], ...] | None] = field(default=None, repr=False)
+    """Links that no stream uses while all nodes live; None unless the streams are a plan's, which may change."""
 
     def for_topology(self, graph: Topology) -> Self:
-        return replace(self, streams=build_streams(graph, self.groups, self.bits))
+        plan = graph.plan if self.groups == "cliques" and self.is_asynchronous else None
+        streams = build_streams(graph, self.groups, self.bits or (16 if plan is None else "auto"))
+        return replace(self, streams=streams, spares=None if plan is None else tuple(plan.spares))
+
+    @cached_property
+    def adapts(self) -> bool:
+        """Whether some stream does."""
+        return any(stream.adapts for stream in self.streams)
 
     @property
     def largest_group(self) -> int:
@@ -59,7 +70,7 @@ class StreamMixer(StreamOptions, Mixer):
 
     def split_model(self, size: int) -> list[slice]:
         """Return the fragments of a model of `size` numbers; only the last one may be shorter than the first."""
-        most = MOST_BYTES * 8 // max((stream.bits for stream in self.streams), default=self.bits)
+        most = MOST_BYTES * 8 // max((stream.bits for stream in self.streams), default=16)
         count = max(min(FRAGMENTS, size // FEWEST_NUMBERS), -(-size // most), 1)
         count += -count % self.largest_group  # so that its members own equally many
         length = self.fragment or -(-size // count)

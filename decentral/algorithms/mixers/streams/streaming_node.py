@@ -1,6 +1,6 @@
 """A node's model as its streams see it, and what it does alike as an owner and as a member."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from zlib import crc32
@@ -8,9 +8,10 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
+from decentral.algorithms.mixers.streams.adaptation import Adaptation
 from decentral.algorithms.mixers.streams.allocation import VectorPool
 from decentral.algorithms.mixers.streams.groups import Stream
-from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers
+from decentral.algorithms.mixers.streams.messages import Head, Letter, Numbers, bundle_letters
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.pace import LEAST_PATIENCE
 from decentral.algorithms.mixers.streams.state import Hold, Offer, StreamsState, StreamState
@@ -30,18 +31,24 @@ class StreamingNode:
     Args:
         streams: those that the node is in, by index.
         parts: the fragments.
-        window: exchanges that the node may own at a time, in each stream.
+        window: exchanges that the node may own at a time, in each stream; more if that adapts.
+        linked: the nodes to which it always has a link.
+        spares: by the other end of each spare link, the nodes that share a stream with both.
+        closing: streams that begin no more exchanges.
     """
 
     options: StreamMixer
     streams: dict[int, Stream]
     parts: Sequence[slice]
     window: int
+    linked: Collection[int]
+    spares: Mapping[int, Collection[int]]
     pool: VectorPool
     state: StreamsState
     x: Tensor
     peer: Peer
     now_s: float = 0.0
+    closing: set[int] = field(default_factory=set)
     queued: list[tuple[int, Head, Numbers | None]] = field(default_factory=list)
 
     def set_up(self) -> None:
@@ -52,11 +59,19 @@ class StreamingNode:
         # With the numbers of an earlier process of this node, other references would get the same tags.
         state.requests = crc32(repr(self.now_s).encode())
         for index, stream in self.streams.items():
-            reference = start.clone() if stream.bits < 16 and len(stream.members) > 1 else None
-            tags = [0 if reference is None else crc32(reference[part].cpu().numpy().data) for part in self.parts]
-            state.streams[index] = StreamState(reference, tags, [0.0] * len(self.parts))
-            for member in {*stream.members} - {self.peer.node}:
-                state.pace.meet(member, self.now_s, is_first=True)
+            self.open_stream(index, stream, has_common_start=True)
+        for member in self.linked:
+            state.pace.meet(member, self.now_s, is_first=True)
+
+    def open_stream(self, index: int, stream: Stream, *, has_common_start: bool) -> None:
+        """Begin a stream; without a common start, each fragment first travels in 16 bits."""
+        reference, tags = None, [0] * len(self.parts)
+        if stream.bits < 16 and len(stream.members) > 1:
+            reference = self.x.to(torch.promote_types(self.x.dtype, torch.float32), copy=True)
+            own = crc32(repr((self.peer.node, self.now_s)).encode())
+            tags = [crc32(reference[part].cpu().numpy().data) if has_common_start else own for part in self.parts]
+        adaptation = Adaptation(self.window) if stream.adapts else None
+        self.state.streams[index] = StreamState(reference, tags, [0.0] * len(self.parts), adaptation=adaptation)
 
     def follow_replacement(self) -> None:
         """Drop the changes and the momentum of a model that has been replaced, by a neighbor's or by loaded weights."""
@@ -72,26 +87,21 @@ class StreamingNode:
             state.momentum.rest_at(slice(None), self.x)
 
     def send(self, to: int, head: Head, numbers: Numbers | None = None) -> None:
-        """Queue a message, with the news of the node's pace; a request rides on the one before it, if it can."""
-        pace, queued = self.state.pace, self.queued
-        if head.act == Act.REQUEST and (places := [i for i, message in enumerate(queued) if message[0] == to]):
-            _, before, carried = queued[places[-1]]
-            if before.stream == head.stream and not before.next_number:
-                queued[places[-1]] = to, before.carry(head), carried
-                return
+        """Queue a letter, with the news of the node's pace."""
+        pace = self.state.pace
         bits, is_relative = numbers[:2] if numbers else (0, False)
         head = head._replace(
             bits=bits, is_relative=is_relative, is_done=pace.is_done, active_s=pace.active_s, step_s=pace.own_step_s
         )
-        queued.append((to, head, numbers))
+        self.queued.append((to, head, numbers))
 
     def take_outgoing(self) -> Outgoing:
-        """Return the queued messages, and forget them."""
-        queued, self.queued = self.queued, []
-        return [
-            (to, (head.to_tensor(), numbers.packed.cpu()) if numbers else (head.to_tensor(),))
-            for to, head, numbers in queued
-        ]
+        """Return the messages with the queued letters, and forget them."""
+        letters: dict[int, list[Letter]] = {}
+        for to, head, numbers in self.queued:
+            letters.setdefault(to, []).append((head, numbers.packed if numbers else None))
+        self.queued, bundles = [], self.options.adapts
+        return [(to, payload) for to, own in letters.items() for payload in bundle_letters(own, bundles)]
 
     def is_absent(self, node: int) -> bool:
         """Whether a member is dead, or late."""
@@ -100,9 +110,13 @@ class StreamingNode:
 
     def has_room(self, stream: int, owner: int) -> bool:
         """Whether a change could wait for the end of the step; each owner's first can, lest others take all room."""
-        state, length = self.state, self.parts[0].stop
-        most = max(PENDING_SHARE * self.parts[-1].stop + 2 * self.window * length, PENDING_NUMBERS)
-        return len(state.pending) * length < most or (stream, owner) not in state.sources
+        return len(self.state.pending) * self.parts[0].stop < self.room or (stream, owner) not in self.state.sources
+
+    @property
+    def room(self) -> float:
+        """How many numbers may change in one step."""
+        size, length = int(self.parts[-1].stop), int(self.parts[0].stop)
+        return max(PENDING_SHARE * size + 2 * self.window * length, PENDING_NUMBERS)
 
     def get_reference(self, head: Head) -> Tensor | None:
         """Return the node's reference `(n,)` for an exchange, if it is the owner's."""
@@ -119,9 +133,9 @@ class StreamingNode:
         part, x = self.parts[fragment], self.x
         return self.pool.allocate(part.stop - part.start, torch.promote_types(x.dtype, torch.float32), x.device)
 
-    def encode(self, values: Tensor, stream: int, reference: Tensor | None, *, is_wide: bool = False) -> Numbers:
-        """Encode a fragment; in 16 bits if it `is_wide`, or has no reference."""
-        bits = 16 if is_wide or reference is None else self.streams[stream].bits
+    def encode(self, values: Tensor, request: Head, reference: Tensor | None, *, is_wide: bool = False) -> Numbers:
+        """Encode a fragment as a request asks; in 16 bits if it `is_wide`, or has no reference."""
+        bits = 16 if is_wide or reference is None else request.width
         packed = self.pool.allocate(LEVELS[bits].count_bytes(self.parts[0].stop), torch.uint8, values.device)
         return Numbers.encode(values, packed, bits, reference)
 

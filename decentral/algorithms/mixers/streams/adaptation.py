@@ -1,0 +1,72 @@
+"""How an owner fits its exchanges in a stream to the links: their bits, how many travel at once, and in one message.
+
+It counts exchanges for a while, and so finds how many steps a pass over the model takes. Bits are halved while that is
+too many, and doubled while twice as many would do. The window covers the round trip of an idle link. Members only
+follow each request, so owners need not agree.
+"""
+
+from dataclasses import dataclass, field
+from math import inf
+
+WIDTHS = (2, 4, 8)
+"""With error feedback, 16 bits learn no faster than 8, and 1 bit is noisy where streams overlap."""
+LEAST_PASS, MOST_PASS = 1.5, 6.0
+"""Steps of a pass: fewer bring nothing, and from more on fewer bits are better."""
+MOST_IN_FLIGHT = 12
+_PERIOD_STEPS = 8
+
+
+@dataclass(slots=True)
+class Adaptation:
+    """What an owner has chosen, and what it has measured."""
+
+    window: int  # exchanges at a time
+    bits: int = 4
+    bundle: int = 1  # exchanges that begin together, and so share their messages
+    exchanges_s: float = 0.0  # in the last period
+    slowness: float = 0.0  # time of a pass with these bits, over the time that it may take
+    began: tuple[float, float] = (-inf, 0.0)  # of this period, by the clock and by the node's active time
+    exchanges: int = 0
+    answers_s: dict[int, float] = field(default_factory=dict)  # each member's quickest in this period
+    slow_periods: dict[int, int] = field(default_factory=dict)  # by member, in a row
+
+    def begin_period(self, now_s: float, active_s: float) -> None:
+        """Forget what has been counted."""
+        self.began, self.exchanges, self.answers_s = (now_s, active_s), 0, {}
+
+    def end_period(self, now_s: float, active_s: float, step_s: float) -> bool:
+        """Return whether enough has been counted. A period in which the node has paused begins again."""
+        elapsed_s = now_s - self.began[0]
+        if not 0 <= elapsed_s <= 2 * (active_s - self.began[1]) + _PERIOD_STEPS * step_s or elapsed_s == inf:
+            self.begin_period(now_s, active_s)
+        elif elapsed_s >= _PERIOD_STEPS * step_s > 0 and self.exchanges >= self._count_enough(elapsed_s / step_s):
+            self.exchanges_s = self.exchanges / elapsed_s
+            return True
+        return False
+
+    def _count_enough(self, steps: float) -> int:
+        return self.window * (2 if steps < 3 * _PERIOD_STEPS else 1)  # so that a link that has dropped shows soon
+
+    def choose(self, owned: int, allowed_s: float, round_trip_s: float, window: int, most_window: int) -> None:
+        """Choose anew after a period.
+
+        Args:
+            owned: fragments in a pass.
+            allowed_s: that a pass may take without fewer bits.
+            window: on a link without latency.
+        """
+        before, self.window = self.window, min(window + int(1.25 * self.exchanges_s * round_trip_s), most_window)
+        allowed_s = max(allowed_s, 3 * round_trip_s * max(owned / most_window, 1))
+        self.slowness = owned / self.exchanges_s / allowed_s
+        if self.window <= before:  # or else the window was the limit
+            while self.slowness > 1 and self.bits > WIDTHS[0]:
+                self.bits, self.slowness = self.bits // 2, self.slowness / 2
+        if self.slowness < 0.4 and self.bits < WIDTHS[-1]:
+            self.bits, self.slowness = self.bits * 2, self.slowness * 2
+
+    def choose_bundle(self, owned: int, most_window: int) -> None:
+        """Fill messages to the size that 8 bits give, as far as that has no more than a quarter of a pass in flight."""
+        self.bundle = WIDTHS[-1] // self.bits
+        while self.bundle > 1 and self.window + 2 * (self.bundle - 1) > min(owned // 4, most_window):
+            self.bundle //= 2
+        self.window += 2 * (self.bundle - 1)

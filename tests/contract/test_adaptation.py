@@ -1,0 +1,115 @@
+"""Streams that fit themselves to their links, in virtual time: bits, window, messages, and groups that change."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from math import inf
+from random import Random
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from decentral.algorithms.gossip.streaming import Streaming
+from decentral.algorithms.mixers.streams.messages import Act, Head, bundle_letters, list_kinds, read_letters
+from decentral.compression.block_levels import LEVELS
+from decentral.interface.peer import Peer
+from decentral.topology.auto.plan import Plan
+from decentral.topology.topology import Topology
+from tests.contract.runs import sgd
+from tests.fault_schedules.streams.network import Network, Node
+from tests.fault_schedules.streams.schedule import Schedule
+
+SIZE = 1 << 15
+Link = Callable[[int, int, float], tuple[float, float]]
+"""Returns the steps that a model of 16 bits takes from one node to another at some time, and those of latency."""
+
+
+class Job(Network):
+    """Nodes that take a step each second, each in a direction of its own."""
+
+    def __init__(self, plan: str, link: Link) -> None:
+        parsed = Plan.parse(plan)
+        topology = replace(Topology.static("plan", parsed.build_graph(), "metropolis"), plan=parsed)
+        self.mixer: Any = Streaming(local=sgd(0.1), outer_momentum=0).for_topology(topology).parts[1]
+        super().__init__(Schedule(0, self.mixer, parsed.nodes, SIZE, "still", True, False, inf, 0, {}, []))
+        self.link, self.free_s, self.ledger.see_read = link, dict[tuple[int, int], float](), lambda *_: None
+        self.ways = torch.randn(parsed.nodes, SIZE, generator=torch.Generator().manual_seed(0))
+        for number in range(parsed.nodes):
+            node = self.add_node(number, torch.zeros(SIZE), 0, set())
+            self.call_at(0, self.settle, node, self.mixer.start(node.state, node.x, node.peer, 0))
+            self.call_at(1, self._step, node)
+
+    def _step(self, node: Node) -> None:
+        if not node.is_dead:
+            node.x.add_(self.ways[node.number])
+            self.settle(node, self.mixer.apply_(node.state, node.x, None, node.peer, 0))
+            self.call_at(self.now_s + 1, self._step, node)
+
+    def _post(self, sender: int, node: Node, message: Any, head: Head | None) -> None:
+        (model_s, latency_s), edge = self.link(sender, node.number, self.now_s), (sender, node.number)
+        nbytes = sum(map(len, message.payload))
+        self.free_s[edge] = max(self.free_s.get(edge, 0.0), self.now_s) + model_s * nbytes / (2 * SIZE)
+        node.unread[sender] += head is not None
+        self.call_at(self.free_s[edge] + latency_s, self._arrive, node, message, head)
+
+    def read_at(self, at_s: float, number: int = 0) -> dict[str, Any]:
+        while self.now_s < at_s:
+            self.advance()
+        node, models = self.nodes[number], torch.stack([node.x for node in self.nodes.values()])
+        found = self.mixer.read_statistics(node.state, node.x, Peer(number, len(self.ways), None))  # type: ignore[arg-type]
+        return {**found, "apart_steps": float(models.std(0).mean()), "partners": {**node.state.partners}}
+
+
+def test_bits_and_messages_follow_a_link_that_drops_and_comes_back() -> None:
+    job = Job("{nodes: 2, groups: [[0, 1]]}", lambda i, j, at_s: (40.0 if 30 < at_s < 90 else 0.5, 0.01))
+    fast, slow, again = (job.read_at(at_s) for at_s in (29, 89, 130))
+    assert [each["bits"] for each in (fast, slow, again)] == [8, 2, 8]
+    assert slow["fragment"] > fast["fragment"] == again["fragment"]
+    assert 1.5 <= fast["pass_s"] < 2.5 < slow["pass_s"] < 10
+
+
+@pytest.mark.long
+def test_latency_widens_the_window_and_costs_no_bits() -> None:
+    found = Job("{nodes: 2, groups: [[0, 1]]}", lambda *_: (0.5, 2.0)).read_at(150)
+    assert (found["bits"], found["window"]) == (8, 12)
+    assert found["round_trip_s"] == pytest.approx(4, abs=0.1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("slow", [{3}, {1, 3}], ids=["line", "link"])
+def test_a_member_whose_link_stays_slow_gets_a_pair_and_comes_back(slow: set[int]) -> None:
+    def link(i: int, j: int, at_s: float) -> tuple[float, float]:
+        return 500.0 if slow <= {i, j} and 20 < at_s < 300 else 1.0, 0.01
+
+    job = Job("{nodes: 4, groups: [[0, 1, 2, 3]]}", link)
+    held_up, apart, back = (job.read_at(at_s, 1) for at_s in (130, 290, 600))
+    assert [*apart["partners"]] == [(0, 3)]
+    assert held_up["pass_s"] > 20 > 3 > apart["pass_s"]
+    assert not back["partners"]
+    assert (back["streams"], back["bits"]) == (1, 8)
+    assert back["apart_steps"] < 4
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("spares", "most_steps"), [([[0, 2]], (0, 5)), ([], (20, inf))])
+def test_a_spare_link_joins_what_a_death_would_part(spares: list[list[int]], most_steps: tuple[float, float]) -> None:
+    job = Job(f"{{nodes: 4, groups: [[1, 2, 3], [0, 1]], spares: {spares}}}", lambda *_: (1.0, 0.01))
+    job.call_at(20, job.kill, 1)
+    assert most_steps[0] < job.read_at(100)["apart_steps"] < most_steps[1]
+
+
+@pytest.mark.parametrize("bundles", [False, True])
+def test_messages_keep_the_order_of_their_letters(bundles: bool) -> None:
+    random, letters = Random(0), []
+    while len(letters) < 300:
+        act, bits = random.choice([(Act.REQUEST, 0), (Act.DECLINE, 0), *((Act.REPLY, bits) for bits in (2, 4, 16))])
+        for _ in range(random.randint(1, 5)):
+            head = Head(act, bits, stream=len(letters) // 9, number=len(letters) + 1)
+            packed = torch.from_numpy(np.full(LEVELS[bits].count_bytes(70), len(letters) % 256, "u1")) if bits else None
+            letters.append((head, packed))
+    messages, kinds = [*bundle_letters(letters, bundles)], list_kinds(70, {2, 4}, bundles)
+    read = [each for own, rides in map(read_letters, messages) for each in [*own, *((head, None) for head in rides)]]
+    assert [head for head, _ in read] == [head for head, _ in letters]
+    assert all(a is b is None or torch.equal(a, b) for (_, a), (_, b) in zip(read, letters, strict=True))
+    assert {tuple(map(len, message)) for message in messages} == {tuple(map(len, kind)) for kind in kinds}
