@@ -1,15 +1,18 @@
-"""Emulated links beside the lab's, and the time of a plan: `python -m tests.benchmarks.networks [PART]...`, as root.
+"""Emulated links, plans and bits in the lab: `python -m tests.benchmarks.networks [PART]...`, as root.
 
-The parts are `paced` and `plans`. docs/results.md has the tables.
+The parts are `paced`, `plans` and `drop`. docs/results.md has the tables.
 """
 
 import json
 import subprocess
 import sys
 from collections.abc import Sequence
+from itertools import groupby
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from time import perf_counter
+from time import perf_counter, sleep
+
+import torch
 
 import decentral
 from decentral.config import Transport
@@ -71,13 +74,51 @@ def plan_as_rank() -> None:
 def time_plans() -> None:
     rates = [["400mbit" if i == j else "-" if i // 4 == j // 4 else "20mbit" for j in range(8)] for i in range(8)]
     rates[7][7] = "2mbit"
-    lab = [sys.executable, str(LAB), "run", "--hosts", "8", "--rate", json.dumps(rates), "--latency", "10ms"]
-    subprocess.run([*lab, "--", sys.executable, "-m", "tests.benchmarks.networks", "rank"], check=True)
+    start_hosts("probing rank", "--hosts", "8", "--rate", json.dumps(rates), "--latency", "10ms")
     links, began = probe_sites(1000, 8), perf_counter()
     lines = arrange_groups(links).describe()
     sys.stdout.write("\n".join([*lines, f"1,000 nodes are planned in {perf_counter() - began:.1f} s\n"]))
 
 
+def train_through_drop() -> None:
+    """As a rank, train with steps of 0.1 s while its line goes from 100 to 5 Mbit/s, and back."""
+    decentral.init()
+    model = torch.nn.Linear(1000, 1000)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
+    model, optimizer = decentral.wrap(model, optimizer, algorithm="streaming", topology="auto")
+    rows = []
+    for rate in ("100mbit", "100mbit", "5mbit", "100mbit"):  # the first warms up
+        shaper = ["tbf", "rate", rate, "burst", "75kb", "latency", "50ms"]
+        subprocess.run(["tc", "qdisc", "replace", "dev", "eth0", "root", *shaper], check=True)
+        began, seen = perf_counter(), []
+        for _ in range(100):
+            due = perf_counter() + 0.1
+            optimizer.zero_grad()
+            model(torch.randn(8, 1000)).square().mean().backward()
+            sleep(max(due - perf_counter(), 0))
+            optimizer.step()
+            seen.append(decentral.stats(optimizer))
+        bits = " ".join(f"{bits} x{len([*run])}" for bits, run in groupby(each["bits"] for each in seen))
+        last = (f"{seen[-1][key]:.6g}" for key in ("fragment", "window"))
+        rows.append((rate, f"{100 / (perf_counter() - began):.2f}", bits, *last, f"{seen[-1]['pass_s']:.2f}"))
+    with decentral.evaluate_averaged(model):
+        if decentral.rank() == 0:
+            print_table(("line", "steps a second", "bits x steps", "fragment", "window", "seconds a pass"), rows[1:])
+
+
+def start_hosts(part: str, *options: str) -> None:
+    rank = [sys.executable, "-m", "tests.benchmarks.networks", part]
+    subprocess.run([sys.executable, str(LAB), "run", *options, "--", *rank], check=True)
+
+
+PARTS = {
+    "paced": compare_with_lab,
+    "plans": time_plans,
+    "drop": lambda: start_hosts("dropping rank", "--hosts", "2", "--rate", "100mbit", "--burst", "6ms"),
+    "probing rank": plan_as_rank,
+    "dropping rank": train_through_drop,
+}
+
 if __name__ == "__main__":
-    for part in sys.argv[1:] or ("paced", "plans"):
-        {"paced": compare_with_lab, "plans": time_plans, "rank": plan_as_rank}[part]()
+    for part in sys.argv[1:] or ("paced", "plans", "drop"):
+        PARTS[part]()

@@ -83,9 +83,10 @@ def test_a_member_whose_link_stays_slow_gets_a_pair_and_comes_back(slow: set[int
         return 500.0 if slow <= {i, j} and 20 < at_s < 300 else 1.0, 0.01
 
     job = Job("{nodes: 4, groups: [[0, 1, 2, 3]]}", link)
-    held_up, apart, back = (job.read_at(at_s, 1) for at_s in (130, 290, 600))
-    assert [*apart["partners"]] == [(0, 3)]
-    assert held_up["pass_s"] > 20 > 3 > apart["pass_s"]
+    *seen, back = (job.read_at(at_s, 1) for at_s in (*range(30, 300, 10), 600))
+    assert {key for each in seen for key in each["partners"]} == {(0, 3)}
+    assert max(each["pass_s"] for each in seen) > 20
+    assert min(each["pass_s"] for each in seen if each["partners"]) < 3
     assert not back["partners"]
     assert (back["streams"], back["bits"]) == (1, 8)
     assert back["apart_steps"] < 4

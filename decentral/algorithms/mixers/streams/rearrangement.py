@@ -12,6 +12,7 @@ from math import inf
 
 from decentral.algorithms.mixers.streams.groups import Stream
 from decentral.algorithms.mixers.streams.messages import Act, Head
+from decentral.algorithms.mixers.streams.state import OwnerPoll
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 
 SLOWER, SLOW_PERIODS = 6.0, 2
@@ -134,5 +135,8 @@ def take_move(node: StreamingNode, member: int, index: int, partner: int) -> Non
         node.state.partners.pop((index, member), None)
     else:
         node.state.partners[index, member] = partner
+        for poll in node.state.holds.values():  # its offers may have long to travel
+            if isinstance(poll, OwnerPoll) and poll.request.stream == index and member in poll.awaited:
+                poll.deadline_s = node.now_s
     if (own := node.state.streams[index].adaptation) is not None:
         own.began, own.slow_periods = (-inf, 0.0), {}
