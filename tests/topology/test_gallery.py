@@ -164,7 +164,7 @@ def test_a_small_world_that_stays_disconnected(monkeypatch):
 
 def test_unknown_names_and_options():
     assert str(refused("rnig")) == "the gallery has no topology 'rnig'; did you mean 'ring'?"
-    assert "known: base_k, binary_tree, caveman" in str(refused("zzzzz"))
+    assert "known: auto, base_k, binary_tree, caveman" in str(refused("zzzzz"))
     unknown = refused("random_regular", degre=3)
     assert str(unknown) == "unknown key; did you mean 'degree'?"
     assert unknown.at == ("topology", "degre")

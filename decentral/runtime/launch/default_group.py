@@ -11,7 +11,6 @@ import os
 import sys
 from collections.abc import Callable
 from functools import partial
-from itertools import count
 from typing import Any
 
 import torch
@@ -33,7 +32,6 @@ UNCONNECTED = "unconnected"
 """Backend of the default group in a process that was started again."""
 _INIT, _NEW_GROUP = dist.init_process_group, dist.new_group
 LOCAL_ADDRESSES = ("localhost", "127.0.0.1", "::1")
-_CALLS = count()  # of all sessions, since a launcher's store keeps the addresses of earlier groups
 _KEPT_STORES: list[Any] = []  # a script's own group may outlast the job's, and torch keeps no store of Python alive
 
 
@@ -135,7 +133,7 @@ class DefaultGroup:
         self._destroy_own()
         if store is None and init_method in (None, "env://"):
             init_method, rank, world_size = None, self._world.rank, self._world.size
-            store = self._world.open_store(f"default group/{next(_CALLS)}")
+            store = self._open_new_store()
         with self._world.gloo_interface():
             self._original(
                 backend,
@@ -147,6 +145,11 @@ class DefaultGroup:
                 **options,
             )
 
+    def _open_new_store(self) -> Any:
+        """The calls are counted in the store, since a launcher's keeps the addresses of earlier sessions."""
+        calls = self._world.store.add(f"default groups of/{self._world.rank}", 1)
+        return self._world.open_store(f"default group/{calls - 1}")
+
     def _init_guarded(self, guard: CollectiveGuard) -> None:
         """Keep this class's group, or make one: over gloo for all devices, since NCCL's waits cannot be ended."""
         world, call = self._world, "init_process_group"
@@ -156,7 +159,7 @@ class DefaultGroup:
             _init_unconnected(world.rank, world.size)
         else:
             guard.check(call, range(world.size))
-            store = world.open_store(f"default group/{next(_CALLS)}").clone()  # type: ignore[attr-defined]
+            store = self._open_new_store().clone()
             with world.gloo_interface():
                 init = partial(_INIT, "gloo", store=store, rank=world.rank, world_size=world.size)
                 guard.watch(call, range(world.size), init)
