@@ -211,12 +211,14 @@ class Responder(Protocol):
         depth: the most messages that are ever sent over one link and not yet passed to the other end's responder.
         budget: share of a processor core that the node's messages may take; real processes answer later to keep it.
         wake_s: when to call `respond` without a message, by the node's clock; it may change in each call.
+        is_held_back: whether the budget is used up; real processes set it before `settle`.
     """
 
     kinds: tuple[Payload, ...]
     depth: int
     budget: float
     wake_s: float
+    is_held_back: bool
 
     def respond(self, message: Message | None, now_s: float) -> Outgoing:
         """Handle a message, which is valid until the return, or the time `wake_s`; called by any thread.

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from decentral.algorithms.gossip.streaming import Streaming
+from decentral.algorithms.mixers.streams.adaptation import Adaptation
 from decentral.algorithms.mixers.streams.messages import Act, Head, bundle_letters, list_kinds, read_letters
 from decentral.compression.block_levels import LEVELS
 from decentral.interface.peer import Peer
@@ -67,6 +68,17 @@ def test_bits_and_messages_follow_a_link_that_drops_and_comes_back() -> None:
     assert [each["bits"] for each in (fast, slow, again)] == [8, 2, 8]
     assert slow["fragment"] > fast["fragment"] == again["fragment"]
     assert 1.5 <= fast["pass_s"] < 2.5 < slow["pass_s"] < 10
+
+
+@pytest.mark.parametrize(("is_held_back", "bits"), [(True, 8), (False, 2)])
+def test_a_slow_pass_costs_bits_only_if_the_processor_is_not_the_limit(is_held_back: bool, bits: int) -> None:
+    own = Adaptation(window=2)
+    for step in range(30):
+        own.exchanges += 1
+        if own.end_period(step, step, 1.0, is_held_back):
+            own.choose(owned=16, allowed_s=6.0, round_trip_s=0.0, window=2, most_window=12)
+            own.begin_period(step, step)
+    assert own.bits == bits
 
 
 @pytest.mark.long

@@ -73,6 +73,7 @@ class Probe:
         if self._own:
             return self._echo()
         size = _FIRST_BYTES
+        self._time_trip(8)  # the other end may still measure another link
         while (spent_s := max(self._time_trip(size) - self.round_trip_s, 1e-6)) < seconds / 2:
             if size == self._buffer.nbytes:
                 break

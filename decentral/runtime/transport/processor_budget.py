@@ -31,6 +31,11 @@ class ProcessorBudget:
         """Seconds until the share has paid for all that was charged; negative if it has."""
         return self._paid_s - time.monotonic()
 
+    @property
+    def is_used_up(self) -> bool:
+        """Whether little is left of what may be spent at once."""
+        return self.pause_s > -BURST_S / 2
+
     def exempt(self) -> None:
         """Leave out what the calling thread has done so far."""
         self._thread.charged_s = time.thread_time()

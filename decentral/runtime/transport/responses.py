@@ -97,6 +97,7 @@ class Responses:
             self._budget.exempt()
             self.check()
             self._responder, self._is_answering = responder, True
+            responder.is_held_back = self._budget.is_used_up
             self._follow_links()
             self._send(responder.settle(self._clock()))
             self._pass_arrived()

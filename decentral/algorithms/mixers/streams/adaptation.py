@@ -1,8 +1,8 @@
 """How an owner fits its exchanges in a stream to the links: their bits, how many travel at once, and in one message.
 
 It counts exchanges for a while, and so finds how many steps a pass over the model takes. Bits are halved while that is
-too many, and doubled while twice as many would do. The window covers the round trip of an idle link. Members only
-follow each request, so owners need not agree.
+too many, and doubled while twice as many would do, or while the processor's budget is the limit, and not the link.
+The window covers the round trip of an idle link. Members only follow each request, so owners need not agree.
 """
 
 from dataclasses import dataclass, field
@@ -13,7 +13,7 @@ WIDTHS = (2, 4, 8)
 LEAST_PASS, MOST_PASS = 1.5, 6.0
 """Steps of a pass: fewer bring nothing, and from more on fewer bits are better."""
 MOST_IN_FLIGHT = 12
-_PERIOD_STEPS = 8
+_PERIOD_STEPS, _STEADY_PERIODS = 8, 8
 
 
 @dataclass(slots=True)
@@ -27,16 +27,18 @@ class Adaptation:
     slowness: float = 0.0  # time of a pass with these bits, over the time that it may take
     began: tuple[float, float] = (-inf, 0.0)  # of this period, by the clock and by the node's active time
     exchanges: int = 0
+    held_back: int = 0  # steps of this period at which the budget was used up, minus the others
+    steady: int = 0  # periods for which the budget doubles no bits, since they were halved
     answers_s: dict[int, float] = field(default_factory=dict)  # each member's quickest in this period
     slow_periods: dict[int, int] = field(default_factory=dict)  # by member, in a row
 
     def begin_period(self, now_s: float, active_s: float) -> None:
         """Forget what has been counted."""
-        self.began, self.exchanges, self.answers_s = (now_s, active_s), 0, {}
+        self.began, self.exchanges, self.held_back, self.answers_s = (now_s, active_s), 0, 0, {}
 
-    def end_period(self, now_s: float, active_s: float, step_s: float) -> bool:
-        """Return whether enough has been counted. A period in which the node has paused begins again."""
-        elapsed_s = now_s - self.began[0]
+    def end_period(self, now_s: float, active_s: float, step_s: float, is_held_back: bool) -> bool:
+        """Count a step, and return whether that is enough. A period in which the node has paused begins again."""
+        elapsed_s, self.held_back = now_s - self.began[0], self.held_back + (1 if is_held_back else -1)
         if not 0 <= elapsed_s <= 2 * (active_s - self.began[1]) + _PERIOD_STEPS * step_s or elapsed_s == inf:
             self.begin_period(now_s, active_s)
         elif elapsed_s >= _PERIOD_STEPS * step_s > 0 and self.exchanges >= self._count_enough(elapsed_s / step_s):
@@ -58,9 +60,12 @@ class Adaptation:
         before, self.window = self.window, min(window + int(1.25 * self.exchanges_s * round_trip_s), most_window)
         allowed_s = max(allowed_s, 3 * round_trip_s * max(owned / most_window, 1))
         self.slowness = owned / self.exchanges_s / allowed_s
+        self.steady = max(self.steady - 1, 0)
+        if self.held_back > 0:
+            self.slowness = min(self.slowness, 0.45 if self.steady else 0.3)
         if self.window <= before:  # or else the window was the limit
             while self.slowness > 1 and self.bits > WIDTHS[0]:
-                self.bits, self.slowness = self.bits // 2, self.slowness / 2
+                self.bits, self.slowness, self.steady = self.bits // 2, self.slowness / 2, _STEADY_PERIODS
         if self.slowness < 0.4 and self.bits < WIDTHS[-1]:
             self.bits, self.slowness = self.bits * 2, self.slowness * 2
 

@@ -37,6 +37,7 @@ class StreamResponder:
     has_stepped: bool = False
     is_last: bool = False
     wake_s: float = inf
+    is_held_back: bool = False
 
     def settle(self, now_s: float) -> Outgoing:
         node, pace = self.node, self.node.state.pace
@@ -130,7 +131,11 @@ class StreamResponder:
         node, pace = self.node, self.node.state.pace
         for index, stream in node.state.streams.items():
             own, owned = stream.adaptation, len(stream.queue)
-            if own is None or not owned or not own.end_period(node.now_s, pace.active_s, pace.step_s):
+            if (
+                own is None
+                or not owned
+                or not own.end_period(node.now_s, pace.active_s, pace.step_s, self.is_held_back)
+            ):
                 continue
             # Changes that wait for the end of a step limit the passes over a large model, whatever the bits.
             steps = max(MOST_PASS, 2 * len(node.streams) * node.parts[-1].stop / node.room)
