@@ -39,7 +39,8 @@ def plan_for_loop(settings: dict[str, Any]) -> None:
     optimizer = torch.optim.SGD(model.parameters(), **settings["optimizer"])
     flat = FlatModel(model, optimizer)
     local = UserOptimizer(optimizer, flat)
-    Planner(world, ConsensusSteps()).plan(settings["algorithm"], None, settings["topology"], flat, local, True, 0)
+    planner = Planner(world, ConsensusSteps())
+    planner.plan(settings["algorithm"], None, settings["topology"], flat, local, True, seed=0, number=0)
 
 
 def find_refused_key(plan: Callable[[dict[str, Any]], object], settings: dict[str, Any]) -> str | None:
