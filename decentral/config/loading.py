@@ -138,7 +138,7 @@ def _find_misread_values(raw: Any, value: Any, path: KeyPath = ()) -> Iterator[F
     elif isinstance(raw, dict):
         for key, item in raw.items():
             yield from _find_misread_values(item, value[key], (*path, key))
-    elif isinstance(raw, list):
+    elif isinstance(raw, list) and not isinstance(value, dict):  # which would be a section's shorthand
         for index, item in enumerate(raw):
             yield from _find_misread_values(item, value[index], (*path, index))
 

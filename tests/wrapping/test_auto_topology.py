@@ -50,6 +50,8 @@ def test_streams_are_those_of_the_plan_but_an_all_reduce_stays_one(algorithm: st
 def test_an_experiment_resumes_with_its_plan_on_another_network(tmp_path: Path) -> None:
     (tmp_path / "auto.yaml").write_text(json.dumps(EXPERIMENT))
     shown = run(tmp_path, "decentral", "topology", "plan", "auto.yaml", "-o", "shown.yaml")
+    listed = run(tmp_path, "decentral", "topology", "plan", "auto.yaml", "--emulate", "[1gbit, 1gbit, 1gbit, 1mbit]")
+    assert "nodes 0, 3, 1 Mbit/s" in listed
     assert "nodes 0, 1, 0.1 Mbit/s" in shown
     assert "streaming shown" in run(tmp_path, "decentral", "simulate", "auto.yaml", "-s", "topology=shown.yaml")
     first = run(tmp_path, "decentral", "train", "auto.yaml", "--emulate", "two-sites", "--out", "run")
