@@ -69,7 +69,7 @@ def test_frames_share_the_lines_of_both_ends_but_a_heartbeat_passes(monkeypatch:
 def test_methods_and_ddp_get_the_same_models_and_tables_say_that_links_are_emulated(tmp_path: Path) -> None:
     def compare(name: str, *options: str) -> tuple[Any, str]:
         rivals = ["ddp", "{name: ddp, compression: low-rank}", "allreduce", "sa-srrw", "ef21"]
-        settings = ["nodes=3", "rounds=6", "seeds=[0]", "compare=[]", "transport.name=gloo"]
+        settings = ["nodes=3", "rounds=6", "seeds=[0]", "compare=[]", "transport.name=gloo", "optimizer={lr: 0.1}"]
         settings.append(f"baselines=[{', '.join(f'{{algorithm: {rival}}}' for rival in rivals)}]")
         command = [sys.executable, "-m", "decentral", "speedup", "quickstart", "--out", str(tmp_path / name), *options]
         done = subprocess.run([*command, *(f"--set={each}" for each in settings)], capture_output=True, text=True)
