@@ -190,6 +190,8 @@ def test_two_supervisors(
     if joins:
         announce_linked(store.store, 1)
     started = Barrier(2, lambda: link(store, 2))
+    release = supervisors[1]._roster.release
+    supervisors[1]._roster.release = lambda rank: (release(rank), sleep(0.3))  # meanwhile the keeper ends the job
 
     def run(supervisor: Supervisor, script: str) -> int:
         with supervisor.run_ranks(["sh", "-c", script], tmp_path):

@@ -194,11 +194,12 @@ class Supervisor:
         if (server := self._job.own.server) is not None and (refusals := count_refusals(server)) > self._refusals:
             self._refusals = refusals
             self._notify(f"refused a process that does not have the job's secret ({refusals} so far)")
+        outcome = self._roster.read_outcome()  # first: the end of a late rank lets the keeper report success
         if self._roster.has_finished():
             self.finished_host = self._roster.read_finished_host()
             self._lost = {rank: how for rank, how in self._lost.items() if not self._roster.has_finished(rank)}
             self._end_late_ranks()
-        return self._roster.read_outcome()
+        return outcome
 
     def _end_late_ranks(self) -> None:
         """End the ranks that have not come back before all others finished."""
