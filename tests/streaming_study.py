@@ -181,6 +181,7 @@ class Study:
 
     task: str
     cache: Path
+    skew: float | None = None  # alpha of a Dirichlet partition
 
     def run(self, settings: Settings, seed: int) -> float:
         """Return the merged model's test loss."""
@@ -188,6 +189,7 @@ class Study:
 
     def look_up(self, settings: Settings, seed: int, make: Callable[[Settings, int], Settings]) -> Settings:
         """Return the record of a run, which is made if there is none."""
+        settings = settings | ({"partition": {"name": "dirichlet", "alpha": self.skew}} if self.skew else {})
         key = {"task": self.task, "seeds": [seed], **settings}
         lines = map(json.loads, self.cache.read_text().splitlines() if self.cache.exists() else ())
         if (found := next((line for line in lines if line["key"] == key), None)) is None:
@@ -304,6 +306,8 @@ def main() -> None:
         parser.add_argument(option, nargs="+", choices=list(names), default=list(names))
     parser.add_argument("--seeds", nargs="+", type=int, default=list(SEEDS))
     parser.add_argument("--cache", type=Path, default=Path("runs/streaming-study.jsonl"), help="a line for each run")
+    parser.add_argument("--skew", type=float, metavar="ALPHA", help="deal the images by Dirichlet(ALPHA)")
+    parser.add_argument("--bits", type=lambda text: text if text == "auto" else int(text), help="of streams; 16")
     parser.add_argument("--lab", type=float, metavar="STEP_S", help="run the first seed on real processes (root)")
     asked = parser.parse_args()
     virtual = "tuned | test loss | efficiency | mean | with a free last merge"
@@ -311,7 +315,10 @@ def main() -> None:
     print(f"| task | network | method | {real if asked.lab else virtual} |")
     print("|---" * 8 + "|")
     for network, task, method in product(asked.networks, asked.tasks, asked.methods):
-        study, case = Study(task, asked.cache), (METHODS[method], NETWORKS[network])
+        study, chosen = Study(task, asked.cache, asked.skew), METHODS[method]
+        if asked.bits and method.startswith("streaming"):
+            chosen = replace(chosen, algorithm=chosen.algorithm | {"bits": asked.bits})
+        case = chosen, NETWORKS[network]
         cells = study.confirm(*case, asked.seeds[0], asked.lab) if asked.lab else study.describe(*case, asked.seeds)
         print("|", " | ".join([task, network, method, *cells]), "|", flush=True)
 

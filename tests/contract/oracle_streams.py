@@ -43,7 +43,7 @@ def scheduled_streams(
     outer_lr: float = 1.0,
     overlaps: bool = False,
 ) -> Matrix:
-    """A node offers a + eta (w + mu b+), where w = s - a and b+ = mu b + w; a moves with each change by averaging."""
+    """A node offers a + eta (w + mu b+), where w = s - a and b+ = mu b + w; changes by averaging move a and b."""
     A, B, R = X.copy(), np.zeros_like(X), np.stack([X[0] * (bits < 16) for _, bits, _ in streams])
     fragments, colors, due = -(-X.shape[1] // fragment), 1 + max(color for *_, color in streams), defaultdict(list)
     for t in range(rounds):
@@ -62,4 +62,5 @@ def scheduled_streams(
         for at, leap, change in due.pop(t, ()):
             X[at] += leap + change
             A[at] += change
+            B[at] += change / (outer_lr * max(1 + outer_momentum, outer_momentum / (1 - outer_momentum)))
     return X

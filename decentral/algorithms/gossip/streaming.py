@@ -8,8 +8,8 @@ fragment f, with Q a quantizer, r the stream's last mean of f (0 at 16 bits), an
     between two steps, once that has come           x_i[f] += u_i + m - q_i;   r += m
 
 The owner adds u and minus the sum of the others' m - q_i, so averaging keeps the mean of all models, and the steps made
-meanwhile. What Q loses stays in x - r, as error feedback. u_i is Nesterov's momentum on the node's own way since its
-last snapshot of f (`outer_momentum`), and takes the place of the optimizer's (`inner_step`).
+meanwhile. What Q loses stays in x - r, as error feedback. u_i is quasi-global Nesterov momentum on the node's way since
+its last snapshot of f (`outer_momentum`), and takes the place of the optimizer's (`inner_step`).
 
 No paper has the whole, and no proof covers it. References for the parts: Lian et al. 2018 (arXiv:1710.06952) for pairs
 in the background; Ryabinin et al. 2021 (arXiv:2103.03239) for groups; Douillard et al. 2025 (arXiv:2501.18512) for
@@ -36,7 +36,7 @@ class Streaming(StreamingMethod):
     """Groups of neighbors average the model in fragments while training goes on, each at the pace of its links."""
 
     outer_momentum: Annotated[float | None, Field(ge=0, lt=1)] = None  # type: ignore[assignment]
-    """mu: Nesterov's momentum on a node's own way between two averages of a fragment; the k-th has at most
+    """mu: Nesterov's momentum on a node's way between two averages of a fragment; the k-th has at most
     k / (k + 3). By default 0.8, in place of the momentum of SGD, Adam or AdamW; 0 for other optimizers, and with
     `keep_optimizer`."""
     outer_lr: Internal[float] = 1.0

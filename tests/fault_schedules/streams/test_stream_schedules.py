@@ -44,7 +44,7 @@ def test_a_node_that_returns_repeats_no_tag_of_its_earlier_process() -> None:
     run_schedule(1798310008154513)
 
 
-def do_nothing(*_: Any) -> None:
+def do_nothing(*_: Any, **__: Any) -> None:
     return None
 
 
@@ -109,3 +109,9 @@ def test_the_printed_command_replays_a_failure(
 def test_the_step_under_way_at_a_slow_node_is_no_standstill() -> None:
     """With a late start and a short evaluation it added up to one, and the node copied."""
     run_schedule(1798281742062246)
+
+
+@pytest.mark.long
+def test_momentum_from_a_rare_average_carries_no_node_past_the_others() -> None:
+    """A site takes many outer steps between two averages with a far node; the members' mean momentum diverges."""
+    run_schedule(653)

@@ -12,7 +12,8 @@ from torch import Tensor
 
 from decentral.algorithms.mixers.streams.fixed_schedule import Booking
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
-from decentral.compression.block_levels import BlockLevels
+from decentral.algorithms.mixers.streams.stream_options import StreamMixer
+from decentral.compression.block_levels import LEVELS
 from decentral.interface.peer import Exchange, ExchangeMessages, Payload, Peer, Post, Ticket
 
 NO_MESSAGES = Exchange(ExchangeMessages({}, (), ()))
@@ -49,8 +50,9 @@ class ScheduledState:
 class Averaging:
     """The stages of one booking at a node."""
 
-    def __init__(self, state: ScheduledState, booking: Booking, levels: BlockLevels, peer: Peer) -> None:
-        self._state, self._booking, self._levels, self._peer = state, booking, levels, peer
+    def __init__(self, state: ScheduledState, booking: Booking, options: StreamMixer, peer: Peer) -> None:
+        self._state, self._booking, self._options, self._peer = state, booking, options, peer
+        self._levels = LEVELS[options.streams[booking.stream].bits]
         self._is_owner, self._size = booking.owner == peer.node, booking.part.stop - booking.part.start
         reference = state.references.get(booking.stream)
         self._reference = None if reference is None else reference.values[booking.part]
@@ -119,7 +121,7 @@ class Averaging:
             flight.mean, flight.change = reply[0], x.new_zeros(self._size)
             self._levels.add_difference_(flight.change, flight.mean, flight.offer)
         if self._state.momentum is not None and flight.change is not None:
-            self._state.momentum.follow(booking.part, flight.change)
+            self._state.momentum.follow(booking.part, flight.change, self._options, has_stepped=True)
         for change in (flight.leap, flight.change):
             if change is not None:
                 x[booking.part].add_(change)

@@ -1,11 +1,16 @@
-"""Nesterov's momentum on a node's own way between two snapshots of a fragment.
+"""Quasi-global Nesterov momentum on a node's way between two snapshots of a fragment.
 
 With s the snapshot, a what the node offered last time plus all changes by averaging since, and w = s - a:
 
-    b+ = mu b + w;   the node offers   a + eta (w + mu b+)
+    b+ = mu b + w;   the node offers   a + eta (w + mu b+);   a change d by averaging adds g d / eta to b
 
-With eta = 1 that is s + mu (s - c), where c = a - mu b is the last snapshot plus those changes. So one vector does.
-In this form the momentum may also grow, as in Nesterov's own schedule: a fragment's k-th step has min(mu, k / (k + 3)).
+On skewed data a node's own b would point at the optimum of its own data, and multiply its drift (Lin et al. 2021,
+arXiv:2102.04761). With g = 1 / (1 + mu), members with the same a and b all get the mean of their b+, without a message
+for it. But g is at most (1 - mu) / mu, so that all later outer steps together carry a node less than d further. With
+more, nodes that take many outer steps between two averages swing ever wider around each other.
+
+With eta = 1 the offer is s + mu (s - c), where c = a - mu b. So one vector does. In this form the momentum may also
+grow, as in Nesterov's own schedule: a fragment's k-th step has min(mu, k / (k + 3)).
 """
 
 from dataclasses import dataclass, field
@@ -42,16 +47,14 @@ class OuterMomentum:
             offer: `(n,)`, gets s plus the step; may be `values`.
             leap: `(n,)`, gets the step, which must be added to the model.
         """
-        anchor, momentum = self.anchor[part], options.outer_momentum
-        self.steps[part.start] = steps = self.steps.get(part.start, 0) + 1
+        self.steps[part.start] = self.steps.get(part.start, 0) + 1
+        anchor, momentum = self.anchor[part], self._compute_momentum(part, options)
         if self.velocity is not None:
             way = torch.sub(offer.copy_(values), anchor, out=leap)
             velocity = self.velocity[part].mul_(momentum).add_(way)
             anchor.add_(way.add_(velocity, alpha=momentum), alpha=options.outer_lr)
             offer.add_(torch.sub(anchor, offer, out=leap))
-            return
-        momentum = min(momentum, steps / (steps + 3)) if options.grows_momentum else momentum
-        if is_fusible(vectors := (values, anchor, offer, leap)) and values is not offer:
+        elif is_fusible(vectors := (values, anchor, offer, leap)) and values is not offer:
             arrays = [vector.numpy() for vector in vectors]
             _step_in_one_pass(arrays[0], arrays[1], arrays[2], arrays[3], arrays[0].dtype.type(momentum))
         else:
@@ -65,9 +68,20 @@ class OuterMomentum:
         if self.velocity is not None:
             self.velocity[part].zero_()
 
-    def follow(self, part: slice, change: Tensor) -> None:
-        """Take note of a change by averaging, which is no part of the node's own way."""
-        self.anchor[part].add_(change)
+    def follow(self, part: slice, change: Tensor, options: StreamMixer, *, has_stepped: bool) -> None:
+        """Take note of a change by averaging `(n,)`; without an outer step before, it leaves the momentum alone."""
+        momentum = self._compute_momentum(part, options)
+        share = min(1 / (1 + momentum), (1 - momentum) / momentum) if has_stepped and momentum else 0.0
+        if self.velocity is None:
+            self.anchor[part].add_(change, alpha=1 - momentum * share)
+        else:
+            self.anchor[part].add_(change)
+            self.velocity[part].add_(change, alpha=share / options.outer_lr)
+
+    def _compute_momentum(self, part: slice, options: StreamMixer) -> float:
+        """Return mu of a fragment's last outer step."""
+        steps = self.steps.get(part.start, 0)
+        return min(options.outer_momentum, steps / (steps + 3)) if options.grows_momentum else options.outer_momentum
 
 
 @jit

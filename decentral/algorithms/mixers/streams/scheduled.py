@@ -17,7 +17,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.fixed_schedule import Booking, FixedSchedule
+from decentral.algorithms.mixers.streams.fixed_schedule import FixedSchedule
 from decentral.algorithms.mixers.streams.flights import NO_MESSAGES, Averaging, ScheduledState, StreamReference
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
@@ -101,24 +101,21 @@ class ScheduledStreams(StreamMixer):
             if state.momentum is not None:
                 snapshot, values, leap = values, torch.empty_like(values), torch.empty_like(values)
                 state.momentum.step(booking.part, snapshot, self, values, leap)
-            await self._average(state, booking, peer).offer(values, leap, self.streams[booking.stream].members)
+            await Averaging(state, booking, self, peer).offer(values, leap, self.streams[booking.stream].members)
 
     async def apply_(self, state: ScheduledState, x: Tensor, pending: None, peer: Peer, turn: int) -> None:  # noqa: ARG002
         schedule, flights = self._find_schedule(len(x)), state.flights
         for booking in schedule.list_bookings(turn - self.delay // 2, peer.node):
             flight = flights.get(booking.number) if booking else None
-            await (self._average(state, booking, peer).reply(flight) if booking and flight else NO_MESSAGES)
+            await (Averaging(state, booking, self, peer).reply(flight) if booking and flight else NO_MESSAGES)
         for booking in schedule.list_bookings(turn - self.delay, peer.node):
             flight = flights.pop(booking.number, None) if booking else None
-            averaging = self._average(state, booking, peer) if booking else None
+            averaging = Averaging(state, booking, self, peer) if booking else None
             references = await averaging.land(flight, x) if averaging and flight else NO_MESSAGES
             if peer.survives and self._has_references:
                 for payload in (await references).values():
                     assert averaging is not None
                     averaging.take_reference(payload)
-
-    def _average(self, state: ScheduledState, booking: Booking, peer: Peer) -> Averaging:
-        return Averaging(state, booking, LEVELS[self.streams[booking.stream].bits], peer)
 
     def forget(self, state: ScheduledState, neighbor: int) -> None:
         for flight in state.flights.values():

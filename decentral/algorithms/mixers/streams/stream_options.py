@@ -33,7 +33,7 @@ class StreamOptions:
     """Numbers in a fragment; by default a 32nd of the model, but about 1,000 at least, and 1 MB at most as sent.
     A fixed schedule has no such upper limit, and takes smaller fragments if it needs more."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
-    """mu: Nesterov's momentum on a node's own way between two averages of a fragment."""
+    """mu: Nesterov's momentum on a node's way between two averages of a fragment."""
     outer_lr: Annotated[float, Field(gt=0)] = 1.0
     """eta: size of that outer step. Any other than 1 takes the memory of one more model."""
 
