@@ -8,19 +8,19 @@ A cell is the number of steps in which all-reduce over a free network reaches th
 
 from argparse import ArgumentParser
 from dataclasses import dataclass
-from itertools import combinations
-from math import isfinite
+from itertools import combinations, product
+from math import isfinite, prod
 from pathlib import Path
 
 import networkx as nx
 import numpy as np
 
-from decentral.algorithms.mixers.streams.groups import cover_with_cliques
-from decentral.topology.topology import Topology
-from tests.streaming_study import LR, Settings, Study, compute_rate, interpolate_steps
+from decentral.topology.auto.planner import Links, find_groups
+from tests.streaming_study import LR, STEP_S, Settings, Study, compute_rate, interpolate_steps
 
 STEPS, SLOW = 400, 4.0
 DATA: dict[str, Settings] = {"even": {LR: 0.16}, "skewed": {LR: 0.08, "partition": {"name": "dirichlet", "alpha": 0.1}}}
+SEEDS = {"even": (1,), "skewed": (1, 2)}  # of the runs; on skewed data they differ more
 
 
 @dataclass(frozen=True)
@@ -49,22 +49,29 @@ class DrawnNetwork:
         return cls([np.flatnonzero(site == each).tolist() for each in np.unique(site)], steps, graph)
 
     def arrange(self) -> dict[str, Settings]:
-        """Return the settings of each arrangement; where links are missing, cliques cover what would be one group."""
+        """Return the settings of each arrangement."""
         nodes, lines = [*self.graph], np.diag(self.steps)
         fast = [node for node in nodes if lines[node] <= SLOW * np.median(lines)]
-        found = {"auto": self._describe(nodes, None), "one group": self._describe(nodes, self._cover([nodes]))}
-        found["pairs"] = self._describe(nodes, self._pair())
+        found = {"auto": self._describe(None), "one group": self._describe(self._cover([nodes]))}
+        found["pairs"] = self._describe(self._pair())
         if len(self.sites) > 1:
-            found["true sites"] = self._describe(nodes, self._cover([*self.sites, nodes]))
+            found["true sites"] = self._describe(self._cover([*self.sites, nodes]))
         if 1 < len(fast) < len(nodes) and nx.is_connected(self.graph.subgraph(fast)):
             sites = [[node for node in site if node in fast] for site in self.sites] if len(self.sites) > 1 else []
-            found["left out"] = self._describe(fast, self._cover([*sites, fast]))
+            found["left out"] = self._leave_out(fast, self._cover([*sites, fast]))
         return found
 
     def _cover(self, parts: list[list[int]]) -> list[list[int]]:
-        graphs = (nx.compose(nx.empty_graph(len(self.graph)), self.graph.subgraph(part)) for part in parts)
-        cliques = (clique for graph in graphs for clique in cover_with_cliques(Topology("part", graph, None)))
-        return [*map(list, dict.fromkeys(cliques))]
+        """Return a group for each part; where links are missing, layers of large cliques that connect it."""
+        groups: dict[tuple[int, ...], None] = {}
+        for nodes in (sorted(each) for part in parts for each in nx.connected_components(self.graph.subgraph(part))):
+            rates = nx.to_numpy_array(self.graph, nodes)
+            if rates.sum() == len(nodes) * (len(nodes) - 1):
+                groups[*nodes,] = None
+            else:
+                cliques = find_groups(Links(rates, 0 * rates, "equal links"))
+                groups |= dict.fromkeys(tuple(nodes[place] for place in clique) for clique in cliques)
+        return [[*group] for group in groups if len(group) > 1]
 
     def _pair(self) -> list[list[int]]:
         """Return a hypercube over the nodes, site by site, and the links that connect it where some are missing."""
@@ -76,42 +83,49 @@ class DrawnNetwork:
                 pairs.add_edge(i, j)
         return sorted(map(sorted, pairs.edges))
 
-    def _describe(self, nodes: list[int], groups: list[list[int]] | None) -> Settings:
-        rates = [
-            [compute_rate("images", each) if each else None for each in self.steps[i, nodes].tolist()] for i in nodes
-        ]
-        edges = [[nodes.index(i), nodes.index(j)] for i, j in self.graph.subgraph(nodes).edges]
-        settings, graph = {"nodes": len(nodes), "clock.rates": rates}, {"name": "edges", "edges": sorted(edges)}
+    def _describe(self, groups: list[list[int]] | None) -> Settings:
+        rates = [[compute_rate("images", each) if each else None for each in row] for row in self.steps.tolist()]
+        graph = {"name": "edges", "edges": sorted(map(list, self.graph.edges))}
+        settings = {"nodes": len(self.graph), "clock.rates": rates}
         if groups is None:
             return settings | {"algorithm": "streaming", "topology": {"name": "auto", "graph": graph}}
-        listed = [[nodes.index(node) for node in group] for group in groups]
-        return settings | {"algorithm": {"name": "streaming", "bits": "auto", "groups": listed}, "topology": graph}
+        return settings | {"algorithm": {"name": "streaming", "bits": "auto", "groups": groups}, "topology": graph}
+
+    def _leave_out(self, kept: list[int], groups: list[list[int]]) -> Settings:
+        """The other nodes are down from the start, with their data; groups must name them all the same."""
+        paths = nx.multi_source_dijkstra_path(self.graph, kept)
+        out = [node for node in self.graph if node not in kept]
+        down = {"duration_s": STEPS * STEP_S, "clock.crashes": [{"node": node} for node in out]}
+        return self._describe([*groups, *(paths[node][-2:] for node in out)]) | down
 
 
-def measure(study: Study, seed: int, data: str) -> dict[str, float]:
-    """Return the steps of all-reduce that each arrangement is worth; on skewed data no node is left out."""
-    network, common = DrawnNetwork.draw(seed), DATA[data] | {"rounds": STEPS}
+def measure(study: Study, network: DrawnNetwork, data: str, seed: int) -> dict[str, float]:
+    """Return the steps of all-reduce that each arrangement is worth."""
+    common = DATA[data] | {"rounds": STEPS}
     limit = common | {"nodes": len(network.graph), "algorithm": "allreduce", "clock.node_rate_bit_s": None}
-    limits = {steps: study.run(limit | {"rounds": steps}, 1) for steps in (STEPS // 8, STEPS)}
-    arranged = {name: each for name, each in network.arrange().items() if name != "left out" or data == "even"}
-    losses = {name: study.run(common | settings, 1) for name, settings in arranged.items()}
+    limits = {steps: study.run(limit | {"rounds": steps}, seed) for steps in (STEPS // 8, STEPS)}
+    losses = {name: study.run(common | settings, seed) for name, settings in network.arrange().items()}
     return {name: interpolate_steps(limits, loss) if isfinite(loss) else 0.0 for name, loss in losses.items()}
 
 
 def main() -> None:
     parser = ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", nargs="+", type=int, default=[*range(20)], help="of the networks")
+    parser.add_argument("--networks", nargs="+", type=int, default=[*range(25, 45)], help="0 to 24 shaped the planner")
     parser.add_argument("--data", nargs="+", choices=list(DATA), default=list(DATA))
     parser.add_argument("--cache", type=Path, default=Path("runs/network-study.jsonl"), help="a line for each run")
     asked = parser.parse_args()
     names = ("auto", "one group", "pairs", "true sites", "left out")
-    print(f"| data | seed | nodes | sites | {' | '.join(names)} | of the best that keeps all | of left out |")
-    for data, seed in ((data, seed) for data in asked.data for seed in asked.seeds):
-        found, network = measure(Study("images", asked.cache), seed, data), DrawnNetwork.draw(seed)
+    print(f"| data | network | nodes | sites | {' | '.join(names)} | of the best that keeps all | of left out |")
+    for data, number in product(asked.data, asked.networks):
+        network = DrawnNetwork.draw(number)
+        runs = [measure(Study("images", asked.cache), network, data, seed) for seed in SEEDS[data]]
+        found = {name: prod(run[name] for run in runs) ** (1 / len(runs)) for name in runs[0]}
         best = max(steps for name, steps in found.items() if name not in ("auto", "left out"))
         cells = [f"{found[name]:.0f}" if name in found else "" for name in names]
         cells += [f"{found['auto'] / rival:.2f}" if rival else "" for rival in (best, found.get("left out"))]
-        print("|", " | ".join(map(str, [data, seed, len(network.graph), len(network.sites), *cells])), "|", flush=True)
+        print(
+            "|", " | ".join(map(str, [data, number, len(network.graph), len(network.sites), *cells])), "|", flush=True
+        )
 
 
 if __name__ == "__main__":

@@ -13,8 +13,9 @@ from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
 from decentral.runtime.launch.link_probes import choose_pairs
 from decentral.topology import gallery
+from decentral.topology.auto.drift import HELD_SHARE, estimate_drift_s
 from decentral.topology.auto.plan import Plan
-from decentral.topology.auto.planner import Links, arrange_groups
+from decentral.topology.auto.planner import Links, arrange_groups, find_groups
 
 
 def load(nodes: int, folder: Path = Path(), given: nx.Graph | None = None, **options: Any) -> Plan:
@@ -51,6 +52,29 @@ def test_the_edges_of_a_graph_give_rates_and_limit_who_talks() -> None:
     assert plan.describe()[-1] == "  nodes 2, 4, 5 Mbit/s, 20 ms"
 
 
+def test_pairs_replace_groups_that_would_all_wait_for_the_same_slow_lines() -> None:
+    graph = {"name": "edges", "edges": [[0, 1], [0, 2], [1, 2], [1, 3], [2, 3]]}
+    plan = load(4, graph=graph, rates=["100mbit", "7mbit", "3mbit", "100mbit"])
+    assert sorted(list_groups(plan)) == [[0, 1], [0, 2], [1, 3], [2, 3]]
+
+
+def test_the_estimate_of_drift_is_the_time_of_a_pass_in_one_group() -> None:
+    """Each line carries 2 (k - 1) / k models. On a path the middle one carries 2; the eigenvalues are 1/2 and 3/2."""
+    costs = np.where(np.eye(3), inf, 3.0)
+    assert estimate_drift_s([[0, 1, 2]], costs) == pytest.approx(4.0)
+    pass_s = 6 * (1 + (2 * HELD_SHARE) ** 2 / 2)
+    assert estimate_drift_s([[0, 1], [1, 2]], costs) == pytest.approx(pass_s * ((2**0.5 + (2 / 3) ** 0.5) / 2) ** 2)
+
+
+def test_a_node_that_no_group_across_can_take_gets_a_pair_across() -> None:
+    graph = nx.complete_graph(5)
+    nx.set_edge_attributes(graph, 1e7, "rate")
+    graph.add_edges_from([(0, 1), (0, 2), (3, 4)], rate=1e9)
+    graph.remove_edge(1, 2)
+    rates = nx.to_numpy_array(graph, range(5), weight="rate")
+    assert find_groups(Links(rates, 0 * rates, "")) == [[0, 1], [0, 2], [3, 4], [0, 1, 3, 4], [2, 3]]
+
+
 @pytest.mark.parametrize("seed", range(12))
 def test_any_plan_connects_all_nodes_over_allowed_links(seed: int) -> None:
     random = np.random.default_rng(seed)
@@ -64,6 +88,12 @@ def test_any_plan_connects_all_nodes_over_allowed_links(seed: int) -> None:
     assert nx.is_connected(plan.build_graph())
     assert all(graph.has_edge(*pair) for members in list_groups(plan) for pair in combinations(members, 2))
     assert Plan.parse(plan.to_yaml()) == plan
+
+
+def test_a_small_site_beside_a_large_one_keeps_few_connections() -> None:
+    is_far = np.arange(90) < 3
+    rates = np.where(is_far[:, None] == is_far, 1e9, 1e7)
+    assert max(degree for _, degree in arrange_groups(Links(rates, 0 * rates, "")).build_graph().degree) <= 28
 
 
 def probe_sites(nodes: int, sites: int) -> Links:
