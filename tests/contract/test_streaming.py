@@ -14,7 +14,7 @@ import torch
 
 from decentral.algorithms import STREAMING_METHODS
 from decentral.algorithms.mixers.streams.groups import build_streams
-from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers
+from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers, bundle_letters
 from decentral.compression.block_levels import LEVELS
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.results.comparison import Evaluation
@@ -207,10 +207,8 @@ def test_a_run_that_survives_sees_the_numbers_in_a_message() -> None:
     topology = graph("path-2")
     method = STREAMING_METHODS["streaming"](local=sgd(0.1), fragment=DIMENSION).for_topology(topology)
     values, peer = torch.full((DIMENSION,), torch.nan), peer_at(topology, 0, LAYOUTS["one block"])
-    payload = (
-        Head(Act.OFFER, 16).to_tensor(),
-        Numbers.encode(values, torch.empty(LEVELS[16].count_bytes(DIMENSION), dtype=torch.uint8), 16).packed,
-    )
+    numbers = Numbers.encode(values, torch.empty(LEVELS[16].count_bytes(DIMENSION), dtype=torch.uint8), 16)
+    (payload,) = bundle_letters([(Head(Act.OFFER, 16), numbers.packed)], bundles=False)
     assert method.decode_payload(payload, values, peer)[0].isnan().all()
     with pytest.raises(ValueError, match="bytes are not 13 numbers of 16 bits"):
         method.decode_payload((payload[0], payload[1][:-1]), values, peer)

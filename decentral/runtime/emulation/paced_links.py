@@ -17,8 +17,8 @@ from torch import Tensor
 
 from decentral.config.networks import LinkTable
 from decentral.runtime.simulator.lines import SimulatedLine
-from decentral.runtime.transport.gloo import FOR_EVER_S, GlooLink
-from decentral.runtime.transport.links import CLOSED, NO_ANSWER, BrokenLinkError, Finish, Link, Wait
+from decentral.runtime.transport.gloo import GlooLink
+from decentral.runtime.transport.links import CLOSED, FOR_EVER_S, NO_ANSWER, BrokenLinkError, Finish, Link, Wait
 
 T = TypeVar("T")
 

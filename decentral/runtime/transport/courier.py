@@ -11,10 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link, Wait
+from decentral.runtime.transport.links import FOR_EVER_S, BrokenLinkError, FramePool, Link, Wait
 from decentral.runtime.transport.shared_memory import SharedLink
 
-FOR_EVER_S = 30 * 86_400.0
 FRAME_BYTES = 1 << 18
 PIECE_BYTES = FRAME_BYTES - 256
 """Bytes of data that fit into one message beside a few words."""

@@ -25,6 +25,7 @@ from decentral.errors import MissingEnvironmentError
 from decentral.runtime.transport.frame_bound import FrameBound
 from decentral.runtime.transport.links import (
     CLOSED,
+    FOR_EVER_S,
     NO_ANSWER,
     BrokenLinkError,
     Finish,
@@ -34,7 +35,6 @@ from decentral.runtime.transport.links import (
     WrongSizeError,
 )
 
-FOR_EVER_S = 30 * 86_400.0
 _UNUSED_TAG, _ASIDE_TAG = 2**31 - 1, 2**31 - 2
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
 

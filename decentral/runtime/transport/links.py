@@ -17,6 +17,8 @@ from decentral.runtime.transport.transfer_watch import Transfer
 
 NO_ANSWER = "no answer"
 CLOSED = "connection closed"
+FOR_EVER_S = 30 * 86_400.0
+"""A timeout for calls that must have one, and are to wait without end."""
 
 
 class BrokenLinkError(Exception):

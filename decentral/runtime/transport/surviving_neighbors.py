@@ -12,9 +12,8 @@ from decentral.interface.peer import Payload
 from decentral.runtime.transport.activity import RESPONSE_S
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.control_links import RankEdge
-from decentral.runtime.transport.courier import FOR_EVER_S
 from decentral.runtime.transport.frames import FrameError, RunInfo
-from decentral.runtime.transport.links import Finish, Link
+from decentral.runtime.transport.links import FOR_EVER_S, Finish, Link
 from decentral.runtime.transport.liveness import Recorder, Return
 from decentral.runtime.transport.neighbors import Neighbors, Operation
 from decentral.runtime.transport.notices import ExchangeId

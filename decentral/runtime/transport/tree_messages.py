@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 
 from decentral.runtime.transport.connect import Links
-from decentral.runtime.transport.courier import FOR_EVER_S, Courier
+from decentral.runtime.transport.courier import Courier
+from decentral.runtime.transport.links import FOR_EVER_S
 from decentral.runtime.transport.spanning_tree import split_into_pieces
 
 _DELIVERY_S = 5.0  # after which a silent neighbor is not waited for

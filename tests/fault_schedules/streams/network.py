@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.messages import HEAD_BYTES, Act, Head, read_letters
+from decentral.algorithms.mixers.streams.messages import Act, Head, read_letters
 from decentral.algorithms.mixers.streams.state import StreamsState
 from decentral.interface.effects import SENDER_DIED, Message, Outgoing, Responder
 from decentral.interface.peer import Peer
@@ -101,7 +101,7 @@ class Network:
     def _send(self, node: Node, outgoing: Outgoing) -> None:
         assert node.responder is not None
         for to, payload in outgoing:
-            head = Head.read(payload[0][:HEAD_BYTES])
+            head = read_letters(payload)[0][0][0]
             require(
                 [*map(len, payload)] in [[*map(len, kind)] for kind in node.responder.kinds], "a message of no kind"
             )

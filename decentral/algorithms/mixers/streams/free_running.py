@@ -29,6 +29,7 @@ from decentral.algorithms.mixers.streams.adaptation import MOST_IN_FLIGHT, WIDTH
 from decentral.algorithms.mixers.streams.allocation import VectorPool
 from decentral.algorithms.mixers.streams.groups import Stream
 from decentral.algorithms.mixers.streams.messages import Numbers, list_kinds, read_letters
+from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.responder import StreamResponder
 from decentral.algorithms.mixers.streams.state import StreamsState
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
@@ -73,7 +74,16 @@ class Streams(PacingOptions, StreamMixer):
     staleness_counts: ClassVar[str] = "a node's own steps while a fragment is in flight"
 
     def init(self, x: Tensor, peer: Peer) -> StreamsState:  # noqa: ARG002
+        if x.is_cpu:
+            self._load_loops(x.new_zeros(1, dtype=torch.promote_types(x.dtype, torch.float32)))
         return StreamsState([], {})
+
+    def _load_loops(self, number: Tensor) -> None:
+        """Compile or load them now: in a first exchange that would hold up the members, and use up the budget."""
+        numbers = Numbers.encode(number, torch.empty(LEVELS[16].count_bytes(1), dtype=torch.uint8), 16)
+        numbers.add_difference_(numbers.add_to_(number), numbers)
+        if (momentum := OuterMomentum.start_at(number, self)) is not None:
+            momentum.step(slice(0, 1), number, self, number.clone(), number.clone())
 
     async def start(self, state: StreamsState, x: Tensor, peer: Peer, turn: int) -> None:  # noqa: ARG002
         if state.pending or state.is_replaced or state.pace.stepped_s == -inf:
@@ -99,9 +109,12 @@ class Streams(PacingOptions, StreamMixer):
     def build_responder(self, state: StreamsState, x: Tensor, peer: Peer, **events: bool) -> StreamResponder:
         """Return the responder of a node, which knows whether that `has_stepped`, or the step `is_last`."""
         plan = self._plan(peer.node, len(x))
-        node = StreamingNode(self, {**plan.streams}, *plan[1:5], plan.pool, state, x, peer)
+        node = StreamingNode(
+            self, {**plan.streams}, plan.parts, plan.window, plan.linked, plan.spares, plan.pool, state, x, peer
+        )
+        budget = 1.0 if events.get("is_last") else self.budget  # no step is left from which messages could take time
         is_fixed = self.window is not None, self.fragment is not None
-        return StreamResponder(node, plan.kinds, plan.depth, self.budget, *is_fixed, **events)
+        return StreamResponder(node, plan.kinds, plan.depth, budget, *is_fixed, **events)
 
     @cached_property
     def _plan(self) -> Callable[[int, int], _Plan]:

@@ -57,13 +57,6 @@ class Head(NamedTuple):
     next_turn_s: float = 0.0
     width: int = 0  # bits that the request asks for, also one that rides along
 
-    @classmethod
-    def read(cls, tensor: Tensor) -> Self:
-        return cls._make(_HEAD.unpack(tensor.numpy().data))
-
-    def to_tensor(self) -> Tensor:
-        return torch.frombuffer(bytearray(_HEAD.pack(*self)), dtype=torch.uint8)
-
     def carry(self, request: Self) -> Self:
         """Return this head with a request of the same stream, which so takes no message of its own."""
         return self._replace(
