@@ -46,6 +46,7 @@ def scheduled_streams(
     """A node offers a + eta (w + mu b+), where w = s - a and b+ = mu b + w; changes by averaging move a and b."""
     A, B, R = X.copy(), np.zeros_like(X), np.stack([X[0] * (bits < 16) for _, bits, _ in streams])
     fragments, colors, due = -(-X.shape[1] // fragment), 1 + max(color for *_, color in streams), defaultdict(list)
+    J = np.zeros((len(streams), len(X), fragments))  # outer steps since each stream's last average
     for t in range(rounds):
         before, X = X, X - sgd.step(grad(X), at=X)
         S = before if overlaps else X.copy()
@@ -58,9 +59,11 @@ def scheduled_streams(
                 offers = dict(zip(members, A[at] - R[index, at[1]], strict=True))
                 mean, changes = average(offers, members[(f + lap) % len(members)], bits)
                 R[index, at[1]] += mean * (bits < 16)
-                due[t + delay].append((at, A[at] - S[at], np.stack([changes[i] for i in members])))
-        for at, leap, change in due.pop(t, ()):
+                J[:, at[0], f] += 1
+                since, J[index, :, f] = J[index, at[0], f, None], 0
+                due[t + delay].append((at, A[at] - S[at], np.stack([changes[i] for i in members]), since))
+        for at, leap, change, since in due.pop(t, ()):
             X[at] += leap + change
             A[at] += change
-            B[at] += change / (outer_lr * max(1 + outer_momentum, outer_momentum / (1 - outer_momentum)))
+            B[at] += change / (since * outer_lr * max(1 + outer_momentum, outer_momentum / (1 - outer_momentum)))
     return X

@@ -121,7 +121,7 @@ class Averaging:
             flight.mean, flight.change = reply[0], x.new_zeros(self._size)
             self._levels.add_difference_(flight.change, flight.mean, flight.offer)
         if self._state.momentum is not None and flight.change is not None:
-            self._state.momentum.follow(booking.part, flight.change, self._options, has_stepped=True)
+            self._state.momentum.follow(booking.stream, booking.part, flight.change, self._options, has_stepped=True)
         for change in (flight.leap, flight.change):
             if change is not None:
                 x[booking.part].add_(change)

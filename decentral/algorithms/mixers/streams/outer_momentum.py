@@ -2,12 +2,12 @@
 
 With s the snapshot, a what the node offered last time plus all changes by averaging since, and w = s - a:
 
-    b+ = mu b + w;   the node offers   a + eta (w + mu b+);   a change d by averaging adds g d / eta to b
+    b+ = mu b + w;   the node offers   a + eta (w + mu b+);   a change d by averaging adds g d / (eta j) to b
 
 On skewed data a node's own b would point at the optimum of its own data, and multiply its drift (Lin et al. 2021,
-arXiv:2102.04761). With g = 1 / (1 + mu), members with the same a and b all get the mean of their b+, without a message
-for it. But g is at most (1 - mu) / mu, so that all later outer steps together carry a node less than d further. With
-more, nodes that take many outer steps between two averages swing ever wider around each other.
+arXiv:2102.04761). j counts the outer steps since the stream's last change, over which d has grown. With j = 1 and
+g = 1 / (1 + mu), members with the same a and b all get the mean of their b+, without a message for it. But g is at most
+(1 - mu) / mu, so that all later outer steps together carry a node less than d further, whenever the next average comes.
 
 With eta = 1 the offer is s + mu (s - c), where c = a - mu b. So one vector does. In this form the momentum may also
 grow, as in Nesterov's own schedule: a fragment's k-th step has min(mu, k / (k + 3)).
@@ -31,6 +31,7 @@ class OuterMomentum:
     anchor: Tensor  # (d,) c; or a, if there is a velocity
     velocity: Tensor | None  # (d,) b, unless eta = 1
     steps: dict[int, int] = field(default_factory=dict)  # k, by the fragment's start
+    averaged: dict[tuple[int, int], int] = field(default_factory=dict)  # k at the last change, by stream and start
 
     @classmethod
     def start_at(cls, x: Tensor, options: StreamMixer) -> Self | None:
@@ -68,10 +69,12 @@ class OuterMomentum:
         if self.velocity is not None:
             self.velocity[part].zero_()
 
-    def follow(self, part: slice, change: Tensor, options: StreamMixer, *, has_stepped: bool) -> None:
-        """Take note of a change by averaging `(n,)`; without an outer step before, it leaves the momentum alone."""
-        momentum = self._compute_momentum(part, options)
-        share = min(1 / (1 + momentum), (1 - momentum) / momentum) if has_stepped and momentum else 0.0
+    def follow(self, stream: int, part: slice, change: Tensor, options: StreamMixer, *, has_stepped: bool) -> None:
+        """Take note of a stream's change `(n,)`; without an outer step before, it leaves the momentum alone."""
+        momentum, steps = self._compute_momentum(part, options), self.steps.get(part.start, 0)
+        since = max(steps - self.averaged.get((stream, part.start), 0), 1)
+        self.averaged[stream, part.start] = steps
+        share = min(1 / (1 + momentum), (1 - momentum) / momentum) / since if has_stepped and momentum else 0.0
         if self.velocity is None:
             self.anchor[part].add_(change, alpha=1 - momentum * share)
         else:

@@ -170,7 +170,8 @@ class StreamingNode:
             state.catches_up |= passes > LEAST_PATIENCE or state.pace.is_outdated(state.averaged_s[fragment])
             self.mark_averaged(hold)
             if state.momentum is not None:
-                state.momentum.follow(self.parts[fragment], change, self.options, has_stepped=leap is not None)
+                stream, part = hold.request.stream, self.parts[fragment]
+                state.momentum.follow(stream, part, change, self.options, has_stepped=leap is not None)
         state.sources[hold.request.stream, hold.owner] = None
         for term in (change, leap):
             if term is not None and state.pending.setdefault(fragment, term) is not term:
