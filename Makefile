@@ -24,7 +24,7 @@ test-long: $(VENV)/installed
 
 # Before a release, after `make test`: all extras, the long tests, and a new user's start under conda's Python.
 RELEASE := .venv-release
-EXTRAS_TESTS := tests/compression/test_kernels.py tests/integrations
+EXTRAS_TESTS := tests/compression/test_kernels.py tests/integrations tests/wrapping/test_models_and_optimizers.py
 test-release: test-extras test-conda
 	PATH="$(abspath $(RELEASE))/bin:$$PATH" pytest -n 2 --dist worksteal -m long -rfEs $(addprefix --ignore=,$(EXTRAS_TESTS))
 

@@ -38,6 +38,7 @@ _MODULES = {
         "size",
         "state_dict",
         "stats",
+        "unwrap",
         "wrap",
     ),
 }

@@ -24,6 +24,7 @@ from decentral.integrations.loop.api import shutdown as shutdown
 from decentral.integrations.loop.api import size as size
 from decentral.integrations.loop.api import state_dict as state_dict
 from decentral.integrations.loop.api import stats as stats
+from decentral.integrations.loop.api import unwrap as unwrap
 from decentral.integrations.loop.api import wrap as wrap
 from decentral.interface.algorithm import Algorithm as Algorithm
 from decentral.interface.algorithm import State as State

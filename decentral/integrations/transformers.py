@@ -1,39 +1,209 @@
-"""Gossip for the Trainer of Hugging Face's transformers, and for those that extend it.
+"""Gossip for the Trainer of Hugging Face's transformers, and for those that extend it, such as trl's SFTTrainer.
 
-trainer = Trainer(model=model, args=args, train_dataset=data)
-wrap_trainer(trainer, algorithm="dsgd", topology="ring")
-trainer.train()
+While it trains, the Trainer is told that it is not distributed, and only keeps its share of the data. So it makes no
+DDP, and none of its collectives, nor those of a subclass.
 """
 
-from functools import wraps
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
 from typing import Any
 
+import torch
+from accelerate import DistributedType
+from transformers import DefaultFlowCallback, TrainerCallback
+
+from decentral.errors import ConfigError
 from decentral.integrations.loop import api
+from decentral.integrations.loop.wrapped_model import WrappedModel
+from decentral.integrations.trainers.accelerate_state import read_own_batches, run_within, use_state
+from decentral.integrations.trainers.job_steps import JobSteps
+from decentral.integrations.trainers.merged_model import hold_merged, read_metrics, use_merged
+from decentral.integrations.trainers.node_state import (
+    NodeState,
+    keep_saved_plan,
+    load_node_state,
+    read_node_state,
+    write_node_state,
+)
 
 
 def wrap_trainer(trainer: Any, **arguments: Any) -> None:
     """Make a Trainer train with `decentral.wrap` in place of DDP; call this before `trainer.train()`, on every rank.
 
+    The Trainer then evaluates and saves the merged model, and ends with it. Its checkpoints also get each node's own
+    state, and its logs `decentral.stats`.
+
     Args:
         trainer: before its training.
         arguments: of `decentral.wrap`, such as algorithm and topology.
+
+    Raises:
+        ConfigError: the Trainer has settings with which its ranks depend on each other in every step.
+
+    Example:
+        >>> trainer = Trainer(model=model, args=args, train_dataset=data)
+        >>> wrap_trainer(trainer, algorithm="streaming", topology="auto")
+        >>> trainer.train()
     """
     api.ensure_init()
+    if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
+        raise ConfigError(
+            "found a Trainer with DeepSpeed or FSDP, which divide one model over all ranks; leave that out"
+        )
+    if any(isinstance(callback, _Gossip) for callback in trainer.callback_handler.callbacks):
+        raise ConfigError("this Trainer is wrapped already; call wrap_trainer once")
     # Otherwise the Trainer multiplies the loss by the number of ranks, by which DDP divides the gradient.
     trainer.args.average_tokens_across_devices = False
-    create_optimizer, accelerator = trainer.create_optimizer, trainer.accelerator
-    prepare_model = accelerator.prepare_model
+    read_own_batches(trainer.accelerator)
+    trainer.accelerator.no_sync = lambda model: getattr(model, "no_sync", nullcontext)()
+    trainer.callback_handler.callbacks.insert(0, _Gossip(trainer, arguments))
 
-    @wraps(create_optimizer)
-    def create_wrapped_optimizer(*positional: Any, **named: Any) -> Any:
-        create_optimizer(*positional, **named)
-        if not api.is_wrapped(trainer.model):
-            trainer.optimizer = api.wrap(trainer.model, trainer.optimizer, **arguments)[1]
-        return trainer.optimizer
 
-    @wraps(prepare_model)
-    def prepare_without_ddp(model: Any, device_placement: bool | None = None, evaluation_mode: bool = True) -> Any:  # noqa: ARG001
-        return prepare_model(model, device_placement=device_placement, evaluation_mode=True)
+class _Gossip(TrainerCallback):  # type: ignore[misc]
+    """The contexts in which the methods of one Trainer run."""
 
-    trainer.create_optimizer = create_wrapped_optimizer
-    accelerator.prepare_model = prepare_without_ddp
+    def __init__(self, trainer: Any, arguments: Mapping[str, Any]) -> None:
+        self._trainer, self._arguments = trainer, arguments
+        self._distributed_type, self._survives = trainer.accelerator.distributed_type, api.survives()
+        self._has_wrapped, self._epoch_steps = False, 1
+        self._saved: NodeState | None = None
+        self._job_steps: JobSteps | None = None
+        contexts: dict[str, Callable[..., AbstractContextManager[None]]] = {
+            "_load_from_checkpoint": self._read_checkpoint,
+            "create_optimizer": self._wrap_optimizer,
+            "_load_optimizer_and_scheduler": self._resume,
+            "log": self._add_metrics,
+            "_maybe_log_save_evaluate": self._merge_once,
+            "evaluate": self._evaluate,
+            "predict": self._evaluate,
+            "get_eval_dataloader": self._load_for_evaluation,
+            "get_test_dataloader": self._load_for_evaluation,
+            "save_model": self._save,
+            "_save_checkpoint": self._save_checkpoint,
+            "_load_best_model": self._load_best,
+        }
+        for name, context in contexts.items():
+            run_within(trainer, name, context)
+        trainer.train = partial(self._train, trainer.train)
+        trainer.training_step = partial(self._compute_gradients, trainer.training_step)
+        trainer.set_initial_training_values = partial(self._count_epochs, trainer.set_initial_training_values)
+
+    @property
+    def _wrapped(self) -> WrappedModel | None:
+        return next(iter(api.list_wrapped(self._trainer.model)), None)
+
+    def _train(self, train: Any, *positional: Any, **named: Any) -> Any:
+        trainer, callbacks = self._trainer, self._trainer.callback_handler.callbacks
+        if self._has_wrapped and (wrapped := self._wrapped) is not None:
+            api.unwrap(trainer.model)
+            trainer.optimizer = None if trainer.optimizer is None else wrapped.optimizer.inner
+        try:
+            with use_state(distributed_type=DistributedType.NO):
+                output = train(*positional, **named)
+            return output._replace(training_loss=output.metrics["train_loss"])  # as `_add_metrics` has corrected it
+        finally:
+            if self._job_steps is not None:
+                self._job_steps.close()
+                callbacks[callbacks.index(self._job_steps)], self._job_steps = DefaultFlowCallback(), None
+
+    def _compute_gradients(self, compute: Any, *positional: Any, **named: Any) -> Any:
+        if self._job_steps is None or not self._job_steps.is_idle:
+            return compute(*positional, **named)
+        self._trainer.accelerator.gradient_state._set_sync_gradients(False)  # so the optimizer takes no step
+        return torch.zeros((), device=self._trainer.args.device)
+
+    def _count_epochs(self, count: Any, *positional: Any, **named: Any) -> tuple[Any, ...]:
+        """Allow for a rank that takes all steps of the job itself; the Trainer still stops at the last of them."""
+        epochs, self._epoch_steps, *others = count(*positional, **named)
+        return epochs * api.size(), self._epoch_steps, *others
+
+    def _read_checkpoint(self, resume_from_checkpoint: str, *_: Any, **__: Any) -> AbstractContextManager[None]:
+        self._saved = read_node_state(Path(resume_from_checkpoint))
+        return nullcontext()
+
+    @contextmanager
+    def _wrap_optimizer(self, *_: Any, **__: Any) -> Iterator[None]:
+        yield
+        trainer = self._trainer
+        if self._wrapped is None:
+            with keep_saved_plan(self._arguments, self._saved) as arguments:
+                trainer.optimizer = api.wrap(trainer.model, trainer.optimizer, **arguments)[1]
+            self._has_wrapped = True
+
+    @contextmanager
+    def _resume(self, checkpoint: str | None) -> Iterator[None]:
+        yield
+        if checkpoint is not None:
+            saved, self._saved = self._saved, None
+            load_node_state(self._trainer.model, saved, checkpoint)
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
+        wrapped, callbacks = self._wrapped, self._trainer.callback_handler.callbacks
+        state.num_train_epochs //= api.size()
+        if wrapped is not None and (wrapped.rounds.has_own_pace or self._survives):
+            place = next(place for place, each in enumerate(callbacks) if isinstance(each, DefaultFlowCallback))
+            callbacks[place] = self._job_steps = JobSteps(wrapped, self._epoch_steps)
+
+    def _add_metrics(self, logs: dict[str, float], *_: Any, **__: Any) -> AbstractContextManager[None]:
+        if "loss" in logs or "train_loss" in logs:
+            if self._job_steps is not None:
+                self._job_steps.correct_losses(logs)
+            logs.update(read_metrics(self._trainer.model))
+        return nullcontext()
+
+    def _merge_once(self, *_: Any, **__: Any) -> AbstractContextManager[None]:
+        control = self._trainer.control
+        return self._merge() if control.should_evaluate or control.should_save else nullcontext()
+
+    def _merge(self) -> AbstractContextManager[None]:
+        self._leave_training_mode()
+        return use_merged(self._trainer.model)
+
+    def _leave_training_mode(self) -> None:
+        """A schedule-free optimizer moves the parameters for that, which must be the node's own."""
+        if (wrapped := self._wrapped) is not None and callable(leave := getattr(wrapped.optimizer, "eval", None)):
+            leave()
+
+    @contextmanager
+    def _evaluate(self, *_: Any, **__: Any) -> Iterator[None]:
+        """The ranks share the samples. If one may die, each takes all, and so has the same metrics."""
+        with (
+            self._merge(),
+            use_state(distributed_type=DistributedType.NO if self._survives else self._distributed_type),
+        ):
+            yield
+
+    def _load_for_evaluation(self, *_: Any, **__: Any) -> AbstractContextManager[None]:
+        return use_state(num_processes=1, process_index=0) if self._survives else nullcontext()
+
+    @contextmanager
+    def _save(self, *_: Any, **__: Any) -> Iterator[None]:
+        with self._merge(), ExitStack() as stack:
+            if self._survives and (wrapped := self._wrapped) is not None:  # the first living node writes for all
+                index = 0 if api.rank() == wrapped.driver.living_nodes[0] else api.rank()
+                stack.enter_context(use_state(distributed_type=DistributedType.NO, process_index=index))
+            for module in self._trainer.model.modules():  # or `save_pretrained` writes no weights but on rank 0
+                if hasattr(module, "should_save_on_this_rank"):
+                    vars(module)["should_save_on_this_rank"] = bool
+                    stack.callback(vars(module).pop, "should_save_on_this_rank", None)
+            yield
+
+    @contextmanager
+    def _save_checkpoint(self, model: Any, trial: Any, *_: Any, **__: Any) -> Iterator[None]:  # noqa: ARG002
+        trainer, step = self._trainer, self._trainer.state.global_step
+        with self._save():
+            if not trainer.args.save_only_model:
+                write_node_state(trainer.model, step, Path(trainer._get_output_dir(trial), f"checkpoint-{step}"))
+            yield
+
+    def _load_best(self) -> AbstractContextManager[None]:
+        self.on_train_end()
+        return nullcontext()
+
+    def on_train_end(self, *_: Any, **__: Any) -> None:
+        if self._job_steps is not None:
+            self._job_steps.close()
+        self._leave_training_mode()
+        hold_merged(self._trainer.model)

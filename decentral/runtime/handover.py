@@ -90,7 +90,7 @@ class Handover:
 
 def pack_shared(name: str, holder: Stateful, x: Tensor) -> tuple[Any, dict[str, Tensor]]:
     """Return the tree and the tensors of a state dict, beside the model `x`; ConfigError if it cannot be sent."""
-    return pack(_to_plain(holder.state_dict()), f"shared.{name}", x.device)
+    return pack(to_plain(holder.state_dict()), f"shared.{name}", x.device)
 
 
 def _select_model(state: State) -> State:
@@ -99,14 +99,14 @@ def _select_model(state: State) -> State:
     return State(state.x, local)
 
 
-def _to_plain(value: Any) -> Any:
+def to_plain(value: Any) -> Any:
     """Replace containers and NumPy's numbers by Python's own, such as the Counter of a MultiStepLR by a dict."""
     if isinstance(value, Mapping):
-        return {key: _to_plain(item) for key, item in value.items()}
+        return {key: to_plain(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [_to_plain(item) for item in value]
+        return [to_plain(item) for item in value]
     if isinstance(value, tuple):
-        return tuple(_to_plain(item) for item in value)
+        return tuple(to_plain(item) for item in value)
     return value.item() if isinstance(value, np.generic) else value
 
 

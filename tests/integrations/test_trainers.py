@@ -1,128 +1,97 @@
-"""Gossip in the loops of accelerate, transformers and Lightning; needs `pip install -e ".[integrations]"`."""
+"""Gossip in the loops of transformers, trl, Lightning and accelerate, on real processes."""
 
-import os
-import subprocess
+import json
 import sys
 from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.long, pytest.mark.processes]
+from tests.integrations.ranks import start
+from tests.wrapping.test_supervised_script import SUPERVISE, run
 
-START = """
-import torch
-from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
-
-import decentral
-
-torch.manual_seed(0)
-inputs = torch.randn(64, 2)
-data = TensorDataset(inputs, inputs.sum(1, keepdim=True))
-"""
-
-ACCELERATE = """
-from accelerate import Accelerator
-
-accelerator = Accelerator(cpu=True)
-decentral.init()
-model = nn.Linear(2, 1)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-loader = accelerator.prepare(DataLoader(data, batch_size=8))
-model, optimizer = decentral.wrap(model.to(accelerator.device), optimizer)
-for x, y in loader:
-    optimizer.zero_grad()
-    accelerator.backward(nn.functional.mse_loss(model(x), y))
-    optimizer.step()
-assert decentral.state_dict(optimizer)["round"] == 4
-"""
-
-PREPARED = """
-from accelerate import Accelerator
-
-accelerator = Accelerator(cpu=True)
-decentral.init()
-model = nn.Linear(2, 1)
-model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
-decentral.wrap(model, optimizer)
-"""
-
-TRANSFORMERS = """
-from transformers import BertConfig, BertForSequenceClassification, Trainer, TrainingArguments
-
-from decentral.integrations.transformers import wrap_trainer
-
-size = dict(hidden_size=16, num_hidden_layers=1, num_attention_heads=2, intermediate_size=16)
-model = BertForSequenceClassification(BertConfig(vocab_size=50, num_labels=2, **size))
-samples = [{"input_ids": torch.randint(5, 50, (8,)), "labels": number % 2} for number in range(32)]
-arguments = TrainingArguments(
-    "out", per_device_train_batch_size=4, num_train_epochs=1, report_to=[], use_cpu=True, save_strategy="no"
-)
-trainer = Trainer(model=model, args=arguments, train_dataset=samples)
-wrap_trainer(trainer, algorithm="dsgd", topology="ring")
-trainer.train()
-assert decentral.size() == 2
-with decentral.evaluate_averaged(model):
-    trainer.save_model("final")
-assert 0.5 < trainer.state.log_history[-1]["train_loss"] < 0.9
-"""
-
-LIGHTNING = """
-import lightning
-
-from decentral.integrations.lightning import GossipStrategy
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 
-class Linear(lightning.LightningModule):
-    def __init__(self):
-        super().__init__()
-        self.layer = nn.Linear(2, 1)
-
-    def training_step(self, batch, number):
-        loss = nn.functional.mse_loss(self.layer(batch[0]), batch[1])
-        self.log("loss", loss, sync_dist=True)
-        return loss
-
-    def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters(), lr=0.1)
+def test_the_trainer_of_transformers(tmp_path: Path) -> None:
+    assert "Warning: the optimizer's state" not in start("transformers_cases", tmp_path, "quick")
 
 
-trainer = lightning.Trainer(
-    accelerator="cpu",
-    devices=2,
-    strategy=GossipStrategy(algorithm="dsgd", topology="ring"),
-    max_epochs=2,
-    logger=False,
-    enable_checkpointing=False,
-)
-model = Linear()
-trainer.fit(model, DataLoader(data, batch_size=8))
-assert decentral.size() == 2
-assert trainer.callback_metrics["loss"] < 0.5
-with decentral.evaluate_averaged(model):
-    assert nn.functional.mse_loss(model.layer(inputs), data.tensors[1]) < 0.5
-"""
-
-LOOPS = {"accelerate": ACCELERATE, "transformers": TRANSFORMERS, "lightning": LIGHTNING}
+@pytest.mark.long
+def test_the_trainers_of_transformers_and_trl_in_more_cases(tmp_path: Path) -> None:
+    pytest.importorskip("trl")
+    told = start("transformers_cases", tmp_path, "long")
+    assert told.count("all nodes start from the merged model of out/checkpoint-4, since node 0 found a checkpoint") == 1
 
 
-def run(script: str, folder: Path) -> subprocess.CompletedProcess[str]:
-    (folder / "script.py").write_text(START + script)
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "script.py"]
-    environment = os.environ | {"OMP_NUM_THREADS": "1"}
-    return subprocess.run(torchrun, cwd=folder, env=environment, capture_output=True, text=True, timeout=110)
-
-
-@pytest.mark.parametrize("package", LOOPS)
+@pytest.mark.long
+@pytest.mark.parametrize("package", ["lightning", "accelerate"])
 def test_gossip_in_the_loop_of(package: str, tmp_path: Path) -> None:
     pytest.importorskip(package)
-    done = run(LOOPS[package], tmp_path)
-    assert done.returncode == 0, done.stderr
+    start(f"{package}_cases", tmp_path)
 
 
-def test_a_model_that_accelerate_has_prepared_is_refused_with_the_lines_that_work(tmp_path: Path) -> None:
-    pytest.importorskip("accelerate")
-    done = run(PREPARED, tmp_path)
-    assert done.returncode == 1
-    assert "found DistributedDataParallel" in done.stderr
-    assert "loader = accelerator.prepare(loader); model, optimizer = decentral.wrap(model.to(" in done.stderr
+SURVIVING = """
+import json, os, signal, sys, time
+from pathlib import Path
+
+import decentral
+from transformers import TrainerCallback
+
+sys.path.insert(0, {root!r})
+from tests.integrations.tiny_models import build_trainer
+
+decentral.init({{"survive": True}})
+rank, waits = decentral.rank(), sys.argv[2] == "1"
+is_first = not Path(f"started-{{rank}}").exists()
+Path(f"started-{{rank}}").touch()
+
+
+class Dying(TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        if rank == 0 and is_first and state.global_step >= 30:
+            os.kill(os.getpid(), signal.SIGKILL)
+        if not is_first:
+            Path("returned").touch()
+        time.sleep(0.5 if waits and state.global_step >= 30 and not Path("returned").exists() else 0.01)
+
+
+every = dict(eval_strategy="steps", eval_steps=100, save_strategy="steps", save_steps=100)
+trainer = build_trainer({{"algorithm": sys.argv[1], "topology": "complete"}}, max_steps=300, **every)
+trainer.add_callback(Dying())
+trainer.train()
+Path(f"result-{{rank}}").write_text(json.dumps([trainer.state.global_step, trainer.evaluate()["eval_loss"]]))
+trainer.save_model("final")
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("algorithm", "restarts"), [("streaming", 0), ("streaming", 1), ("dsgd", 1)])
+def test_the_trainer_outlives_its_first_rank(algorithm: str, restarts: int, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SURVIVING.format(root=str(Path(__file__).parents[2])))
+    supervise = sys.executable, *SUPERVISE, "--nproc", 3, "--restarts", restarts
+    code, log = run(tmp_path, *supervise, "train.py", algorithm, restarts)
+    assert code == 0, log
+    results = [path.read_text() for path in tmp_path.glob("result-*")]
+    assert len(results) == 2 + restarts
+    ((step, loss),) = map(json.loads, {*results})
+    assert step == 300
+    assert loss < 2
+    assert all((tmp_path / folder / "model.safetensors").exists() for folder in ("final", "out/checkpoint-300"))
+
+
+REFUSED = {
+    "lightning": "import lightning; from decentral.integrations.lightning import GossipStrategy; "
+    "lightning.Trainer(strategy=GossipStrategy(), devices=1).strategy.setup_environment()",
+    "accelerate": "from accelerate import Accelerator; from decentral.integrations.accelerate import wrap_accelerator; "
+    "wrap_accelerator(Accelerator(cpu=True))",
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("package", REFUSED)
+def test_a_trainer_that_needs_every_rank_says_so(package: str, tmp_path: Path) -> None:
+    pytest.importorskip(package)
+    script = f"import decentral; decentral.init({{'survive': True}}); {REFUSED[package]}"
+    code, log = run(tmp_path, sys.executable, "-c", script)
+    assert code
+    assert "cannot be combined with `survive`: its" in log.splitlines()[-1]

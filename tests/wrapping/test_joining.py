@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import LostNeighborError
-from decentral.integrations.loop import wrapped_model
+from decentral.integrations.loop import model_average
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch import step_counts
@@ -89,7 +89,7 @@ def test_several_models_are_joined_together() -> None:
 
 def test_who_evaluates_while_others_train_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     """All would wait for each other until the timeout."""
-    monkeypatch.setattr(wrapped_model, "ALLOWED_LAG_S", 0.5)
+    monkeypatch.setattr(model_average, "ALLOWED_LAG_S", 0.5)
 
     def loop(world: World, session: Session) -> str:
         model, optimizer = wrap_linear(session)
@@ -128,7 +128,7 @@ def test_a_long_wait_is_told_once(monkeypatch: pytest.MonkeyPatch, capsys: pytes
 
 
 def test_who_waits_for_a_node_that_has_ended_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wrapped_model, "ALLOWED_LAG_S", 0.5)
+    monkeypatch.setattr(model_average, "ALLOWED_LAG_S", 0.5)
 
     def loop(world: World, session: Session) -> str:
         model, optimizer = wrap_linear(session)

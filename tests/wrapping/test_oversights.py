@@ -126,7 +126,7 @@ def test_a_resumed_optimizer_without_the_algorithms_state(algorithm: str, is_who
     def loop(world: World, session: Session, model: nn.Module, optimizer: Optimizer) -> None:
         if is_whole:
             session.find_wrapped(optimizer).load_state_dict(session.find_wrapped(optimizer).state_dict())
-        optimizer.load_state_dict(optimizer.state_dict())
+        optimizer.load_state_dict(sgd(model).state_dict())
         trained(model, optimizer, seed=world.rank)
 
     told = told_on_ranks(loop, algorithm=algorithm)

@@ -24,12 +24,6 @@ from tests.wrapping.features import FEATURES, batches, lbfgs, mlp, ordinary, sgd
 from tests.wrapping.methods import Drifting
 
 
-def double_and_half() -> nn.Module:
-    model = mlp()
-    model[2].to(torch.bfloat16)  # type: ignore[index]
-    return model
-
-
 def two_rates(model: nn.Module) -> Optimizer:
     weight, *others = model.parameters()
     return SGD([{"params": [weight], "lr": 0.1}, {"params": others, "lr": 0.01}])
@@ -39,10 +33,6 @@ UNFIT: dict[str, tuple[Callable[[], tuple[nn.Module, Optimizer]], str]] = {
     "another model's optimizer": (
         lambda: (mlp(), sgd(mlp())),
         "4 of the optimizer's 4 parameters are not the model's; make the optimizer from the parameters of the model",
-    ),
-    "mixed dtypes": (
-        lambda: (model := double_and_half(), sgd(model)),
-        r"of dtypes float32 \(2\), bfloat16 \(2\); one is required: convert the model with model.to\(dtype\)",
     ),
     "all frozen": (
         lambda: (model := mlp().requires_grad_(False), sgd(model)),
@@ -139,8 +129,8 @@ def test_several_rates_that_a_scheduler_sets_later(session: Session) -> None:
 def test_twice(session: Session) -> None:
     model = mlp()
     _, optimizer = session.wrap(model, sgd(model))
-    for again in (model, nn.Sequential(model), model[0]):  # type: ignore[index]
-        with pytest.raises(ConfigError, match="this model, or a part of it, is wrapped already"):
+    for again in (nn.Sequential(model), model[0]):  # type: ignore[index]
+        with pytest.raises(ConfigError, match="a part of this model, or one around it, is wrapped already"):
             session.wrap(again, sgd(again))
     other = mlp()
     with pytest.raises(ConfigError, match="this optimizer is wrapped already"):
@@ -198,7 +188,7 @@ def test_a_layer_that_is_replaced_after_wrapping(session: Session) -> None:
 def test_a_group_added_after_wrapping(session: Session) -> None:
     model = mlp()
     _, optimizer = session.wrap(model, sgd(model))
-    with pytest.raises(ConfigError, match="add all groups before wrapping"):
+    with pytest.raises(ConfigError, match=r"call decentral.unwrap\(model\) before"):
         optimizer.add_param_group({"params": [nn.Parameter(torch.zeros(1))]})
 
 

@@ -4,8 +4,8 @@ import atexit
 import logging
 import os
 import warnings
-from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from itertools import count
 from multiprocessing import current_process
 from typing import Any
@@ -18,13 +18,14 @@ from decentral.errors import ConfigError
 from decentral.integrations.loop.batch_agreement import agree_between_steps
 from decentral.integrations.loop.crash_report import CrashReport
 from decentral.integrations.loop.joining import Joined
+from decentral.integrations.loop.model_average import Buffers
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.overrides import Overrides, read_emulation
 from decentral.integrations.loop.reported_values import to_numbers
-from decentral.integrations.loop.session import Session
+from decentral.integrations.loop.session import Session, read_optimizer
 from decentral.integrations.loop.settings import SectionSpec, prefix_errors_with_key, resolve_transport
 from decentral.integrations.loop.step_log import StepLog
-from decentral.integrations.loop.wrapped_model import Buffers
+from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.interface.algorithm import Algorithm
 from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.events import log_event
@@ -95,14 +96,14 @@ def ensure_init() -> None:
         init()
 
 
-def is_wrapped(model: nn.Module) -> bool:
-    """Return whether `wrap` has returned this model."""
-    return _get_session().is_wrapped(model)
+def survives() -> bool:
+    """Return whether the job goes on without ranks that die."""
+    return _get_session().world.transport.survive
 
 
 def wrap(
     model: nn.Module,
-    optimizer: Optimizer,
+    optimizer: Optimizer | Sequence[Optimizer],
     *,
     algorithm: SectionSpec | type[Algorithm] = "dsgd",
     topology: SectionSpec | nx.Graph = "ring",
@@ -118,11 +119,14 @@ def wrap(
     The returned model is the given one, with its trained parameters moved into one vector and their names unchanged.
     Each `step()` of the returned optimizer runs one round of the algorithm, whose local optimizer is the given one.
 
+    A model that is wrapped already is unwrapped first, unless the new optimizer trains other parameters.
+
     The environment variables DECENTRAL_ALGORITHM, DECENTRAL_TOPOLOGY and DECENTRAL_LR replace what the script says.
 
     Args:
-        model: complete, on this rank's device, with trained parameters of one dtype.
+        model: complete, and on this rank's device.
         optimizer: over parameters of the model; nodes do not exchange frozen parameters and those not in the optimizer.
+            Several in a list become one.
         algorithm: a name such as "dsgd", `module:Class`, a class that extends Algorithm, or a mapping with one of
             these as `name` and the algorithm's options; "ddp" for torch's DistributedDataParallel, "none" for no
             communication.
@@ -136,7 +140,7 @@ def wrap(
         weight_matching: with it dsgd, fedavg and `evaluate_averaged` put hidden units into one order before averages.
 
     Raises:
-        ConfigError: `init` was not called, the model is already wrapped, or arguments are invalid or differ by rank.
+        ConfigError: `init` was not called, or arguments are invalid or differ by rank.
         LostNeighborError: a rank did not respond in time.
     """
     arguments: dict[str, Any] = {
@@ -152,7 +156,34 @@ def wrap(
     session = _get_session()
     if session.world.rank == 0 and (change := _overrides.describe(arguments)):
         log_event(logging.WARNING, "overridden", change)
+    optimizer = read_optimizer(optimizer)
     return session.wrap(model, optimizer, **_overrides.apply(arguments, optimizer))
+
+
+def unwrap(model: nn.Module, *, average: bool = True) -> nn.Module:
+    """End the gossip of a model, and return it as an ordinary one; all ranks must call this function together.
+
+    The model can then be changed, such as by unfreezing layers, and be wrapped again, also with the same optimizer.
+
+    Args:
+        average: give every node the average of all nodes' models; otherwise each keeps its own.
+
+    Raises:
+        ConfigError: the model is not wrapped.
+        LostNeighborError: a rank failed or did not call this in time.
+
+    Example:
+        >>> decentral.unwrap(model)
+        >>> optimizer.add_param_group({"params": model.body.requires_grad_().parameters()})
+        >>> model, optimizer = decentral.wrap(model, optimizer)
+    """
+    _get_session().unwrap(model, average=average)
+    return model
+
+
+def list_wrapped(model: nn.Module) -> list[WrappedModel]:
+    """Return the rounds of each wrapped optimizer of a model; none if it is not wrapped."""
+    return _session.find_all_wrapped(model) if _session is not None and _session.is_wrapped(model) else []
 
 
 def evaluate_averaged(
@@ -171,8 +202,18 @@ def evaluate_averaged(
         ConfigError: the model is not wrapped.
         LostNeighborError: a rank failed or did not enter in time.
     """
-    averaged = _get_session().find_wrapped(model).use_average(patience_s, weight_matching)
+    averaged = _use_averages(_get_session().find_all_wrapped(model), patience_s, weight_matching)
     return averaged if _log is None else _log.pause(averaged)
+
+
+@contextmanager
+def _use_averages(
+    found: Sequence[WrappedModel], patience_s: float, matching: WeightMatching | None
+) -> Iterator[nn.Module]:
+    with ExitStack() as stack:
+        for wrapped in found:
+            stack.enter_context(wrapped.use_average(patience_s, matching))
+        yield found[0].model.module
 
 
 def log_metrics(**values: Any) -> None:

@@ -1,6 +1,7 @@
 """Refuses torch's data parallelism on a wrapped model: it would average gradients that must stay local to each node."""
 
 import sys
+from collections.abc import Sequence
 
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -46,11 +47,20 @@ def check_not_within_ddp(model: FlatModel) -> None:
         )
 
 
+def check_not_private(parameters: Sequence[nn.Parameter], method: str) -> None:
+    """Raise ConfigError if Opacus is to replace the gradients in the optimizer's step, after a method has sent them."""
+    if any(hasattr(parameter, "summed_grad") for parameter in parameters):
+        raise ConfigError(
+            f"found an optimizer of Opacus with {method}, which would send gradients before they are clipped and have "
+            "noise; use a method that sends only models, such as dsgd or streaming"
+        )
+
+
 def _describe_accelerate() -> str:
     """Return the lines that work in a script that uses accelerate, whose `prepare` makes the model DDP."""
     if sys.modules.get("accelerate") is None:
         return ""
     return (
-        ". With accelerate, prepare the rest only: loader = accelerator.prepare(loader); "
-        "model, optimizer = decentral.wrap(model.to(accelerator.device), optimizer)"
+        ". With accelerate, call decentral.integrations.accelerate.wrap_accelerator(accelerator) before its `prepare`, "
+        "which then wraps them"
     )

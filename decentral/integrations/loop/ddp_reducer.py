@@ -86,7 +86,7 @@ class DDPReducer:
         register: Any = Tensor.register_post_accumulate_grad_hook
         self._handles = [register(each, self._on_gradient) for each in self._parameters]
 
-    def see_forward(self) -> None:
+    def see_forward(self, *, may_be_last: bool) -> None:
         """Prepare for the next backward pass, if it is the last before the step."""
         if self._others_are_done:
             raise ConfigError(
@@ -98,7 +98,7 @@ class DDPReducer:
                 self.finish()
             self._has_seen_forward = True
             self._passes += 1
-        if not self._is_prepared and (self._always or self._passes >= self._expected_passes):
+        if may_be_last and not self._is_prepared and (self._always or self._passes >= self._expected_passes):
             self._prepare()
 
     def _prepare(self) -> None:

@@ -10,6 +10,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError
+from decentral.integrations.loop.inner_optimizers import find_base_optimizer
 from decentral.integrations.loop.rounded_parameters import ParameterHolder, RoundedParameters, use_float32
 from decentral.integrations.loop.sharded_model import ShardCopies
 from decentral.interface.peer import Block
@@ -27,11 +28,11 @@ class FlatModel:
 
     Attributes:
         x: `(d,)`, the vector that holds the parameters between rounds.
-        dtype: of the parameters.
-        excluded_names: names of parameters that require gradients but are not in the optimizer.
+        dtype: of the parameters; of the vector, if they have several.
+        left_out: by id, the name of each parameter that no wrapped optimizer trains, and that parameter.
 
     Raises:
-        ConfigError: the parameters are not the module's, or have several dtypes or devices.
+        ConfigError: the parameters are not the module's, or are on several devices.
     """
 
     def __init__(self, module: nn.Module, optimizer: Optimizer) -> None:
@@ -39,11 +40,9 @@ class FlatModel:
         self.module, self._optimizer = module, optimizer
         self.parameters = list(trained.values())
         self._ids = {id(parameter) for parameter in self.parameters}
-        self.excluded_names = [
-            name
-            for name, parameter in module.named_parameters()
-            if parameter.requires_grad and id(parameter) not in self._ids
-        ]
+        self.left_out = {
+            id(each): (name, each) for name, each in module.named_parameters() if id(each) not in self._ids
+        }
         blocks, start = [], 0
         for name, parameter in trained.items():
             shard = get_shard(parameter)
@@ -54,16 +53,12 @@ class FlatModel:
         self.dtype = self.x.dtype
         self.is_sharded = is_sharded(self.parameters[0])
         self._steps_in_float32 = False
-        self._views: ParameterHolder = (
-            ShardCopies(module, self.parameters, self.layout)
-            if self.is_sharded
-            else ParameterViews(self.parameters, self.layout, separate=True)
-        )
+        self._views = ShardCopies(module, self.parameters, self.layout) if self.is_sharded else self._build_views()
         self.point_at(self.x)
         self._strides: list[tuple[int, ...]] = []
         self._follow_strides()
         # A saved state has the strides of the run that saved it.
-        optimizer.register_load_state_dict_post_hook(match_state_strides)
+        find_base_optimizer(optimizer).register_load_state_dict_post_hook(match_state_strides)
         self._owned_parameters = [
             (owner, name, parameter)
             for owner in module.modules()
@@ -73,15 +68,20 @@ class FlatModel:
 
         self._children = _list_children(module)
 
+    def _build_views(self) -> ParameterHolder:
+        if any(parameter.dtype != self.dtype for parameter in self.parameters):
+            return RoundedParameters.of_several_dtypes(self.parameters, self.layout, self.dtype)
+        return ParameterViews(self.parameters, self.layout, separate=True)
+
     @property
     def is_rounded(self) -> bool:
-        """Whether the parameters hold the rounding of a wider vector."""
-        return self.x.dtype != self.dtype
+        """Whether some parameters hold the rounding of a wider vector."""
+        return any(parameter.dtype != self.x.dtype for parameter in self.parameters)
 
     def widen(self, nodes: int) -> None:
         """Replace a vector of 16 bits by one of float32, for an algorithm of so many nodes."""
         if self.dtype.itemsize < torch.float32.itemsize:
-            self.x, self._views = self.x.float(), RoundedParameters(self._views)
+            self.x, self._views = self.x.float(), RoundedParameters([(self._views, self.layout)])
             self._steps_in_float32 = nodes > 1 and not self.is_sharded  # FSDP owns the memory of its shards
             self.point_at(self.x)
 
@@ -105,7 +105,7 @@ class FlatModel:
     def load_unrounded(self, saved: Tensor | None) -> None:
         """Restore the float32 vector `(d,)` of parameters of 16 bits; None if it has no remainders."""
         if isinstance(self._views, RoundedParameters):
-            self._views.load(self.x.to(self.dtype) if saved is None else saved)
+            self._views.load(saved)
 
     def read_step(self) -> None:
         """Bring the vector up to date after a step of the optimizer."""
@@ -125,7 +125,7 @@ class FlatModel:
         memories = [] if self.is_sharded else [parameter.data for parameter in self.parameters]
         with torch.inference_mode(False):
             if memories:
-                self._views, vector = ParameterViews(self.parameters, self.layout, separate=True), vector.to(self.dtype)
+                self._views, vector = self._build_views(), vector.to(self.dtype)
             self.point_at(vector)
         try:
             yield
@@ -134,6 +134,12 @@ class FlatModel:
             for parameter, memory in zip(self.parameters, memories, strict=False):
                 parameter.data = memory
             self.point_at(before)
+
+    @torch.no_grad()
+    def take_parameters(self) -> None:
+        """Copy to x what the parameters hold within `use_vector`."""
+        for parameter, block in zip(self.parameters, self.layout, strict=True):
+            block.of(self.x).copy_(get_shard(parameter))
 
     def iterate_gradients(self) -> Iterator[Tensor]:
         """Yield each parameter's gradient as a vector, with zeros for a missing one."""
@@ -173,7 +179,7 @@ class FlatModel:
                 if parameter.requires_grad and id(parameter) not in self._ids:
                     raise ConfigError(
                         f"{self._find_name(parameter)} was added to the optimizer or unfrozen after decentral.wrap; "
-                        "wrap once the model and the optimizer are complete, with requires_grad set"
+                        "call decentral.unwrap(model) before, and wrap again afterwards"
                     )
         for owner, name, parameter in self._owned_parameters:
             if owner._parameters.get(name) is not parameter:
@@ -239,15 +245,13 @@ def _select_trained(module: nn.Module, optimizer: Optimizer) -> dict[str, nn.Par
 
 def _check_dtype_and_device(trained: dict[str, nn.Parameter]) -> None:
     dtypes = Counter(str(parameter.dtype).removeprefix("torch.") for parameter in trained.values())
-    if len(dtypes) > 1:
+    first = next(iter(trained.values()))
+    if len(dtypes) > 1 and is_sharded(first):
         found = ", ".join(f"{dtype} ({count})" for dtype, count in dtypes.items())
-        raise ConfigError(
-            f"the trained parameters are of dtypes {found}; one is required: convert the model with model.to(dtype), "
-            "and use torch.autocast for mixed precision"
-        )
-    name, first = next(iter(trained.items()))
-    if not first.is_floating_point():
-        raise ConfigError(f"parameter {name} is {first.dtype}; real floating-point numbers are required")
+        raise ConfigError(f"found trained parameters of dtypes {found} under FSDP; convert the model to one dtype")
+    for name, parameter in trained.items():
+        if not parameter.is_floating_point():
+            raise ConfigError(f"parameter {name} is {parameter.dtype}; real floating-point numbers are required")
     devices = Counter(str(parameter.device) for parameter in trained.values())
     if len(devices) > 1:
         found = ", ".join(f"{device} ({count})" for device, count in devices.items())

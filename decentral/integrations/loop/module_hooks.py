@@ -1,13 +1,26 @@
 """Hooks that report what is done with a module, and that copies and pickles of the module do not have."""
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
 from torch import nn
 
 _COPY_METHODS = ("__reduce_ex__", "__deepcopy__")
+
+
+class _Hook:
+    """Calls back, without the arguments that torch gives a hook."""
+
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback = callback
+
+    def __call__(self, *_: Any) -> None:
+        if not torch.compiler.is_compiling():  # otherwise the call would become part of the compiled forward pass
+            self._callback()
 
 
 class ModuleHooks:
@@ -24,48 +37,76 @@ class ModuleHooks:
         on_save: Callable[[], None],
         on_load: Callable[[nn.Module], None],
     ) -> None:
-        self._module, self._on_forward = module, on_forward
+        self._module = module
         register_save: Any = module.register_state_dict_pre_hook
         register_load: Any = module.register_load_state_dict_pre_hook
-        self._handles = {
+        self._handles = [
             # Before all other hooks, among them FSDP's, which gathers the parameters.
-            "_forward_pre_hooks": module.register_forward_pre_hook(self._report_forward, prepend=True),
-            "_state_dict_pre_hooks": register_save(lambda *_: on_save()),
-            "_load_state_dict_pre_hooks": register_load(lambda *_: on_load(module)),
-        }
-        module.__dict__["__reduce_ex__"] = self._reduce_without_hooks
+            module.register_forward_pre_hook(_Hook(on_forward), prepend=True),
+            register_save(_Hook(on_save)),
+            register_load(_Hook(partial(on_load, module))),
+        ]
+        module.__dict__["__reduce_ex__"] = partial(_reduce_without_hooks, module)
         if hasattr(type(module), "__deepcopy__"):  # as with a parametrization, such as `weight_norm`
-            module.__dict__["__deepcopy__"] = self._copy_without_hooks
-
-    def _report_forward(self, *_: Any) -> None:
-        if not torch.compiler.is_compiling():  # otherwise the call would become part of the compiled forward pass
-            self._on_forward()
-
-    def _reduce_without_hooks(self, protocol: Any) -> Any:
-        reduced: Any = type(self._module).__reduce_ex__(self._module, protocol)
-        if len(reduced) == 2:  # without state, and so without hooks, as a module of torch.compile
-            return reduced
-        function, arguments, state, *rest = reduced
-        if isinstance(state, dict) and "_forward_pre_hooks" in state:
-            state = self._leave_out_hooks(state)
-        return function, arguments, state, *rest
-
-    def _copy_without_hooks(self, memo: dict[int, Any]) -> Any:
-        module: Any = self._module
-        attributes, module.__dict__ = module.__dict__, self._leave_out_hooks(module.__dict__)
-        try:
-            return module.__deepcopy__(memo)
-        finally:
-            module.__dict__ = attributes
-
-    def _leave_out_hooks(self, attributes: dict[str, Any]) -> dict[str, Any]:
-        kept = {name: value for name, value in attributes.items() if name not in _COPY_METHODS}
-        for kind, handle in self._handles.items():
-            kept[kind] = OrderedDict((number, hook) for number, hook in kept[kind].items() if number != handle.id)
-        return kept
+            module.__dict__["__deepcopy__"] = partial(_copy_without_hooks, module)
 
     def remove(self) -> None:
-        for handle in self._handles.values():
+        for handle in self._handles:
             handle.remove()
-        for name in _COPY_METHODS:
-            self._module.__dict__.pop(name, None)
+        if not any(map(_is_hook, self._module._forward_pre_hooks.values())):  # of another optimizer's rounds
+            for name in [name for name, value in self._module.__dict__.items() if _is_added(name, value)]:
+                del self._module.__dict__[name]
+
+
+class NoSync:
+    """The `no_sync` of a wrapped module. Only `ddp` heeds it: other methods communicate in `optimizer.step()`."""
+
+    is_entered = False
+
+    @classmethod
+    def give_to(cls, module: nn.Module) -> "NoSync":
+        """Return that of a module, which has it until its last hooks are removed, unless it has one of its own."""
+        if not hasattr(module, "no_sync"):
+            module.__dict__["no_sync"] = cls()
+        return module.no_sync if isinstance(module.no_sync, cls) else cls()
+
+    @contextmanager
+    def __call__(self) -> Iterator[None]:
+        before, self.is_entered = self.is_entered, True
+        try:
+            yield
+        finally:
+            self.is_entered = before
+
+
+def _reduce_without_hooks(module: nn.Module, protocol: Any) -> Any:
+    reduced: Any = type(module).__reduce_ex__(module, protocol)
+    if len(reduced) == 2:  # without state, and so without hooks, as a module of torch.compile
+        return reduced
+    function, arguments, state, *rest = reduced
+    if isinstance(state, dict) and "_forward_pre_hooks" in state:
+        state = _leave_out_hooks(state)
+    return function, arguments, state, *rest
+
+
+def _copy_without_hooks(module: Any, memo: dict[int, Any]) -> Any:
+    attributes, module.__dict__ = module.__dict__, _leave_out_hooks(module.__dict__)
+    try:
+        return module.__deepcopy__(memo)
+    finally:
+        module.__dict__ = attributes
+
+
+def _leave_out_hooks(attributes: dict[str, Any]) -> dict[str, Any]:
+    kept = {name: value for name, value in attributes.items() if not _is_added(name, value)}
+    for kind in ("_forward_pre_hooks", "_state_dict_pre_hooks", "_load_state_dict_pre_hooks"):
+        kept[kind] = OrderedDict((number, hook) for number, hook in kept[kind].items() if not _is_hook(hook))
+    return kept
+
+
+def _is_added(name: str, value: object) -> bool:
+    return name in _COPY_METHODS or isinstance(value, NoSync)
+
+
+def _is_hook(hook: object) -> bool:
+    return isinstance(getattr(hook, "hook", hook), _Hook)  # torch puts those of loads into an object of its own

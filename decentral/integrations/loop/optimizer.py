@@ -11,6 +11,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from decentral.errors import ConfigError
 from decentral.integrations.loop.closures import RepeatableClosure
 from decentral.integrations.loop.distributed_checkpoint import is_creating_optimizer_state
+from decentral.integrations.loop.inner_optimizers import find_base_optimizer
 from decentral.integrations.loop.round_progress import RoundProgress
 from decentral.integrations.loop.shared_state import check_shareable
 from decentral.integrations.loop.step_loop import StepLoop
@@ -21,7 +22,7 @@ from decentral.runtime.transport.devices import is_capturing_graph
 
 
 class GossipOptimizer(Optimizer):
-    """Shares groups, state and state_dict with `inner`, the user's optimizer; works with schedulers and GradScaler."""
+    """Shares groups, state and further methods with `inner`, the user's optimizer; takes schedulers and GradScaler."""
 
     # Makes GradScaler call `step` even after an overflow; otherwise neighbors would wait for this node.
     _step_supports_amp_scaling = True
@@ -29,8 +30,18 @@ class GossipOptimizer(Optimizer):
     def __init__(self, inner: Optimizer, rounds: RoundProgress, local: UserOptimizer, loop: StepLoop) -> None:
         self.inner, self._rounds, self._local, self.loop = inner, rounds, local, loop
         # Set what Optimizer.__init__ sets, except for groups and state, which are the inner optimizer's.
-        hooks = {name: value for name, value in vars(inner).items() if "state_dict" in name}
+        hooks = {name: value for name, value in vars(find_base_optimizer(inner)).items() if "state_dict" in name}
         self.__setstate__({"defaults": inner.defaults, **hooks})
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or name == "inner":
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+        return getattr(self.inner, name)
+
+    @property
+    def has_ended(self) -> bool:
+        """True if it can take no further step, as after `decentral.unwrap`."""
+        return self._rounds.has_failed
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
@@ -174,11 +185,13 @@ class GossipOptimizer(Optimizer):
     def load_state_dict(self, state_dict: Any) -> None:
         self.inner.load_state_dict(state_dict)
 
-    def add_param_group(self, param_group: dict[str, Any]) -> None:  # noqa: ARG002
-        raise ConfigError(
-            "found a parameter group added after decentral.wrap, which fixes the vector that nodes exchange; add all "
-            "groups before wrapping"
-        )
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        if not self.has_ended:
+            raise ConfigError(
+                "found a parameter group added after decentral.wrap, which fixes the vector that nodes exchange; call "
+                "decentral.unwrap(model) before, and wrap again afterwards"
+            )
+        self.inner.add_param_group(param_group)
 
     def __getstate__(self) -> dict[str, Any]:
         raise TypeError("a wrapped optimizer holds connections and cannot be copied or pickled; save its state_dict()")

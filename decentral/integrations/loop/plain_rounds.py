@@ -53,7 +53,7 @@ class PlainRounds(RoundProgress):
             on_wait=lambda: watch.add_computation(self.round, "DDP", model.x.nbytes, str(communication.transport)),
         )
         self.transports = frozenset({str(communication.transport)})
-        self.has_one_model = self.needs_one_start = self.needs_equal_models = True
+        self.has_one_model = self.needs_one_start = self.needs_equal_models = self.sends_gradients = True
         self.accumulates = self.node.every > 1
 
     def _publish(self) -> None:
@@ -90,7 +90,7 @@ class PlainRounds(RoundProgress):
 
     def see_forward(self) -> None:
         if self._reducer is not None and self.node.takes_step and not is_in_backward():
-            self._reducer.see_forward()
+            self._reducer.see_forward(may_be_last=not self.is_in_no_sync)
 
     def begin_late(self, action: str = "step") -> None:  # noqa: ARG002
         if self.is_suspended or not self.is_running:

@@ -69,6 +69,8 @@ class RoundProgress(ABC):
     waited_s: float = _forward("waited_s")
     waits_since: float | None = _forward("waits_since")
     replaces_optimizer = False  # whether the algorithm takes the local step itself
+    sends_gradients = False  # whether the loop's gradient may reach other nodes without the optimizer's step
+    is_in_no_sync = False  # whether the latest forward pass was within `model.no_sync()`
     is_plain = False  # whether the loop is an ordinary one, with DDP or without messages, and not gossip
     has_one_model = False  # whether all nodes have the same model after each round
     accumulates = False  # whether a step may only add up gradients for a later one

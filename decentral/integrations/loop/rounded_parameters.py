@@ -1,4 +1,4 @@
-"""Parameters of 16 bits as the rounding of a float32 vector, on which the algorithm works.
+"""Parameters of 16 bits, or of several dtypes, as the rounding of a wider vector, on which the algorithm works.
 
 A mean that is rounded to 16 bits loses the step of one node among several, since its share is less than half the gap
 between two numbers. The vector keeps such remainders until they add up. With the node's own gradient, the user's
@@ -7,13 +7,20 @@ optimizer steps the parameters in their dtype, as it does without messages, and 
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Protocol
+from itertools import accumulate
+from math import prod
+from typing import NamedTuple, Protocol, Self
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from decentral.interface.peer import Layout
 from decentral.optim.state import iterate_state_entries, iterate_state_tensors, match_strides
+from decentral.runtime.parameter_views import ParameterViews
+
+SPAN = 1 << 22
+"""Most numbers in one operation."""
 
 
 class ParameterHolder(Protocol):
@@ -28,49 +35,101 @@ class ParameterHolder(Protocol):
     def adopt_moved(self) -> str | None: ...
 
 
+class _Part(NamedTuple):
+    """The parameters of one dtype."""
+
+    holder: ParameterHolder
+    rounded: Tensor  # (n,) at which the holder points
+    spans: list[tuple[slice, Tensor]]  # places in the wide vector, and the views of `rounded` that belong to them
+
+
 class RoundedParameters:
-    """Makes parameters hold the rounding of a float32 vector.
+    """Makes parameters hold the rounding of a wider vector `(d,)`.
 
     Args:
-        holder: of the parameters, which points at a vector `(d,)` of their dtype.
+        parts: for each narrower dtype, a holder that points at a vector of its parameters, and their blocks in the wide
+            one.
+        exact: holder of the parameters that have the wide vector's dtype.
     """
 
-    def __init__(self, holder: ParameterHolder) -> None:
-        assert holder.vector is not None
-        self._holder, self._rounded = holder, holder.vector
+    def __init__(self, parts: Sequence[tuple[ParameterHolder, Layout]], exact: ParameterHolder | None = None) -> None:
+        self._parts, self._exact = [_build_part(*part) for part in parts], [] if exact is None else [exact]
         self.vector: Tensor | None = None
         self._version = 0  # of the vector when it was last rounded
         self._loaded: Tensor | None = None
 
+    @classmethod
+    def of_several_dtypes(cls, parameters: Sequence[nn.Parameter], layout: Layout, dtype: torch.dtype) -> Self:
+        """Return the holder of parameters whose vector has a dtype; their values are lost until `point_at`."""
+        parts, exact = [], None
+        for own_dtype in dict.fromkeys(parameter.dtype for parameter in parameters):
+            own, blocks = zip(
+                *(pair for pair in zip(parameters, layout, strict=True) if pair[0].dtype == own_dtype), strict=True
+            )
+            if own_dtype == dtype:
+                exact = ParameterViews(own, blocks, separate=True)
+                continue
+            starts = [0, *accumulate(parameter.numel() for parameter in own)]
+            packed = [block._replace(start=start) for block, start in zip(blocks, starts, strict=False)]
+            (holder := ParameterViews(own, packed, separate=True)).point_at(own[0].new_empty(starts[-1]))
+            parts.append((holder, blocks))
+        return cls(parts, exact)
+
     def point_at(self, vector: Tensor) -> None:
         """Make the parameters hold the rounding of `vector: (d,)`. Call it again once the vector has changed."""
+        for holder in self._exact:
+            holder.point_at(vector)
         if vector is not self.vector or vector.is_inference() or vector._version != self._version:
-            self._holder.point_at(self._rounded.copy_(vector))
+            for part in self._parts:
+                for span, rounded in part.spans:
+                    rounded.copy_(vector[span])
+                part.holder.point_at(part.rounded)
             self.vector, self._version = vector, -1 if vector.is_inference() else vector._version
             self._loaded = None
 
-    def load(self, saved: Tensor) -> None:
+    def load(self, saved: Tensor | None) -> None:
         """Restore the vector `(d,)` wherever the parameters hold its rounding, now or once they are loaded too."""
-        self._loaded = saved.to(self._rounded.device, torch.float32, copy=True)
+        assert self.vector is not None
+        self._loaded = torch.zeros_like(self.vector) if saved is None else saved.to(self.vector, copy=True)
         self.read()
 
     def read(self) -> None:
         """Copy to the vector those numbers that the user has changed, as by loading weights or by pruning."""
         assert self.vector is not None
-        self._holder.read()
         vector = self.vector.data  # which keeps the vector's version, as a write to a view does
         exact = vector if self._loaded is None else self._loaded
-        torch.where(exact.to(self._rounded.dtype) == self._rounded, exact, self._rounded, out=vector)
+        for span, rounded in self._read_spans():
+            torch.where(exact[span].to(rounded.dtype) == rounded, exact[span], rounded, out=vector[span])
 
     def read_step(self) -> None:
         """Add the optimizer's change of the parameters to the vector."""
         assert self.vector is not None
-        self._holder.read()
-        self.vector.sub_(self.vector.to(self._rounded.dtype)).add_(self._rounded)  # the remainder is exact
+        for span, rounded in self._read_spans():
+            (values := self.vector[span]).sub_(values.to(rounded.dtype)).add_(rounded)  # the remainder is exact
+
+    def _read_spans(self) -> list[tuple[slice, Tensor]]:
+        for holder in self._list_holders():
+            holder.read()
+        return [span for part in self._parts for span in part.spans]
+
+    def _list_holders(self) -> list[ParameterHolder]:
+        return [*self._exact, *(part.holder for part in self._parts)]
 
     def adopt_moved(self) -> str | None:
         """See `ParameterViews.adopt_moved`."""
-        return self._holder.adopt_moved()
+        return next(filter(None, (holder.adopt_moved() for holder in self._list_holders())), None)
+
+
+def _build_part(holder: ParameterHolder, blocks: Layout) -> _Part:
+    """Join blocks that follow each other, and cut them into spans whose temporaries are small."""
+    assert holder.vector is not None
+    runs: list[range] = []
+    for block in blocks:
+        first = runs.pop().start if runs and runs[-1].stop == block.start else block.start
+        runs.append(range(first, block.start + prod(block.shape)))
+    spans = [slice(start, min(start + SPAN, run.stop)) for run in runs for start in run[::SPAN]]
+    views = holder.vector.split_with_sizes([span.stop - span.start for span in spans])
+    return _Part(holder, holder.vector, [*zip(spans, views, strict=True)])
 
 
 @contextmanager

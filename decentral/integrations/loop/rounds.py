@@ -50,7 +50,7 @@ class RoundRunner(RoundProgress):
         self._first_gradient, self._explain_loss = first_gradient, explain_loss
         algorithm, driver, number = node.algorithm, node.driver, node.peer.node
         self.replaces_optimizer = algorithm.stepping_method.replaces_optimizer
-        if model.is_rounded and not algorithm.stepping_method.amplifies_rounding:
+        if model.dtype != model.x.dtype and not algorithm.stepping_method.amplifies_rounding:
             node.perform = RoundedMessages(node.perform, model.x, model.dtype).answer
         measure_distances(node)
         node.before_wait = lambda: counts.publish() if counts.is_asked else None
@@ -60,6 +60,7 @@ class RoundRunner(RoundProgress):
         self.needs_one_start = algorithm.needs_common_init or algorithm.needs_equal_models
         self._gradients: list[Tensor] = []  # by Gradient effect of a step
         self._answer_count, self._reads_gradient = 0, algorithm.reads_gradient
+        self.sends_gradients = algorithm.reads_gradient
         self._before: list[object] = []  # what `observe_state` returned when the step began
 
     @property

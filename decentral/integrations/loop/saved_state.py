@@ -81,7 +81,7 @@ class StateSaver:
             ConfigError: the state is of another node, number of nodes, method or model, or a round is under way.
         """
         self._end_begun_round("loaded")
-        self._check(saved)
+        self.check(saved)
         current = get_own_fields(self.rounds.state)
         if saved["version"] == 1:
             packed = pack_fields(dict(saved["algorithm"]), self.rounds.state)
@@ -100,7 +100,8 @@ class StateSaver:
     def _compute_layout_checksum(self) -> int:
         return crc32(repr([block.shape for block in self.model.layout]).encode())
 
-    def _check(self, saved: Mapping[str, Any]) -> None:
+    def check(self, saved: Mapping[str, Any]) -> None:
+        """Raise the ConfigError that `load` would for this state, and change nothing."""
         if not is_saved_state(saved):
             content = f"the keys {list(saved)[:4]}" if isinstance(saved, Mapping) else f"a {type(saved).__name__}"
             raise ConfigError(f"found {content} as the algorithm's state; give it what decentral.state_dict returned")

@@ -6,17 +6,20 @@ from collections.abc import Iterator, Sequence
 from hashlib import sha256
 from itertools import count
 from numbers import Integral
+from typing import cast
 from weakref import finalize, ref
 
 import networkx as nx
 from torch import nn
 from torch.optim import Optimizer
 
-from decentral.errors import ConfigError, Notice
+from decentral.errors import ConfigError
 from decentral.integrations.loop.data_parallel import check_not_data_parallel
 from decentral.integrations.loop.first_gradient import fingerprint
 from decentral.integrations.loop.flat_model import FlatModel
+from decentral.integrations.loop.inner_optimizers import JointOptimizer, list_nested_optimizers
 from decentral.integrations.loop.joining import Joined, join
+from decentral.integrations.loop.model_average import Buffers
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.plain_rounds import PlainRounds
 from decentral.integrations.loop.plans import Planner
@@ -29,7 +32,7 @@ from decentral.integrations.loop.step_log import StepLog
 from decentral.integrations.loop.step_loop import StepLoop
 from decentral.integrations.loop.user_optimizer import UserOptimizer
 from decentral.integrations.loop.weight_matching import fit_matching
-from decentral.integrations.loop.wrapped_model import Buffers, WrappedModel
+from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.fused import warm_up
 from decentral.nn.weight_matching import WeightMatching
@@ -62,7 +65,7 @@ class Session:
     def wrap(
         self,
         model: nn.Module,
-        optimizer: Optimizer,
+        optimizer: Optimizer | Sequence[Optimizer],
         *,
         algorithm: SectionSpec | type[Algorithm] = "dsgd",
         topology: SectionSpec | nx.Graph = "ring",
@@ -76,12 +79,14 @@ class Session:
     ) -> tuple[nn.Module, GossipOptimizer]:
         """See `decentral.wrap`; `rate_factor` multiplies the optimizer's learning rates."""
         self._close_abandoned()
+        optimizer = read_optimizer(optimizer)
         self._check_arguments(model, optimizer, buffers, samples)
         self._check_survival()
         if (shared_by := self.world.ranks_per_node) > 1:
             check_shards(model, self.world.rank * shared_by, shared_by)
         else:
             check_not_data_parallel(model, optimizer)
+        beside = self._end_earlier_stage(model, optimizer)
         flat = FlatModel(model, optimizer)
         local = UserOptimizer(optimizer, flat, rate_factor)
         epoch = self._unused_number = next(self._run_numbers) if self._unused_number is None else self._unused_number
@@ -97,7 +102,6 @@ class Session:
         check_own_device(world, epoch, flat.x.device)
         arguments = {"synchronize": str(synchronize), "samples": "None" if samples is None else "a number"}
         compare_arguments(world, epoch, run, plan.description, optimizer, arguments)
-        self._notify_of_excluded_parameters(flat)
         if flat.x.is_cpu:
             warm_up(flat.x.dtype)
         driver = plan.node_plan.connect(
@@ -105,7 +109,7 @@ class Session:
         )
         try:
             if synchronize and self.world.size > 1 and not world.returns:
-                self._copy_first_model(driver, flat, optimizer)
+                self._copy_first_model(driver, flat, optimizer, nn.ParameterList(flat.parameters) if beside else model)
             counts = gather_sample_counts(world, driver, epoch, samples)
             rounds = plan.build_rounds(self.world, driver, self.counts, epoch, counts)
             rounds.log, self._log = self._log, None
@@ -117,11 +121,14 @@ class Session:
                 check_shareable("optimizer", optimizer, flat.x)
                 check_shareable("model", untrained := UntrainedTensors(flat), flat.x)
                 rounds.shared.update(model=untrained, optimizer=optimizer)
-            wrapped = WrappedModel(world, driver, flat, rounds, outer, plan, buffers, epoch, self.counts)
-            wrapped.matching = matching
+            wrapped = WrappedModel(world, driver, flat, rounds, outer, plan, buffers, epoch, self.counts, matching)
         except BaseException:
             driver.close()
             raise
+        for other in beside:  # each leaves out only what neither trains
+            flat.left_out = other.model.left_out = {
+                key: flat.left_out[key] for key in other.model.left_out if key in flat.left_out
+            }
         self._wrapped.append(ref(wrapped))
         self._has_wrapped = True
         finalize(wrapped, self._abandoned.append, driver).atexit = False
@@ -143,7 +150,7 @@ class Session:
         if self.world.transport.survive and self._has_wrapped:
             raise ConfigError(
                 "found a second decentral.wrap with `survive`, under which a job trains one model; put the models "
-                "into one module with one optimizer, or leave `survive` out"
+                "into one module, and wrap it once with a list of the optimizers; or leave `survive` out"
             )
         if self.world.transport.survive and self.world.ranks_per_node > 1:
             raise ConfigError("`ranks_per_node` cannot be combined with `survive`: FSDP does not outlive a rank")
@@ -158,20 +165,10 @@ class Session:
         self._wrapped = [reference for reference in self._wrapped if reference() is not None]
         return [wrapped for reference in self._wrapped if (wrapped := reference()) is not None]
 
-    def _notify_of_excluded_parameters(self, flat: FlatModel) -> None:
-        if self.world.size > 1 and self.world.rank == 0 and flat.excluded_names:
-            names = ", ".join(flat.excluded_names[:3]) + (", ..." if len(flat.excluded_names) > 3 else "")
-            warnings.warn(
-                f"nodes do not exchange {len(flat.excluded_names)} of the model's parameters, which require gradients "
-                f"but are not in its optimizer: {names}",
-                Notice,
-                stacklevel=4,
-            )
-
-    def _copy_first_model(self, driver: RankDriver, flat: FlatModel, optimizer: Optimizer) -> None:
-        """Copy node 0's model, and warn if this node's own was already trained."""
+    def _copy_first_model(self, driver: RankDriver, flat: FlatModel, optimizer: Optimizer, part: nn.Module) -> None:
+        """Copy a part of node 0's model, and warn if this node's own was already trained."""
         before = fingerprint(flat.x) if optimizer.state else None
-        broadcast_initial_model(driver, flat.module, patience_s=self.world.transport.connect_timeout_s)
+        broadcast_initial_model(driver, part, patience_s=self.world.transport.connect_timeout_s)
         flat.read_parameters()
         if before is not None and before != fingerprint(flat.x):
             warnings.warn(
@@ -189,34 +186,56 @@ class Session:
         if buffers not in ("local", "average"):
             raise ConfigError(f"found buffers {buffers!r}; required: 'local' or 'average'")
         if isinstance(optimizer, GossipOptimizer):
-            raise ConfigError("this optimizer is wrapped already; wrap it with its model, once")
-        wrapped_ids = {
-            id(parameter) for wrapped in self._list_wrapped() for parameter in wrapped.model.module.parameters()
-        }
-        if any(id(parameter) in wrapped_ids for parameter in model.parameters()):
-            raise ConfigError("this model, or a part of it, is wrapped already; wrap the whole of it, once")
+            raise ConfigError("this optimizer is wrapped already; call decentral.unwrap(model) before a second stage")
+
+    def _end_earlier_stage(self, model: nn.Module, optimizer: Optimizer) -> list[WrappedModel]:
+        """Unwrap a model if a new optimizer is to train the same parameters; return its rounds that go on."""
+        earlier, ids = self._search_wrapped(model), {*map(id, model.parameters())}
+        others = [wrapped for wrapped in self._list_wrapped() if wrapped not in earlier]
+        if any(id(parameter) in ids for wrapped in others for parameter in wrapped.model.module.parameters()):
+            raise ConfigError("a part of this model, or one around it, is wrapped already; wrap the whole of it")
+        parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+        if not any(wrapped.model.count_trained(parameters) for wrapped in earlier):
+            return earlier
+        self.unwrap(model)
+        return []
+
+    def unwrap(self, model: nn.Module, *, average: bool = True) -> None:
+        """See `decentral.unwrap`."""
+        found = self.find_all_wrapped(model)
+        for wrapped in found:
+            wrapped.optimizer.loop.check_outside("decentral.unwrap")
+            if average or wrapped.rounds.is_suspended:
+                wrapped.keep_average()
+        for wrapped in found:
+            self._wrapped = [reference for reference in self._wrapped if reference() is not wrapped]
+            wrapped.close("the model was unwrapped, or wrapped with another optimizer; step what `wrap` returned last")
 
     def find_wrapped(self, model_or_optimizer: object) -> WrappedModel:
-        """Return the wrapped model with this model or optimizer; raise ConfigError if `wrap` did not return either."""
-        if (found := self._search_wrapped(model_or_optimizer)) is None:
+        """Return the first of `find_all_wrapped`."""
+        return self.find_all_wrapped(model_or_optimizer)[0]
+
+    def find_all_wrapped(self, model_or_optimizer: object) -> list[WrappedModel]:
+        """Return the rounds of an optimizer, or those of a model's optimizers; raise ConfigError if it has none."""
+        if not (found := self._search_wrapped(model_or_optimizer)):
             kind = type(model_or_optimizer).__name__
             raise ConfigError(f"this {kind} is not one that decentral.wrap returned in this session")
         return found
 
     def is_wrapped(self, model: nn.Module) -> bool:
         """Return whether `wrap` has returned this model."""
-        return self._search_wrapped(model) is not None
+        return bool(self._search_wrapped(model))
 
-    def _search_wrapped(self, wanted: object) -> WrappedModel | None:
-        ids = id(wanted), id(getattr(wanted, "_orig_mod", wanted))  # torch.compile may come before or after `wrap`
-        found = (each for each in self._list_wrapped() if id(each.model.module) in ids or wanted is each.optimizer)
-        return next(found, None)
+    def _search_wrapped(self, wanted: object) -> list[WrappedModel]:
+        inner = getattr(wanted, "_orig_mod", None), getattr(wanted, "_module", None)  # of torch.compile, and of Opacus
+        ids = {*map(id, (wanted, *inner, *list_nested_optimizers(wanted)))}
+        return [each for each in self._list_wrapped() if id(each.model.module) in ids or id(each.optimizer) in ids]
 
     def join(self, models: Sequence[nn.Module]) -> Joined:
         """See `decentral.finish_steps`."""
         if not models:
             raise ConfigError("decentral.finish_steps() without a model; give it the models that the loop has trained")
-        found = [self.find_wrapped(model) for model in models]
+        found = [wrapped for model in models for wrapped in self.find_all_wrapped(model)]
         join(found, self.counts)
         return Joined(found, self.counts)
 
@@ -227,6 +246,13 @@ class Session:
             wrapped.close("decentral.shutdown() was called")
         self._wrapped.clear()
         self._close_abandoned()
+
+
+def read_optimizer(given: Optimizer | Sequence[Optimizer]) -> Optimizer:
+    """Return the user's own optimizer, as one; an argument of another type is left to the checks."""
+    if isinstance(given, list | tuple) and given and all(isinstance(each, Optimizer) for each in given):
+        return read_optimizer(given[0]) if len(given) == 1 else JointOptimizer([*map(read_optimizer, given)])
+    return given.inner if isinstance(given, GossipOptimizer) and given.has_ended else cast("Optimizer", given)
 
 
 def _digest(*parts: object) -> int:

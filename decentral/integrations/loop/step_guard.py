@@ -1,24 +1,28 @@
 """Refuses steps of other optimizers on a wrapped model, which would train the node alone, without the algorithm."""
 
+import warnings
 from collections.abc import Callable
 from threading import Lock
 from typing import Any
 from weakref import WeakMethod
 
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.flat_model import FlatModel
+from decentral.integrations.loop.inner_optimizers import list_nested_optimizers
 from decentral.integrations.loop.optimizer import GossipOptimizer
 
 
 class StepGuard:
     """Checks every optimizer of the process before it steps: only `optimizer` may change the trained parameters."""
 
-    def __init__(self, model: FlatModel, optimizer: GossipOptimizer) -> None:
-        self._model, self._optimizer = model, optimizer
+    def __init__(self, model: FlatModel, optimizer: GossipOptimizer, nodes: int) -> None:
+        self._model, self._optimizer, self._is_one_of_many = model, optimizer, nodes > 1
+        self._frozen = {key for key, (_, parameter) in model.left_out.items() if not parameter.requires_grad}
         _HOOK.add(self._check)
 
     def remove(self) -> None:
@@ -27,14 +31,20 @@ class StepGuard:
     def _check(self, optimizer: Optimizer) -> None:
         """Raise ConfigError if a step of `optimizer` would change the model outside of a round."""
         own = self._optimizer
-        if optimizer is own or own.is_stepping_locally:
+        if optimizer is own or own.is_stepping_locally or getattr(optimizer, "has_ended", False):  # which says so
             return
-        shared = self._model.count_trained(
-            parameter for group in optimizer.param_groups for parameter in group["params"]
-        )
-        if not shared or _contains(optimizer, own):
+        parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+        shared, name = self._model.count_trained(parameters), type(optimizer).__name__
+        if not shared and self._is_one_of_many:
+            self._warn_of_unfrozen(parameters, name)
+        if not shared or own in list_nested_optimizers(optimizer):
             return
-        name, usage = type(optimizer).__name__, "model, optimizer = decentral.wrap(model, optimizer)"
+        usage = "model, optimizer = decentral.wrap(model, optimizer)"
+        if optimizer in list_nested_optimizers(own.inner)[1:]:
+            raise ConfigError(
+                f"found a step of the {name} within the wrapped {type(own.inner).__name__}, with which this node would "
+                "train alone; call step() of the wrapped optimizer, with a closure if it needs two gradients"
+            )
         if optimizer is own.inner:
             raise ConfigError(
                 f"found a step of the {name} that was given to decentral.wrap, with which this node would train alone; "
@@ -44,6 +54,16 @@ class StepGuard:
             f"found a step of another optimizer, {name}, over {shared} parameters of a wrapped model, with which this "
             f"node would train alone; give decentral.wrap that optimizer, and step the one that it returns: {usage}"
         )
+
+    def _warn_of_unfrozen(self, parameters: list[Tensor], name: str) -> None:
+        unfrozen = [id(each) for each in parameters if id(each) in self._frozen and each.grad is not None]
+        self._frozen -= {*unfrozen}
+        if names := [self._model.left_out[key][0] for key in unfrozen if key in self._model.left_out]:
+            warnings.warn(
+                f"another optimizer, {name}, trains {len(names)} parameters that were unfrozen after decentral.wrap, "
+                f"such as {names[0]}, and that nodes do not exchange; wrap it too: decentral.wrap(model, optimizer)",
+                stacklevel=5,
+            )
 
 
 class _SharedHook:
@@ -81,9 +101,3 @@ class _SharedHook:
 
 
 _HOOK = _SharedHook()
-
-
-def _contains(outer: Optimizer, inner: Optimizer) -> bool:
-    """Return True if `outer` steps through `inner`, as Lookahead does with the optimizer inside of it."""
-    optimizers = [value for value in vars(outer).values() if isinstance(value, Optimizer) and value is not outer]
-    return any(value is inner or _contains(value, inner) for value in optimizers)

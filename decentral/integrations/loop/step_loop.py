@@ -70,6 +70,17 @@ class StepLoop:
     def job_step(self, step: int) -> None:
         self._finished_steps = step - (self._rounds.step_count - self._step_count)
 
+    def skip_to(self, step: int) -> None:
+        """Let the job begin at a step, also without a loaded state; the calls before it are skipped silently."""
+        self._has_warned = True
+        if self._world.returns or step == self.job_step:
+            return
+        if self._rounds.is_asynchronous:
+            self.job_step = step
+        else:
+            self._rounds.round = step
+            self._rounds.restart()
+
     @property
     def progress(self) -> float:
         """The spent part of the latest call's budget, from 0 to 1."""

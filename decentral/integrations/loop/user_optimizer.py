@@ -51,6 +51,7 @@ class UserOptimizer:
         self._optimizer, self._model, self._rate_factor = optimizer, model, rate_factor
         self.example = optimizer
         closure = read_signature(type(unwrap_lookahead(optimizer)).step).parameters.get("closure")
+        self._takes_closure = closure is not None
         self.needs_closure = closure is not None and closure.default is inspect.Parameter.empty
         self.answer: GradientAnswer | None = None
         self.is_stepping = False
@@ -182,16 +183,17 @@ class UserOptimizer:
         return self._never_used
 
     def _step_optimizer(self, loss: Tensor | None, closure: Closure | None) -> None:
-        if not self.needs_closure:
+        if closure is None or not self._takes_closure:
             self._optimizer.step()
             return
-        assert closure is not None
-        assert loss is not None
-        evaluated = iter([loss])  # the user's loop has already made the first evaluation
+        evaluated = [self._observe_parameters()]  # the user's loop has already made the first evaluation
 
-        def again() -> Tensor:
-            loss = next(evaluated, None)
-            return closure() if loss is None else loss
+        def again() -> Tensor | None:
+            return loss if evaluated and evaluated.pop() == self._observe_parameters() else closure()
 
         with torch.enable_grad():
             self._optimizer.step(again)  # type: ignore[arg-type]
+
+    def _observe_parameters(self) -> list[tuple[int, int]]:
+        """Return what differs once an optimizer has moved the parameters or cleared their gradients, as SAM does."""
+        return [(each._version, -1 if each.grad is None else each.grad._version) for each in self._model.parameters]

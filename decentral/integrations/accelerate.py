@@ -1,0 +1,103 @@
+"""Gossip for loops that use Hugging Face's accelerate."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from decentral.errors import ConfigError
+from decentral.integrations.loop import api
+from decentral.integrations.trainers.accelerate_state import read_own_batches, run_within
+from decentral.integrations.trainers.merged_model import copy_merged_state, read_metrics, use_merged
+from decentral.integrations.trainers.node_state import load_node_state, read_node_state, write_node_state
+
+
+def wrap_accelerator(accelerator: Any, **arguments: Any) -> None:
+    """Make `accelerator.prepare` use `decentral.wrap` in place of DDP; call this before it, on every rank.
+
+    `save_model`, `get_state_dict` and `save_state` then have the merged model, and need all ranks. `save_state` and
+    `load_state` also have each node's own state, and `log` adds `decentral.stats`.
+
+    Args:
+        accelerator: before it has prepared a model.
+        arguments: of `decentral.wrap`, such as algorithm and topology.
+
+    Raises:
+        ConfigError: the accelerator has settings with which its ranks depend on each other, or the job has `survive`.
+
+    Example:
+        >>> wrap_accelerator(accelerator, algorithm="streaming", topology="auto")
+        >>> model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+    """
+    api.ensure_init()
+    if api.survives():
+        raise ConfigError(
+            "accelerate cannot be combined with `survive`: its loaders and checkpoints wait for every rank; use "
+            "decentral.wrap with a loop of `optimizer.steps`, or the Trainer of transformers"
+        )
+    if (kind := accelerator.distributed_type.value) in ("DEEPSPEED", "FSDP", "MEGATRON_LM"):
+        raise ConfigError(f"found an accelerator with {kind}, which divides one model over all ranks; leave that out")
+    read_own_batches(accelerator)
+    _Gossip(accelerator, arguments)
+
+
+class _Gossip:
+    """Replaces methods of one accelerator."""
+
+    def __init__(self, accelerator: Any, arguments: Mapping[str, Any]) -> None:
+        self._accelerator, self._arguments, self._folder = accelerator, arguments, Path()
+        accelerator.prepare = partial(self._prepare, accelerator.prepare)
+        accelerator.prepare_model = partial(accelerator.prepare_model, evaluation_mode=True)  # which makes no DDP
+        accelerator.get_state_dict = lambda model, unwrap=True: copy_merged_state(model)  # noqa: ARG005
+        accelerator.log = partial(self._log, accelerator.log)
+        accelerator.register_save_state_pre_hook(self._write_nodes)
+        accelerator.register_load_state_pre_hook(self._see_load)
+        run_within(accelerator, "save_state", self._merge)
+        run_within(accelerator, "load_state", self._load_nodes)
+
+    def _prepare(self, prepare: Any, *given: Any, **options: Any) -> Any:
+        models = [*(each for each in given if isinstance(each, nn.Module)), *self._accelerator._models]
+        return prepare(
+            *(self._wrap(each, models) if isinstance(each, Optimizer) else each for each in given), **options
+        )
+
+    def _wrap(self, optimizer: Optimizer, models: list[nn.Module]) -> Optimizer:
+        first = optimizer.param_groups[0]["params"][0]
+        if (model := next((each for each in models if first in {*each.parameters()}), None)) is None:
+            raise ConfigError("found an optimizer whose model is not prepared; give accelerator.prepare both together")
+        if self._accelerator.device_placement:
+            model.to(self._accelerator.device)
+        return api.wrap(model, optimizer, **self._arguments)[1]
+
+    def _list_models(self) -> list[tuple[nn.Module, str]]:
+        """Return the wrapped models, and the folders of their nodes' files within a checkpoint."""
+        models = [model for model in self._accelerator._models if api.list_wrapped(model)]
+        return [(model, f"decentral_{number}" if number else "") for number, model in enumerate(models)]
+
+    def _log(self, log: Any, values: Mapping[str, Any], *positional: Any, **named: Any) -> None:
+        models = self._list_models()
+        log({**(read_metrics(models[0][0]) if models else {}), **values}, *positional, **named)
+
+    @contextmanager
+    def _merge(self, *_: Any, **__: Any) -> Iterator[None]:
+        with ExitStack() as stack:
+            for model, _name in self._list_models():
+                stack.enter_context(use_merged(model))
+            yield
+
+    def _write_nodes(self, _models: Any, _weights: Any, folder: str) -> None:
+        for model, name in self._list_models():
+            write_node_state(model, self._accelerator.step, Path(folder, name))
+
+    def _see_load(self, _models: Any, folder: str) -> None:
+        self._folder = Path(folder)
+
+    @contextmanager
+    def _load_nodes(self, *_: Any, **__: Any) -> Iterator[None]:
+        yield
+        for model, name in self._list_models():
+            load_node_state(model, read_node_state(self._folder / name), self._folder)

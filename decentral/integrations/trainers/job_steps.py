@@ -1,0 +1,83 @@
+"""The Trainer of transformers in loops of `optimizer.steps`, where ranks have their own pace or may die.
+
+Its `global_step` is then the job's step. A loop ends wherever all ranks meet: to evaluate, to save, and at the end.
+"""
+
+from collections.abc import Generator
+from typing import Any, cast
+
+from transformers import DefaultFlowCallback
+
+from decentral.integrations.loop.wrapped_model import WrappedModel
+
+
+class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
+    """Takes the place of the callback that decides when to log, evaluate, save and stop.
+
+    Args:
+        epoch_steps: of the job in an epoch.
+    """
+
+    def __init__(self, wrapped: WrappedModel, epoch_steps: int) -> None:
+        self._wrapped, self._epoch_steps = wrapped, epoch_steps
+        self._loop: Generator[int, None, None] | None = None
+        self._end = self._step = self._logged_step = self._first_step = 0
+        self._own_steps = self._logged_own_steps = 0
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
+        self._step = self._logged_step = self._first_step = state.global_step
+        self._wrapped.optimizer.loop.skip_to(state.global_step)
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, lr_scheduler: Any, **_: Any) -> None:  # noqa: ARG002
+        """Begin the next loop that has a pass for this node; a resumed run makes the calls of one from step 0."""
+        scheduler = None if hasattr(lr_scheduler, "patience") else lr_scheduler  # which follows evaluations
+        while self._loop is None and self._end < state.max_steps:
+            start, self._end = self._end, self._find_end(args, state)
+            loop = self._wrapped.optimizer.steps(self._end - start, scheduler=scheduler)
+            if next(loop, None) is not None:
+                self._loop = cast("Generator[int, None, None]", loop)
+            elif self._end > self._step and not self._wrapped.optimizer.loop.is_behind:
+                return
+
+    @property
+    def is_idle(self) -> bool:
+        """True in a pass that only leads to a meeting, since the others have made all steps before it."""
+        return self._loop is None
+
+    def _find_end(self, args: Any, state: Any) -> int:
+        strategies = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
+        periods = [
+            steps if kind == "steps" else self._epoch_steps for kind, steps in strategies if kind in ("steps", "epoch")
+        ]
+        return int(min([state.max_steps, *((self._end // period + 1) * period for period in periods if period > 0)]))
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._own_steps += not self.is_idle
+        step, before = None if self._loop is None else next(self._loop, None), self._step
+        self._step = state.global_step = max(self._end if step is None else step, before)
+        state.epoch = self._step / self._epoch_steps
+        if step is None:
+            self._loop = None
+            super().on_step_end(args, state, control)
+            if self._step % self._epoch_steps == 0 or self._step >= state.max_steps:
+                super().on_epoch_end(args, state, control)
+        period = {"steps": state.logging_steps, "epoch": self._epoch_steps}.get(args.logging_strategy.value)
+        control.should_log |= bool(period and self._step // period > before // period)
+        control.should_log |= args.logging_first_step and before == 0
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Do nothing: the end of this node's own data is no event of the job."""
+
+    def correct_losses(self, logs: dict[str, float]) -> None:
+        """Make means of the node's own steps from sums that the Trainer has divided by the job's."""
+        if "loss" in logs:
+            total, steps = logs.pop("loss") * (self._step - self._logged_step), self._own_steps - self._logged_own_steps
+            logs.update({"loss": total / steps} if steps else {})
+            self._logged_step, self._logged_own_steps = self._step, self._own_steps
+        if "train_loss" in logs:
+            logs["train_loss"] *= (self._step - self._first_step) / max(self._own_steps, 1)
+
+    def close(self) -> None:
+        """End a loop that a callback or an error has left."""
+        if self._loop is not None:
+            self._loop.close()

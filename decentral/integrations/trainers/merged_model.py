@@ -1,0 +1,39 @@
+"""The merged model and the statistics of a module, whether it has one wrapped optimizer, several, or none yet."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+from torch import nn
+
+from decentral.integrations.loop import api
+
+
+@contextmanager
+def use_merged(model: nn.Module) -> Iterator[None]:
+    """Make the module the average of all nodes within the context, which all ranks enter together."""
+    with api.evaluate_averaged(model) if api.list_wrapped(model) else nullcontext():
+        yield
+
+
+def hold_merged(model: nn.Module) -> None:
+    """Make the module the average until it is trained again; all ranks call it together, and none waits after that."""
+    for wrapped in api.list_wrapped(model):
+        wrapped.average.hold()
+
+
+def copy_merged_state(model: nn.Module) -> dict[str, Any]:
+    """Return the `state_dict` of the average, which keeps its values; all ranks call it together."""
+    with use_merged(model):
+        state, buffers = model.state_dict(), dict(model.named_buffers(remove_duplicate=False))
+        state.update({name: state[name].clone() for name in buffers.keys() & state.keys()})
+        return state
+
+
+def read_metrics(model: nn.Module) -> dict[str, int | float]:
+    """Return `decentral.stats` by the names that loggers get, such as `decentral/bytes_sent`."""
+    return {
+        f"decentral{number or ''}/{name}": value
+        for number, wrapped in enumerate(api.list_wrapped(model))
+        for name, value in wrapped.read_statistics().items()
+    }

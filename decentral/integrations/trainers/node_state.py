@@ -1,0 +1,117 @@
+"""What a node adds to a trainer's checkpoint, which has the merged model, so that the run can go on exactly.
+
+step       the trainer's
+buffers    the node's own, by name
+rounds     for each wrapped optimizer: `weights`, the node's own as a vector; `optimizer`; `algorithm`
+"""
+
+import json
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import torch
+from safetensors import SafetensorError, safe_open
+from safetensors.torch import load_file, save_file
+from torch import nn
+
+from decentral.errors import ConfigError
+from decentral.integrations.loop import api
+from decentral.integrations.loop.wrapped_model import WrappedModel
+from decentral.runtime.events import log_event
+from decentral.runtime.handover import to_plain
+from decentral.runtime.state_serialization import pack, unpack, unshare_memory
+
+NodeState = Mapping[str, Any]
+
+
+def name_node_file() -> str:
+    """Return the name of this node's file in a checkpoint's folder."""
+    return f"decentral_node_{api.rank()}.state"  # other programs load all files that end in .safetensors as weights
+
+
+def dump_node_state(model: nn.Module, step: int) -> dict[str, Any]:
+    """Return the node's state, which shares memory with the run; all ranks call it together."""
+    found, rounds = api.list_wrapped(model), []
+    for wrapped in found:
+        algorithm = wrapped.state_dict()  # first, since messages in flight change the weights
+        wrapped.model.read_parameters()
+        rounds.append({"weights": wrapped.model.x, "optimizer": wrapped.optimizer.state_dict(), "algorithm": algorithm})
+    return {"step": step, "buffers": found[0].average.read_own_buffers() if found else {}, "rounds": rounds}
+
+
+def write_node_state(model: nn.Module, step: int, folder: Path) -> None:
+    """Write the node's file to a checkpoint's folder, whole or not at all."""
+    folder.mkdir(parents=True, exist_ok=True)
+    tree, tensors = pack(to_plain(dump_node_state(model, step)), "node")
+    save_file(unshare_memory(tensors), part := folder / f".{name_node_file()}", {"tree": json.dumps(tree)})
+    part.replace(folder / name_node_file())
+
+
+def read_node_state(folder: Path) -> NodeState | None:
+    """Return what `write_node_state` has written on this node; None if it is missing, or damaged."""
+    try:
+        with safe_open(folder / name_node_file(), "pt") as file:
+            tree = json.loads(file.metadata()["tree"])
+        saved: NodeState = unpack(tree, load_file(folder / name_node_file()), None)
+    except (OSError, SafetensorError):
+        return None
+    return saved
+
+
+def load_node_state(model: nn.Module, saved: NodeState | None, checkpoint: object) -> bool:
+    """Load the node's state after the trainer's own loads, if every node has one that fits; return whether so.
+
+    All ranks call it together. Otherwise the method starts anew from the merged model, and a line says why.
+    """
+    found = api.list_wrapped(model)
+    if not found or found[0].world.returns:  # it takes a neighbor's state
+        return False
+    reason, world = _find_misfit(found, saved), found[0].world
+    rows = found[0].driver.gather({world.rank: [float(bool(reason))]}, world.transport.connect_timeout_s)
+    if lacking := [node for node, (lacks,) in enumerate(rows) if lacks == 1]:
+        if world.rank == lacking[0]:
+            line = f"all nodes start from the merged model of {checkpoint}, since node {world.rank} {reason}"
+            log_event(logging.WARNING, "resumed_merged", line, node=world.rank)
+        return False
+    assert saved is not None
+    with torch.no_grad():
+        for name, buffer in model.named_buffers():
+            if name in saved["buffers"] and saved["buffers"][name].shape == buffer.shape:  # not a cache that has grown
+                buffer.copy_(saved["buffers"][name])
+        for wrapped, own in zip(found, saved["rounds"], strict=True):
+            wrapped.model.check_unchanged()  # which takes back parameters that `model.to` has copied
+            wrapped.model.point_at(wrapped.model.x.copy_(own["weights"]))
+            wrapped.optimizer.load_state_dict(own["optimizer"])
+            wrapped.load_state_dict(own["algorithm"])
+    return True
+
+
+def _find_misfit(found: list[WrappedModel], saved: NodeState | None) -> str:
+    if saved is None:
+        return "has no intact file of its own there"
+    if len(saved["rounds"]) != len(found):
+        return f"has saved {len(saved['rounds'])} optimizers, not {len(found)}"
+    try:
+        for wrapped, own in zip(found, saved["rounds"], strict=True):
+            wrapped.saver.check(own["algorithm"])
+    except ConfigError as error:
+        return str(error).partition(";")[0]
+    return ""
+
+
+@contextmanager
+def keep_saved_plan(arguments: Mapping[str, Any], saved: NodeState | None) -> Iterator[Mapping[str, Any]]:
+    """Yield the arguments of `wrap`, in which `topology: auto` has the plan of a state, for the same nodes."""
+    given = arguments.get("topology")
+    topology = given if isinstance(given, Mapping) else {"name": given}
+    algorithm = saved["rounds"][0]["algorithm"] if saved and saved["rounds"] else {}
+    if topology.get("name") != "auto" or "plan" not in algorithm or algorithm["nodes"] != api.size():
+        yield arguments
+        return
+    with TemporaryDirectory() as folder:
+        (file := Path(folder, "plan.yaml")).write_text(algorithm["plan"], encoding="utf-8")
+        yield {**arguments, "topology": {"file": str(file), **topology}}

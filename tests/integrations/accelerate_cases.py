@@ -1,0 +1,105 @@
+"""Loops with accelerate on two ranks; `test_trainers` starts them."""
+
+from typing import Any
+
+import pytest
+import torch
+from accelerate import Accelerator
+from accelerate.tracking import GeneralTracker
+from safetensors.torch import load_file
+from torch import nn
+from torch.utils.data import DataLoader
+
+import decentral
+from decentral.integrations.accelerate import wrap_accelerator
+from tests.integrations.ranks import flatten, is_same_on_ranks, run_cases
+
+INPUTS = torch.randn(48, 8, generator=torch.Generator().manual_seed(0))
+
+
+class Recorder(GeneralTracker):
+    name, requires_logging_directory, tracker = "recorder", False, None
+
+    def __init__(self) -> None:
+        self.logs: list[dict[str, float]] = []
+
+    def log(self, values: dict[str, float], step: int | None = None) -> None:
+        self.logs.append(values)
+
+
+class Loop:
+    def __init__(self, algorithm: Any) -> None:
+        torch.manual_seed(0)
+        self.recorder, model = Recorder(), nn.Linear(8, 2)
+        self.accelerator = Accelerator(cpu=True, mixed_precision="bf16", gradient_accumulation_steps=2)
+        self.accelerator.trackers = [self.recorder]
+        wrap_accelerator(self.accelerator, algorithm=algorithm)
+        optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
+        parts = (
+            optimizer,
+            model,
+            DataLoader(INPUTS, batch_size=4),
+            torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9),
+        )
+        self.optimizer, self.model, self.loader, self.scheduler = self.accelerator.prepare(*parts)
+
+    def train_epoch(self) -> None:
+        for x in self.loader:
+            with self.accelerator.accumulate(self.model):
+                self.accelerator.backward(loss := (self.model(x) - x[:, :2]).square().mean())
+                if self.accelerator.sync_gradients:
+                    self.accelerator.clip_grad_norm_(self.model.parameters(), 1.0)
+                self.optimizer.step()
+                self.scheduler.step()
+                self.optimizer.zero_grad()
+        self.accelerator.log({"loss": loss.item()})
+
+
+def saves_the_merged_model_and_resumes_exactly() -> None:
+    straight, resumed = Loop({"name": "diloco", "every": 2}), Loop({"name": "diloco", "every": 2})
+    straight.train_epoch()
+    assert not is_same_on_ranks(flatten(straight.model))
+    straight.accelerator.save_state("half")
+    straight.accelerator.save_model(straight.model, "model")
+    with decentral.evaluate_averaged(straight.model):
+        straight.accelerator.wait_for_everyone()
+        for folder in ("half", "model"):
+            assert torch.equal(load_file(f"{folder}/model.safetensors")["weight"], straight.model.weight)
+    resumed.accelerator.load_state("half")
+    straight.train_epoch()
+    resumed.train_epoch()
+    assert torch.equal(flatten(straight.model), flatten(resumed.model))
+    assert [each["decentral/steps"] for each in straight.recorder.logs] == ([] if decentral.rank() else [3, 6])
+
+
+def stops_early_on_the_word_of_one_rank() -> None:
+    loop = Loop("streaming")
+    while not loop.accelerator.check_trigger():
+        loop.train_epoch()
+        if decentral.rank() == 1 and decentral.stats(loop.optimizer)["steps"] > 4:
+            loop.accelerator.set_trigger()
+    assert decentral.stats(loop.optimizer)["steps"] == 6
+    assert is_same_on_ranks(flatten(decentral.unwrap(loop.model)))
+
+
+def takes_a_model_that_it_has_not_prepared() -> None:
+    accelerator, model = Accelerator(cpu=True), nn.Linear(8, 2)
+    loader = accelerator.prepare(DataLoader(INPUTS, batch_size=6))
+    model, optimizer = decentral.wrap(model.to(accelerator.device), torch.optim.SGD(model.parameters(), lr=0.1))
+    for x in loader:
+        accelerator.backward(model(x).square().mean())
+        optimizer.step()
+    assert decentral.stats(optimizer)["steps"] == 4
+    prepared = accelerator.prepare(model := nn.Linear(8, 2), torch.optim.SGD(model.parameters(), lr=0.1))
+    with pytest.raises(decentral.ConfigError, match=r"found DistributedDataParallel.*wrap_accelerator\(accelerator\)"):
+        decentral.wrap(*prepared)
+
+
+if __name__ == "__main__":
+    run_cases(
+        (
+            saves_the_merged_model_and_resumes_exactly,
+            stops_early_on_the_word_of_one_rank,
+            takes_a_model_that_it_has_not_prepared,
+        )
+    )

@@ -1,0 +1,130 @@
+"""The Trainer of Lightning on two ranks; `test_trainers` starts them."""
+
+import logging
+from pathlib import Path
+from typing import Any
+
+import lightning
+import torch
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.plugins import MixedPrecision
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+import decentral
+from decentral.integrations.lightning import GossipStrategy
+from tests.integrations.ranks import flatten, is_same_on_ranks, run_cases
+
+INPUTS = torch.randn(48, 8, generator=torch.Generator().manual_seed(0))
+QUIET = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "enable_checkpointing": False}
+
+
+class Regression(lightning.LightningModule):
+    def __init__(self, lr: float = 0.01) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers, self.lr, self.norms = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Linear(8, 2)), lr, []
+
+    def training_step(self, x: Tensor, _: int) -> Tensor:
+        return (self.layers(x) - x[:, :2]).square().mean()
+
+    def validation_step(self, x: Tensor, number: int) -> None:
+        assert is_same_on_ranks(flatten(self))
+        self.log("loss", self.training_step(x, number), sync_dist=True)
+
+    def configure_optimizers(self) -> Any:
+        return torch.optim.AdamW(self.parameters(), lr=self.lr)
+
+
+def fit(model: Regression, algorithm: Any, epochs: int = 1, resume: Any = None, **options: Any) -> lightning.Trainer:
+    strategy = GossipStrategy(algorithm=algorithm, buffers="average")
+    trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy=strategy, max_epochs=epochs, **QUIET | options)
+    trainer.fit(model, DataLoader(INPUTS, batch_size=4), DataLoader(INPUTS, batch_size=12), ckpt_path=resume)
+    return trainer
+
+
+def resumes_exactly_and_fits_again() -> None:
+    for algorithm in ("dsgd", {"name": "diloco", "every": 4}):
+        straight, after_fit, within_fit = Regression(), Regression(), Regression()
+        fit(straight, algorithm, 2)
+        keeper = ModelCheckpoint(".", save_last="link", enable_version_counter=False)
+        fit(Regression(), algorithm, callbacks=[keeper], enable_checkpointing=True).save_checkpoint("half.ckpt")
+        fit(after_fit, algorithm, 2, "half.ckpt")
+        fit(within_fit, algorithm, 2, "last.ckpt")
+        for resumed in (after_fit, within_fit):
+            torch.testing.assert_close(resumed.state_dict(), straight.state_dict(), rtol=0, atol=0)
+        fit(straight, algorithm)
+        assert not torch.equal(flatten(straight), flatten(after_fit))
+        assert is_same_on_ranks(flatten(straight))
+
+
+def saves_the_merged_model_and_logs() -> None:
+    model, keeper = Regression(), ModelCheckpoint("kept", monitor="loss")
+    options = {"callbacks": [keeper], "enable_checkpointing": True, "logger": CSVLogger("logs"), "log_every_n_steps": 5}
+    fit(model, "streaming", 3, **options)
+    saved = torch.load(keeper.best_model_path)
+    assert saved["epoch"] == 2
+    torch.testing.assert_close(saved["state_dict"], model.state_dict())
+    assert sorted(path.suffix for path in Path("kept").iterdir()) == [".ckpt", ".node0", ".node1"]
+    assert "decentral/bytes_sent" in next(Path("logs").rglob("metrics.csv")).read_text()
+
+
+def stops_early() -> None:
+    stopping = EarlyStopping("loss", min_delta=10, patience=2)
+    assert fit(Regression(), "streaming", 9, callbacks=[stopping]).current_epoch == 3
+
+
+class Overflowing(Regression):
+    def training_step(self, x: Tensor, number: int) -> Tensor:
+        return super().training_step(x, number) * (torch.inf if (self.global_rank, number) == (1, 2) else 1)
+
+    def configure_gradient_clipping(self, *arguments: Any, **options: Any) -> None:
+        super().configure_gradient_clipping(*arguments, **options)
+        self.norms.append(float(nn.utils.get_total_norm([each.grad for each in self.parameters()])))
+
+
+def clips_under_mixed_precision() -> None:
+    scaled = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=64))
+    for options in ({"precision": "bf16-mixed"}, {"precision": "bf16-true"}, {"plugins": [scaled]}):
+        model = Overflowing() if "plugins" in options else Regression()
+        trainer = fit(model, "dsgd", gradient_clip_val=0.1, limit_val_batches=0, **options)
+        assert decentral.stats(trainer.optimizers[0])["steps"] == 6
+        assert flatten(model).isfinite().all()
+    assert 0.099 < model.norms[0] < 0.101
+
+
+class TwoOptimizers(Regression):
+    def __init__(self) -> None:
+        super().__init__()
+        self.automatic_optimization = False
+
+    def training_step(self, x: Tensor, number: int) -> Any:
+        self.zero_grad()
+        self.manual_backward(super().training_step(x, number))
+        for optimizer in self.optimizers():
+            optimizer.step()
+
+    def configure_optimizers(self) -> Any:
+        return [torch.optim.AdamW(part.parameters(), lr=self.lr) for part in (self.layers[:2], self.layers[2])]
+
+
+def takes_two_optimizers() -> None:
+    one, two = Regression(), TwoOptimizers()
+    fit(one, "dsgd", 2, limit_val_batches=0)
+    fit(TwoOptimizers(), "dsgd", limit_val_batches=0).save_checkpoint("half.ckpt")
+    fit(two, "dsgd", 2, "half.ckpt", limit_val_batches=0)
+    assert torch.equal(flatten(one), flatten(two))
+
+
+if __name__ == "__main__":
+    logging.getLogger("lightning").setLevel(logging.ERROR)
+    run_cases(
+        (
+            resumes_exactly_and_fits_again,
+            saves_the_merged_model_and_logs,
+            stops_early,
+            clips_under_mixed_precision,
+            takes_two_optimizers,
+        )
+    )

@@ -1,0 +1,48 @@
+"""Runs the cases of a module on two ranks of torchrun, all in one job, since the imports take longer than they."""
+
+import os
+import subprocess
+import sys
+import warnings
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from tempfile import mkdtemp
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+import decentral
+
+ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[2])}
+
+
+def start(module: str, folder: Path, *cases: str) -> str:
+    """Run cases, by default all, and return what the ranks have written to stderr."""
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    command, environment = [*torchrun, "-m", f"tests.integrations.{module}", *cases], os.environ | ENVIRONMENT
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stderr[-6000:]
+    return done.stderr
+
+
+def run_cases(cases: Iterable[Callable[[], None]]) -> None:
+    """As a rank, run the cases that the command line names, each in a folder of its own; our warnings are errors."""
+    decentral.init(timeout_s=60)
+    warnings.filterwarnings("error", ".*decentral")
+    named, root = {case.__name__: case for case in cases}, Path.cwd()
+    for name in sys.argv[1:] or named:
+        folder = [mkdtemp(prefix=name, dir=root)]
+        dist.broadcast_object_list(folder)
+        os.chdir(folder[0])
+        named[name]()
+
+
+def flatten(model: nn.Module) -> Tensor:
+    return torch.cat([parameter.detach().flatten().float() for parameter in model.parameters()])
+
+
+def is_same_on_ranks(tensor: Tensor) -> bool:
+    both = [torch.empty_like(tensor), torch.empty_like(tensor)]
+    dist.all_gather(both, tensor)
+    return torch.equal(*both)

@@ -1,0 +1,179 @@
+"""The Trainer of transformers on two ranks; `test_trainers` starts them."""
+
+import sys
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from time import sleep
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+import torch
+import torch.distributed as dist
+from peft import LoraConfig, get_peft_model
+from transformers import EarlyStoppingCallback, LlamaForCausalLM, LlamaForSequenceClassification, TrainerCallback
+
+import decentral
+from decentral.config.registry import METHODS, class_of
+from decentral.integrations.transformers import wrap_trainer
+from tests.integrations.ranks import flatten, is_same_on_ranks, run_cases
+from tests.integrations.tiny_models import LLAMA, OPTIONS, SAMPLES, TOKENS, build_trainer
+from tests.laws.methods import build_wrap_arguments
+
+EVERY_FOUR = {"eval_strategy": "steps", "eval_steps": 4, "save_strategy": "steps", "save_steps": 4}
+
+
+def check_resume(algorithm: Any, **options: Any) -> None:
+    straight = build_trainer({"algorithm": algorithm}, save_strategy="steps", save_steps=7, **options)
+    first = flatten(straight.model)
+    straight.train()
+    resumed = build_trainer({"algorithm": algorithm}, **options)
+    resumed.train(resume_from_checkpoint="out/checkpoint-7")
+    assert torch.equal(flatten(straight.model), flatten(resumed.model)), algorithm
+    assert not torch.equal(flatten(straight.model), first)
+    assert decentral.state_dict(straight.optimizer)["round"] == decentral.state_dict(resumed.optimizer)["round"]
+
+
+def resumes_exactly() -> None:
+    check_resume({"name": "diloco", "every": 5})
+
+
+def resumes_exactly_with_any_method() -> None:
+    for algorithm in ("ddp", "dsgd", {"name": "dsgd", "every": 4}, {"name": "streaming", "schedule": {"delay": 2}}):
+        check_resume(algorithm, gradient_accumulation_steps=2, bf16=True)
+
+
+def evaluates_saves_and_ends_with_the_merged_model() -> None:
+    choco = {"name": "choco", "compression": "top-k", "consensus_step": 0.1}
+    trainer = build_trainer({"algorithm": choco}, load_best_model_at_end=True, logging_steps=4, **EVERY_FOUR)
+    trainer.train()
+    assert trainer.evaluate()["eval_loss"] == trainer.state.best_metric
+    assert is_same_on_ranks(flatten(trainer.model))
+    assert trainer.state.log_history[0]["decentral/steps"] == 4
+    if decentral.rank() == 0:  # alone
+        trainer.save_model("final")
+        assert torch.equal(flatten(LlamaForCausalLM.from_pretrained("final")), flatten(trainer.model))
+
+
+def trains_parameters_of_two_dtypes() -> None:
+    model = get_peft_model(LlamaForSequenceClassification(LLAMA).bfloat16(), LoraConfig(task_type="SEQ_CLS"))
+    assert {each.dtype for each in model.parameters() if each.requires_grad} == {torch.float32, torch.bfloat16}
+    trainer = build_trainer({}, model, [{"input_ids": row, "labels": int(row[0]) % 2} for row in TOKENS], max_steps=2)
+    trainer.train()
+    assert is_same_on_ranks(flatten(model))
+    assert all(each.any() for name, each in model.named_parameters() if "lora_B" in name)
+
+
+class Slow(TrainerCallback):
+    def on_step_end(self, *_: Any, **__: Any) -> None:
+        sleep(0.2 * decentral.rank())
+
+
+@contextmanager
+def forbid_collectives() -> Iterator[None]:
+    with patch.multiple(dist, **dict.fromkeys(("all_gather", "all_reduce", "barrier", "broadcast"))):
+        yield
+
+
+def waits_for_no_slow_rank() -> None:
+    options = {"max_steps": -1, "num_train_epochs": 2, "save_strategy": "epoch", "logging_steps": 5}
+    trainer = build_trainer({"algorithm": "streaming", "topology": "auto"}, data=SAMPLES[:48], **options)
+    trainer.add_callback(Slow())
+    with forbid_collectives():
+        result = trainer.train()
+    assert (result.global_step, trainer.state.epoch, trainer.state.num_train_epochs) == (24, 2, 2)
+    assert (decentral.stats(trainer.optimizer)["steps"] > 30) == (decentral.rank() == 0)
+    assert all(2 < each.get("loss", 3) < 4.3 for each in trainer.state.log_history[:-1])
+    assert 2 < result.training_loss < 4.3
+    assert sorted(path.name for path in Path("out").iterdir()) == ["checkpoint-12", "checkpoint-24"]
+    assert is_same_on_ranks(flatten(trainer.model))
+
+
+def resumes_at_its_own_pace() -> None:
+    build_trainer({"algorithm": "streaming", "topology": "auto"}, **EVERY_FOUR).train()
+    for wrapping in ({"topology": {"name": "auto", "rates": ["1gbit", "1mbit"]}}, {"topology": "ring"}):
+        resumed = build_trainer({"algorithm": "streaming", **wrapping}, **EVERY_FOUR | {"save_strategy": "no"})
+        resumed.train(resume_from_checkpoint="out/checkpoint-4")
+        assert [each["step"] for each in resumed.state.log_history if "eval_loss" in each] == [4, 8, 12]
+        assert resumed.lr_scheduler.get_last_lr()[0] == 0
+
+
+def has_own_pace(name: str) -> bool:
+    """The others step as in the Trainer's plain loop, or are refused by `wrap`."""
+    method = class_of(name)
+    return True in (getattr(method, "is_asynchronous", False), getattr(method, "works_on_request", False))
+
+
+def trains_with_every_method_that_has_its_own_pace() -> None:
+    names = [name for name in METHODS if has_own_pace(name)]
+    options = {"eval_strategy": "steps", "eval_steps": 11, "save_strategy": "steps", "save_steps": 6}
+    for name in names:
+        trainer = build_trainer(build_wrap_arguments(name, nodes=2), optim="sgd", learning_rate=0.3, **options)
+        first = flatten(trainer.model)
+        assert trainer.train().global_step == 12, name
+        assert [each["step"] for each in trainer.state.log_history if "eval_loss" in each] == [11, 12], name
+        assert is_same_on_ranks(flatten(trainer.model)), name
+        assert not torch.equal(flatten(trainer.model), first), name
+    assert len(names) > 5
+
+
+def stops_early_and_trains_again() -> None:
+    options = {"learning_rate": 0.0, "metric_for_best_model": "loss", "max_steps": 40}
+    for algorithm in ("dsgd", "streaming"):
+        trainer = build_trainer({"algorithm": algorithm}, **EVERY_FOUR, **options)
+        trainer.add_callback(EarlyStoppingCallback(2, 1e-3))
+        assert trainer.train().global_step == 12
+        assert trainer.train().global_step == 12
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self) -> Iterator[Any]:
+        return iter(SAMPLES)
+
+
+def reads_an_iterable_data_set_on_each_rank() -> None:
+    trainer, seen = build_trainer({"algorithm": "streaming"}, data=Stream(), logging_steps=2), []
+    trainer.model.register_forward_pre_hook(lambda _, __, named: seen.append(named["input_ids"]), with_kwargs=True)
+    with forbid_collectives():
+        trainer.train()
+    assert torch.equal(seen[0], TOKENS[2 * decentral.rank() :][:2])
+
+
+def trains_with_trl() -> None:
+    from datasets import Dataset
+    from tokenizers import Tokenizer, models
+    from transformers import PreTrainedTokenizerFast
+    from trl import SFTConfig, SFTTrainer
+
+    words = PreTrainedTokenizerFast(tokenizer_object=Tokenizer(models.WordLevel({"end": 0}, "end")), eos_token="end")
+    data = Dataset.from_dict({"input_ids": TOKENS.tolist()})
+    arguments = SFTConfig("out", bf16=False, logging_steps=3, **OPTIONS)
+    trainer = SFTTrainer(
+        LlamaForCausalLM(LLAMA), arguments, train_dataset=data, eval_dataset=data, processing_class=words
+    )
+    wrap_trainer(trainer, algorithm="streaming")
+    before = trainer.evaluate()["eval_loss"]
+    with forbid_collectives():
+        trainer.train()
+    assert {"mean_token_accuracy", "decentral/bytes_sent"} <= trainer.state.log_history[0].keys()
+    assert trainer.evaluate()["eval_loss"] < before - 0.1
+
+
+def refuses_what_cannot_work() -> None:
+    with pytest.raises(decentral.ConfigError, match="found dispatch_batches=True"):
+        build_trainer({}, accelerator_config={"dispatch_batches": True})
+    with pytest.raises(decentral.ConfigError, match="wrapped already"):
+        wrap_trainer(build_trainer({}))
+
+
+QUICK = (resumes_exactly, evaluates_saves_and_ends_with_the_merged_model, trains_parameters_of_two_dtypes)
+QUICK += (waits_for_no_slow_rank, refuses_what_cannot_work)
+LONG = (resumes_exactly_with_any_method, resumes_at_its_own_pace, trains_with_every_method_that_has_its_own_pace)
+LONG += (stops_early_and_trains_again, reads_an_iterable_data_set_on_each_rank, trains_with_trl)
+
+if __name__ == "__main__":
+    warnings.simplefilter("ignore", decentral.errors.Notice)
+    sys.argv[1:] = [case.__name__ for case in {"quick": QUICK, "long": LONG}.get(sys.argv[-1], ())] or sys.argv[1:]
+    run_cases((*QUICK, *LONG))
