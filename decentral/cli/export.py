@@ -22,6 +22,9 @@ model.load_state_dict(load_file("model.safetensors"))
 ```
 
 The model of a table comes with its encoding, which `decentral.load_encoding("model.safetensors")` applies to raw rows.
+
+A pretrained model is written as a folder for `from_pretrained`, by default `model`, with its tokenizer and with LoRA's
+adapters merged; unless the output ends in `.safetensors`.
 """
 
 
@@ -30,9 +33,12 @@ def export(
     model: Annotated[
         str, typer.Option(metavar="average|node=N|best", help="Averaged model, one node's, or the best node's.")
     ] = "average",
-    output: Annotated[Path, typer.Option("-o", "--output", metavar="FILE", help="File to write.")] = Path(
-        "model.safetensors"
-    ),
+    output: Annotated[
+        Path | None,
+        typer.Option(
+            "-o", "--output", metavar="FILE", help="File to write, or folder.", show_default="model.safetensors"
+        ),
+    ] = None,
     from_: From = None,
     json: AsJson = False,
     weight_matching: Annotated[
@@ -45,11 +51,16 @@ def export(
 ) -> None:
     from decentral.experiment.export import write_model
     from decentral.experiment.matched_export import load_model
+    from decentral.experiment.pretrained_export import read_pretrained_run, write_folder
     from decentral.experiment.recorded_encoding import describe_encoding
 
     tensors, metadata = load_model(run, from_, model, weight_matching=weight_matching)
-    encoding = describe_encoding(run)
-    write_model(output, tensors, {**metadata, **encoding})
+    encoding, pretrained = describe_encoding(run), read_pretrained_run(run)
+    output = output or Path("model.safetensors" if pretrained is None else "model")
+    if pretrained is None or output.suffix == ".safetensors":
+        write_model(output, tensors, {**metadata, **encoding})
+    else:
+        write_folder(pretrained, tensors, output)
     document = {"file": str(output), **metadata, "numbers": sum(tensor.numel() for tensor in tensors.values())}
     if json:
         print_json(document)

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
         Natural,
         Partition,
         PowerLaw,
+        Pretrained,
         PydocTopics,
         Quadratics,
         Quantity,
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from decentral.config.section import (
         DATA_FOLDER,
         OWN_CODE,
+        PRETRAINED,
         TABLE_FILE,
         KeyPath,
         NameShorthand,

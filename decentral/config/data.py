@@ -10,6 +10,7 @@ from pydantic import Discriminator, Field, PrivateAttr, SerializerFunctionWrapHa
 from decentral.config.section import (
     DATA_FOLDER,
     OWN_CODE,
+    PRETRAINED,
     SECTION_LIST,
     TABLE_FILE,
     ByName,
@@ -107,6 +108,9 @@ class Columns(Section):
     read. It goes on recording none.
     """
 
+    context: int | None = Field(None, ge=2, le=1 << 20)
+    """Tokens of a sample, if the file or folder is text for a language model. With gru, gpt or a pretrained model it is
+    read so anyway, with 64."""
     _is_earlier: bool = PrivateAttr(default=False)
 
     @property
@@ -126,7 +130,7 @@ class Columns(Section):
 
 
 class TableFile(Columns):
-    """A table with a sample in each row, or NumPy arrays."""
+    """A table with a sample in each row, NumPy arrays, or a text."""
 
     name: str
     """Path of a .csv, .tsv, .txt, .data, .test, .npz or .parquet file, relative to the experiment file. With {node} in
@@ -157,7 +161,7 @@ class TableFile(Columns):
 
 
 class DataFolder(Columns):
-    """Pictures in a folder for each class, parts of a Parquet table, or what Hugging Face's `save_to_disk` wrote."""
+    """Pictures in a folder for each class, parts of a Parquet table, texts, or what `save_to_disk` has written."""
 
     name: str
     """Path of the folder, with a slash, such as ./flowers; relative to the experiment file."""
@@ -386,19 +390,46 @@ class GPT(Section):
     """Share of a block's outputs dropped in training."""
 
 
+class LoRA(Section):
+    """Low-rank adapters (Hu et al. 2022), through peft: only they and a new head are trained, and sent."""
+
+    rank: int = Field(8, ge=1)
+    """r, the inner size of each adapter."""
+    alpha: float = Field(16.0, gt=0)
+    """An adapter's output is multiplied by alpha / r."""
+    modules: list[str] | None = Field(None, min_length=1)
+    """Names of the layers that get one, such as [q_proj, v_proj]; by default all linear ones but the output layer."""
+
+
+class Pretrained(Section):
+    """A model of Hugging Face's transformers, with the head that the targets need."""
+
+    name: str
+    """Its name with the owner, such as distilbert/distilgpt2; or its folder, such as ./model."""
+    lora: LoRA | None = None
+    """Adapters to train in place of all weights; `{}` has their defaults."""
+
+
+def get_model_tag(raw: Any) -> str | None:
+    """Return the name that selects a section of `model`; PRETRAINED for one with a slash."""
+    name = raw.get("name") if isinstance(raw, dict) else getattr(raw, "name", None)
+    return PRETRAINED if isinstance(name, str) and "/" in name and ":" not in name else get_tag(raw)
+
+
 _OneModel = (
     Annotated[Linear, Tag("linear")]
     | Annotated[MLP, Tag("mlp")]
     | Annotated[CNN, Tag("cnn")]
     | Annotated[GRU, Tag("gru")]
     | Annotated[GPT, Tag("gpt")]
+    | Annotated[Pretrained, Tag(PRETRAINED)]
     | Annotated[OwnCode, Tag(OWN_CODE)]
 )
-Model = Annotated[_OneModel, Discriminator(get_tag), NameShorthand]
+Model = Annotated[_OneModel, Discriminator(get_model_tag), NameShorthand]
 
 
 def _get_models_tag(raw: Any) -> str | None:
-    return SECTION_LIST if isinstance(raw, list) else get_tag(raw)
+    return SECTION_LIST if isinstance(raw, list) else get_model_tag(raw)
 
 
 Models = Annotated[

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, PrivateAttr
+from pydantic import Field, PrivateAttr, model_validator
 
 from decentral.config.algorithms import Algorithm, Optimizer
 from decentral.config.batch_sizes import AdaptiveBatch
@@ -13,7 +13,7 @@ from decentral.config.networks import NetworkOrName
 from decentral.config.order import DataOrder
 from decentral.config.participation import Participation, ParticipationShorthand
 from decentral.config.regularizers import Regularizers
-from decentral.config.section import NameShorthand, OwnCode, Section
+from decentral.config.section import OWN_CODE_PATTERN, NameShorthand, OwnCode, Section
 from decentral.config.sparsity import SparsitySection
 from decentral.config.topology import Topology
 from decentral.config.weight_matching import Matching
@@ -90,16 +90,25 @@ class Checkpoint(Section):
 
 
 class Metric(OwnCode):
-    """A score of your own, in evaluations and results beside accuracy and test loss.
+    """A further score, in evaluations and results beside accuracy and test loss.
 
-    The function gets the model's outputs for all test samples and their targets, and returns a number. Further keys are
-    its options.
+    A function of your own gets the model's outputs for all test samples and their targets, and returns a number.
+    Further keys are its options.
     """
 
+    name: str = Field(pattern=f"{OWN_CODE_PATTERN}|^loss$|^perplexity$")
+    """`module:function`; or loss, the test loss; or perplexity, its exponential."""
     better: Literal["higher", "lower"] = "higher"
-    """Which values are better: those of the worst node and the best method depend on it."""
+    """Which values are better: those of the worst node and the best method depend on it. Lower for those two."""
     target: float | None = None
     """Score that every node's own model must reach, in place of the experiment's `target`."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _prefer_lower_losses(cls, raw: Any) -> Any:
+        return (
+            {"better": "lower", **raw} if isinstance(raw, dict) and raw.get("name") in ("loss", "perplexity") else raw
+        )
 
 
 class Tune(Section):
@@ -171,9 +180,10 @@ class Experiment(Section):
     edges: a bound on the consensus distance from neighbors' differences; real processes need one more mean per node.
     sharpness: tr H and tr(H Xi) at the averaged model, for 32 Hessian-vector products per node and 16 more means."""
     target: float | None = None
-    """Target score that every node's own model must reach: least accuracy or, for regression, largest test loss."""
+    """Target score that every node's own model must reach: least accuracy or, for regression, largest test loss. For a
+    loss or a perplexity with classes, give `metric` the target."""
     metric: Annotated[Metric, NameShorthand] | None = None
-    """A score of your own beside accuracy, as `module:function`."""
+    """A score beside accuracy: loss, perplexity, or your own as `module:function`."""
     dtype: Literal["float32", "float64"] = "float32"
     """Precision of parameters and samples."""
     precision: Literal["fp32", "tf32", "bf16", "fp16"] = "fp32"
@@ -200,6 +210,8 @@ class Experiment(Section):
     partition, for all compared methods."""
     model: Models
     optimizer: Annotated[Optimizer, NameShorthand] = Optimizer()
+    max_grad_norm: float | None = Field(None, gt=0)
+    """Norm to which a node's gradient is clipped, for all methods; ddp clips the mean of all nodes'."""
     regularizers: Regularizers | None = None
     """Noise in the model's layers and penalties on its weights: one, or a list; none by default."""
     sparsity: SparsitySection | None = None
@@ -232,6 +244,8 @@ class Experiment(Section):
     wait for a core. Stragglers are slower than this; simulated runs have clock.gradient_s."""
     checkpoint: Checkpoint = Checkpoint()
     """Times and number of checkpoints."""
+    tensorboard: bool = False
+    """Whether each run also writes its evaluations as TensorBoard events, to `tensorboard/` in its folder."""
     root: Path | None = None
     """Folder in which relative paths start; by default that of the experiment file."""
     _folder: Path = PrivateAttr(default=Path())

@@ -18,7 +18,7 @@ from pydantic_core import ErrorDetails
 from decentral.config import OWN_CODE, Experiment, KeyPath, NameShorthand, Section
 from decentral.config.document import Document
 from decentral.config.options import Registered, method_section
-from decentral.config.section import DATA_FOLDER, OWN_CODE_PATTERN, TABLE_FILE, UNNAMED_TAGS, ByName
+from decentral.config.section import DATA_FOLDER, OWN_CODE_PATTERN, PRETRAINED, TABLE_FILE, UNNAMED_TAGS, ByName
 from decentral.config.strict_yaml import format_value
 from decentral.errors import ConfigError, suggest_name
 from decentral.synonyms import OPTIMIZERS
@@ -107,7 +107,7 @@ class _SchemaEntry:
 
     @property
     def own_code_hint(self) -> str:
-        forms = [tag for tag in (TABLE_FILE, DATA_FOLDER, OWN_CODE) if tag in self.members]
+        forms = [tag for tag in (TABLE_FILE, DATA_FOLDER, PRETRAINED, OWN_CODE) if tag in self.members]
         return f", or {', '.join([*forms[:-2], ' or '.join(forms[-2:])])}" if forms else ""
 
     @property
@@ -235,7 +235,7 @@ def _describe_name_problem(section: dict[str, Any], entry: _SchemaEntry, folder:
     if entry.own_code_hint and (own := _find_own_code(name, folder)):
         file = f"{own.partition(':')[0].replace('.', '/')}.py"
         return f"unknown name {format_value(name)}; to use code of {file}, write {own}"
-    if DATA_FOLDER in entry.members and (folder / name).is_dir():
+    if {DATA_FOLDER, PRETRAINED} & {*entry.members} and (folder / name).is_dir():
         return f"unknown name {format_value(name)}; to read the folder, write ./{name}"
     hint = suggest_name(name, entry.choices)
     return f"unknown name {format_value(name)}{hint}{entry.own_code_hint if hint.startswith('; known') else ''}"

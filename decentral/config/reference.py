@@ -30,7 +30,12 @@ topology: ring
 - Relative paths start in the folder of the file; graph files are also found in the current folder.
 """
 
-TITLES = {"OwnCode": "own code", "TableFile": "data: a file", "DataFolder": "data: a folder"}
+TITLES = {
+    "OwnCode": "own code",
+    "TableFile": "data: a file",
+    "DataFolder": "data: a folder",
+    "Pretrained": "model: a pretrained one",
+}
 """Headings of sections that have no fixed name."""
 
 MEANINGS = {

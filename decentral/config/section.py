@@ -13,10 +13,13 @@ OWN_CODE_PATTERN = r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*$"
 TABLE_FILE, DATA_FOLDER = "./table.csv", "./folder"
 """The tags of sections that name a file or a folder by its path."""
 
+PRETRAINED = "owner/model"
+"""The tag of a section that names a model of Hugging Face, or its folder."""
+
 SECTION_LIST = "[section, ...]"
 """The tag of a list of sections in place of one."""
 
-UNNAMED_TAGS = (OWN_CODE, TABLE_FILE, DATA_FOLDER, SECTION_LIST)
+UNNAMED_TAGS = (OWN_CODE, TABLE_FILE, DATA_FOLDER, PRETRAINED, SECTION_LIST)
 """Tags that are no names, but forms of them."""
 
 

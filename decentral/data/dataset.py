@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy
 
 from decentral.data.encoding import Encoding
+from decentral.data.mapping_samples import InputFormat
 from decentral.data.outputs import IGNORED, PredictionFormat, get_original_loss
 from decentral.data.stored_samples import Column, StoredColumn, select_samples
 from decentral.data.streams import SampleStream
@@ -52,6 +53,7 @@ class Data:
         sites: one for each node, if nodes have test samples of their own.
         checksum: of the samples of all nodes, if each has its own table. The tensors then hold only those of this
             process's nodes; the indices of others, in `shards` and `sites`, are on the device `meta`: only a length.
+        input_format: how inputs that are mappings lie in a row of the tensors; None for others.
     """
 
     train_inputs: Column
@@ -73,6 +75,7 @@ class Data:
     test_origins: Tensor | None = None
     sites: tuple[Site, ...] = ()
     checksum: int | None = None
+    input_format: InputFormat | None = None
 
     @property
     def is_local(self) -> bool:

@@ -189,7 +189,7 @@ def _build_text_data(windows: text.TextWindows, versions: dict[str, str], names:
         text.next_character_loss,
         classes=len(windows.vocabulary),
         origins=windows.origins,
-        class_names=["space" if character == " " else repr(character)[1:-1] for character in windows.vocabulary],
+        class_names=text.name_characters(windows.vocabulary),
         origin_names=names,
         versions=versions,
     )

@@ -104,6 +104,11 @@ def read_dictionary(path: Path, context: int) -> TextWindows:
     return TextWindows(train, test, None, "".join(map(chr, frequent)) + "\N{REPLACEMENT CHARACTER}")
 
 
+def name_characters(vocabulary: str) -> list[str]:
+    """Return a visible name for each character."""
+    return ["space" if character == " " else repr(character)[1:-1] for character in vocabulary]
+
+
 def next_character_loss(outputs: Tensor, targets: Tensor) -> Tensor:
     """Compute the mean cross entropy in nats, `()`: outputs `(b, context, vocabulary)`, targets `(b, context)`."""
     return cross_entropy(outputs.flatten(0, 1), targets.flatten())

@@ -13,6 +13,7 @@ from torch import Tensor
 from decentral import config
 from decentral.config.user_code import call_user_function, import_function, validate_options
 from decentral.data.dataset import Data, build_data
+from decentral.data.mapping_samples import InputFormat
 from decentral.data.outputs import IGNORED
 from decentral.data.sanity_checks import warn_of_split
 from decentral.data.targets import VOID, TargetKind, find_ignored, read_targets
@@ -43,6 +44,11 @@ def load_user_data(
     function = import_function(section.name, folder, section.path)
     options = validate_options(function, section.options, section.path)
     found = call_user_function(function, options=options, at=section.path)
+    if are_datasets(found) and (input_format := InputFormat.of(found[0], section.name)) is not None:
+        packed = [input_format.pack_dataset(part) for part in found]
+        return replace(
+            build_dataset_data(packed, section.name, nodes, seed, dtype, targets, workers), input_format=input_format
+        )
     if are_datasets(found):
         tensors = [find_tensors(part) for part in found]
         if None in tensors or workers:
@@ -147,8 +153,9 @@ def _find_faults(data: Data, nodes: int) -> Iterator[str]:
 def _class_faults(data: Data, classes: int) -> Iterator[str]:
     quantities = "" if data.read_as is None else "; if they are quantities, set targets: numbers"
     for part, targets in zip(("train", "test"), data.tensors[1::2], strict=True):
-        # Rows of integers may be anything, but a `Data` says that they are classes, and pixels have classes.
-        if targets.is_floating_point() or (data.read_as is not None and targets.ndim == 2):
+        # Rows of integers may be anything, but a `Data` says that they are classes, and pixels and tokens have classes.
+        of_tokens = not data.train_inputs.dtype.is_floating_point and data.sample_shape == targets.shape[1:]
+        if targets.is_floating_point() or (data.read_as is not None and targets.ndim == 2 and not of_tokens):
             yield f"returned targets {_describe_tensor(targets)}; classes must be one integer per sample{quantities}"
         counted = targets[targets != data.ignored]
         if not len(counted):

@@ -29,6 +29,7 @@ from decentral.experiment.results.comparison import (
     ScoreName,
     SeedResult,
 )
+from decentral.experiment.results.event_files import EventWriter
 from decentral.experiment.results.run_folder import (
     MetricsWriter,
     collect_versions,
@@ -189,13 +190,17 @@ def run_and_record(
     """
     folder, diverged = recording.folder / name, None
     folder.mkdir(parents=True, exist_ok=True)
-    metrics = metrics or MetricsWriter(folder)
+    metrics, experiment = metrics or MetricsWriter(folder), prepared.experiment
+    metric = experiment.metric.name.rpartition(":")[2] if experiment.metric else ""
+    events = EventWriter(folder, metric) if experiment.tensorboard else None
 
     def observe(row: Evaluation) -> None:
         if row.round == 0:
             describe_run(folder, prepared)
         save_encoding(folder, prepared.task.data.encoding)
         metrics(row)
+        if events is not None:
+            events.write(metrics.evaluations)
         recording.progress(prepared.run_name, row)
 
     transport = None
@@ -208,6 +213,9 @@ def run_and_record(
             save_averaged_model(folder, trained.averaged_model)
     except DivergedError as error:
         diverged = error
+    finally:
+        if events is not None:
+            events.close()
     result = prepared.summarize(name, metrics.evaluations, diverged)
     return result.model_copy(update={"transport": transport}), diverged
 

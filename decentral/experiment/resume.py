@@ -38,6 +38,7 @@ CHANGEABLE_KEYS = (
     "metric",
     "tune",
     "targets",
+    "tensorboard",
     "root",
 )
 """Keys of an experiment that may differ in a resumed run; the first seed must be the same, and rounds may only grow."""

@@ -38,7 +38,7 @@ BATCH_MEASURES = ("final_batch_size", "samples_per_node", "samples_to_target", "
 
 def describe_metric(section: Metric | None) -> MetricDescription | None:
     """Describe the score of the user's own, if the experiment has one."""
-    return None if section is None else MetricDescription(name=section.name.partition(":")[2], better=section.better)
+    return None if section is None else MetricDescription(name=section.name.rpartition(":")[2], better=section.better)
 
 
 def find_target(experiment: Experiment) -> float | None:

@@ -58,6 +58,8 @@ class ModulePasses:
         module, precision = self._objective.module, self._objective.precision
         if precision.loss_scale != 1:
             precision.unscale_([parameter.grad for parameter in module.parameters() if parameter.grad is not None])
+        if self._objective.max_grad_norm is not None:
+            nn.utils.clip_grad_norm_(module.parameters(), self._objective.max_grad_norm)
         self._optimizer.step()
         self._optimizer.zero_grad()
 

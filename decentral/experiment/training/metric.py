@@ -1,4 +1,4 @@
-"""A score that the user's own function computes from the outputs and targets of all test samples."""
+"""A further score: of the test loss, or by the user's own function from the outputs and targets of all test samples."""
 
 import math
 import warnings
@@ -13,14 +13,21 @@ from decentral import config
 from decentral.config.user_code import describe_error, import_function, validate_options
 from decentral.errors import ConfigError
 
+OF_LOSS: dict[str, Callable[[float], float]] = {"loss": float, "perplexity": lambda loss: math.exp(min(loss, 709))}
+
 
 @dataclass(frozen=True)
 class Metric:
-    """The user's function and its options."""
+    """A function and its options."""
 
     section: config.Metric
     function: Callable[..., Any]
     options: Mapping[str, Any]
+
+    @property
+    def needs_outputs(self) -> bool:
+        """False if the function takes the test loss."""
+        return self.section.name not in OF_LOSS
 
     def compute(self, outputs: Tensor, targets: Tensor) -> float:
         """Compute the score of outputs `(K, classes)` for targets `(K,)`, or of numbers `(M, ...)`; NaN if it has none.
@@ -59,5 +66,9 @@ def load_metric(section: config.Metric | None, folder: Path) -> Metric | None:
     """
     if section is None:
         return None
+    if section.name in OF_LOSS:
+        for key in section.options:
+            raise ConfigError(f"unknown key; {section.name} takes only target", (*section.path, key))
+        return Metric(section, OF_LOSS[section.name], {})
     function = import_function(section.name, folder, section.path)
     return Metric(section, function, validate_options(function, section.options, section.path, positional=2))

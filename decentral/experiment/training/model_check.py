@@ -21,6 +21,7 @@ from decentral.data.outputs import (
     list_tensors,
 )
 from decentral.data.sanity_checks import warn_of_loss, warn_of_scale
+from decentral.data.text import next_character_loss
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.training.loss_weights import find_class_weights
 from decentral.interface.local_problem import copy_for_evaluation
@@ -46,6 +47,7 @@ def check_model(module: nn.Module, section: Model, data: Data, experiment: Exper
             f"{tuple(data.sample_shape)} each: {describe_error(error)}",
             section.path,
         ) from error
+    data = _fit_positions(results[0], targets, data, is_own_model=own_model)
     prediction_format = PredictionFormat.of(data.loss, data.classes)
     for outputs in results:
         _check_prediction(outputs, targets, data, section, experiment)
@@ -60,9 +62,22 @@ def check_model(module: nn.Module, section: Model, data: Data, experiment: Exper
         data = replace(data, loss=replace(loss, class_weights=weights))
     if own_data or own_model:
         warn_of_loss(module, data, experiment.data.name)
-    if own_data and not own_model:  # the user's own model may scale its inputs itself
-        column = data.train_inputs
+    if own_data and not own_model and targets.ndim < 2 + inputs.is_floating_point() and data.input_format is None:
+        column = data.train_inputs  # tokens have no scale, and the user's own model may scale its inputs itself
         warn_of_scale(column if isinstance(column, Tensor) else column.load_some(), experiment.data.name)
+    return data
+
+
+def _fit_positions(outputs: Any, targets: Tensor, data: Data, *, is_own_model: bool) -> Data:
+    """Give classes `(b, positions)` the loss of a model whose logits come last, and the size of its vocabulary."""
+    if data.read_as is None or data.classes is None or targets.ndim != 2:
+        return data
+    if is_own_model and PredictionFormat.of(data.loss, data.classes).find(outputs, targets) is not None:
+        return data
+    for logits in list_tensors(outputs):
+        if logits.shape[:-1] == targets.shape and logits.shape[-1] >= data.classes:
+            names = data.class_names if logits.shape[-1] == data.classes else None
+            return replace(data, loss=next_character_loss, classes=logits.shape[-1], class_names=names)
     return data
 
 

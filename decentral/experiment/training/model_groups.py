@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import torch
 from torch import nn
 
-from decentral.config import Experiment, Model
+from decentral.config import Experiment, Model, OwnCode, Pretrained
 from decentral.data.dataset import Data
 from decentral.errors import ConfigError
 from decentral.experiment.training import models
@@ -38,10 +38,15 @@ def build_model_groups(
     """
     groups, dtype = [], getattr(torch, experiment.dtype)
     for section, nodes in deal_models(experiment):
-        module = models.build_model(section, data.sample_shape, data.outputs, seed, dtype, experiment.folder)
+        module = models.build_model(section, data.sample_shape, data.outputs, seed, dtype, experiment.folder, data)
+        if data.input_format is not None:
+            if len(names := data.input_format.inputs) > 1 and not isinstance(section, OwnCode | Pretrained):
+                found = f"found samples with {', '.join(names)}, and model {section.name} takes one tensor"
+                raise ConfigError(f"{found}; use a pretrained model, or one of your own", section.path)
+            data.input_format.attach(module)
         adapted = check_model(module, section, data, experiment)
         pass_size = choose_pass_size(module, data.test_inputs[:1], min(batch_sizes[node] for node in nodes))
-        if metric is not None:
+        if metric is not None and metric.needs_outputs:
             check_metric(metric, copy_for_evaluation(module), adapted, pass_size)
         groups.append(ModelGroup(tuple(nodes), module, adapted, pass_size))
     return tuple(sorted(groups, key=lambda group: -count_parameters(group.initial_model)))

@@ -14,15 +14,23 @@ from torch.nn.parameter import is_lazy
 
 from decentral import config
 from decentral.config.user_code import call_user_function, describe_error, import_function, validate_options
+from decentral.data.dataset import Data
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.training.language_models import RecurrentModel, Transformer
+from decentral.experiment.training.pretrained import load_pretrained
 from decentral.seeding import GLOBAL_GENERATOR_LOCK, derive_seed
 
 Shape = tuple[int, ...]
 
 
 def build_model(
-    section: config.Model, sample_shape: Shape, outputs: int, seed: int, dtype: torch.dtype, folder: Path
+    section: config.Model,
+    sample_shape: Shape,
+    outputs: int,
+    seed: int,
+    dtype: torch.dtype,
+    folder: Path,
+    data: Data | None = None,
 ) -> nn.Module:
     """Build the initial model, which depends on the seed but not on the node.
 
@@ -32,15 +40,17 @@ def build_model(
         sample_shape: shape of one input.
         outputs: number of outputs: of classes, or of values to predict.
         folder: where the user's own module is searched for.
+        data: by whose targets a pretrained model gets its head.
 
     Raises:
         ConfigError: the model does not accept such samples, or the user's function fails.
     """
-    make = MODELS[config.OWN_CODE if isinstance(section, config.OwnCode) else section.name]
+    tags = {config.OwnCode: config.OWN_CODE, config.Pretrained: config.PRETRAINED}
+    make = MODELS[tags.get(type(section), section.name)]
     with GLOBAL_GENERATOR_LOCK, torch.random.fork_rng(devices=[]):
         torch.manual_seed(derive_seed(seed, -1, "model"))
         try:
-            model = make(section, sample_shape=sample_shape, outputs=outputs, folder=folder)
+            model = make(section, sample_shape=sample_shape, outputs=outputs, folder=folder, data=data)
         except RuntimeError as error:
             raise ConfigError(f"cannot build model {section.name}: {describe_error(error)}", section.path) from error
     if any(isinstance(module, _BatchNorm) and module.training for module in model.modules()):
@@ -110,7 +120,7 @@ def _context(section: config.GRU | config.GPT, sample_shape: Shape) -> int:
     if len(sample_shape) != 1:
         raise ConfigError(
             f"model {section.name!r} found samples of shape {sample_shape}; it needs (context,), the numbers of "
-            "characters: use data pydoc-topics, or model mlp or cnn",
+            "characters: use a text as data, or model mlp or cnn",
             section.path,
         )
     return sample_shape[0]
@@ -176,5 +186,6 @@ MODELS: dict[str, Callable[..., nn.Module]] = {
     "cnn": _cnn,
     "gru": _gru,
     "gpt": _gpt,
+    config.PRETRAINED: load_pretrained,
     config.OWN_CODE: _build_user_model,
 }

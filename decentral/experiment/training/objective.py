@@ -49,6 +49,7 @@ class Objective:
     Attributes:
         penalty: its gradient is added to that of `loss`; its value is not part of the reported loss.
         sparsity: the rule and masks with which the module computes.
+        max_grad_norm: to which each gradient that the method gets is clipped.
         on_gradient: called with each gradient that the method gets.
         estimate_statistics: returns, for a vector and a round, the running statistics to save in place of the module's.
         step: the round, or in an asynchronous run the node's own step.
@@ -78,6 +79,7 @@ class Objective:
         self.sparsity: NodeSparsity | None = None
         self.on_gradient: Callable[[Tensor], None] | None = None
         self.estimate_statistics: Callable[[Tensor, int], dict[str, Tensor]] = lambda _x, _round: {}
+        self.max_grad_norm: float | None = None
         self.step = 0
         self.pass_size = MAX_PASS_SIZE
 
@@ -90,6 +92,9 @@ class Objective:
         answer = self.differentiate(at, self.next_batch()) if computation is None else computation.compute(self)
         if self.adaptive_batches is not None:
             self.adaptive_batches.observe(self.module)
+        if self.max_grad_norm is not None and isinstance(answer, LossAndGradient):
+            norm = torch.linalg.vector_norm(answer.gradient)
+            answer.gradient.mul_((self.max_grad_norm / (norm + 1e-6)).clamp_(max=1))  # as torch's clip_grad_norm_
         if self.on_gradient is not None and isinstance(answer, LossAndGradient):
             self.on_gradient(answer.gradient)
         return answer

@@ -58,14 +58,16 @@ def score(module: nn.Module, data: Data, metric: Metric | None = None, pass_size
                 # argmax takes NaN for the largest: a model that has diverged would be right wherever the class is 0.
                 predicted.append(scores.argmax(-1).where(~scores.isnan().any(-1), -1))
                 right += int((predicted[-1] == counted).sum())
-            if metric is not None:
+            if metric is not None and metric.needs_outputs:
                 kept.append((data.unscale(scores.cpu()), data.unscale(counted.cpu())))
     if not samples:
         raise ConfigError(f"all test targets are {data.ignored}, which is ignored; some must be classes", ("data",))
     predictions = torch.cat(predicted) if predicted else torch.empty(0, dtype=torch.int64)
     accuracy = math.nan if data.classes is None else right / len(predictions)
-    own = math.nan if metric is None else metric.compute(*(torch.cat(parts) for parts in zip(*kept, strict=True)))
-    return Score(data.loss_scale * total / samples, accuracy, predictions, own)
+    mean = data.loss_scale * total / samples
+    if metric is not None and metric.needs_outputs:
+        return Score(mean, accuracy, predictions, metric.compute(*map(torch.cat, zip(*kept, strict=True))))
+    return Score(mean, accuracy, predictions, math.nan if metric is None else metric.function(mean))
 
 
 def _run_test_samples(module: nn.Module, data: Data, pass_size: int) -> Iterator[tuple[Any, Tensor, float]]:

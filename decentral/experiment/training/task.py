@@ -9,7 +9,7 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn
 
-from decentral.config import Experiment, OwnCode
+from decentral.config import GCIDE, GPT, GRU, Experiment, OwnCode, Pretrained, PydocTopics
 from decentral.config.local_training import LocalTraining
 from decentral.config.order import PacedOrder
 from decentral.data import loading, partition
@@ -20,15 +20,17 @@ from decentral.data.orders import NamedOrder
 from decentral.data.origins import add_sites
 from decentral.data.stored_samples import CPU, StoredColumn
 from decentral.data.streams import StreamBatches
+from decentral.data.text_files import Paths, list_texts, load_texts
 from decentral.data.unlabeled_split import hold_out_unlabeled
 from decentral.data.validation_split import hold_out_validation
-from decentral.errors import ConfigError, Notice
+from decentral.errors import ConfigError, Notice, locate_at
 from decentral.experiment.training.adaptive_batches import AdaptiveBatches, BatchPolicy
 from decentral.experiment.training.difficulty import score_difficulty
 from decentral.experiment.training.metric import Metric, load_metric
-from decentral.experiment.training.model_groups import ModelGroup, build_model_groups, count_parameters
+from decentral.experiment.training.model_groups import ModelGroup, build_model_groups, count_parameters, deal_models
 from decentral.experiment.training.objective import Objective, build_layout, flat_parameters
 from decentral.experiment.training.precision import FULL_PRECISION, Precision
+from decentral.experiment.training.pretrained import load_tokenizer
 from decentral.experiment.training.regularizers import regularize
 from decentral.experiment.training.sparsity import NodeSparsity, build_rule, deploy_vector
 from decentral.interface.double_precision import find_widest_dtype
@@ -59,6 +61,7 @@ class Task:
     local_training: LocalTraining = field(default_factory=LocalTraining)  # of one method
     batch_policy: BatchPolicy | None = None  # of the same method, if it has `adaptive_batch`
     pass_size: int = MAX_PASS_SIZE  # samples in a forward pass outside training
+    max_grad_norm: float | None = None
 
     @cached_property
     def device(self) -> torch.device:
@@ -214,7 +217,7 @@ class Task:
             batches = AdaptiveBatches(batches, policy, self.batch_sizes[node], self.count_samples(node), own.data.loss)
         objective = Objective(own.build_module(), own.data.loss, batches, self.precision, samples, unlabeled)
         objective.penalty = regularize(objective.module, own.initial_model, self.local_training.regularizers)
-        objective.pass_size = own.pass_size
+        objective.pass_size, objective.max_grad_norm = own.pass_size, self.max_grad_norm
         if self.sparsity is not None:
             objective.sparsity = NodeSparsity(self.sparsity, own.initial_vector(), objective.layout)
         return objective
@@ -285,18 +288,41 @@ def build_task(experiment: Experiment, seed: int, validation: float | None = Non
     groups = build_model_groups(experiment, loaded, seed, metric, sizes)
     module, loaded = groups[0].initial_model, groups[0].data
     if loaded.classes is not None and experiment.target is not None and not 0 <= experiment.target <= 1:
-        raise ConfigError(f"found {experiment.target:g}; required: an accuracy from 0 to 1, such as 0.95", ("target",))
+        other = f"for a perplexity or a loss, write metric: {{name: perplexity, target: {experiment.target:g}}}"
+        found = f"found {experiment.target:g}; required: an accuracy from 0 to 1, such as 0.95"
+        raise ConfigError(f"{found}; {other}", ("target",))
     if loaded.optimum is None and loaded.stream is None:
         _report_small_nodes(shards, sizes, sum(map(len, shards)))
     precision = _choose_precision(experiment)
     nodes = tuple(range(experiment.nodes))
-    task = Task(loaded, shards, module, sizes, seed, experiment.device, shift, precision, nodes, metric)
+    task = Task(
+        loaded,
+        shards,
+        module,
+        sizes,
+        seed,
+        experiment.device,
+        shift,
+        precision,
+        nodes,
+        metric,
+        max_grad_norm=experiment.max_grad_norm,
+    )
     return replace(task, groups=groups if len(groups) > 1 else (), unlabeled=unlabeled, pass_size=groups[0].pass_size)
 
 
 def _load_data(experiment: Experiment, seed: int) -> Data:
     dtype, origin = getattr(torch, experiment.dtype), getattr(experiment.partition, "column", None)
-    section, nodes, folder = experiment.data, experiment.nodes, experiment.folder
+    section, nodes, folder, model = experiment.data, experiment.nodes, experiment.folder, deal_models(experiment)[0][0]
+    if isinstance(section, Paths) and (section.context or isinstance(model, GRU | GPT | Pretrained)):
+        with locate_at(section.path):
+            if files := list_texts(section, folder):
+                return load_texts(
+                    section, files, load_tokenizer(model, folder) if isinstance(model, Pretrained) else None
+                )
+    if isinstance(section, PydocTopics | GCIDE) and isinstance(model, Pretrained):
+        found = f"found the characters of {section.name} for {model.name}, which has tokens of its own"
+        raise ConfigError(f"{found}; give a file or a folder of text as data", section.path)
     return loading.load_data(section, nodes, seed, folder, dtype, experiment.targets, experiment.workers, origin)
 
 
