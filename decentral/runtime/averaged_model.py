@@ -6,6 +6,7 @@ import torch
 from torch import Tensor, nn
 
 from decentral.runtime.drivers.driver import Driver
+from decentral.runtime.pieces import split_large
 
 StateDict = dict[str, Tensor]
 """Parameters and buffers on the CPU, under the module's names."""
@@ -31,6 +32,16 @@ def average_vectors(
     driver: Driver, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None = None
 ) -> Tensor:
     """Return `driver.mean`, plus the mean of the deviations from it: equal numbers then keep all their bits."""
+    first = next(iter(vectors.values()))
+    if len(pieces := split_large(first)) == 1:
+        return _average(driver, vectors, weights)
+    mean = torch.empty_like(first)
+    for piece in pieces:
+        mean[piece] = _average(driver, {node: vector[piece] for node, vector in vectors.items()}, weights)
+    return mean
+
+
+def _average(driver: Driver, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None) -> Tensor:
     mean = driver.mean(vectors, weights)
     rests = {node: vector - (mean if weights is None else mean * weights[node]) for node, vector in vectors.items()}
     return mean.add_(driver.mean(rests, weights).nan_to_num_(0, 0, 0))  # an attention mask has infinite numbers

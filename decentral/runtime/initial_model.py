@@ -3,6 +3,7 @@
 import torch
 from torch import Tensor, nn
 
+from decentral.runtime import pieces
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.shards import get_shard
 
@@ -18,14 +19,28 @@ def broadcast_initial_model(driver: Driver, *modules: nn.Module, patience_s: flo
     Raises:
         LostNeighborError: a node timed out.
     """
-    tensors = _list_tensors(modules[0])
-    if not tensors:
+    bundle: list[tuple[Tensor, ...]] = []
+    for copies in zip(*map(_list_tensors, modules), strict=True):
+        for rows in zip(*map(_split_rows, copies), strict=True):
+            if sum(each[0].nbytes for each in bundle) + rows[0].nbytes > pieces.LARGE_BYTES:
+                _broadcast_bundle(driver, bundle, patience_s)
+                bundle = []
+            bundle.append(rows)
+    _broadcast_bundle(driver, bundle, patience_s)
+
+
+def _split_rows(tensor: Tensor) -> tuple[Tensor, ...]:
+    return tensor.chunk(-(-tensor.nbytes // pieces.LARGE_BYTES)) if tensor.dim() else (tensor,)
+
+
+def _broadcast_bundle(driver: Driver, bundle: list[tuple[Tensor, ...]], patience_s: float) -> None:
+    """Send the first of each tuple in one message, and copy what arrives to all of it."""
+    if not bundle:
         return
-    packed = torch.cat([tensor.contiguous().reshape(-1).view(torch.uint8) for tensor in tensors])
+    packed = torch.cat([copies[0].contiguous().reshape(-1).view(torch.uint8) for copies in bundle])
     driver.broadcast(packed, patience_s)
-    parts = packed.split([tensor.nbytes for tensor in tensors])  # type: ignore[no-untyped-call]
-    for module in modules:
-        for tensor, part in zip(_list_tensors(module), parts, strict=True):
+    for copies, part in zip(bundle, packed.split_with_sizes([copies[0].nbytes for copies in bundle]), strict=True):
+        for tensor in copies:
             # A clone, since view(dtype) refuses parts that begin at an unaligned offset.
             tensor.copy_(part.clone().view(tensor.dtype).view(tensor.shape))
 

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from decentral.interface.peer import Layout
 from decentral.runtime.drivers.driver import Driver, all_reduce_bytes
+from decentral.runtime.pieces import split_large
 from decentral.runtime.transport.devices import synchronize
 
 BLOCK = 256
@@ -36,22 +37,37 @@ def merge_models(
 ) -> Merge:
     """Return the sum of the living nodes' vectors `(d,)` over that of their weights; all nodes call this together."""
     driver.gather({node: [0.0] for node in vectors})  # so that the time includes no wait for a node's evaluation
-    began, living, sums = perf_counter(), None, []
+    began, first, sums = perf_counter(), next(iter(vectors.values())), list[int]()
+    model = torch.empty_like(first)
+    for piece in split_large(first):
+        inner = [
+            each._replace(start=each.start - piece.start) for each in layout if piece.start <= each.start < piece.stop
+        ]
+        sums += _merge_piece(driver, {node: x[piece] for node, x in vectors.items()}, weights, inner, model[piece])
+    synchronize(model.device)
+    seconds, time_all_reduce, living = perf_counter() - began, driver.time_all_reduce, driver.living_nodes
+    if time_all_reduce is not None:
+        seconds = sum(time_all_reduce(living, nbytes) for nbytes in sums)
+    sizes = (torch.empty(nbytes, dtype=torch.uint8, device="meta") for nbytes in sums)
+    return Merge(model, seconds, sum(all_reduce_bytes(each, len(living)) for each in sizes))
+
+
+def _merge_piece(
+    driver: Driver, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None, layout: Layout, out: Tensor
+) -> list[int]:
+    """Write the merged numbers to `out`, and return the bytes of each sum."""
+    living, sums = None, []
     summaries = {node: _summarize(x, weights[node] if weights else 1.0, layout) for node, x in vectors.items()}
     while living != driver.living_nodes:  # again if a node has failed between the two sums
         summary, living = driver.add_up(summaries), driver.living_nodes
         magnitudes, hashes = summary[1:].view(2, -1)
         units = magnitudes / (_MOST_UNITS - len(living))  # each node's rounding may add one
         words = driver.add_up({node: _encode(x, units, layout) for node, x in vectors.items()})
-        sums += [summary, words]
+        sums += [summary.nbytes, words.nbytes]
     node = min(vectors, key=lambda node: node not in living)
     is_same = hashes == summaries[node][1 + len(hashes) :] * len(living)
-    model = _decode(words, units / summary[0], is_same, vectors[node] / (summary[0] / len(living)), layout)
-    synchronize(model.device)
-    seconds, time_all_reduce = perf_counter() - began, driver.time_all_reduce
-    if time_all_reduce is not None:
-        seconds = sum(time_all_reduce(living, each.nbytes) for each in sums)
-    return Merge(model, seconds, sum(all_reduce_bytes(each, len(living)) for each in sums))
+    _decode(words, units / summary[0], is_same, torch.div(vectors[node], summary[0] / len(living), out=out), layout)
+    return sums
 
 
 def _view_blocks(layout: Layout, *vectors: Tensor) -> Iterator[tuple[slice, list[Tensor]]]:
@@ -83,10 +99,9 @@ def _encode(x: Tensor, units: Tensor, layout: Layout) -> Tensor:
     return levels.view(torch.int32)
 
 
-def _decode(words: Tensor, units: Tensor, is_same: Tensor, own: Tensor, layout: Layout) -> Tensor:
+def _decode(words: Tensor, units: Tensor, is_same: Tensor, own: Tensor, layout: Layout) -> None:
     """Overwrite `own: (d,)` with the multiples of the units, but for the blocks that are the same at all nodes."""
     levels = words.view(torch.int16)
     levels[1::2].add_(levels[::2].lt(0).short())
     for indices, (blocks, summed) in _view_blocks(layout, own, levels):
         blocks.copy_(torch.where(is_same[indices, None], blocks, summed * units[indices, None]))
-    return own

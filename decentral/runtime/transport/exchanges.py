@@ -1,13 +1,16 @@
 """Exchanges of one node in one real process, over the links to its neighbors."""
 
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from time import monotonic
 from typing import NamedTuple
 
 from torch import Tensor
+from torch.autograd.graph import increment_version
 
 from decentral.interface.peer import ExchangeMessages, Mix, Payload, Ticket, first_tensors, weighted_sum
+from decentral.runtime import pieces
 from decentral.runtime.transport.connect import LinkGroup
 from decentral.runtime.transport.frames import FrameError, Header, payload_bytes, payload_views, signature
 from decentral.runtime.transport.links import BrokenLinkError, Finish, FramePool, Link, WrongSizeError
@@ -19,6 +22,7 @@ from decentral.runtime.transport.small_vectors import SmallVectorMix
 from decentral.runtime.transport.transfer_watch import TransferWatch
 from decentral.topology.mixing import Row
 
+PIECES_IN_FLIGHT = 3
 MAX_SMALL_MIXES = 64
 """Prepared gossip steps that a node keeps: one for each vector and each turn of a schedule."""
 
@@ -71,12 +75,14 @@ class Exchanges:
 
     def end_round(self) -> None:
         """Release the round's frames, which must not be read any more."""
-        for link, frame in self._received_frames:
+        self._release_frames(0, 0)
+
+    def _release_frames(self, first_received: int, first_sent: int) -> None:
+        for link, frame in self._received_frames[first_received:]:
             link.release(frame)
-        for sent in self._sent:
+        for sent in self._sent[first_sent:]:
             sent.frame_pool.release(sent.frame)
-        self._received_frames.clear()
-        self._sent.clear()
+        del self._received_frames[first_received:], self._sent[first_sent:]
 
     def post(self, messages: ExchangeMessages, overlapped: bool, sends_in_place: bool = False) -> Ticket:
         """Begin an exchange.
@@ -189,6 +195,9 @@ class Exchanges:
     def mix(self, effect: Mix) -> None:
         """Exchange a vector and replace it by the weighted sum; raises what `post` and `collect` raise."""
         x, row = effect.x, effect.row
+        if x.nbytes > pieces.LARGE_BYTES and x.dim() == 1:
+            self._mix_pieces(x, row)
+            return
         if not self._posted and (small := self._find_small_mix(x, row)) is not None:
             small.run(self._sequence)
             self._bytes_sent[self._node] += small.bytes_sent
@@ -208,6 +217,21 @@ class Exchanges:
             weighted_sum(weights, vectors, out=x)
         else:
             x.set_(weighted_sum(weights, vectors, out=out))  # type: ignore[call-overload]
+
+    def _mix_pieces(self, x: Tensor, row: Row) -> None:
+        """Mix a few pieces at a time, and release their frames at once."""
+        left, posted = deque(x[piece].data for piece in pieces.split_large(x)), deque[tuple[Tensor, Ticket]]()
+        kept = len(self._received_frames), len(self._sent)
+        while left or posted:
+            while left and len(posted) < PIECES_IN_FLIGHT:
+                messages = ExchangeMessages.broadcast((left[0],), row.to, row.sources)
+                posted.append((left.popleft(), self.post(messages, overlapped=False)))
+            piece, ticket = posted.popleft()
+            received = self.collect(ticket, "Mix")
+            weights = (row.without(self._lost) if self._lost else row).weights
+            weighted_sum(weights, first_tensors(self._node, piece, received), out=piece)
+            self._release_frames(*kept)
+        increment_version(x)  # each piece has a version of its own, so that none counts as changed while it travels
 
     def _find_small_mix(self, x: Tensor, row: Row) -> SmallVectorMix | None:
         # A prepared step keeps its tensor, whose id thus names no other one.

@@ -1,0 +1,69 @@
+"""A model that counts as large gives the same bits as in one piece."""
+
+import copy
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from decentral.integrations.loop.session import Session
+from decentral.runtime import pieces
+from decentral.runtime.transport.exchanges import Exchanges
+from tests.wrapping.every_method import CASES, Loop, in_sessions
+from tests.wrapping.features import normalized
+
+
+def make_small(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pieces, "LARGE_BYTES", 64)
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 40)
+
+
+QUICK = {("dsgd", "gloo"), ("gradient-tracking", "shared-memory")}
+RUNS = [(case, wire) for case in CASES for wire in ("gloo", "shared-memory")]
+
+
+@pytest.mark.parametrize(
+    ("case", "wire"), [run if run in QUICK else pytest.param(*run, marks=pytest.mark.long) for run in RUNS]
+)
+def test_pieces_change_no_bit(case: str, wire: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def work(session: Session) -> tuple[Tensor, Tensor]:
+        own = (loop := Loop.start(session, CASES[case])).train(range(7))
+        with loop.wrapped.use_average(1.0):
+            return own, loop.weights
+
+    whole = in_sessions(work, wire=wire)
+    make_small(monkeypatch)
+    for (own, mean), (own_before, mean_before) in zip(in_sessions(work, wire=wire), whole, strict=True):
+        assert torch.equal(own, own_before)
+        torch.testing.assert_close(mean, mean_before, rtol=0, atol=1e-6)  # a ring adds in an order by position
+
+
+def test_only_few_frames_are_held_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    held, collect = [], Exchanges.collect
+
+    def count(exchanges: Exchanges, *arguments: Any) -> Any:
+        held.append((len(exchanges._posted), len(exchanges._received_frames), len(exchanges._sent)))
+        return collect(exchanges, *arguments)
+
+    make_small(monkeypatch)
+    monkeypatch.setattr(Exchanges, "collect", count)
+    in_sessions(lambda session: Loop.start(session, CASES["dsgd"] | {"algorithm": "dsgd"}).train(range(1)), 2)
+    assert sorted(held) == sorted([(posted, 0, 0) for posted in (3, 3, 3, 2, 1)] * 2)
+
+
+def test_the_first_model_and_the_merge_go_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    models = [normalized(), normalized()]
+    first = copy.deepcopy(models[0].state_dict())
+    make_small(monkeypatch)
+
+    def work(session: Session) -> None:
+        model = models[session.world.rank]
+        session.wrap(model, torch.optim.SGD(model.parameters()), algorithm="streaming", buffers="average")
+        torch.testing.assert_close(model.state_dict(), first, rtol=0, atol=0)
+        model[0].weight.data[2:] += session.world.rank - 0.5
+        session.unwrap(model)
+        torch.testing.assert_close(model.state_dict(), first, rtol=0, atol=1e-4)
+        assert torch.equal(model[3].weight, first["3.weight"])
+
+    in_sessions(work, 2)
