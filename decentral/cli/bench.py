@@ -1,4 +1,4 @@
-"""`decentral bench step` and `startup`: compare the times of one step of each method, and of short programs."""
+"""`decentral bench step`, `memory` and `startup`: compare the methods' steps and memory, and short programs."""
 
 import json as jsonlib
 from math import inf
@@ -74,6 +74,35 @@ def step(
             print_json(document)
         else:
             _print(document, folder)
+
+
+@app.command("memory")
+def memory(file: File, set_: Overrides = None, out: Out = None, json: AsJson = False) -> None:
+    """Measure a rank's peak memory: in a plain loop, with DDP, in a wrapped loop of each method, and in train."""
+    from decentral.config.loading import load_experiment
+    from decentral.experiment.benchmarks.memory import bench_memory
+    from decentral.experiment.jobs import ranks
+    from decentral.experiment.results.run_folder import write_json
+    from decentral.runtime.launch.world import World
+
+    loaded = load_experiment(file, set_ or [])
+
+    def work(world: World, folder: Path) -> None:
+        document = bench_memory(world, loaded.experiment, folder, print_stderr if world.rank == 0 else lambda _: None)
+        if world.rank == 0:
+            write_json(folder / "bench.json", document)
+
+    if (
+        folder := ranks.run_on_ranks(ranks.Invocation("bench memory", file, set_ or []), loaded, work, out=out)
+    ) is None:
+        return
+    document = jsonlib.loads((folder / "bench.json").read_text())
+    if json:
+        print_json(document)
+        return
+    rows = {**document["peak_bytes"], "as explain predicts that": document["explained_bytes"]}
+    cells = [(name, f"{peak / 1e6:,.0f}", f"{peak / document['parameter_bytes']:.2f}") for name, peak in rows.items()]
+    print_table((f"a rank of {document['nodes']}", "peak, MB", "times the parameters"), cells)
 
 
 @app.command("startup")

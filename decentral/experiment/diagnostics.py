@@ -14,8 +14,9 @@ A sample of m out of N makes zeta^2 larger than over all samples, by up to the g
 """
 
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from math import sqrt
 from statistics import fmean, median, pstdev
 
@@ -46,17 +47,32 @@ def draw_fixed_sample(task: Task, node: int) -> tuple[Tensor, Tensor]:
 
 
 def compute_gradient(
-    module: nn.Module, loss: LossFunction, inputs: Tensor, targets: Tensor, pass_size: int = MAX_PASS_SIZE
+    module: nn.Module,
+    loss: LossFunction,
+    inputs: Tensor,
+    targets: Tensor,
+    pass_size: int = MAX_PASS_SIZE,
+    out: Tensor | None = None,
 ) -> Tensor:
     """Compute the flat gradient `(d,)` of the mean loss on samples, in evaluation mode; the module stays as it is."""
     parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
-    total = parameters[0].new_zeros(sum(parameter.numel() for parameter in parameters))
+    sizes = [parameter.numel() for parameter in parameters]
+    total = parameters[0].new_zeros(sum(sizes)) if out is None else out.zero_()
+    parts = total.split_with_sizes(sizes)
     # cuDNN's recurrent layers have no gradient in evaluation mode.
     with use_evaluation_mode(module), torch.backends.cudnn.flags(enabled=False) if inputs.is_cuda else nullcontext():
         for some_inputs, some_targets, share in split_batch(loss, inputs, targets, pass_size):
-            blocks = torch.autograd.grad(loss(module(some_inputs), some_targets), parameters, materialize_grads=True)
-            total.add_(torch.cat([block.reshape(-1) for block in blocks]), alpha=share)
+            with ExitStack() as hooks:
+                for parameter, part in zip(parameters, parts, strict=True):
+                    hooks.enter_context(parameter.register_hook(partial(_add_and_drop, part, share)))  # type: ignore[no-untyped-call]
+                torch.autograd.grad(loss(module(some_inputs), some_targets), parameters, allow_unused=True)
     return total
+
+
+def _add_and_drop(total: Tensor, share: float, gradient: Tensor) -> Tensor:
+    """Return a stand-in, so that the gradients of all parameters are never in memory together."""
+    total.add_(gradient.to_dense().reshape(-1), alpha=share)
+    return gradient if gradient.is_sparse else gradient.new_zeros(()).expand(gradient.shape)
 
 
 def gradient_diversity(heterogeneity: float, mean_square: float) -> float | None:
@@ -81,7 +97,7 @@ class ConsensusBound:
     def weighted_difference(self, node: int, other: int, x: Tensor, theirs: Tensor) -> float:
         """Compute `w_ij ||x_i - x_j||^2` of two nodes' models `(d,)`."""
         weight = self.rows[node].get(other, 0.0) if node != other else 0.0
-        return weight * squared_norm(x - theirs) if weight else 0.0
+        return weight * squared_norm(x, theirs) if weight else 0.0
 
     def compute_bound(self, sums: Sequence[float]) -> float:
         """Compute the largest possible consensus distance if node i's weighted differences have the sum `sums[i]`."""

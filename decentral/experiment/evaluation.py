@@ -28,10 +28,11 @@ from decentral.experiment.training.scoring import TIMEOUT_FACTOR, Score, score
 from decentral.experiment.training.task import Task
 from decentral.interface.absence import average_losses, read_loss
 from decentral.interface.double_precision import squared_norm
-from decentral.runtime.averaged_model import StateDict, average_buffers, average_vectors, copy_state_dict, load_buffers
+from decentral.runtime.averaged_model import StateDict, average_buffers, average_vectors, keep_state_dict, load_buffers
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.matched_models import match_models
 from decentral.runtime.merge import merge_models
+from decentral.runtime.pieces import split_large
 from decentral.topology.topology import Topology
 
 T = TypeVar("T")
@@ -64,6 +65,7 @@ class Evaluator:
             is the same to the bit.
         counts_merge: whether the time and the bytes of the last averaged model are those of the run.
         sites: evaluator of nodes that have test samples of their own, if they do.
+        find_scratch: returns memory `(d,)` of a hosted node that a diagnostic may overwrite, if it has any.
         share: gives all processes what the recording one has observed; with it, all keep the averaged model.
     """
 
@@ -87,6 +89,8 @@ class Evaluator:
         self._task, self._data = task, task.data.with_test_samples_on(task.device)
         self._driver, self._modules, self._observe = driver, modules, observe
         self._probe = Objective(task.build_module(), task.data.loss, task.build_batches(driver.hosted_nodes[0]))
+        self._probe.release()
+        self.find_scratch: Callable[[int], Tensor | None] = lambda _: None
         self._predictions = "predictions" in diagnostics and task.data.classes is not None
         self._gradients = "gradients" in diagnostics
         self._sharpness = "sharpness" in diagnostics
@@ -143,7 +147,12 @@ class Evaluator:
         scores = {node: self.sites.score(self._build_averaged_module(average), node) for node in models if self.sites}
         own = {
             node: self._evaluate_node(
-                node, unmatched[node], x - average, scores.get(node, average_score), seconds, losses.get(node)
+                node,
+                unmatched[node],
+                squared_norm(x, average),
+                scores.get(node, average_score),
+                seconds,
+                losses.get(node),
             )
             for node, x in models.items()
         }
@@ -170,7 +179,8 @@ class Evaluator:
             self.share(patience_s) if self.share else self._driver.gather({node: [0.0] for node in models}, patience_s)
         is_own_mean = shares or matching or self._task.sparsity or self.counts_merge or len(models) < len(nodes)
         if is_own_mean and (self.share or self._is_recorder(models)) and self._is_last(round, seconds, free):
-            self.averaged_model = copy_state_dict(self._build_averaged_module(average))
+            self.averaged_model = keep_state_dict(self._build_averaged_module(average))
+        self._probe.release()
 
     def _collect_buffers(self, models: Mapping[int, Tensor], round: int) -> dict[int, dict[str, Tensor]]:
         """Return the buffers of the hosted nodes' models, by node and name."""
@@ -201,7 +211,7 @@ class Evaluator:
         return score(self._build_averaged_module(average), self._data, self._task.metric, self._task.pass_size)
 
     def _evaluate_node(
-        self, node: int, x: Tensor, offset: Tensor, average_score: Score | None, seconds: float, loss: Tensor | None
+        self, node: int, x: Tensor, distance2: float, average_score: Score | None, seconds: float, loss: Tensor | None
     ) -> list[float]:
         own = score_node(self._build_node_module(x, node), self._task, node, self._data, self._predictions)
         disagreement = torch.nan
@@ -209,22 +219,25 @@ class Evaluator:
             disagreement = (own.predictions != average_score.predictions).cpu().double().mean().item()
         training_loss = read_loss(loss) if loss is not None else torch.nan
         sent = self._driver.bytes_sent[node] + self._merge_bytes
-        distance2 = squared_norm(offset)
         return [own.loss, own.accuracy, distance2, training_loss, seconds, float(sent), disagreement, own.metric]
 
     def _gradient(self, node: int, average: Tensor) -> Tensor:
         module, sample = self._build_averaged_module(average), draw_fixed_sample(self._task, node)
-        return compute_gradient(module, self._data.loss, *sample, self._task.pass_size)
+        return compute_gradient(module, self._data.loss, *sample, self._task.pass_size, self.find_scratch(node))
 
     def _compare_gradients(self, gradients: Mapping[int, Tensor], patience_s: float) -> dict[str, float | None]:
         """Compute heterogeneity and diversity from each hosted node's gradient `(d,)` at the averaged model."""
         if not gradients:
             return {}
-        mean = self._driver.mean(gradients)
-        distances2 = self._driver.gather({node: [squared_norm(g - mean)] for node, g in gradients.items()}, patience_s)
+        own, mean2 = dict.fromkeys(gradients, 0.0), 0.0
+        for piece in split_large(next(iter(gradients.values()))):
+            mean = self._driver.mean({node: g[piece] for node, g in gradients.items()})
+            own = {node: own[node] + squared_norm(g[piece], mean) for node, g in gradients.items()}
+            mean2 += squared_norm(mean)
+        distances2 = self._driver.gather({node: [distance2] for node, distance2 in own.items()}, patience_s)
         living = self._driver.living_nodes
         heterogeneity = sum(distances2[node][0] for node in living) / len(living)
-        found = gradient_diversity(heterogeneity, squared_norm(mean))
+        found = gradient_diversity(heterogeneity, mean2)
         return {"heterogeneity": to_finite(heterogeneity), "gradient_diversity": found and to_finite(found)}
 
     def _bound_consensus_distance(self, models: Mapping[int, Tensor], patience_s: float) -> dict[str, float | None]:

@@ -282,6 +282,8 @@ def _train_and_evaluate(
     evaluator = Evaluator(
         prepared.task, driver, modules, observe, prepared.diagnostics, prepared.topology, schedule, hub, estimator
     )
+    if world is not None and not algorithm.reads_gradient:  # no step is under way, and no state refers to it
+        evaluator.find_scratch = lambda node: objectives[node].latest_gradient
     evaluator.leave_out(algorithm.liars)
     evaluator.counts_merge, evaluator.share = algorithm.ends_with_merge, share
     evaluator.sites = SiteEvaluator(prepared, driver) if prepared.task.data.sites else None
@@ -297,7 +299,7 @@ def _train_and_evaluate(
         evaluate = timeline.time_calls("evaluate", evaluate)
     if world and world.transport.survive:
         evaluate = _skip_failed_evaluations(evaluate, driver)
-    start, saved = prepared.task.initial_vector(), policy.snapshots if policy else None
+    start, saved = prepared.task.share_initial_vector(), policy.snapshots if policy else None
     with open_checkpointer(policy, driver, world, tree) as checkpointer:
         if algorithm.is_asynchronous:
             segments = SegmentCheckpointer(checkpointer) if checkpointer else None

@@ -5,6 +5,7 @@ import torch
 from torch import Tensor
 
 WITHOUT_FLOAT64 = {"mps"}
+_AT_ONCE = 1 << 20  # numbers, which bounds the memory of copies
 
 
 def find_widest_dtype(device: torch.device) -> torch.dtype:
@@ -19,7 +20,11 @@ def copy_to_host(x: Tensor) -> np.ndarray:
     return x.detach().cpu().to(torch.promote_types(x.dtype, torch.float32)).numpy().astype(np.float64)
 
 
-def squared_norm(x: Tensor) -> float:
-    """Compute ||x||^2, summed in float64 on the host."""
-    numbers = copy_to_host(x).reshape(-1)
-    return float(np.einsum("i,i", numbers, numbers))
+def squared_norm(x: Tensor, center: Tensor | None = None) -> float:
+    """Compute ||x - center||^2, summed in float64 on the host."""
+    x, total = x.reshape(-1), 0.0
+    for start in range(0, len(x), _AT_ONCE):
+        part = x[start : start + _AT_ONCE]
+        numbers = copy_to_host(part if center is None else part - center[start : start + _AT_ONCE])
+        total += float(np.einsum("i,i", numbers, numbers))
+    return total

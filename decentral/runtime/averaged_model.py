@@ -23,9 +23,13 @@ class TrainedModules(dict[int, nn.Module]):
     transport: str | None = None
 
 
-def copy_state_dict(module: nn.Module) -> StateDict:
-    """Copy a module's parameters and buffers to the CPU."""
-    return {name: tensor.detach().cpu().clone().contiguous() for name, tensor in module.state_dict().items()}
+def keep_state_dict(module: nn.Module) -> StateDict:
+    """Return a module's tensors on the CPU; only buffers are copied, so nothing may write to its parameters' memory."""
+    state = module.state_dict(keep_vars=True)
+    return {
+        name: each.detach().to("cpu", copy=not isinstance(each, nn.Parameter)).contiguous()
+        for name, each in state.items()
+    }
 
 
 def average_vectors(

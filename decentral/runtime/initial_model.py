@@ -19,18 +19,20 @@ def broadcast_initial_model(driver: Driver, *modules: nn.Module, patience_s: flo
     Raises:
         LostNeighborError: a node timed out.
     """
+    total = sum(tensor.nbytes for tensor in _list_tensors(modules[0]))
+    most = pieces.PIECE_BYTES if total > pieces.LARGE_BYTES else total
     bundle: list[tuple[Tensor, ...]] = []
     for copies in zip(*map(_list_tensors, modules), strict=True):
-        for rows in zip(*map(_split_rows, copies), strict=True):
-            if sum(each[0].nbytes for each in bundle) + rows[0].nbytes > pieces.LARGE_BYTES:
+        for rows in zip(*(_split_rows(tensor, most) for tensor in copies), strict=True):
+            if sum(each[0].nbytes for each in bundle) + rows[0].nbytes > most:
                 _broadcast_bundle(driver, bundle, patience_s)
                 bundle = []
             bundle.append(rows)
     _broadcast_bundle(driver, bundle, patience_s)
 
 
-def _split_rows(tensor: Tensor) -> tuple[Tensor, ...]:
-    return tensor.chunk(-(-tensor.nbytes // pieces.LARGE_BYTES)) if tensor.dim() else (tensor,)
+def _split_rows(tensor: Tensor, most_bytes: int) -> tuple[Tensor, ...]:
+    return tensor.chunk(-(-tensor.nbytes // most_bytes)) if tensor.dim() else (tensor,)
 
 
 def _broadcast_bundle(driver: Driver, bundle: list[tuple[Tensor, ...]], patience_s: float) -> None:

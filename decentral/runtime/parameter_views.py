@@ -68,6 +68,13 @@ class ParameterViews:
         if self._copies is not None:
             self._copies.write(vector)
 
+    def release(self) -> None:
+        """Leave the parameters without values and memory until the next `point_at`."""
+        for parameter in self._parameters:
+            parameter.data = parameter.new_empty(()).expand(parameter.shape)
+        self.vector, self._copied, self._copies = None, {}, None
+        self._moved.clear()
+
     def read(self) -> None:
         """Bring the vector up to date after a change of the parameters."""
         if self._copies is not None and self.vector is not None:

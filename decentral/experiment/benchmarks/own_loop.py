@@ -30,12 +30,22 @@ def build_own_loop(prepared: PreparedRun, node: int, session: Session | None = N
     Raises:
         ConfigError: `wrap` refuses the method.
     """
-    task, factory = prepared.task, prepared.optimizer_factory
-    model: nn.Module = task.build_module()
-    optimizer: Optimizer = factory.constructor(model.parameters(), **factory.options)
-    if session is not None:
-        algorithm, topology = _to_arguments(prepared.method.algorithm), _to_arguments(prepared.method.topology)
-        model, optimizer = session.wrap(model, optimizer, algorithm=algorithm, topology=topology, seed=task.seed)
+    return build_step(prepared, node, *build_model_and_optimizer(prepared, session))
+
+
+def build_model_and_optimizer(prepared: PreparedRun, session: Session | None = None) -> tuple[nn.Module, Optimizer]:
+    """Build those of such a loop."""
+    model, factory = prepared.task.build_module(), prepared.optimizer_factory
+    optimizer = factory.constructor(model.parameters(), **factory.options)
+    if session is None:
+        return model, optimizer
+    algorithm, topology = _to_arguments(prepared.method.algorithm), _to_arguments(prepared.method.topology)
+    return session.wrap(model, optimizer, algorithm=algorithm, topology=topology, seed=prepared.task.seed)
+
+
+def build_step(prepared: PreparedRun, node: int, model: nn.Module, optimizer: Optimizer) -> Step:
+    """Build the step of a loop with this model and optimizer."""
+    task = prepared.task
     batches = task.build_batches(node)
 
     def step(_round: int) -> None:

@@ -21,10 +21,12 @@ from typing import Any, Literal
 from pydantic import Field, ValidationError
 from safetensors import SafetensorError
 from safetensors.torch import load, save
+from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.experiment.results.atomic_write import flush_folder, write_durably
 from decentral.experiment.results.comparison import ClockKind, Document, Evaluation
+from decentral.experiment.results.tensor_files import digest_file, is_large, write_tensors
 from decentral.experiment.training.snapshot import Snapshot
 from decentral.runtime.state_serialization import unshare_memory
 
@@ -132,9 +134,17 @@ class CheckpointStore:
         for node, snapshot in snapshots.items():
             tensors = {name: tensor.cpu() for name, tensor in snapshot.tensors.items()}
             numbers = json.dumps(snapshot.to_document(), indent=1, allow_nan=False).encode()
-            for name, content in zip(name_node_files(node), (save(unshare_memory(tensors)), numbers), strict=True):
-                entries[name] = self.write_file(round, name, content)
+            of_tensors, of_numbers = name_node_files(node)
+            entries[of_tensors] = self._write_tensors(round, of_tensors, tensors)
+            entries[of_numbers] = self.write_file(round, of_numbers, numbers)
         return entries
+
+    def _write_tensors(self, round: int, name: str, tensors: Mapping[str, Tensor]) -> ManifestEntry:
+        if not is_large(tensors):
+            return self.write_file(round, name, save(unshare_memory(tensors)))
+        write_tensors(path := self.create_folder(round) / name, tensors)
+        flush_folder(path.parent)
+        return ManifestEntry(sha256=digest_file(path), bytes=path.stat().st_size)
 
     def write_file(self, round: int, name: str, content: bytes) -> ManifestEntry:
         """Write a file durably, unless another rank with the same disk has."""

@@ -1,6 +1,7 @@
 """Predict the costs of a method: bytes and seconds per round, memory per node; and list commands to launch it."""
 
 from dataclasses import astuple, fields, is_dataclass
+from math import prod
 
 import torch
 
@@ -16,6 +17,7 @@ from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import State
 from decentral.runtime.drivers.driver import all_reduce_bytes
 from decentral.runtime.drivers.dry_run import DryRun
+from decentral.runtime.pieces import LARGE_BYTES, PIECE_BYTES
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 
 DRY_ROUNDS = 2000
@@ -87,7 +89,7 @@ def _predict_ddp(prepared: PreparedRun, setting: Setting) -> Prediction:
 
 
 def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
-    """Return the memory of a node by purpose, in bytes, without activations, which are not known before the run."""
+    """Return the peak memory of a node by purpose, in bytes, without activations, which are unknown before the run."""
     vector = prepared.meta_vector(node).nbytes
     shard = prepared.task.shards[node]
     data = prepared.task.data
@@ -98,8 +100,19 @@ def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
         held = policy.find_max_size(held, prepared.task.count_samples(node)) if policy else held
     degree = len(prepared.topology.neighbors(node)) if prepared.topology else 0
     algorithm, frame = _state_and_frame_bytes(prepared, node)
+    own = prepared.task.for_node(node)
+    frozen = sum(each.nbytes for each in own.initial_model.parameters() if not each.requires_grad)
+    pieces = 4 * PIECE_BYTES if vector > LARGE_BYTES else 2 * vector
+    is_diagnosed = "gradients" in prepared.diagnostics and (
+        prepared.algorithm is None or prepared.algorithm.reads_gradient
+    )
+    # Adam's root and quotient of a parameter, or the gradients of one that autograd has yet to add.
+    temporary = 2 * max(prod(block.shape) for block in own.layout) * own.dtype.itemsize
     return {
         "model": vector,
+        "initial model": vector,
+        "frozen parameters": frozen * (1 if own.shares_frozen else 3),
+        "evaluation": (1 + is_diagnosed) * vector + max(pieces, temporary),
         "gradient": vector,
         "optimizer": round(count_state_vectors(prepared.optimizer_factory) * vector),
         "algorithm": algorithm,
@@ -117,7 +130,7 @@ def _state_and_frame_bytes(prepared: PreparedRun, node: int) -> tuple[int, int]:
         return sum(map(_count_tensor_bytes, parts)), largest
     dry, state = dry_run(prepared, node)
     parts = [getattr(state, field.name) for field in fields(state) if field.name not in ("x", "local")]
-    return sum(map(_count_tensor_bytes, parts)), dry.max_frame_bytes
+    return sum(map(_count_tensor_bytes, parts)), dry.max_held_bytes
 
 
 def _count_tensor_bytes(value: object) -> int:

@@ -1,23 +1,31 @@
 """Atomic and durable writes: a reader finds the old file or the new one, complete, even after a power failure."""
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from socket import gethostname
 from threading import get_native_id
 
 
-def write_atomically(path: Path, content: bytes) -> None:
-    """Write to a temporary file beside `path`, flush it to disk, and rename it; remove it if that fails."""
+@contextmanager
+def replace_atomically(path: Path) -> Iterator[Path]:
+    """Yield a temporary name beside `path`, and rename that file at the end; remove it if anything fails."""
     temporary = path.with_name(f".{path.name}.{gethostname()}.{get_native_id()}.tmp")
     try:
-        with temporary.open("wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
+        yield temporary
         temporary.replace(path)
     except OSError:
         temporary.unlink(missing_ok=True)
         raise
+
+
+def write_atomically(path: Path, content: bytes) -> None:
+    """Write to a temporary file, flush it to disk, and rename it."""
+    with replace_atomically(path) as temporary, temporary.open("wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
 
 
 def write_durably(path: Path, content: bytes) -> None:

@@ -16,7 +16,6 @@ from re import sub
 from typing import Any
 
 import networkx as nx
-from safetensors.torch import save
 from torch import nn
 
 from decentral import __version__
@@ -27,7 +26,8 @@ from decentral.errors import ConfigError
 from decentral.experiment.results.atomic_write import write_atomically
 from decentral.experiment.results.comparison import Evaluation, Network, TopologySummary
 from decentral.experiment.results.privacy_ledger import LEDGER_FILE
-from decentral.runtime.averaged_model import StateDict, copy_state_dict
+from decentral.experiment.results.tensor_files import write_tensors
+from decentral.runtime.averaged_model import StateDict, keep_state_dict
 from decentral.topology.analysis.effective_neighbors import compute_effective_neighbors
 from decentral.topology.analysis.spectrum import EXACT_NODES
 from decentral.topology.analysis.summary import mean_matrix_and_gap
@@ -267,9 +267,9 @@ def save_model(folder: Path, node: int, module: nn.Module) -> None:
     """Write a node's final model as safetensors, with every parameter and buffer under its own name."""
     models = folder / "models"
     models.mkdir(parents=True, exist_ok=True)
-    write_atomically(models / f"node-{node}.safetensors", save(copy_state_dict(module), metadata={"format": "pt"}))
+    write_tensors(models / f"node-{node}.safetensors", keep_state_dict(module), {"format": "pt"})
 
 
 def save_averaged_model(folder: Path, model: StateDict) -> None:
     """Write the averaged model that was evaluated last."""
-    write_atomically(folder / AVERAGED_MODEL_FILE, save(model, metadata={"format": "pt"}))
+    write_tensors(folder / AVERAGED_MODEL_FILE, model, {"format": "pt"})

@@ -63,8 +63,8 @@ class DeferredEvaluation:
         if hosted.algorithm.ends_with_merge and node in self.driver.down_nodes:  # it cannot know how far behind it is
             share = hosted.x * OUTDATED_WEIGHT, OUTDATED_WEIGHT
         return ModelSnapshot(
-            x=hosted.x.clone(),
-            share=None if share is None else (share[0].clone(), share[1]),
+            x=(x := hosted.x.clone()),
+            share=None if share is None else (x if share[0] is hosted.x else share[0].clone(), share[1]),
             buffers=tuple(buffer.clone() for buffer in self.objectives[node].module.buffers()),
             loss=hosted.loss,
             steps=hosted.round,

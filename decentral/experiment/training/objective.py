@@ -167,6 +167,15 @@ class Objective:
         self._views.point_at(at if self.sparsity is None else self.sparsity.substitute(at, self.step))
         return self.module
 
+    def release(self) -> None:
+        """Let go of the latest vector; the module has no values until it is given the next."""
+        self._views.release()
+
+    @property
+    def latest_gradient(self) -> Tensor | None:
+        """The memory `(d,)` of a step's first gradient; None before the first step."""
+        return self._gradients[0][0] if self._gradients else None
+
     def deploy(self, x: Tensor) -> nn.Module:
         """Return the module with the deployed model of `x: (d,)`; without sparsity that is x."""
         self._views.point_at(x if self.sparsity is None else deploy_vector(self.sparsity.rule, x, self.layout))

@@ -38,7 +38,9 @@ from decentral.interface.local_problem import UnlabeledSamples
 from decentral.interface.peer import Layout
 from decentral.interface.sample_weights import MAX_PASS_SIZE
 from decentral.nn.sparsity import Sparsity
+from decentral.runtime import pieces
 from decentral.runtime.launch.own_device import resolve_own_device
+from decentral.runtime.parameter_views import ParameterViews
 from decentral.seeding import derive_seed
 
 
@@ -62,6 +64,9 @@ class Task:
     batch_policy: BatchPolicy | None = None  # of the same method, if it has `adaptive_batch`
     pass_size: int = MAX_PASS_SIZE  # samples in a forward pass outside training
     max_grad_norm: float | None = None
+    shares_frozen: bool = (
+        False  # whether copies of the model may have the same frozen parameters, which nothing changes
+    )
 
     @cached_property
     def device(self) -> torch.device:
@@ -116,7 +121,17 @@ class Task:
 
     def build_module(self) -> nn.Module:
         """Copy the initial model for a node."""
-        return deepcopy(self.initial_model).to(self.device)
+        shares = self.shares_frozen and self.device.type == "cpu"
+        kept = {id(each): each for each in self.initial_model.parameters() if shares and not each.requires_grad}
+        return deepcopy(self.initial_model, kept).to(self.device)
+
+    def share_initial_vector(self) -> Tensor:
+        """Return `initial_vector`, which nothing may change: a large one is the initial model's memory from now on."""
+        vector = self.initial_vector()
+        if vector.is_cpu and vector.nbytes > pieces.LARGE_BYTES:
+            trained = [parameter for parameter in self.initial_model.parameters() if parameter.requires_grad]
+            ParameterViews(trained, self.layout, separate=True).point_at(vector)
+        return vector
 
     def initial_vector(self) -> Tensor:
         """Copy the initial model's parameters to a flat vector `(d,)`."""
@@ -308,6 +323,7 @@ def build_task(experiment: Experiment, seed: int, validation: float | None = Non
         metric,
         max_grad_norm=experiment.max_grad_norm,
     )
+    task = replace(task, shares_frozen=isinstance(experiment.model, Pretrained))
     return replace(task, groups=groups if len(groups) > 1 else (), unlabeled=unlabeled, pass_size=groups[0].pass_size)
 
 

@@ -31,6 +31,7 @@ from decentral.interface.peer import (
     Ticket,
 )
 from decentral.runtime.drivers.driver import FinishedStep, Step, advance_step, all_reduce_bytes, gather_bytes
+from decentral.runtime.pieces import LARGE_BYTES, PIECE_BYTES, PIECES_IN_FLIGHT
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 from decentral.runtime.transport.payload_checks import kind_of
 
@@ -88,6 +89,7 @@ class DryRun:
     def __init__(self, nodes: int) -> None:
         self.bytes_sent = 0
         self.max_frame_bytes = 0  # bytes, header included
+        self.max_held_bytes = 0  # of one message at a time; less than its frame if it goes in pieces
         self.rounds: list[RoundRecord] = []
         self._nodes = nodes
         self._gradients = 0  # in all rounds
@@ -110,8 +112,11 @@ class DryRun:
                     answer = self._post(messages)
                 case Collect(ticket=ticket):
                     answer = self._collect(ticket)
-                case Mix(messages=messages):
+                case Mix(messages=messages, x=x):
+                    before = self.max_held_bytes
                     self._collect(self._post(messages))
+                    if x.nbytes > LARGE_BYTES:
+                        self.max_held_bytes = max(before, PIECES_IN_FLIGHT * PIECE_BYTES)
                     answer = None
                 case AllReduce():
                     answer = self._all_reduce(effect)
@@ -148,7 +153,7 @@ class DryRun:
         """Count messages as they are sent."""
         size = HEADER_BYTES + payload_bytes(like)
         self.bytes_sent += receivers * size
-        self.max_frame_bytes = max(self.max_frame_bytes, size)
+        self.max_frame_bytes, self.max_held_bytes = max(self.max_frame_bytes, size), max(self.max_held_bytes, size)
         exchange = ExchangeRecord(receivers, sources, size, distinct)
         self.rounds[-1].exchanges.append(exchange)
         return exchange

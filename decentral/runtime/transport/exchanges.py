@@ -22,7 +22,6 @@ from decentral.runtime.transport.small_vectors import SmallVectorMix
 from decentral.runtime.transport.transfer_watch import TransferWatch
 from decentral.topology.mixing import Row
 
-PIECES_IN_FLIGHT = 3
 MAX_SMALL_MIXES = 64
 """Prepared gossip steps that a node keeps: one for each vector and each turn of a schedule."""
 
@@ -223,7 +222,7 @@ class Exchanges:
         left, posted = deque(x[piece].data for piece in pieces.split_large(x)), deque[tuple[Tensor, Ticket]]()
         kept = len(self._received_frames), len(self._sent)
         while left or posted:
-            while left and len(posted) < PIECES_IN_FLIGHT:
+            while left and len(posted) < pieces.PIECES_IN_FLIGHT:
                 messages = ExchangeMessages.broadcast((left[0],), row.to, row.sources)
                 posted.append((left.popleft(), self.post(messages, overlapped=False)))
             piece, ticket = posted.popleft()

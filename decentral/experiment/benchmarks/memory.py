@@ -1,0 +1,120 @@
+"""Peak memory of a rank in a plain loop, with DDP, in wrapped loops and in `decentral train`, on the same ranks.
+
+Each subject takes the experiment's rounds with a model and an optimizer of its own. Its peak is the highest resident
+memory of the process meanwhile, above that before. Wrapped loops end with their average.
+"""
+
+import ctypes
+import gc
+import re
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from torch.nn.parallel import DistributedDataParallel
+
+from decentral.config import Experiment
+from decentral.config.resolved_methods import resolve_methods
+from decentral.errors import ConfigError, MissingEnvironmentError
+from decentral.experiment.benchmarks.own_loop import build_model_and_optimizer, build_step
+from decentral.experiment.compare import Recording
+from decentral.experiment.main_method import run_main_method
+from decentral.experiment.prediction.plan import memory_bytes
+from decentral.experiment.preparation import PreparedRun, prepare_all
+from decentral.experiment.run import experiment_digest
+from decentral.experiment.training.ddp import ddp_group
+from decentral.integrations.loop.session import Session
+from decentral.interface.fused import warm_up
+from decentral.runtime.launch.world import World
+from decentral.runtime.planning.consensus_step import ConsensusSteps
+
+STATUS, RESET = Path("/proc/self/status"), Path("/proc/self/clear_refs")
+_M_MMAP_THRESHOLD = -3
+
+
+def bench_memory(world: World, experiment: Experiment, folder: Path, report: Callable[[str], None]) -> dict[str, Any]:
+    """Measure all subjects on this rank, and return a document with the largest peaks of all ranks.
+
+    Args:
+        folder: gets the run of `decentral train`.
+        report: called with the name of each subject.
+
+    Raises:
+        ConfigError: the nodes have different models, or these are not on the CPU.
+        MissingEnvironmentError: the system is not Linux.
+    """
+    if not RESET.exists():
+        raise MissingEnvironmentError(f"bench memory reads the peak in {STATUS}, which only Linux has")
+    with suppress(AttributeError):  # so that freed tensors count for no later subject
+        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 1 << 17)
+    world, epochs = replace(world, on_linked=None), count(1)
+    prepared = prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], ConsensusSteps(world))
+    main = prepared[0]
+    gossip = [
+        run for run in prepared if run.experiment_topology and run.algorithm and not run.algorithm.works_on_request
+    ]
+    if main.task.groups or main.task.device.type != "cpu":
+        raise ConfigError("bench memory measures one model in main memory; give one model, and device: cpu", ("model",))
+    warm_up(main.task.dtype)
+    recording = Recording(folder, "decentral bench memory", lambda *_: None, writes=world.rank == 0)
+    subjects: dict[str, Callable[[], object]] = {
+        "plain loop": partial(_train, main, world.rank),
+        "DDP": lambda: _train_with_ddp(main, world, next(epochs)),
+        **{f"own loop, {run.label}": partial(_train_wrapped, run, world, epochs) for run in gossip},
+        f"decentral train, {main.label}": partial(run_main_method, world, experiment, recording),
+    }
+    _train(main, world.rank)  # which loads code
+    with closing(world.build_driver(None, experiment_digest(experiment), next(epochs))) as driver:
+        peaks = {}
+        for name, run in subjects.items():
+            report(name)
+            rows = driver.gather({world.rank: [_measure_peak(run)]}, world.transport.connect_timeout_s)
+            peaks[name] = int(max(peak for (peak,) in rows))
+    # The loops have copies that share frozen parameters with the experiment's model.
+    frozen = sum(each.nbytes for each in main.task.initial_model.parameters() if not each.requires_grad)
+    peaks = {
+        name: peak + frozen * (main.task.shares_frozen and "decentral" not in name) for name, peak in peaks.items()
+    }
+    return {
+        "nodes": world.size,
+        "parameter_bytes": main.meta_vector().nbytes + frozen,
+        "peak_bytes": peaks,
+        "explained_bytes": sum(memory_bytes(main, main.busiest_node).values()),
+    }
+
+
+def _measure_peak(run: Callable[[], object]) -> int:
+    gc.collect()
+    with suppress(AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
+    RESET.write_text("5")
+    before = _read_bytes("VmRSS")
+    run()
+    return _read_bytes("VmHWM") - before
+
+
+def _read_bytes(key: str) -> int:
+    return 1024 * int(re.findall(rf"{key}:\s*(\d+)", STATUS.read_text())[0])
+
+
+def _train(prepared: PreparedRun, node: int, parts: tuple[Any, Any] | None = None) -> None:
+    step = build_step(prepared, node, *(parts or build_model_and_optimizer(prepared)))
+    for round in range(prepared.experiment.rounds):
+        step(round)
+
+
+def _train_with_ddp(prepared: PreparedRun, world: World, epoch: int) -> None:
+    with ddp_group(world, epoch):
+        model, optimizer = build_model_and_optimizer(prepared)
+        _train(prepared, world.rank, (DistributedDataParallel(model), optimizer))
+
+
+def _train_wrapped(prepared: PreparedRun, world: World, epochs: "count[int]") -> None:
+    with closing(Session(world, epochs)) as session:
+        parts = build_model_and_optimizer(prepared, session)
+        _train(prepared, world.rank, parts)
+        session.unwrap(parts[0])

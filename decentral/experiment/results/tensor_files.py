@@ -1,0 +1,45 @@
+"""Writes tensors as a safetensors file, atomically; large ones straight from their memory."""
+
+import os
+from collections.abc import Mapping
+from hashlib import file_digest, sha256
+from pathlib import Path
+
+from safetensors import SafetensorError
+from safetensors.torch import save, save_file
+from torch import Tensor
+
+from decentral.experiment.results.atomic_write import replace_atomically, write_atomically
+from decentral.runtime import pieces
+
+
+def is_large(tensors: Mapping[str, Tensor]) -> bool:
+    """Whether a copy of the file in memory is worth avoiding."""
+    return sum(tensor.nbytes for tensor in tensors.values()) > pieces.LARGE_BYTES
+
+
+def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> None:
+    """Write contiguous tensors of the CPU, which may be parts of one vector, or the same under several names."""
+    if not is_large(tensors):
+        write_atomically(path, save({name: tensor.clone() for name, tensor in tensors.items()}, metadata))
+        return
+    end, apart = 0, {}
+    for name, tensor in sorted(tensors.items(), key=lambda pair: pair[1].data_ptr()):
+        apart[name] = tensor.clone() if tensor.data_ptr() < end else tensor  # safetensors refuses an overlap
+        end = max(end, tensor.data_ptr() + tensor.nbytes)
+    with replace_atomically(path) as temporary:
+        temporary.touch()
+        mode = temporary.stat().st_mode
+        try:
+            save_file(apart, temporary, metadata)
+        except SafetensorError as error:
+            raise OSError(None, str(error), str(path)) from error
+        temporary.chmod(mode)
+        with temporary.open("rb") as file:
+            os.fsync(file.fileno())
+
+
+def digest_file(path: Path) -> str:
+    """Return the sha256 of a file, which is read in parts."""
+    with path.open("rb") as file:
+        return file_digest(file, sha256).hexdigest()
