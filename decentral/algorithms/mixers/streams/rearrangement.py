@@ -15,7 +15,7 @@ from decentral.algorithms.mixers.streams.messages import Act, Head
 from decentral.algorithms.mixers.streams.state import OwnerPoll
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 
-SLOWER, SLOW_PERIODS = 6.0, 2
+SLOWER, SLOW_PERIODS = 12.0, 2
 """A member is slow if its quickest answer takes so many times as long as others', in so many periods in a row."""
 APART_STEPS = 50
 """That a member stays away at least; twice as many each time."""
