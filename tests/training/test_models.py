@@ -70,7 +70,7 @@ def weights(model):
 
 
 def test_every_model_is_tested():
-    assert SECTIONS.keys() | {config.OWN_CODE} == MODELS.keys()
+    assert SECTIONS.keys() | {config.OWN_CODE, config.PRETRAINED} == MODELS.keys()  # those in test_real_models
 
 
 @pytest.mark.parametrize("name", SECTIONS)
