@@ -77,7 +77,7 @@ class Recovery:
     def _fetch_files(self, manifest: Manifest) -> list[str]:
         """Copy to each rank's disk the files that it lacks; return the names of those that none has."""
         needed = manifest.files.keys() & {METRICS_FILE, *name_node_files(manifest.find_source(self._node))}
-        lacking, lost = [name for name in sorted(needed) if self._checkpoints.find_file(manifest, name) is None], []
+        lacking, lost = [name for name in sorted(needed) if not self._checkpoints.has_file(manifest, name)], []
         for name in sorted({name for text in self._pool(" ".join(lacking)) for name in text.decode().split()}):
             if not (copies := self._pool(self._checkpoints.find_file(manifest, name) or b"")):
                 lost.append(name)

@@ -1,9 +1,12 @@
 """The initial model of all nodes: node 0's, as with DistributedDataParallel."""
 
+from hashlib import sha256
+
 import torch
 from torch import Tensor, nn
 
 from decentral.runtime import pieces
+from decentral.runtime.bitwise_equality import to_bytes
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.shards import get_shard
 
@@ -11,6 +14,8 @@ from decentral.runtime.shards import get_shard
 @torch.no_grad()
 def broadcast_initial_model(driver: Driver, *modules: nn.Module, patience_s: float = 0.0) -> None:
     """Overwrite all parameters and buffers with those of node 0; all nodes call this together.
+
+    What all have already, such as the weights of a pretrained model, is not sent.
 
     Args:
         modules: copies of one model, with the same shapes and dtypes on all nodes.
@@ -21,14 +26,31 @@ def broadcast_initial_model(driver: Driver, *modules: nn.Module, patience_s: flo
     """
     total = sum(tensor.nbytes for tensor in _list_tensors(modules[0]))
     most = pieces.PIECE_BYTES if total > pieces.LARGE_BYTES else total
-    bundle: list[tuple[Tensor, ...]] = []
-    for copies in zip(*map(_list_tensors, modules), strict=True):
+    tensors, bundle = list(zip(*map(_list_tensors, modules), strict=True)), list[tuple[Tensor, ...]]()
+    if total > pieces.PIECE_BYTES and not driver.is_left_out:
+        tensors = _select_different(driver, tensors, patience_s)
+    for copies in tensors:
         for rows in zip(*(_split_rows(tensor, most) for tensor in copies), strict=True):
             if sum(each[0].nbytes for each in bundle) + rows[0].nbytes > most:
                 _broadcast_bundle(driver, bundle, patience_s)
                 bundle = []
             bundle.append(rows)
     _broadcast_bundle(driver, bundle, patience_s)
+
+
+def _select_different(driver: Driver, tensors: list[tuple[Tensor, ...]], patience_s: float) -> list[tuple[Tensor, ...]]:
+    """Select the tuples whose first tensor is not the same on all nodes."""
+    own = [_digest(copies[0]) for copies in tensors]
+    by_tensor = zip(*driver.gather(dict.fromkeys(driver.hosted_nodes, own), patience_s), strict=True)
+    return [copies for copies, digests in zip(tensors, by_tensor, strict=True) if len({*digests}) > 1]
+
+
+def _digest(tensor: Tensor) -> float:
+    """Return 48 bits of the tensor's hash."""
+    digest = sha256()
+    for rows in _split_rows(tensor, pieces.PIECE_BYTES):
+        digest.update(to_bytes(rows).numpy().data)
+    return float(int.from_bytes(digest.digest()[:6]))
 
 
 def _split_rows(tensor: Tensor, most_bytes: int) -> tuple[Tensor, ...]:

@@ -25,6 +25,7 @@ from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.handover import Handover, Stateful
 from decentral.runtime.method_state import load_fields, save_fields
 from decentral.runtime.step_checks import check_step
+from decentral.runtime.stored_vectors import page_out, store_copy
 
 NO_END = 1 << 62
 """More rounds than any run has."""
@@ -58,7 +59,7 @@ class Node:
         self.algorithm, self.peer, self.driver = algorithm, peer, driver
         self._initial_x = None  # a returning node starts from it again
         if peer.node in driver.lost_neighbors:
-            peer.lost, self._initial_x = driver.lost_neighbors[peer.node], x.clone()
+            peer.lost, self._initial_x = driver.lost_neighbors[peer.node], store_copy(x)
             peer.bridges = driver.bridges.get(peer.node, {})
         self.state: State = algorithm.init(x, peer)
         self.x: Tensor = getattr(self.state, "x", x)  # a trial finds out if `init` has returned no State
@@ -254,13 +255,14 @@ class Node:
             setattr(self.state, name, value)
         if keep is None:
             self.origin = self.round
-            self._initial_x = None if self._initial_x is None else self.x.clone()
+            self._initial_x = None if self._initial_x is None else store_copy(self.x)
 
     def reset(self) -> None:
         """Make the state that of the run's start, as in a new process; its neighbors have forgotten this node."""
         assert self._initial_x is not None
         self.driver.take_losses(self.peer.node)  # the state is new
         self.state = self.algorithm.init(self.x.copy_(self._initial_x), self.peer)
+        page_out(self._initial_x)
 
     def hand_over(self) -> bytes:
         """Return what a neighbor that comes back goes on from; between two steps."""

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from decentral.integrations.loop.session import Session
 from decentral.runtime import pieces
+from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.transport.exchanges import Exchanges
 from tests.wrapping.every_method import CASES, Loop, in_sessions
 from tests.wrapping.features import normalized
@@ -67,3 +68,19 @@ def test_the_first_model_and_the_merge_go_in_pieces(monkeypatch: pytest.MonkeyPa
         assert torch.equal(model[3].weight, first["3.weight"])
 
     in_sessions(work, 2)
+
+
+def test_of_the_first_model_only_what_differs_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    first, sent, broadcast = normalized(), [], RankDriver.broadcast
+    models = [first, copy.deepcopy(first), copy.deepcopy(first)]
+    models[2][0].weight.data[-1, -1] += 1
+    make_small(monkeypatch)
+    monkeypatch.setattr(RankDriver, "broadcast", lambda own, x, *rest: (sent.append(len(x)), broadcast(own, x, *rest)))
+
+    def work(session: Session) -> None:
+        model = models[session.world.rank]
+        session.wrap(model, torch.optim.SGD(model.parameters()))
+
+    in_sessions(work, 3)
+    torch.testing.assert_close(models[2].state_dict(), first.state_dict(), rtol=0, atol=0)
+    assert sum(sent) == 3 * first[0].weight.nbytes

@@ -26,8 +26,9 @@ from torch import Tensor
 from decentral.errors import ConfigError
 from decentral.experiment.results.atomic_write import flush_folder, write_durably
 from decentral.experiment.results.comparison import ClockKind, Document, Evaluation
-from decentral.experiment.results.tensor_files import digest_file, is_large, write_tensors
+from decentral.experiment.results.tensor_files import digest_file, is_large, read_large_tensors, write_tensors
 from decentral.experiment.training.snapshot import Snapshot
+from decentral.runtime import pieces
 from decentral.runtime.state_serialization import unshare_memory
 
 MANIFEST_FILE = "manifest.json"
@@ -226,10 +227,14 @@ class CheckpointStore:
         Raises:
             ConfigError: a file of the node is missing, changed, or not part of a checkpoint.
         """
-        stored, numbers = (self.read_file(manifest, name) for name in name_node_files(node))
-        path = self.round_folder(manifest.round) / name_node_files(node)[0]
+        name, other = name_node_files(node)
+        path = self.round_folder(manifest.round) / name
+        is_in_parts = self.has_file(manifest, name) and manifest.files[name].bytes > pieces.LARGE_BYTES
+        stored, numbers = b"" if is_in_parts else self.read_file(manifest, name), self.read_file(manifest, other)
         try:
-            return Snapshot.from_document(json.loads(numbers), load(stored))
+            return Snapshot.from_document(
+                json.loads(numbers), read_large_tensors(path) if is_in_parts else load(stored)
+            )
         except (ValueError, TypeError, KeyError, SafetensorError) as error:
             raise ConfigError(f"{path}: not a snapshot ({error}){self._suggest_other_round(manifest.round)}") from error
 
@@ -241,6 +246,12 @@ class CheckpointStore:
         """
         lines = self.read_file(manifest, METRICS_FILE).splitlines() if METRICS_FILE in manifest.files else []
         return [Evaluation.model_validate_json(line) for line in lines]
+
+    def has_file(self, manifest: Manifest, name: str) -> bool:
+        """Whether this disk has a file as the manifest lists it."""
+        with suppress(OSError, KeyError):
+            return digest_file(self.round_folder(manifest.round) / name) == manifest.files[name].sha256
+        return False
 
     def find_file(self, manifest: Manifest, name: str) -> bytes | None:
         """Return the content of a file, if this disk has it as the manifest lists it."""
@@ -286,7 +297,7 @@ class CheckpointStore:
                 return False
             here = {path.name for each in (round, bad) for path in self.round_folder(each).iterdir()}
             names = [name for name, entry in manifest.files.items() if entry.host is None or name in here]
-            return all(self.find_file(manifest, name) is not None for name in names)
+            return all(self.has_file(manifest, name) for name in names)
         except (OSError, ValueError, TypeError, KeyError):
             return False
 

@@ -1,11 +1,12 @@
-"""Writes tensors as a safetensors file, atomically; large ones straight from their memory."""
+"""Writes safetensors files atomically, and reads them; large ones without a second copy in memory."""
 
 import os
 from collections.abc import Mapping
 from hashlib import file_digest, sha256
 from pathlib import Path
+from typing import cast
 
-from safetensors import SafetensorError
+from safetensors import SafetensorError, safe_open
 from safetensors.torch import save, save_file
 from torch import Tensor
 
@@ -37,6 +38,17 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str,
         temporary.chmod(mode)
         with temporary.open("rb") as file:
             os.fsync(file.fileno())
+
+
+def read_large_tensors(path: Path) -> dict[str, Tensor]:
+    """Read a file into memory that does not depend on it; only one tensor is mapped at a time."""
+
+    def read(name: str) -> Tensor:
+        with safe_open(path, "pt") as file:
+            return cast("Tensor", file.get_tensor(name).clone())
+
+    with safe_open(path, "pt") as file:
+        return {name: read(name) for name in file.keys()}  # noqa: SIM118  it is no mapping
 
 
 def digest_file(path: Path) -> str:

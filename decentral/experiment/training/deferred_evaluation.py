@@ -17,6 +17,7 @@ from decentral.experiment.training.objective import Objective
 from decentral.interface.algorithm import OUTDATED_WEIGHT
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.node import Node
+from decentral.runtime.stored_vectors import store_copy
 
 
 @dataclass(frozen=True)
@@ -63,8 +64,8 @@ class DeferredEvaluation:
         if hosted.algorithm.ends_with_merge and node in self.driver.down_nodes:  # it cannot know how far behind it is
             share = hosted.x * OUTDATED_WEIGHT, OUTDATED_WEIGHT
         return ModelSnapshot(
-            x=(x := hosted.x.clone()),
-            share=None if share is None else (x if share[0] is hosted.x else share[0].clone(), share[1]),
+            x=(x := store_copy(hosted.x)),
+            share=None if share is None else (x if share[0] is hosted.x else store_copy(share[0]), share[1]),
             buffers=tuple(buffer.clone() for buffer in self.objectives[node].module.buffers()),
             loss=hosted.loss,
             steps=hosted.round,

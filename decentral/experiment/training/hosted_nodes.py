@@ -14,6 +14,7 @@ from decentral.interface.peer import Peer
 from decentral.runtime.drivers.driver import Driver, GradientFunction, Simulator, Step
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.node import Node
+from decentral.runtime.stored_vectors import page_out
 
 
 @dataclass
@@ -39,7 +40,10 @@ class HostedNodes:
 
     def build(self, starts: Mapping[int, Tensor]) -> dict[int, Node]:
         """Return the nodes before their first step, given the initial model `(d,)` of each."""
-        return {number: self._build_node(number, starts[number]) for number in self.driver.hosted_nodes}
+        nodes = {number: self._build_node(number, starts[number]) for number in self.driver.hosted_nodes}
+        for start in starts.values():
+            page_out(start)
+        return nodes
 
     def _build_node(self, number: int, start: Tensor) -> Node:
         node, objective = Node(self.algorithm, start.clone(), self.peers[number], self.driver), self.objectives[number]

@@ -10,6 +10,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.training.objective import Objective
 from decentral.interface.algorithm import State
 from decentral.interface.peer import Block, Layout
+from decentral.runtime import pieces
 from decentral.runtime.state_serialization import pack, unpack
 
 
@@ -38,7 +39,7 @@ class Snapshot:
     batches_taken: int
     layout: Layout
     tree: Any
-    tensors: Mapping[str, Tensor]
+    tensors: dict[str, Tensor]
     progress: Any = None
     names: Mapping[str, str] | None = None
 
@@ -78,7 +79,7 @@ class Snapshot:
         return replace(self, tree=tree, tensors=_leave_out_sums(self.tensors), progress=progress)
 
     @classmethod
-    def from_document(cls, document: Mapping[str, Any], tensors: Mapping[str, Tensor]) -> "Snapshot":
+    def from_document(cls, document: Mapping[str, Any], tensors: dict[str, Tensor]) -> "Snapshot":
         """Create a snapshot from its JSON document and its tensors."""
         layout = tuple(Block(name, tuple(shape), start) for name, shape, start in document["layout"])
         return cls(
@@ -116,6 +117,8 @@ def capture(
 def restore(snapshot: Snapshot, state: State, objective: Objective) -> None:
     """Restore in place a State that `init` returned, the module's buffers, and the position among the minibatches.
 
+    A large snapshot then gives up its model, which the node has copied.
+
     Raises:
         ConfigError: the snapshot is of another model or another program.
     """
@@ -123,6 +126,10 @@ def restore(snapshot: Snapshot, state: State, objective: Objective) -> None:
         raise ConfigError("the checkpoint is of another model: its parameters have other names or shapes")
     _restore_objective(objective, snapshot.tensors, snapshot.batches_taken)
     unpack(snapshot.tree, snapshot.tensors, state)
+    model = [name for name in snapshot.tensors if name == "state.x" or name.startswith("module.")]
+    if sum(snapshot.tensors[name].nbytes for name in model) > pieces.LARGE_BYTES:
+        for name in model:
+            del snapshot.tensors[name]
 
 
 @dataclass(frozen=True)

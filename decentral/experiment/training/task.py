@@ -41,6 +41,7 @@ from decentral.nn.sparsity import Sparsity
 from decentral.runtime import pieces
 from decentral.runtime.launch.own_device import resolve_own_device
 from decentral.runtime.parameter_views import ParameterViews
+from decentral.runtime.stored_vectors import store_copy
 from decentral.seeding import derive_seed
 
 
@@ -126,9 +127,10 @@ class Task:
         return deepcopy(self.initial_model, kept).to(self.device)
 
     def share_initial_vector(self) -> Tensor:
-        """Return `initial_vector`, which nothing may change: a large one is the initial model's memory from now on."""
+        """Return `initial_vector`, which nothing may change: a large one holds the initial model from now on."""
         vector = self.initial_vector()
         if vector.is_cpu and vector.nbytes > pieces.LARGE_BYTES:
+            vector = store_copy(vector)
             trained = [parameter for parameter in self.initial_model.parameters() if parameter.requires_grad]
             ParameterViews(trained, self.layout, separate=True).point_at(vector)
         return vector

@@ -12,7 +12,7 @@ from torch import Tensor
 from decentral.runtime.transport.collectives import WorldGroup
 from decentral.runtime.transport.frame_bound import FrameBound
 from decentral.runtime.transport.links import BrokenLinkError, Finish, Link, Wait
-from decentral.runtime.transport.mpi_context import MPIContext, load_mpi
+from decentral.runtime.transport.mpi_context import MOST_COUNT, MPIContext, describe_bytes, load_mpi
 from decentral.runtime.transport.mpi_windows import Window
 
 _UNSENT: list["MPILink"] = []
@@ -89,7 +89,7 @@ class MPILink(Link):
         with self._context.translate_errors():
             if address not in self._puts:
                 # Synchronous, so that frames for a neighbor that accepts none do not pile up in MPI's own memory.
-                self._puts[address] = self._context.comm.Ssend_init(frame.numpy(), self._neighbor, self._tag)
+                self._puts[address] = self._context.comm.Ssend_init(describe_bytes(frame), self._neighbor, self._tag)
             self._puts[address].Start()
 
     def is_sent(self, frame: Tensor) -> bool:
@@ -113,7 +113,7 @@ class MPILink(Link):
     def _send(self, frame: Tensor, tag: int) -> Any:
         key = frame.data_ptr(), tag
         if key not in self._sends:
-            self._sends[key] = self._context.comm.Send_init(frame.numpy(), self._neighbor, tag)
+            self._sends[key] = self._context.comm.Send_init(describe_bytes(frame), self._neighbor, tag)
         self._sends[key].Start()
         return self._sends[key]
 
@@ -122,7 +122,8 @@ class MPILink(Link):
         free = self._free.setdefault(size, [])
         if not free:
             buffer = torch.zeros(size, dtype=torch.uint8)
-            request = self._context.comm.Recv_init(buffer.numpy(), self._neighbor, self._choose_tag(self._incoming))
+            tag = self._choose_tag(self._incoming)
+            request = self._context.comm.Recv_init(describe_bytes(buffer), self._neighbor, tag)
             self._receives[buffer.data_ptr()] = buffer, request
             free.append(buffer.data_ptr())
         address = free.pop()
@@ -174,15 +175,16 @@ class MPIGroup(WorldGroup):
         self._comm = self._own or mpi_context.comm
 
     def all_reduce(self, x: Tensor, timeout_s: float) -> None:
-        self._perform(partial(self._comm.Iallreduce, load_mpi().IN_PLACE, x.numpy()), timeout_s)
+        for part in x.view(-1).split(MOST_COUNT) if x.numel() > MOST_COUNT else (x,):
+            self._perform(partial(self._comm.Iallreduce, load_mpi().IN_PLACE, part.numpy()), timeout_s)
 
     def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
         rows = own.new_empty((self._comm.size, *own.shape)) if out is None else out
-        self._perform(partial(self._comm.Iallgather, own.numpy(), rows.numpy()), timeout_s)
+        self._perform(partial(self._comm.Iallgather, describe_bytes(own), describe_bytes(rows, len(rows))), timeout_s)
         return rows
 
     def broadcast(self, x: Tensor, timeout_s: float) -> None:
-        self._perform(partial(self._comm.Ibcast, x.numpy()), timeout_s)
+        self._perform(partial(self._comm.Ibcast, describe_bytes(x)), timeout_s)
 
     def _perform(self, begin: Callable[[], Any], timeout_s: float) -> None:
         with self._context.translate_errors():

@@ -9,10 +9,12 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import cached_property
+from functools import cache, cached_property
 from threading import Condition, Thread
 from time import monotonic, sleep
 from typing import Any
+
+from torch import Tensor
 
 from decentral.config.missing_packages import USE_LAUNCHERS_MPI
 from decentral.errors import MissingEnvironmentError
@@ -20,6 +22,8 @@ from decentral.runtime.transport.interfaces import list_local_bridges
 from decentral.runtime.transport.links import CLOSED, NO_ANSWER, BrokenLinkError
 from decentral.runtime.transport.mpi_windows import HostGroup
 
+MOST_COUNT = 1 << 30
+"""Items that one call takes; before version 4, MPI counts in 32 bits."""
 _YIELDS = 100
 """Number of polls that only yield the core, before polls that sleep."""
 _NAP_S = 5e-5
@@ -47,6 +51,19 @@ def load_mpi() -> Any:
         reason = ": ".join(str(error).splitlines()[:2])[:200]
         raise MissingEnvironmentError(f"MPI cannot be loaded ({reason}); {remedy}; {_WITHOUT_MPI}") from error
     return MPI
+
+
+def describe_bytes(tensor: Tensor, rows: int = 1) -> Any:
+    """Return a contiguous tensor as a buffer for mpi4py; each of its `rows` counts as one item if it is too long."""
+    if (nbytes := tensor.nbytes // rows) <= MOST_COUNT:
+        return tensor.numpy()
+    return [tensor.numpy(), 1, _build_long_type(nbytes, MOST_COUNT)]
+
+
+@cache
+def _build_long_type(nbytes: int, block: int) -> Any:
+    starts = [*range(0, nbytes, block)]
+    return load_mpi().BYTE.Create_hindexed([min(block, nbytes - start) for start in starts], starts).Commit()
 
 
 def select_interfaces(interface: str | None) -> None:

@@ -1,0 +1,38 @@
+"""Large vectors that are seldom read wait in temporary files, and take memory only while they are in use."""
+
+import mmap
+import warnings
+from tempfile import TemporaryFile, gettempdir
+from weakref import WeakValueDictionary
+
+import torch
+from torch import Tensor
+
+from decentral.errors import Notice
+from decentral.runtime import pieces
+
+_MAPS: WeakValueDictionary[int, mmap.mmap] = WeakValueDictionary()  # by address; each lives as long as its tensor
+
+
+def store_copy(x: Tensor) -> Tensor:
+    """Copy `x: (d,)`; a large one in main memory to a file without a name, which the result maps."""
+    if not x.is_cpu or x.nbytes <= pieces.LARGE_BYTES:
+        return x.clone()
+    try:
+        with TemporaryFile() as file:
+            file.write(x.detach().contiguous().view(torch.uint8).numpy().data)
+            file.flush()
+            mapped = mmap.mmap(file.fileno(), x.nbytes)
+    except OSError as error:
+        problem = f"{gettempdir()} cannot take a copy of the model ({error.strerror}), so that stays in memory"
+        warnings.warn(f"{problem}; set TMPDIR to a folder with room", Notice, stacklevel=2)
+        return x.clone()
+    stored = torch.frombuffer(mapped, dtype=x.dtype)
+    _MAPS[stored.data_ptr()] = mapped
+    return stored
+
+
+def page_out(x: Tensor) -> None:
+    """Free the memory that reading a result of `store_copy` has taken; its values stay. Others are left alone."""
+    if x.is_cpu and (mapped := _MAPS.get(x.data_ptr())) is not None:
+        mapped.madvise(mmap.MADV_DONTNEED)

@@ -1,0 +1,64 @@
+"""As one of two ranks of mpirun: `python -m tests.transport.large_frames TRANSPORT BYTES [MOST_COUNT]`.
+
+The ranks exchange a frame, and then train and average a model of that size. MOST_COUNT replaces MPI's limit.
+"""
+
+import sys
+from contextlib import closing
+
+import networkx as nx
+import torch
+
+from decentral.config import Transport
+from decentral.integrations.loop.session import Session
+from decentral.interface.peer import AllReduce, Exchange, Gather
+from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport import mpi, mpi_context
+from tests.drivers.test_rank import LOSS, advance, rank_driver
+from tests.transport.messages import both_ways
+
+
+def has_only(x: torch.Tensor, value: float) -> bool:
+    return x.min() == value == x.max()
+
+
+def send_whole(world: World, nbytes: int, with_collectives: bool) -> None:
+    x, other = torch.full((nbytes // 4,), 1.0 + world.rank), 1 - world.rank
+
+    async def step() -> torch.Tensor:
+        assert has_only((await Exchange(both_ways((x,), (other,))))[other][0], 1.0 + other)
+        if with_collectives:
+            assert has_only((await Gather((x,)))[other][0], 1.0 + other)
+            assert has_only(await AllReduce(x), 1.5)
+        return LOSS
+
+    with closing(rank_driver(world, nx.path_graph(2), 120)) as driver:
+        advance(driver, step())
+        x.fill_(world.rank + 5)
+        driver.broadcast(x)
+        assert has_only(x, 5)
+
+
+def train(world: World, nbytes: int) -> None:
+    model = torch.nn.ParameterList(torch.full((nbytes // 64,), 1.0 + world.rank) for _ in range(16))
+    with closing(Session(world, iter(range(1, 9)))) as session:
+        model, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), 1.0))
+        for parameter in model:
+            (parameter.sum() * world.rank).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        session.unwrap(model)
+    assert all(has_only(parameter, 0.5) for parameter in model)
+
+
+if __name__ == "__main__":
+    name, nbytes, *most = sys.argv[1], *map(int, sys.argv[2:])
+    if most:
+        mpi.MOST_COUNT = mpi_context.MOST_COUNT = most[0]
+    launched = detect_launcher()
+    assert launched is not None
+    world = World.join(launched, Transport(name=name, timeout_s=120), 2, digest=7)
+    send_whole(world, nbytes, bool(most))
+    if not most:
+        train(world, nbytes)
