@@ -28,6 +28,8 @@ from decentral.integrations.trainers.node_state import (
     write_node_state,
 )
 
+_MOST_PASSES = 10**6
+
 
 def wrap_trainer(trainer: Any, **arguments: Any) -> None:
     """Make a Trainer train with `decentral.wrap` in place of DDP; call this before `trainer.train()`, on every rank.
@@ -115,9 +117,9 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         return torch.zeros((), device=self._trainer.args.device)
 
     def _count_epochs(self, count: Any, *positional: Any, **named: Any) -> tuple[Any, ...]:
-        """Allow for a rank that takes all steps of the job itself; the Trainer still stops at the last of them."""
+        """Allow for a rank that has many passes in a step of the job; the Trainer still stops at the last step."""
         epochs, self._epoch_steps, *others = count(*positional, **named)
-        return epochs * api.size(), self._epoch_steps, *others
+        return epochs * _MOST_PASSES, self._epoch_steps, *others
 
     def _read_checkpoint(self, resume_from_checkpoint: str, *_: Any, **__: Any) -> AbstractContextManager[None]:
         self._saved = read_node_state(Path(resume_from_checkpoint))
@@ -141,7 +143,7 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
         wrapped, callbacks = self._wrapped, self._trainer.callback_handler.callbacks
-        state.num_train_epochs //= api.size()
+        state.num_train_epochs //= _MOST_PASSES
         if wrapped is not None and (wrapped.rounds.has_own_pace or self._survives):
             place = next(place for place, each in enumerate(callbacks) if isinstance(each, DefaultFlowCallback))
             callbacks[place] = self._job_steps = JobSteps(wrapped, self._epoch_steps)

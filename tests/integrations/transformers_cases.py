@@ -108,12 +108,13 @@ def has_own_pace(name: str) -> bool:
 
 def trains_with_every_method_that_has_its_own_pace() -> None:
     names = [name for name in METHODS if has_own_pace(name)]
-    options = {"eval_strategy": "steps", "eval_steps": 11, "save_strategy": "steps", "save_steps": 6}
+    options = {"eval_strategy": "steps", "eval_steps": 110, "save_strategy": "steps", "save_steps": 60}
+    options |= {"max_steps": 120}  # FedBuff's first update takes 100
     for name in names:
         trainer = build_trainer(build_wrap_arguments(name, nodes=2), optim="sgd", learning_rate=0.3, **options)
         first = flatten(trainer.model)
-        assert trainer.train().global_step == 12, name
-        assert [each["step"] for each in trainer.state.log_history if "eval_loss" in each] == [11, 12], name
+        assert trainer.train().global_step == 120, name
+        assert [each["step"] for each in trainer.state.log_history if "eval_loss" in each] == [110, 120], name
         assert is_same_on_ranks(flatten(trainer.model)), name
         assert not torch.equal(flatten(trainer.model), first), name
     assert len(names) > 5

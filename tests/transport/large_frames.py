@@ -60,5 +60,4 @@ if __name__ == "__main__":
     assert launched is not None
     world = World.join(launched, Transport(name=name, timeout_s=120), 2, digest=7)
     send_whole(world, nbytes, bool(most))
-    if not most:
-        train(world, nbytes)
+    train(world, nbytes // 64 * 64)

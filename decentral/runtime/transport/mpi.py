@@ -158,6 +158,7 @@ class MPILink(Link):
             if not all(request.Test() for request in (*self._sends.values(), *self._puts.values())):
                 _UNSENT.append(self)  # MPI may still read these frames, if a neighbor ended before it received them
         self._receives.clear()
+        self._active.clear()  # a link may be closed twice
 
 
 class MPIGroup(WorldGroup):
