@@ -28,6 +28,8 @@ from decentral.experiment.training.task import Task
 from decentral.interface.double_precision import squared_norm
 from decentral.interface.local_problem import LossFunction, use_evaluation_mode
 from decentral.interface.sample_weights import MAX_PASS_SIZE, split_batch
+from decentral.runtime.launch.process_settings import return_freed_memory
+from decentral.runtime.pieces import LARGE_BYTES
 from decentral.seeding import build_generator
 from decentral.topology.analysis.spectrum import spectrum
 from decentral.topology.analysis.summary import mean_matrix_and_gap
@@ -52,12 +54,11 @@ def compute_gradient(
     inputs: Tensor,
     targets: Tensor,
     pass_size: int = MAX_PASS_SIZE,
-    out: Tensor | None = None,
 ) -> Tensor:
     """Compute the flat gradient `(d,)` of the mean loss on samples, in evaluation mode; the module stays as it is."""
     parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
     sizes = [parameter.numel() for parameter in parameters]
-    total = parameters[0].new_zeros(sum(sizes)) if out is None else out.zero_()
+    total = parameters[0].new_zeros(sum(sizes))
     parts = total.split_with_sizes(sizes)
     # cuDNN's recurrent layers have no gradient in evaluation mode.
     with use_evaluation_mode(module), torch.backends.cudnn.flags(enabled=False) if inputs.is_cuda else nullcontext():
@@ -72,6 +73,8 @@ def compute_gradient(
 def _add_and_drop(total: Tensor, share: float, gradient: Tensor) -> Tensor:
     """Return a stand-in, so that the gradients of all parameters are never in memory together."""
     total.add_(gradient.to_dense().reshape(-1), alpha=share)
+    if total.is_cpu and total.nbytes > LARGE_BYTES:
+        return_freed_memory()
     return gradient if gradient.is_sparse else gradient.new_zeros(()).expand(gradient.shape)
 
 

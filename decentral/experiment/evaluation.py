@@ -65,7 +65,6 @@ class Evaluator:
             is the same to the bit.
         counts_merge: whether the time and the bytes of the last averaged model are those of the run.
         sites: evaluator of nodes that have test samples of their own, if they do.
-        find_scratch: returns memory `(d,)` of a hosted node that a diagnostic may overwrite, if it has any.
         share: gives all processes what the recording one has observed; with it, all keep the averaged model.
     """
 
@@ -90,7 +89,6 @@ class Evaluator:
         self._driver, self._modules, self._observe = driver, modules, observe
         self._probe = Objective(task.build_module(), task.data.loss, task.build_batches(driver.hosted_nodes[0]))
         self._probe.release()
-        self.find_scratch: Callable[[int], Tensor | None] = lambda _: None
         self._predictions = "predictions" in diagnostics and task.data.classes is not None
         self._gradients = "gradients" in diagnostics
         self._sharpness = "sharpness" in diagnostics
@@ -223,7 +221,7 @@ class Evaluator:
 
     def _gradient(self, node: int, average: Tensor) -> Tensor:
         module, sample = self._build_averaged_module(average), draw_fixed_sample(self._task, node)
-        return compute_gradient(module, self._data.loss, *sample, self._task.pass_size, self.find_scratch(node))
+        return compute_gradient(module, self._data.loss, *sample, self._task.pass_size)
 
     def _compare_gradients(self, gradients: Mapping[int, Tensor], patience_s: float) -> dict[str, float | None]:
         """Compute heterogeneity and diversity from each hosted node's gradient `(d,)` at the averaged model."""

@@ -50,6 +50,7 @@ from decentral.experiment.training.segments import read_progress
 from decentral.experiment.training.traced_objective import TracedGradient, trace_optimizer
 from decentral.experiment.transport_names import gather_transports
 from decentral.interface.fused import warm_up
+from decentral.runtime import pieces
 from decentral.runtime.averaged_model import TrainedModules, load_buffers
 from decentral.runtime.cpu_share import limit_cpu
 from decentral.runtime.ddp.ddp_node import PlainStep
@@ -59,6 +60,7 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.events import log_event
 from decentral.runtime.initial_model import broadcast_initial_model
+from decentral.runtime.launch.process_settings import free_at_once
 from decentral.runtime.launch.world import World
 from decentral.runtime.simulator import (
     AsynchronousSimulator,
@@ -282,8 +284,6 @@ def _train_and_evaluate(
     evaluator = Evaluator(
         prepared.task, driver, modules, observe, prepared.diagnostics, prepared.topology, schedule, hub, estimator
     )
-    if world is not None and not algorithm.reads_gradient:  # no step is under way, and no state refers to it
-        evaluator.find_scratch = lambda node: objectives[node].latest_gradient
     evaluator.leave_out(algorithm.liars)
     evaluator.counts_merge, evaluator.share = algorithm.ends_with_merge, share
     evaluator.sites = SiteEvaluator(prepared, driver) if prepared.task.data.sites else None
@@ -295,6 +295,8 @@ def _train_and_evaluate(
             prepared.task, driver, objectives, observe, prepared.diagnostics, evaluator.sites, share
         )
     evaluate = meter.gather_before(evaluate)
+    if prepared.meta_vector().nbytes > pieces.LARGE_BYTES:
+        evaluate = _make_room(evaluate, objectives if world and not algorithm.reads_gradient else {})
     if timeline is not None:
         evaluate = timeline.time_calls("evaluate", evaluate)
     if world and world.transport.survive:
@@ -315,6 +317,18 @@ def _train_and_evaluate(
         load_buffers(trained[node], objectives[node].estimate_statistics(x, schedule.rounds))
     trained.averaged_model = evaluator.averaged_model
     return trained
+
+
+def _make_room(evaluate: EvaluateFunction, idle: Mapping[int, Objective]) -> EvaluateFunction:
+    """Let an evaluation use the memory of gradients, of nodes with no step under way and no state that refers to it."""
+
+    def measure(*args: Any, **kwargs: Any) -> None:
+        for objective in idle.values():
+            objective.release_gradients()
+        with free_at_once():
+            evaluate(*args, **kwargs)
+
+    return measure
 
 
 def _skip_failed_evaluations(evaluate: EvaluateFunction, driver: Driver) -> EvaluateFunction:

@@ -174,6 +174,10 @@ class Algorithm(Traits, ABC):
         """Return how often the node used information that was 0, 1, 2, ... steps old; empty for synchronous methods."""
         return []
 
+    def count_later_vectors(self, x: Tensor, peer: Peer) -> int:  # noqa: ARG002
+        """Return how many vectors like `x: (d,)` the state gets only once the node has heard from neighbors."""
+        return 0
+
     def read_statistics(self, state: Any, peer: Peer) -> dict[str, int | float]:  # noqa: ARG002
         """Return what `decentral.stats` has besides the keys of all methods, such as what a method has chosen."""
         return {}

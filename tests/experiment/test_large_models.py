@@ -1,6 +1,9 @@
 """A model that counts as large waits in files and is read in parts, which changes no result."""
 
+import json
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -32,6 +35,14 @@ def test_a_resumed_run_ends_as_that_of_a_small_model(
         place.simulate("large", resume=first.name)
 
 
+def test_evaluations_of_real_ranks_change_no_bit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    place = Place(tmp_path)
+    small = place.on_ranks("small")
+    monkeypatch.setattr(pieces, "LARGE_BYTES", 64)
+    large = place.on_ranks("large") / "models" / "node-1.safetensors"
+    torch.testing.assert_close(load_file(large), load_file(small / "models" / large.name), rtol=0, atol=0)
+
+
 def count_resident_bytes(x: torch.Tensor) -> int:
     maps = Path("/proc/self/smaps").read_text()
     return 1024 * int(re.findall(rf"(?ms)^{x.data_ptr():x}-.*?^Rss: *(\d+)", maps)[0])
@@ -57,3 +68,25 @@ def test_on_a_full_disk_it_stays_in_memory(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(stored_vectors, "TemporaryFile", lambda: Path("/dev/full").open("wb"))  # noqa: SIM115
     with pytest.warns(Notice, match="set TMPDIR"):
         assert torch.equal(store_copy(torch.arange(99.0)), torch.arange(99.0))
+
+
+MEMORY = """
+{nodes: 2, rounds: 6, evaluate_every: 3, batch_size: 1, data: digits, model: {name: mlp, hidden: [2400, 2400, 2400,
+ 2400, 2400, 2400, 2400]}, optimizer: {name: adamw, lr: 1.0e-5, fused: true}, algorithm: dsgd, topology: ring,
+ diagnostics: [], checkpoint: {every: 3}, compare: [{label: light, algorithm: {name: streaming, outer_momentum: 0}}]}
+"""
+
+
+@pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+def test_the_peak_memory_of_a_rank(tmp_path: Path) -> None:
+    (tmp_path / "memory.yaml").write_text(MEMORY)
+    command = [sys.executable, "-m", "decentral", "bench", "memory", "memory.yaml", "--json"]
+    measured = json.loads(subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, check=True).stdout)
+    _, ddp, dsgd, light, train = (peak / measured["parameter_bytes"] for peak in measured["peak_bytes"].values())
+    assert 4 < dsgd < 6.5
+    assert light < ddp
+    assert train < dsgd + 1
+    assert measured["explained_bytes"] / measured["parameter_bytes"] == pytest.approx(train, rel=0.15)

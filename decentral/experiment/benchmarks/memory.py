@@ -1,14 +1,13 @@
 """Peak memory of a rank in a plain loop, with DDP, in wrapped loops and in `decentral train`, on the same ranks.
 
 Each subject takes the experiment's rounds with a model and an optimizer of its own. Its peak is the highest resident
-memory of the process meanwhile, above that before. Wrapped loops end with their average.
+memory of the process meanwhile, above that before. Wrapped loops end with `zero_grad` and their average.
 """
 
-import ctypes
 import gc
 import re
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -29,13 +28,14 @@ from decentral.experiment.run import experiment_digest
 from decentral.experiment.training.ddp import ddp_group
 from decentral.integrations.loop.session import Session
 from decentral.interface.fused import warm_up
+from decentral.runtime.launch.process_settings import free_at_once, return_freed_memory
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 
 STATUS, RESET = Path("/proc/self/status"), Path("/proc/self/clear_refs")
-_M_MMAP_THRESHOLD = -3
 
 
+@free_at_once()  # so that freed tensors count for no later subject
 def bench_memory(world: World, experiment: Experiment, folder: Path, report: Callable[[str], None]) -> dict[str, Any]:
     """Measure all subjects on this rank, and return a document with the largest peaks of all ranks.
 
@@ -49,8 +49,6 @@ def bench_memory(world: World, experiment: Experiment, folder: Path, report: Cal
     """
     if not RESET.exists():
         raise MissingEnvironmentError(f"bench memory reads the peak in {STATUS}, which only Linux has")
-    with suppress(AttributeError):  # so that freed tensors count for no later subject
-        ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, 1 << 17)
     world, epochs = replace(world, on_linked=None), count(1)
     prepared = prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], ConsensusSteps(world))
     main = prepared[0]
@@ -89,8 +87,7 @@ def bench_memory(world: World, experiment: Experiment, folder: Path, report: Cal
 
 def _measure_peak(run: Callable[[], object]) -> int:
     gc.collect()
-    with suppress(AttributeError):
-        ctypes.CDLL(None).malloc_trim(0)
+    return_freed_memory()
     RESET.write_text("5")
     before = _read_bytes("VmRSS")
     run()
@@ -117,4 +114,5 @@ def _train_wrapped(prepared: PreparedRun, world: World, epochs: "count[int]") ->
     with closing(Session(world, epochs)) as session:
         parts = build_model_and_optimizer(prepared, session)
         _train(prepared, world.rank, parts)
+        parts[1].zero_grad()
         session.unwrap(parts[0])

@@ -103,16 +103,16 @@ def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
     own = prepared.task.for_node(node)
     frozen = sum(each.nbytes for each in own.initial_model.parameters() if not each.requires_grad)
     pieces = 4 * PIECE_BYTES if vector > LARGE_BYTES else 2 * vector
-    is_diagnosed = "gradients" in prepared.diagnostics and (
-        prepared.algorithm is None or prepared.algorithm.reads_gradient
-    )
+    is_large = vector > LARGE_BYTES and own.device_name == "cpu"
+    frees_gradient = is_large and prepared.algorithm is not None and not prepared.algorithm.reads_gradient
+    copies = 1 + ("gradients" in prepared.diagnostics) + prepared.is_asynchronous - frees_gradient
     # Adam's root and quotient of a parameter, or the gradients of one that autograd has yet to add.
     temporary = 2 * max(prod(block.shape) for block in own.layout) * own.dtype.itemsize
     return {
         "model": vector,
-        "initial model": vector,
+        "initial model": 0 if is_large else vector,  # or else in a file
         "frozen parameters": frozen * (1 if own.shares_frozen else 3),
-        "evaluation": (1 + is_diagnosed) * vector + max(pieces, temporary),
+        "evaluation": copies * vector + max(pieces, temporary),
         "gradient": vector,
         "optimizer": round(count_state_vectors(prepared.optimizer_factory) * vector),
         "algorithm": algorithm,
@@ -123,14 +123,15 @@ def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
 
 def _state_and_frame_bytes(prepared: PreparedRun, node: int) -> tuple[int, int]:
     """Return the bytes of the State without model and optimizer, after every edge's use, and of the largest message."""
-    if prepared.is_ddp:
+    if prepared.algorithm is None:
         return 0, 0
     if token_traffic.is_token_method(prepared):
         parts, largest = token_traffic.state_and_largest_frame(prepared, node)
         return sum(map(_count_tensor_bytes, parts)), largest
     dry, state = dry_run(prepared, node)
     parts = [getattr(state, field.name) for field in fields(state) if field.name not in ("x", "local")]
-    return sum(map(_count_tensor_bytes, parts)), dry.max_held_bytes
+    later = prepared.algorithm.count_later_vectors(state.x, prepared.build_peer(node)) * state.x.nbytes
+    return sum(map(_count_tensor_bytes, parts)) + later, dry.max_held_bytes
 
 
 def _count_tensor_bytes(value: object) -> int:

@@ -171,10 +171,13 @@ class Objective:
         """Let go of the latest vector; the module has no values until it is given the next."""
         self._views.release()
 
-    @property
-    def latest_gradient(self) -> Tensor | None:
-        """The memory `(d,)` of a step's first gradient; None before the first step."""
-        return self._gradients[0][0] if self._gradients else None
+    def release_gradients(self) -> None:
+        """Give the latest step's gradients new memory without values, which counts only once it is written."""
+        for gradient, _ in self._gradients:
+            if gradient.is_cpu and (storage := gradient.untyped_storage()).resizable():
+                nbytes = storage.nbytes()
+                storage.resize_(0)  # in place, since the optimizer has views of it
+                storage.resize_(nbytes)
 
     def deploy(self, x: Tensor) -> nn.Module:
         """Return the module with the deployed model of `x: (d,)`; without sparsity that is x."""

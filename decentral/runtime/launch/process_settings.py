@@ -11,6 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 _SET_PARENT_DEATH_SIGNAL = 1
+_TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
+_FREES_AT_ONCE = threading.Lock()  # held by the outermost context
 _FILES_OF_A_RANK, _FILES_OF_A_LINK = 30, 5
 _FILES_ON_MACOS = 10_240  # OPEN_MAX; its hard limit is infinite, which it may refuse, and its soft one is 256
 _LIBC = ctypes.CDLL(None) if sys.platform == "linux" else None  # loaded here: a fresh child must not load libraries
@@ -22,6 +24,29 @@ IS_COMMAND_LINE = threading.Event()
 def count_cores() -> int:
     """Return the number of cores that this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def return_freed_memory() -> None:
+    """Give back what glibc keeps of freed tensors below 32 MB; small ones split that, so that it is not used again."""
+    if (trim := getattr(_LIBC, "malloc_trim", None)) is not None:
+        trim(0)
+
+
+@contextmanager
+def free_at_once() -> Iterator[None]:
+    """Within the context, glibc keeps no freed tensors; afterwards as many as it would by itself."""
+    if (set_option := getattr(_LIBC, "mallopt", None)) is None or not _FREES_AT_ONCE.acquire(blocking=False):
+        yield
+        return
+    return_freed_memory()
+    set_option(_MMAP_THRESHOLD, 1 << 17)
+    try:
+        yield
+    finally:
+        return_freed_memory()
+        set_option(_MMAP_THRESHOLD, 1 << 25)
+        set_option(_TRIM_THRESHOLD, 1 << 26)
+        _FREES_AT_ONCE.release()
 
 
 def raise_file_limit() -> None:

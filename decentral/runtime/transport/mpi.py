@@ -176,7 +176,7 @@ class MPIGroup(WorldGroup):
         self._comm = self._own or mpi_context.comm
 
     def all_reduce(self, x: Tensor, timeout_s: float) -> None:
-        for part in x.view(-1).split(MOST_COUNT) if x.numel() > MOST_COUNT else (x,):
+        for part in torch.split(x.view(-1), MOST_COUNT) if x.numel() > MOST_COUNT else (x,):
             self._perform(partial(self._comm.Iallreduce, load_mpi().IN_PLACE, part.numpy()), timeout_s)
 
     def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:

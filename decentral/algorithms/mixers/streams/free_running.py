@@ -148,6 +148,11 @@ class Streams(PacingOptions, StreamMixer):
     def weigh_model(self, state: StreamsState) -> float:
         return OUTDATED_WEIGHT if state.is_outdated else 1.0
 
+    def count_later_vectors(self, x: Tensor, peer: Peer) -> int:
+        streams = self._plan(peer.node, len(x)).streams.values()
+        outer = 2 if self.outer_lr != 1 else int(bool(self.outer_momentum))
+        return outer + sum(stream.bits < 16 and len(stream.members) > 1 for stream in streams)
+
     def staleness(self, state: StreamsState) -> list[int]:
         return [*state.staleness]
 
