@@ -212,3 +212,14 @@ def test_a_run_that_survives_sees_the_numbers_in_a_message() -> None:
     assert method.decode_payload(payload, values, peer)[0].isnan().all()
     with pytest.raises(ValueError, match="bytes are not 13 numbers of 16 bits"):
         method.decode_payload((payload[0], payload[1][:-1]), values, peer)
+
+
+def test_it_sees_those_of_a_last_fragment_with_fewer_scales() -> None:
+    topology, x = graph("path-2"), torch.randn(900, generator=torch.Generator().manual_seed(0))
+    method = STREAMING_METHODS["streaming"](local=sgd(0.1), fragment=600).for_topology(topology)
+    packed = Numbers.encode(x[600:], torch.empty(LEVELS[16].count_bytes(600), dtype=torch.uint8), 16).packed
+    last, beyond = (next(bundle_letters([(Head(Act.OFFER, 16, fragment=k), packed)], bundles=False)) for k in (1, 2))
+    peer = peer_at(topology, 0, LAYOUTS["one block"])
+    torch.testing.assert_close(method.decode_payload(last, x, peer)[0], x[600:], rtol=0, atol=1e-3)
+    with pytest.raises(ValueError, match="fragment 2 of 2"):
+        method.decode_payload(beyond, x, peer)

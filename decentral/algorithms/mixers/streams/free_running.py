@@ -159,11 +159,14 @@ class Streams(PacingOptions, StreamMixer):
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
         if len(payload) == 1:
             return payload
-        length, decoded = self._plan(peer.node, len(x)).parts[0].stop, []
+        parts, decoded = self._plan(peer.node, len(x)).parts, []
         for head, packed in read_letters(payload)[0]:
             assert packed is not None
-            if head.bits not in LEVELS or LEVELS[head.bits].count_bytes(length) != len(packed):
-                raise ValueError(f"its {len(packed)} bytes are not {length} numbers of {head.bits} bits")
+            if head.bits not in LEVELS or LEVELS[head.bits].count_bytes(parts[0].stop) != len(packed):
+                raise ValueError(f"its {len(packed)} bytes are not {parts[0].stop} numbers of {head.bits} bits")
+            if head.fragment >= len(parts):
+                raise ValueError(f"it has fragment {head.fragment} of {len(parts)}")
+            length = len(x[parts[head.fragment]])  # the last one may have fewer scales
             decoded.append(Numbers(head.bits, False, packed).add_to_(torch.zeros(length)))
         return tuple(decoded)
 
