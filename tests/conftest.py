@@ -9,6 +9,7 @@ from collections.abc import Generator
 
 import pytest
 
+from decentral.runtime.launch.mpi_library import LIBRARY_VARIABLE
 from tests.combinations import mark_long_cases
 
 
@@ -35,6 +36,15 @@ def _unconfigured_logging(request: pytest.FixtureRequest) -> Generator[None, Non
         if "caplog" not in request.fixturenames:
             patch.setattr(logging.getLogger("decentral"), "hasHandlers", lambda: False)
         yield
+
+
+@pytest.fixture(autouse=True)
+def _own_mpi_library() -> Generator[None, None, None]:
+    """Forget the library that a test's rank has chosen: a later test's mpirun may belong to another one."""
+    chosen = LIBRARY_VARIABLE in os.environ
+    yield
+    if not chosen:
+        os.environ.pop(LIBRARY_VARIABLE, None)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
