@@ -54,13 +54,13 @@ class DDPCommunication:
         self.transport: str | None = None
 
     def build(self, module: nn.Module) -> DistributedDataParallel:
-        """Return the module within DDP."""
+        """Return the module within DDP; all ranks must have the same parameters and buffers."""
         if next(module.parameters()).is_mps and os.environ.get(_MPS_FALLBACK) != "1":
             raise ConfigError(
                 "found `ddp` with a model on mps, where torch has no all-reduce; use the method `allreduce`, or set "
                 f"{_MPS_FALLBACK}=1"
             )
-        model = DistributedDataParallel(module, bucket_cap_mb=self._options.bucket_mb)
+        model = DistributedDataParallel(module, init_sync=False, bucket_cap_mb=self._options.bucket_mb)
         is_paced = self.averager is not None and self.averager.is_paced
         averager = None if self._options.compression in _NEEDS_TORCH_GROUP and not is_paced else self.averager
         self.transport = describe_torch_backend() if averager is None else averager.name

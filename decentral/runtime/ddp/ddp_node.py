@@ -19,6 +19,7 @@ from decentral.interface.peer import Computation, Gradient, Peer
 from decentral.optim.state import match_strides
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.drivers.driver import Driver
+from decentral.runtime.initial_model import broadcast_initial_model
 from decentral.runtime.node import Node
 
 
@@ -72,6 +73,7 @@ class DDPNode(Node):
 
     def connect(self, communication: DDPCommunication, module: nn.Module) -> None:
         """Put the module with the parameters into DDP; all ranks call it together."""
+        broadcast_initial_model(self.driver, module)  # DDP would also send what all have, such as pretrained weights
         self.model = communication.build(module)
         self.every, self._count_bytes = communication.every, communication.count_bytes
 
