@@ -1,0 +1,29 @@
+"""A reader types the commands of the guide to fine-tuning."""
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.docs.test_commands import copy_checkout, type_commands
+from tests.docs.test_manual import ROOT, blocks
+
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(900)]
+PAGE = ROOT / "docs" / "fine-tuning.md"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="the network lab needs root")
+def test_two_hosts_outlive_the_first_and_the_result_loads(tmp_path: Path) -> None:
+    copy_checkout(tmp_path)
+    (tmp_path / "finetune.py").write_text(next(iter(blocks(PAGE, "python"))))
+    fetch, *rest = next(iter(blocks(PAGE, "sh"))).replace("sudo ", "").splitlines()
+    if type_commands(fetch, tmp_path).returncode:
+        pytest.skip("distilgpt2 cannot be fetched")
+    done = type_commands("\n".join(rest), tmp_path)
+    assert done.returncode == 0, done.stdout[-3000:]
+    losses = {host: (float(a), float(b)) for host, a, b in re.findall(r"host (\d): .* (\S+) to (\S+)", done.stdout)}
+    assert losses.keys() == {"1", "2"}
+    assert losses["1"] == losses["2"]
+    assert losses["1"][1] < losses["1"][0] - 0.2
+    assert "'generated_text': 'A class can" in done.stdout
