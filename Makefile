@@ -8,7 +8,8 @@ export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile a
 .PHONY: run test collect test-long test-release test-extras test-conda test-lowest lint bench clean
 
 run: $(VENV)/installed
-	$(BIN)/decentral speedup quickstart
+	$(BIN)/decentral speedup unequal_links
+	@echo "On equal links, with skewed data or unequal speeds, gossip does not win:"; echo "see docs/results.md#situations"
 
 test: $(VENV)/installed
 	$(MAKE) --no-print-directory -j 2 lint collect

@@ -107,7 +107,7 @@ Stragglers = Annotated[
     ),
 ]
 Tune = Annotated[
-    bool, typer.Option("--tune", help="First choose each method's learning rate from the file's `tune:` grid.")
+    bool, typer.Option("--tune", help="First choose each method's settings by the trials of the file's `tune:`.")
 ]
 Resume = Annotated[
     Path | None,

@@ -38,6 +38,12 @@ def speedup(
     set_: Overrides = None,
     nproc: Nproc = None,
     out: Out = None,
+    resume: Annotated[
+        Path | None, typer.Option("--resume", metavar="RUN", help="Go on in this folder, and repeat no finished run.")
+    ] = None,
+    continue_: Annotated[
+        bool, typer.Option("--continue", help="The same, if a comparison has begun in --out.")
+    ] = False,
     json: AsJson = False,
     simulated: Annotated[
         bool, typer.Option("--simulated", help="Simulate the nodes in this process: no DDP, and no wall-clock times.")
@@ -64,6 +70,7 @@ def speedup(
     from decentral.experiment.jobs.speedup import measure_speedup
 
     overrides = add_emulation(add_straggler_override(set_ or [], straggler), emulate)
+    out, continues = _choose_folder(out, resume, continue_), continue_ or resume is not None
     traced = parse_trace_rounds(trace, trace_rounds)
     lab = build_lab(netlab, rate=rate, latency=latency, jitter=jitter, loss=loss)
     if predict:
@@ -72,15 +79,28 @@ def speedup(
     if simulated:
         real: dict[str, object] = {"--nproc": nproc, "--netlab": netlab, "--emulate": emulate, "--trace": traced}
         _refuse_when_simulated(real | {"--predict": predict or None})
-        report_comparison(_simulate(file, load_experiment(file, overrides), overrides, out, tune), json)
+        report_comparison(_simulate(file, load_experiment(file, overrides), overrides, out, tune, continues), json)
         return
-    folder = measure_speedup(file, overrides, out=out, tune=tune, nproc=nproc, lab=lab, traced_rounds=traced)
+    folder = measure_speedup(
+        file, overrides, out=out, tune=tune, nproc=nproc, lab=lab, traced_rounds=traced, continues=continues
+    )
     if folder is not None:
         if predict:
             _predict(file, predicted, overrides, folder)
         report_comparison(folder, json)
         if traced and not json:
             stdout().print(f"traced; decentral trace merge {folder}/METHOD/seed-SEED")
+
+
+def _choose_folder(out: Path | None, resume: Path | None, continues: bool) -> Path | None:
+    from decentral.experiment.jobs.resuming import parse_resume_point
+    from decentral.experiment.results.run_folder import check_begun
+
+    if parse_resume_point(resume, None, out) is not None and resume is not None:
+        check_begun(resume)
+    elif continues and out is None:
+        raise ConfigError("--continue without --out; give the run folder with --out RUN")
+    return resume or out
 
 
 def _check_predict(loaded: "LoadedExperiment", tune: bool) -> None:
@@ -115,18 +135,21 @@ def _refuse_when_simulated(options: dict[str, object]) -> None:
         raise ConfigError(f"{' '.join(given)} with --simulated, which starts no processes; leave one of them out")
 
 
-def _simulate(file: Path, loaded: "LoadedExperiment", overrides: list[str], out: Path | None, tune: bool) -> Path:
+def _simulate(
+    file: Path, loaded: "LoadedExperiment", overrides: list[str], out: Path | None, tune: bool, continues: bool
+) -> Path:
     from decentral.experiment.jobs import ranks
     from decentral.experiment.simulation import compare_experiment
 
     ranks.warn_of_separate(None, ranks.ONE_SIMULATOR_REMEDY)
     command = ranks.format_command("speedup", file, overrides, ["--simulated", *(["--tune"] if tune else [])])
     with show_progress(loaded.experiment.rounds) as progress:
-        return compare_experiment(loaded, out, command, progress, tune)
+        return compare_experiment(loaded, out, command, progress, tune, continues)
 
 
 def report_comparison(folder: Path, json: bool) -> None:
     """Write the report of a finished comparison, and print its table or document."""
+    from decentral.experiment.report.headline import build_headline
     from decentral.experiment.report.page import write_report
     from decentral.experiment.report.terminal_table import (
         build_comparison_table,
@@ -145,4 +168,5 @@ def report_comparison(folder: Path, json: bool) -> None:
     for table in filter(None, (build_table_of_sites(comparison), build_predicted_table(comparison))):
         stdout().print()
         print_captioned(table)
+    stdout().print(f"\n{build_headline(comparison)}")
     stdout().print(f"report: {page}", soft_wrap=True)

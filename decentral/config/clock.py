@@ -126,7 +126,8 @@ class Clock(Section):
     links: list[LinkTime] = Field([])
     """Links with other values."""
     all_reduce: Literal["ring", "fastest"] = "ring"
-    """Algorithm of centralized methods: ring, as in gloo; fastest: the faster of a ring and of recursive halving."""
+    """Algorithm of centralized methods and of merges: ring, as in gloo; fastest: the best of a ring, recursive halving
+    and all links at once, if need be with the slowest node as a leaf."""
     loss: float = Field(0.0, ge=0, le=0.9)
     """Share of messages and acknowledgments lost on any link, which repeats each message until it is acknowledged."""
     retransmit_s: float = Field(0.05, gt=0)
@@ -137,3 +138,8 @@ class Clock(Section):
     """Whether to write each gradient, message and step with its time to `events.jsonl` in the run folder."""
     replay: Path | None = None
     """Event log that replaces all times above."""
+
+    @property
+    def is_steady(self) -> bool:
+        """Whether equal rounds take equally long."""
+        return self.varies.name == "constant" and not (self.stragglers or self.crashes or self.loss or self.replay)

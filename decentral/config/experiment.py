@@ -101,7 +101,7 @@ class Metric(OwnCode):
     better: Literal["higher", "lower"] = "higher"
     """Which values are better: those of the worst node and the best method depend on it. Lower for those two."""
     target: float | None = None
-    """Score that every node's own model must reach, in place of the experiment's `target`."""
+    """Score to reach, in place of the experiment's `target`."""
 
     @model_validator(mode="before")
     @classmethod
@@ -112,19 +112,23 @@ class Metric(OwnCode):
 
 
 class Tune(Section):
-    """Choice of each method's learning rate by `speedup --tune`: the best of a grid on validation samples.
+    """Choice of each method's settings by `speedup --tune`: the best of some trials on validation samples.
 
-    The best rate takes every node's own model to the `target` in the fewest rounds. Where that decides nothing, the
-    worst node's score does, or without a target that of the averaged model; then the loss, then the lower rate. The
-    test set is not used.
+    The best trial takes `target_model` to the `target` first. Where that decides nothing, its score does, or without a
+    target that of the averaged model; then the loss, which alone decides after `budget_s`. The test set is not used.
     """
 
-    lr: list[Annotated[float, Field(gt=0)]] = Field(min_length=2)
+    lr: list[Annotated[float, Field(gt=0)]] | None = Field(None, min_length=2)
     """Grid of learning rates, which replace every method's `optimizer.lr`."""
+    trials: int | None = Field(None, ge=2)
+    """In place of a grid: the most trials of each method, in a search that begins at its own settings. It moves in turn
+    lr, every, bits, outer_momentum, outer_lr, server_lr and buffer, where the method has them."""
+    only: dict[str, Annotated[list[str], Field(min_length=1)]] = Field({})
+    """Those of these settings that the search moves, by a method's label, such as `{streaming auto: [lr]}`."""
     validation: float = Field(0.2, gt=0, lt=1)
     """Share of training samples set aside for validation, before the others are dealt to the nodes."""
     seeds: list[Annotated[int, Field(ge=0, lt=2**31)]] | None = Field(None, min_length=1)
-    """Seeds of the tuning runs; by default the first two of the experiment's, or its only one and the next number."""
+    """Seeds of the tuning runs; by default the two numbers after the experiment's largest, which are not reported."""
     seed: int | None = Field(None, ge=0, lt=2**31)
     """The same, if it is a single one."""
     rounds: int | None = Field(None, ge=1)
@@ -141,6 +145,8 @@ class Method(Section):
     optimizer: Annotated[Optimizer, NameShorthand] | None = None
     participation: Annotated[Participation, ParticipationShorthand] | None = None
     """Nodes that take part in this method; 1 for all."""
+    nodes: int | None = Field(None, ge=1)
+    """Leaves the last nodes out, such as slow ones: so many share all samples. Only in simulated runs."""
     order: DataOrder | None = None
     """Order of this method's samples; `default` for that without the key."""
     adaptive_batch: AdaptiveBatch | None = None
@@ -172,16 +178,22 @@ class Experiment(Section):
     """Rounds between evaluations on the test set, which do not count as training time."""
     duration_s: float | None = Field(None, gt=0)
     """Seconds of the run's clock that asynchronous methods run; by default they run for `rounds` steps of each node."""
+    budget_s: float | None = Field(None, gt=0)
+    """Seconds that each method of `speedup` trains, before its merge. The learning-rate schedule, which is laid out
+    over `rounds`, is stretched to that time; a method with rounds takes no more of them."""
     evaluate_every_s: float | None = Field(None, gt=0)
-    """Seconds between evaluations of runs with duration_s; by default a twentieth of it."""
+    """Seconds between evaluations of runs with duration_s or budget_s; by default a twentieth of it."""
     diagnostics: list[Literal["gradients", "predictions", "edges", "sharpness"]] = Field(["gradients", "predictions"])
     """Further measures of evaluations, not counted as training time. gradients: their heterogeneity and diversity, on
     up to 256 samples per node, for one more mean over all nodes. predictions: disagreement with the averaged model.
     edges: a bound on the consensus distance from neighbors' differences; real processes need one more mean per node.
     sharpness: tr H and tr(H Xi) at the averaged model, for 32 Hessian-vector products per node and 16 more means."""
     target: float | None = None
-    """Target score that every node's own model must reach: least accuracy or, for regression, largest test loss. For a
-    loss or a perplexity with classes, give `metric` the target."""
+    """Target score: least accuracy or, for regression, largest test loss. For a loss or a perplexity with classes, give
+    `metric` the target."""
+    target_model: Literal["merged", "every-node"] = "every-node"
+    """Which time to the target leads; tables have both. merged: until the mean of all models has it, with the time of
+    one merge. every-node: until every node's own model has it."""
     metric: Annotated[Metric, NameShorthand] | None = None
     """A score beside accuracy: loss, perplexity, or your own as `module:function`."""
     dtype: Literal["float32", "float64"] = "float32"
@@ -231,8 +243,11 @@ class Experiment(Section):
         [{"algorithm": {"name": "allreduce"}}, {"algorithm": {"name": "ddp"}}], validate_default=True
     )
     """Centralized methods that `speedup` compares with."""
+    limit: bool = False
+    """Whether `speedup` also simulates all-reduce over a network that costs nothing. Its time to the target over that
+    of a method is the method's efficiency; with `budget_s` and no target, its time to the method's last test loss."""
     tune: Tune | None = None
-    """Learning rates from which `speedup --tune` chooses one for each method; other commands ignore them."""
+    """Trials by which `speedup --tune` chooses the settings of each method; other commands ignore them."""
     transport: Annotated[Transport, NameShorthand] = Transport()
     clock: Clock | None = None
     """Virtual time of simulated runs, which have none by default; real processes use wall-clock time."""

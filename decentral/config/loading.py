@@ -23,6 +23,7 @@ from decentral.config import (
     Section,
     Shift,
     TableFile,
+    Tune,
 )
 from decentral.config.data import NODE
 from decentral.config.document import Document, format_key_path
@@ -171,6 +172,8 @@ def _find_faults_of_sites(experiment: Experiment) -> Iterator[Fault]:
     for key in ("partition", "shift", "unlabeled"):
         if getattr(experiment, key) is not None:
             yield Fault((key,), f"found local data, which stays at each node as it is; remove {key}")
+    if experiment.limit:
+        yield Fault(("limit",), "found local data, which no process can simulate alone; remove limit")
     if experiment.transport.vacant:
         yield Fault(("transport", "vacant"), "found local data, on which all nodes agree at the start; remove vacant")
 
@@ -181,6 +184,7 @@ def _find_contradictions(experiment: Experiment) -> Iterator[Fault]:
     yield from _find_empty_or_repeated_methods(experiment)
     yield from _find_empty_shift(experiment)
     yield from _find_unused_durations(experiment)
+    yield from _find_faults_of_tuning(experiment.tune)
     if experiment.metric is not None and None not in (experiment.target, experiment.metric.target):
         yield Fault(("metric", "target"), "found another target in the experiment; remove one of the two")
     if experiment.targets is not None and not isinstance(experiment.data, OwnCode | TableFile | DataFolder):
@@ -208,7 +212,12 @@ def _find_empty_shift(experiment: Experiment) -> Iterator[Fault]:
 
 def _find_unused_durations(experiment: Experiment) -> Iterator[Fault]:
     """Find durations without effect: evaluate_every_s without duration_s, or both if all methods run in rounds."""
-    if experiment.evaluate_every_s is not None and experiment.duration_s is None:
+    has_target = experiment.target is not None or (experiment.metric and experiment.metric.target) is not None
+    if experiment.limit and not has_target and experiment.budget_s is None:
+        yield Fault(("limit",), "found neither a target nor budget_s, by which it is compared; give one of them")
+    if None not in (experiment.duration_s, experiment.budget_s):
+        yield Fault(("duration_s",), "found budget_s too, which is the time of every method; remove one of the two")
+    if experiment.evaluate_every_s is not None and experiment.duration_s is None and experiment.budget_s is None:
         yield Fault(("evaluate_every_s",), "found no duration_s; without it, evaluations follow evaluate_every")
     entries = [*experiment.compare, *experiment.baselines]
     named = [experiment.algorithm, *(entry.algorithm for entry in entries if entry.algorithm is not None)]
@@ -220,6 +229,14 @@ def _find_unused_durations(experiment: Experiment) -> Iterator[Fault]:
         f"found {experiment.duration_s:g} s, but {experiment.algorithm.name} and all methods compared with it run for "
         f"{experiment.rounds} rounds; remove {keys}, or use an asynchronous method, such as swift",
     )
+
+
+def _find_faults_of_tuning(tune: Tune | None) -> Iterator[Fault]:
+    if tune is not None and (tune.lr is None) == (tune.trials is None):
+        found = "neither lr nor trials" if tune.lr is None else "both lr and trials"
+        yield Fault(("tune",), f"found {found}; give a grid such as lr: [0.01, 0.1, 1], or a search such as trials: 8")
+    elif tune is not None and tune.only and tune.trials is None:
+        yield Fault(("tune", "only"), "found a grid, which has only learning rates; remove only, or give trials")
 
 
 def _find_repeated_seeds(seeds: list[int]) -> Iterator[Fault]:
@@ -237,6 +254,8 @@ def _find_empty_or_repeated_methods(experiment: Experiment) -> Iterator[Fault]:
             path: KeyPath = (key, index)
             if all(value is None for name, value in method if name != "label"):
                 yield Fault(path, "names nothing to compare; required: at least one of algorithm, topology, optimizer")
+            if (method.nodes or 0) > experiment.nodes:
+                yield Fault((*path, "nodes"), f"found {method.nodes}; required: at most the {experiment.nodes} nodes")
             if method.label in labels:
                 other = format_key_path(labels[method.label])
                 yield Fault(

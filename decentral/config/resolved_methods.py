@@ -21,6 +21,7 @@ class ResolvedMethod:
         label: name in tables, unique in the experiment.
         baseline: True if the file lists the method under `baselines`.
         participation: None if all nodes take part.
+        nodes: number of the first nodes that train alone; None for all.
     """
 
     label: str
@@ -30,6 +31,7 @@ class ResolvedMethod:
     baseline: bool
     participation: Participation | None = None
     local_training: LocalTraining = field(default_factory=LocalTraining)
+    nodes: int | None = None
 
     @property
     def stepping_algorithm(self) -> Algorithm:
@@ -59,6 +61,7 @@ def resolve_methods(experiment: Experiment) -> list[ResolvedMethod]:
             baseline=index > len(experiment.compare),
             participation=_resolve_participation(entry, experiment, index > len(experiment.compare)),
             local_training=LocalTraining.resolve(entry, experiment),
+            nodes=entry.nodes,
         )
         for index, entry in enumerate(entries)
     ]
@@ -118,7 +121,8 @@ def _describe(method: ResolvedMethod) -> str:
     """Describe a method by its algorithm, options and graph, such as `dsgd awc ring tau=4`."""
     graph = " ".join([Path(method.topology.name).stem, *describe_schedule(method.topology)])
     present = method.participation.describe() if method.participation else ""
-    return " ".join(filter(None, [*label_words(method.algorithm, graph), present]))
+    fewer = f"on {method.nodes} nodes" if method.nodes else ""
+    return " ".join(filter(None, [*label_words(method.algorithm, graph), present, fewer]))
 
 
 def label_words(algorithm: Algorithm, graph: str) -> list[str]:

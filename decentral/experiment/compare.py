@@ -10,12 +10,14 @@ from itertools import count
 from pathlib import Path
 
 from decentral.config import Experiment
-from decentral.config.resolved_methods import ResolvedMethod, resolve_methods, with_common_learning_rate
+from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.data.dataset import Data
 from decentral.errors import DivergedError
+from decentral.experiment.budget import Budget
 from decentral.experiment.consensus_steps import load_consensus_steps
 from decentral.experiment.data_distribution import compute_data_distribution
 from decentral.experiment.evaluation import EvaluationCallback
+from decentral.experiment.finished_runs import FinishedRuns
 from decentral.experiment.preparation import PreparedRun, prepare_all
 from decentral.experiment.privacy_claims import account_privacy, is_private, keep_ledger
 from decentral.experiment.recorded_encoding import save_encoding
@@ -47,9 +49,10 @@ from decentral.experiment.results.throughput import has_unequal_speeds, remove_t
 from decentral.experiment.run import experiment_digest, run_rank, simulate
 from decentral.experiment.simulator_setup import clock_kind
 from decentral.experiment.sites import load_own_site
+from decentral.experiment.stragglers import add_stragglers
 from decentral.experiment.stream_plans import add_plans
 from decentral.experiment.tracing.recording import TraceSettings
-from decentral.experiment.tuning import Progress, TunedMethods, tune
+from decentral.experiment.tuning import Progress, TunedMethods, list_untuned_methods, tune
 from decentral.runtime.averaged_model import TrainedModules
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
@@ -95,13 +98,13 @@ def compare_on_ranks(
 ) -> Comparison:
     """Run every method at every seed, as one of the ranks; rank 0 writes the comparison into the folder.
 
-    A run that diverges is recorded as such, and the others follow.
+    A run that diverges is recorded as such, and the others follow. One that the folder has is not repeated.
 
     Args:
         command: command that reproduces the comparison, for the report.
         trace_rounds: rounds to keep of each run's timeline; None for no timelines.
         log: called with one line for each consensus step that a method uses.
-        tuning: whether each method's learning rate is first chosen from the experiment's grid.
+        tuning: whether each method's settings are first chosen by the experiment's `tune:`.
 
     Raises:
         ConfigError: bad input, found before the first run of its seed.
@@ -117,12 +120,12 @@ def compare_on_ranks(
         return run_rank(world, method, next(epochs), experiment_digest(experiment), observe)
 
     steps, chosen = load_consensus_steps(folder, world, log), TunedMethods(resolve_methods(experiment))
-    data = load_own_site(experiment, world)
+    data, budget = load_own_site(experiment, world), Budget(trial, world.broadcast_text)
+    finished = FinishedRuns(folder, repr(read_network()), world.rank == 0, world.broadcast_text)
     if tuning:
-        untuned = resolve_methods(with_common_learning_rate(experiment))
-        chosen = tune(experiment, untuned, folder, trial, steps, progress, world.broadcast_text)
+        chosen = tune(experiment, list_untuned_methods(experiment), finished, budget, steps, progress)
     recording = Recording(folder, command, progress, writes=world.rank == 0)
-    return _compare_methods(experiment, recording, chosen, perform, steps, data)
+    return _compare_methods(experiment, recording, chosen, perform, steps, budget, finished, data)
 
 
 def compare_simulated(
@@ -136,7 +139,7 @@ def compare_simulated(
     """Run every method but DDP at every seed in the simulator, and write the comparison into the folder.
 
     Args:
-        tuning: whether each method's learning rate is first chosen from the experiment's grid.
+        tuning: whether each method's settings are first chosen by the experiment's `tune:`.
         candidates: methods to run; by default those of the experiment.
 
     Raises:
@@ -144,15 +147,17 @@ def compare_simulated(
     """
     steps, experiment = load_consensus_steps(folder), add_plans(experiment, resolve_methods(experiment))
     chosen = TunedMethods(candidates or select_simulatable(resolve_methods(experiment)))
+    clock, finished = add_stragglers(experiment), FinishedRuns(folder, "simulated")
+    budget = Budget(simulate, is_steady=clock is not None and clock.is_steady)
     if tuning:
-        untuned = select_simulatable(resolve_methods(with_common_learning_rate(experiment)))
-        chosen = tune(experiment, untuned, folder, simulate, steps, progress)
+        untuned = select_simulatable(list_untuned_methods(experiment))
+        chosen = tune(experiment, untuned, finished, budget, steps, progress)
 
     def perform(method: PreparedRun, run_folder: Path) -> Runner:
         return partial(simulate, method, folder=run_folder)
 
     recording = Recording(folder, command, progress, clock_kind(experiment))
-    return _compare_methods(experiment, recording, chosen, perform, steps)
+    return _compare_methods(experiment, recording, chosen, perform, steps, budget, finished)
 
 
 def select_simulatable(candidates: Sequence[ResolvedMethod]) -> list[ResolvedMethod]:
@@ -166,17 +171,24 @@ def _compare_methods(
     chosen: TunedMethods,
     perform: RunnerFactory,
     steps: ConsensusSteps,
+    budget: Budget,
+    finished: FinishedRuns,
     data: Data | None = None,
 ) -> Comparison:
     results: dict[str, list[SeedResult]] = {method.label: [] for method in chosen.methods}
+
+    def run(name: str, method: PreparedRun) -> SeedResult:
+        method = budget.fit(method)
+        return run_and_record(
+            recording, name, method, perform(recording.follow(method, name), recording.folder / name)
+        )[0]
+
     for turn, seed in enumerate(experiment.seeds):
         prepared = prepare_all(experiment, chosen.methods, seed, steps, data)
         order = list(enumerate(prepared))
         for index, method in order[turn % len(order) :] + order[: turn % len(order)]:
             name = f"{method_folder_name(index, method.label)}/seed-{seed}"
-            runner = perform(recording.follow(method, name), recording.folder / name)
-            result, _ = run_and_record(recording, name, method, runner)
-            results[method.label].append(result)
+            results[method.label].append(finished.find_or_run(name, method, partial(run, name, method)))
         document = write_comparison(recording, prepared, results, chosen)  # also for a comparison that ends early
     return document
 
@@ -276,8 +288,10 @@ def write_comparison(
         seeds=sorted({run.seed for runs in results.values() for run in runs}),
         score=score,
         target=find_target(experiment),
+        target_model=experiment.target_model,
+        budget_s=experiment.budget_s if chosen else None,
         metric=metric,
-        evaluate_every=None if prepared[0].is_timed else experiment.evaluate_every,
+        evaluate_every=None if prepared[0].is_timed or (chosen and experiment.budget_s) else experiment.evaluate_every,
         parameters=first.parameter_count,
         models=len(first.initial_models),
         versions={**collect_versions(), **first.data.versions},

@@ -17,7 +17,13 @@ from decentral.experiment.diagnostics import (
     summarize_accuracies,
 )
 from decentral.experiment.local_training.weight_matching import build_matching, is_matched
-from decentral.experiment.results.comparison import AsynchronousProgress, ControlStatistics, Evaluation, TokenLocation
+from decentral.experiment.results.comparison import (
+    AsynchronousProgress,
+    ControlStatistics,
+    Evaluation,
+    MergeCost,
+    TokenLocation,
+)
 from decentral.experiment.results.paired_ratio import to_finite
 from decentral.experiment.sharpness import measure_sharpness
 from decentral.experiment.site_evaluation import SiteEvaluator
@@ -29,7 +35,7 @@ from decentral.experiment.training.task import Task
 from decentral.interface.absence import average_losses, read_loss
 from decentral.interface.double_precision import squared_norm
 from decentral.runtime.averaged_model import StateDict, average_buffers, average_vectors, keep_state_dict, load_buffers
-from decentral.runtime.drivers.driver import Driver
+from decentral.runtime.drivers.driver import Driver, Simulator
 from decentral.runtime.matched_models import match_models
 from decentral.runtime.merge import merge_models
 from decentral.runtime.pieces import split_large
@@ -64,6 +70,8 @@ class Evaluator:
         averaged_model: final averaged model, in the process that recorded it; None if the mean of the nodes' own models
             is the same to the bit.
         counts_merge: whether the time and the bytes of the last averaged model are those of the run.
+        records_merge: whether the last evaluation tells what a merge costs, for which it makes one in any case.
+        merge: makes it.
         sites: evaluator of nodes that have test samples of their own, if they do.
         share: gives all processes what the recording one has observed; with it, all keep the averaged model.
     """
@@ -83,7 +91,8 @@ class Evaluator:
         self._training_schedule, self._serving = schedule, hub
         self.averaged_model: StateDict | None = None
         self.sites: SiteEvaluator | None = None
-        self.counts_merge, self._merge_bytes = False, 0
+        self.counts_merge, self.records_merge, self._merge_bytes = False, False, 0
+        self.merge = merge_models
         self.share: ShareFunction | None = None
         self._task, self._data = task, task.data.with_test_samples_on(task.device)
         self._driver, self._modules, self._observe = driver, modules, observe
@@ -132,11 +141,9 @@ class Evaluator:
             buffers = {node: matching.permute(buffers[node], orders.get(node, {})) for node in buffers}
         vectors = {node: vector for node, (vector, _) in shares.items()} if shares else models
         weights = {node: weight for node, (_, weight) in shares.items()} if shares else None
-        if self.counts_merge and self._is_last(round, seconds, free):
-            average, merge_s, self._merge_bytes = merge_models(self._driver, vectors, weights, self._task.layout)
-            seconds += merge_s
-        else:
-            average = average_vectors(self._driver, vectors, weights)
+        average, cost = self._average(vectors, weights, self._is_last(round, seconds, free))
+        if cost is not None and cost.is_counted:
+            seconds, self._merge_bytes = seconds + cost.seconds, cost.bytes
         average = average.to(next(iter(models.values())).dtype)
         self._buffers = average_buffers(self._driver, buffers, self._serving)
         self._buffers |= self._estimator.estimate_for_average(average, round) if self._estimator else {}
@@ -158,8 +165,9 @@ class Evaluator:
         patience_s = TIMEOUT_FACTOR * (perf_counter() - began)
         nodes, living = self._driver.gather(own, patience_s), self._driver.living_nodes
         # From here on all nodes go on together, so that further means need no longer timeout than in a round.
-        further = self._compare_gradients(gradients, patience_s) | self._bound_consensus_distance(models, patience_s)
-        further["moved_units"] = moved
+        further: dict[str, object] = {**self._compare_gradients(gradients, patience_s)}
+        further |= self._bound_consensus_distance(models, patience_s)
+        further |= {"moved_units": moved, "merge": cost if self.records_merge else None}
         if self.sites is not None:
             further |= self.sites.gather(scores, round if self._is_last(round, seconds, free) else None)
         if self._sharpness:
@@ -179,6 +187,20 @@ class Evaluator:
         if is_own_mean and (self.share or self._is_recorder(models)) and self._is_last(round, seconds, free):
             self.averaged_model = keep_state_dict(self._build_averaged_module(average))
         self._probe.release()
+
+    def _average(
+        self, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None, is_last: bool
+    ) -> tuple[Tensor, MergeCost | None]:
+        """Return the averaged model `(d,)`, and the cost of a merge if one was made."""
+        cost = None
+        if is_last and (self.counts_merge or self.records_merge):
+            model, seconds, nbytes = self.merge(self._driver, vectors, weights, self._task.layout)
+            has_clock = self._driver.time_all_reduce is not None or not isinstance(self._driver, Simulator)
+            cost = MergeCost(seconds=seconds * has_clock, bytes=nbytes, is_counted=self.counts_merge)
+            if self.counts_merge:
+                return model, cost
+            del model
+        return average_vectors(self._driver, vectors, weights), cost
 
     def _collect_buffers(self, models: Mapping[int, Tensor], round: int) -> dict[int, dict[str, Tensor]]:
         """Return the buffers of the hosted nodes' models, by node and name."""

@@ -13,6 +13,7 @@ from decentral.config import Experiment, OwnCode, Transport
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.data.dataset import Data
 from decentral.errors import ConfigError
+from decentral.experiment.fewer_nodes import keep_first_nodes
 from decentral.experiment.local_training.schedule_file import read_schedule_file
 from decentral.experiment.local_training.setup import build_local_optimizer, set_up_local_training
 from decentral.experiment.participation import adapt_method, add_participation, build_server_graph
@@ -118,6 +119,13 @@ class PreparedRun:
 
         return replace(self, training_schedule=replace(self.training_schedule, on_round=begin))
 
+    def with_optimizer(self, local: TorchOptimizerFactory) -> "PreparedRun":
+        """Return the run with the same optimizer at other learning rates."""
+        algorithm = self.algorithm
+        if algorithm is not None and isinstance(algorithm.local, TorchOptimizerFactory):
+            algorithm = replace(algorithm, local=replace(algorithm.local, lr_factor=local.lr_factor))
+        return replace(self, optimizer_factory=local, algorithm=algorithm)
+
     @property
     def consensus_step(self) -> float | None:
         """Consensus step gamma, given or found; None if the method has none."""
@@ -133,7 +141,8 @@ class PreparedRun:
     def summarize(self, folder: str, rows: Sequence[Evaluation], failure: object = None) -> SeedResult:
         """Summarize the run by its evaluations; `folder` is its own, relative to that of the comparison."""
         target, metric, reason = self.experiment.target, self.experiment.metric, str(failure) if failure else None
-        return summarize_run(self.task.seed, folder, rows, target, reason, self.steps_per_round, metric)
+        is_merged = self.experiment.target_model == "merged"
+        return summarize_run(self.task.seed, folder, rows, target, reason, self.steps_per_round, metric, is_merged)
 
     def build_straggler(self, node: int) -> Straggler | None:
         """Build the straggler that slows down a real process's node; None if the node is not slowed down."""
@@ -184,6 +193,9 @@ def prepare(
         ConfigError: an error in the experiment, its files or the user's code.
         MissingEnvironmentError: a package is missing.
     """
+    if method.nodes is not None:
+        experiment = keep_first_nodes(experiment, method.nodes)
+        shared = shared if shared and len(shared.shards) == method.nodes else None
     method = read_schedule_file(method, experiment.folder)
     local = build_local_optimizer(method, experiment)
     plan = _plan_method(experiment, method, local, seed)
@@ -290,6 +302,10 @@ def prepare_main_method(
 
 def check_transport_support(prepared: PreparedRun, transport: Transport) -> None:
     """Raise ConfigError if a method's nodes cannot use a transport on their device."""
+    if prepared.method.nodes is not None:
+        raise ConfigError(
+            f"{prepared.label} has its own `nodes`, but all processes train; use --simulated, or remove it"
+        )
     prepared.plan.check_transport(transport, prepared.task.device_name)
 
 

@@ -57,10 +57,11 @@ class RunProgress:
 
     Args:
         shows_rounds: False in a process that shows evaluations only, since another one shows the rounds.
+        runs: if given, one bar counts so many runs, in place of a bar for the rounds of each.
     """
 
-    def __init__(self, bars: "Progress | None", total: int, shows_rounds: bool = True) -> None:
-        self._bars, self._total, self._shows_rounds = bars, total, shows_rounds
+    def __init__(self, bars: "Progress | None", total: int, shows_rounds: bool = True, runs: int = 0) -> None:
+        self._bars, self._total, self._shows_rounds, self._runs = bars, total, shows_rounds, runs
         self._tasks: dict[str, Any] = {}
         self._shown_s = -inf
         self._run, self._evaluation = "", ""  # run of the latest call, and its evaluation that has no line yet
@@ -92,6 +93,10 @@ class RunProgress:
         return bool(found)
 
     def _draw(self, bars: "Progress", name: str, at: "Evaluation | int") -> None:
+        if self._runs:
+            task = self._tasks.setdefault(name, bars.task_ids[0])
+            bars.update(task, description=name, completed=len(self._tasks), refresh=True)
+            return
         if name not in self._tasks:
             self._tasks[name] = bars.add_task(name, total=self._total, state="")
         if isinstance(at, int):
@@ -103,8 +108,8 @@ class RunProgress:
 
 
 @contextmanager
-def show_progress(total: int, shown: bool = True) -> Iterator[RunProgress]:
-    """Show the progress of runs of `total` rounds each on stderr."""
+def show_progress(total: int, shown: bool = True, runs: int = 0) -> Iterator[RunProgress]:
+    """Show the progress of runs of `total` rounds each on stderr; `runs` is that of `RunProgress`."""
     if not shown or not sys.stderr.isatty():
         progress = RunProgress(None, total, shows_rounds=shown)
         try:
@@ -122,4 +127,6 @@ def show_progress(total: int, shown: bool = True) -> Iterator[RunProgress]:
     )
     # Redrawn between rounds only: a redrawing thread would take time from the training that is being measured.
     with Progress(*columns, console=Console(stderr=True), auto_refresh=False) as bars:
-        yield RunProgress(bars, total)
+        if runs:
+            bars.add_task("starting", total=runs, state="runs")
+        yield RunProgress(bars, total, runs=runs)

@@ -33,6 +33,7 @@ from decentral.experiment.node_evaluation import NodeEvaluator
 from decentral.experiment.preparation import PreparedRun, check_transport_support, is_user_method
 from decentral.experiment.private_setup import omit_withheld_loss
 from decentral.experiment.results.round_log import log_link
+from decentral.experiment.results.summary import find_target
 from decentral.experiment.same_inputs import check_same_inputs
 from decentral.experiment.separate_models import has_averaged_model
 from decentral.experiment.simulator_setup import build_virtual_time, open_event_log
@@ -286,6 +287,7 @@ def _train_and_evaluate(
     )
     evaluator.leave_out(algorithm.liars)
     evaluator.counts_merge, evaluator.share = algorithm.ends_with_merge, share
+    evaluator.records_merge = hub is None and {find_target(prepared.experiment), prepared.experiment.budget_s} != {None}
     evaluator.sites = SiteEvaluator(prepared, driver) if prepared.task.data.sites else None
     evaluate: EvaluateFunction = evaluator
     if has_averaged_model(algorithm, prepared.task):
@@ -297,6 +299,8 @@ def _train_and_evaluate(
     evaluate = meter.gather_before(evaluate)
     if prepared.meta_vector().nbytes > pieces.LARGE_BYTES:
         evaluate = _make_room(evaluate, objectives if world and not algorithm.reads_gradient else {})
+    if world and (pacer := world.pacer):  # evaluations are no training time, so they need not wait
+        evaluate, evaluator.merge = pacer.switch(is_on=False)(evaluate), pacer.switch(is_on=True)(evaluator.merge)
     if timeline is not None:
         evaluate = timeline.time_calls("evaluate", evaluate)
     if world and world.transport.survive:

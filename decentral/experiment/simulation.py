@@ -9,17 +9,19 @@ import torch
 from decentral.config import Experiment
 from decentral.config.loading import LoadedExperiment
 from decentral.config.resolved_methods import resolve_methods
+from decentral.errors import ConfigError
 from decentral.experiment.compare import compare_simulated, select_simulatable
 from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
+from decentral.experiment.limit import add_limit
 from decentral.experiment.main_method import simulate_main_method
 from decentral.experiment.preparation import prepare_all, prepare_main_method
 from decentral.experiment.recorded_experiment import keep_table_rules
-from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
+from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder, open_comparison_folder
 from decentral.experiment.resume import ResumePoint, select_checkpoint
 from decentral.experiment.run import check_simulatable
 from decentral.experiment.stream_plans import add_plans, keep_plan
 from decentral.experiment.training.precision import Precision
-from decentral.experiment.tuning import Progress, build_trial_task
+from decentral.experiment.tuning import Progress, check_tuning
 from decentral.experiment.unused_settings import warn_unused_settings
 from decentral.runtime.events import log_consensus_step
 from decentral.runtime.launch.own_device import resolve_own_device
@@ -59,13 +61,19 @@ def simulate_experiment(
 
 
 def compare_experiment(
-    loaded: LoadedExperiment, out: Path | None, command: str, progress: Progress, tuning: bool = False
+    loaded: LoadedExperiment,
+    out: Path | None,
+    command: str,
+    progress: Progress,
+    tuning: bool = False,
+    continues: bool = False,
 ) -> Path:
     """Simulate every method of an experiment but DDP at every seed, and return the run folder.
 
     Args:
         out, command, progress: see `simulate_experiment`.
-        tuning: whether each method's learning rate is first chosen from the experiment's grid.
+        tuning: whether each method's settings are first chosen by the experiment's `tune:`.
+        continues: whether to keep the runs that have finished in `out`.
 
     Raises:
         ConfigError: bad input, found before the first run of its seed.
@@ -73,15 +81,21 @@ def compare_experiment(
     experiment = loaded.experiment
     warn_unused_settings(experiment, simulated=True, compared=True, tunes=tuning)
     with configure_torch(experiment), loaded.document.locate_errors():
+        for key in ("budget_s", "limit"):
+            if getattr(experiment, key) and experiment.clock is None:
+                raise ConfigError("found no `clock:`, without which simulated runs have no time; give one", (key,))
         if tuning:
-            build_trial_task(experiment)  # refuses a missing grid before the run folder exists
+            check_tuning(experiment)  # before the run folder exists
         steps = load_consensus_steps(None, log=log_consensus_step)
         methods = select_simulatable(resolve_methods(experiment))
         for prepared in prepare_all(experiment, methods, experiment.seeds[0], steps):
             check_simulatable(prepared)
-        folder = create_run_folder(out, experiment.name)
-        write_consensus_steps(steps, folder)
-        compare_simulated(experiment, folder, command, progress, tuning)
+        folder = open_comparison_folder(out, experiment.name, continues)
+        with lock_run_folder(folder):
+            write_consensus_steps(steps, folder)
+            compare_simulated(experiment, folder, command, progress, tuning)
+            if experiment.limit:
+                add_limit(experiment, folder, progress, tuning)
     return folder
 
 

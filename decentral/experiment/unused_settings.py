@@ -98,6 +98,8 @@ def _other_runs(experiment: Experiment) -> Iterator[str]:
     rest = []
     if len(experiment.seeds) > 1:
         rest.append(f"seeds {', '.join(map(str, experiment.seeds[1:]))}")
+    if experiment.budget_s is not None:
+        yield f"budget_s is for `decentral speedup`; this takes all {experiment.rounds} rounds"
     if experiment.compare:
         rest.append("the methods in compare")
     if rest:

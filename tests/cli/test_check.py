@@ -36,7 +36,7 @@ ALIAS_BOMB = SMALL + "compare: [&a [x, x], &b [*a, *a], &c [*b, *b], *c]\n"
     "name",
     [
         # These search the consensus steps of many compressors, or read large data.
-        pytest.param(name, marks=pytest.mark.long if name == "compressors" or "streaming" in name else ())
+        pytest.param(name, marks=pytest.mark.long if name.startswith(("compressors", "streaming", "situation")) else ())
         for name in list_shipped_experiments()
     ],
 )
@@ -49,8 +49,8 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
         pytest.skip("its data is not installed")
     assert (result.code, result.json["ok"]) == (0, True)
     told = [line.partition(": nodes hold different data")[0] for line in result.complaints.splitlines()]
-    if name == "skewed_compressed":
-        told = [line for line in told if not line.startswith("decentral: no paper has qg-dsgdm with compression=sign")]
+    expected = ("no paper has qg-dsgdm with compression=sign", "no paper has fedbuff", "streaming steps ")
+    told = [line for line in told if not line.removeprefix("decentral: ").startswith(expected)]
     biased = "decentral: warning: async-sgd with assign: ready, by which fast nodes get more jobs"
     rule = "decentral: agreed, rate follows: the learning rate is lr * (batch size / 4), which is lr * 1 at first"
     assert told == {"stragglers": [biased], "batch_sizes": [rule]}.get(name, []), "it compares what that costs"

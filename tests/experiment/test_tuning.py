@@ -3,7 +3,7 @@
 import pytest
 
 from decentral.experiment.results.tuning import Candidate
-from decentral.experiment.tuning import select_learning_rate
+from decentral.experiment.search import select_best
 
 
 def tried(lr: float, accuracy: float | None, loss: float | None = 1.0, *, died: bool = False) -> Candidate:
@@ -17,8 +17,8 @@ def arrived(lr: float, rounds: float | None, score: float) -> Candidate:
 def test_the_fewest_rounds_to_the_target_win() -> None:
     """The averaged model's accuracy chose rates at which nodes took twice as long to reach the target."""
     fast, late, never = arrived(1, 30, 0.90), arrived(2, 60, 0.99), arrived(3, None, 0.995)
-    assert select_learning_rate([fast, late, never]).lr == 1
-    assert select_learning_rate([arrived(1, None, 0.7), arrived(2, None, 0.8), arrived(3, None, 0.6)]).lr == 2
+    assert select_best([fast, late, never]).lr == 1
+    assert select_best([arrived(1, None, 0.7), arrived(2, None, 0.8), arrived(3, None, 0.6)]).lr == 2
 
 
 @pytest.mark.parametrize(
@@ -35,6 +35,6 @@ def test_the_fewest_rounds_to_the_target_win() -> None:
     ],
 )
 def test_the_best_on_the_samples_set_aside(candidates: list[Candidate], lr: float, edge: str | None) -> None:
-    tuning = select_learning_rate(candidates)
+    tuning = select_best(candidates)
     assert (tuning.lr, tuning.edge) == (lr, edge)
     assert tuning.candidates == candidates

@@ -22,6 +22,7 @@ from decentral.runtime.simulator import (
     Slowdowns,
     VirtualTime,
 )
+from decentral.runtime.simulator.all_reduces import compute_fastest_s, compute_halving_s
 from decentral.runtime.transport.frames import HEADER_BYTES
 from decentral.seeding import build_generator
 from tests.contract.problems import DIMENSION, Quadratics, graph
@@ -75,13 +76,25 @@ def test_a_nodes_own_connection_is_shared_by_its_links() -> None:
 
 
 @pytest.mark.parametrize(
-    ("nodes", "ring_s", "fastest_s"), [(1, 0, 0), (2, 3, 3), (16, 31.875, 9.875), (17, 33.88, 13.875)]
+    ("nodes", "ring_s", "fastest_s"), [(1, 0, 0), (2, 3, 3), (16, 31.875, 3.875), (17, 33.88, 3.88)]
 )
 def test_the_fastest_all_reduce_waits_for_fewer_latencies(nodes: int, ring_s: float, fastest_s: float) -> None:
-    """Of 1 s, with 1 s for the whole vector: 2 (n-1) (1 + 1/n), and 2 log2(n) + 2 (n-1)/n, with two vectors more."""
+    """Of 1 s, with 1 s for the whole vector: 2 (n-1) (1 + 1/n), and 2 + 2 (n-1)/n over all links at once."""
     for fastest, expected in ((False, ring_s), (True, fastest_s)):
         time = VirtualTime([0.0] * nodes, lambda i, j: SimulatedLink(1.0, FRAME), fastest_all_reduce=fastest)
         assert time.all_reduce_s(range(nodes), FRAME) == pytest.approx(expected, abs=0.01)
+
+
+def test_the_fastest_all_reduce_spares_slow_links_and_lines() -> None:
+    def between_sites(i: int, j: int, nbytes: float) -> float:
+        return nbytes * (100 if i // 4 != j // 4 else 0)
+
+    def over_last_line(i: int, j: int, nbytes: float) -> float:
+        return nbytes * (100 if 7 in (i, j) else 0)
+
+    assert compute_fastest_s(range(8), 1, between_sites) == 2 * 100 / 8
+    assert compute_fastest_s(range(8), 1, over_last_line) == 100 * 17 / 16
+    assert compute_halving_s(range(17), 1, lambda i, j, nbytes: 1 + nbytes) == 2 * 4 + 2 * 15 / 16 + 2 * 2
 
 
 def test_a_link_may_be_slower_than_the_connections_at_its_ends() -> None:

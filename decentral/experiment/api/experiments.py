@@ -16,7 +16,7 @@ from decentral.experiment.api.results import ComparisonResult, RunResult
 from decentral.experiment.api.settings import ExperimentSource, load, write_experiment
 from decentral.experiment.checkpoint.store import METRICS_FILE
 from decentral.experiment.jobs.ranks import format_command
-from decentral.experiment.results.run_folder import name_run_folder
+from decentral.experiment.results.run_folder import check_begun, name_run_folder
 from decentral.experiment.resume import ResumePoint
 from decentral.experiment.simulation import compare_experiment, simulate_experiment
 from decentral.experiment.tuning import Progress
@@ -79,6 +79,7 @@ def speedup(
     simulated: bool = False,
     tune: bool = False,
     out: str | PathLike[str] | None = None,
+    resume: str | PathLike[str] | None = None,
     **settings: Any,
 ) -> ComparisonResult:
     """Compare an experiment's method, its `compare` and its baselines at every seed, as `decentral speedup` does.
@@ -86,21 +87,24 @@ def speedup(
     Args:
         experiment, out, settings: see `simulate`.
         simulated: whether to simulate the nodes in this process: no DDP, and no wall-clock times.
-        tune: whether to choose each method's learning rate first, from the experiment's `tune` grid.
+        tune: whether to choose each method's settings first, by the experiment's `tune`.
+        resume: folder of a comparison, whose finished runs are not repeated.
 
     Raises:
         DecentralError: bad input, or a process failed.
     """
     loaded = load(experiment, **settings)
-    folder = _choose_folder(loaded.experiment.name, out, None)
+    folder = _choose_folder(loaded.experiment.name, out, resume)
+    if resume is not None:
+        check_begun(folder)
     if not simulated:
-        _run_on_processes("speedup", loaded, folder, tune=tune)
+        _run_on_processes("speedup", loaded, folder, tune=tune, resumes=resume is not None)
         compared = ComparisonResult(folder)
         compared.write_report()
         return compared
     options = ["--simulated", *(["--tune"] if tune else [])]
     with _simulate_here("speedup", loaded, folder, *options) as (command, progress):
-        compare_experiment(loaded, folder, command, progress, tune)
+        compare_experiment(loaded, folder, command, progress, tune, resume is not None)
     return ComparisonResult(folder)
 
 

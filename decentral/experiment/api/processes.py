@@ -89,7 +89,9 @@ def _run_job(request: JobRequest) -> None:
     from decentral.experiment.jobs.train import train_experiment
 
     if request.verb == "speedup":
-        measure_speedup(request.file, request.overrides, out=request.folder, tune=request.tune)
+        measure_speedup(
+            request.file, request.overrides, out=request.folder, tune=request.tune, continues=request.resumes
+        )
     elif request.resumes:
         train_experiment(request.file, request.overrides, resume=request.folder)
     else:

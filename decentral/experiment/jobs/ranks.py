@@ -143,11 +143,13 @@ def run_on_ranks(
     out: Path | None,
     nproc: int | None = None,
     lab: NetworkLab | None = None,
+    continues: bool = False,
 ) -> Path | None:
     """Run a command over all methods of an experiment: as one of the job's ranks, or by starting them here.
 
     Args:
         work: called as work(world, run folder) in each rank.
+        continues: whether `out` may have a comparison that has begun.
 
     Returns:
         The run folder in the process that reports the results; None in all others.
@@ -155,7 +157,7 @@ def run_on_ranks(
     from decentral.config.resolved_methods import resolve_methods
     from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
     from decentral.experiment.preparation import check_transport_support, prepare_all
-    from decentral.experiment.results.run_folder import create_run_folder
+    from decentral.experiment.results.run_folder import open_comparison_folder
     from decentral.experiment.run import experiment_digest
     from decentral.experiment.stragglers import check_cpu_limits
 
@@ -170,13 +172,13 @@ def run_on_ranks(
                 for prepared in prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], steps):
                     check_transport_support(prepared, experiment.transport)
                     check_cpu_limits(experiment.stragglers)
-            folder = create_run_folder(out, experiment.name)
+            folder = open_comparison_folder(out, experiment.name, continues)
             write_consensus_steps(steps, folder)
             launch_job(invocation, experiment, folder, lab)
         else:
             check_nproc(nproc, experiment.nodes)
             world = join_world(this, experiment, experiment_digest(experiment))
-            folder = agree_on_run_folder(world, out, experiment.name)
+            folder = agree_on_run_folder(world, out, experiment.name, continues)
             work(world, folder)
     return folder if reports_results(this) else None
 
@@ -312,14 +314,14 @@ def advise_if_left_over() -> Iterator[None]:
         raise build_error(f"{error}; or {advise_unset()}", error.exit_code) from error
 
 
-def agree_on_run_folder(world: World, out: Path | None, name: str) -> Path:
+def agree_on_run_folder(world: World, out: Path | None, name: str, continues: bool = False) -> Path:
     """Return the job's run folder, which rank 0 creates and broadcasts."""
-    from decentral.experiment.results.run_folder import create_run_folder
+    from decentral.experiment.results.run_folder import open_comparison_folder
 
     if is_launched_by_decentral():
         assert out is not None
         return out
-    own = str(create_run_folder(out, name)) if world.rank == 0 else ""
+    own = str(open_comparison_folder(out, name, continues)) if world.rank == 0 else ""
     folder = Path(world.broadcast_text("folder", own))
     folder.mkdir(parents=True, exist_ok=True)
     return folder

@@ -4,11 +4,14 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from decentral.config.loading import load_experiment
+from decentral.config.resolved_methods import resolve_methods
 from decentral.experiment.compare import compare_on_ranks
 from decentral.experiment.jobs import ranks
 from decentral.experiment.jobs.netlab import NetworkLab
+from decentral.experiment.limit import add_limit
 from decentral.experiment.progress import show_progress
-from decentral.experiment.tuning import build_trial_task
+from decentral.experiment.simulation import configure_torch
+from decentral.experiment.tuning import check_tuning
 from decentral.experiment.unused_settings import warn_unused_settings
 from decentral.runtime.launch.detection import detect_launcher
 from decentral.runtime.launch.world import World
@@ -23,11 +26,13 @@ def measure_speedup(
     nproc: int | None = None,
     lab: NetworkLab | None = None,
     traced_rounds: int | None = None,
+    continues: bool = False,
 ) -> Path | None:
     """Run an experiment's method, its `compare` and its baselines: as a rank, or by starting all ranks.
 
     Args:
-        tune: whether each method's learning rate is first chosen from the experiment's grid.
+        tune: whether each method's settings are first chosen by the experiment's `tune:`.
+        continues: whether to keep the runs that have finished in `out`.
         file, overrides, out, nproc, lab, traced_rounds: see `train_experiment`.
 
     Returns:
@@ -42,13 +47,18 @@ def measure_speedup(
         warn_unused_settings(experiment, simulated=False, compared=True, tunes=tune)
     if tune and detect_launcher() is None:  # each rank would print the error again
         with loaded.document.locate_errors():
-            build_trial_task(experiment)
+            check_tuning(experiment)
     options = [*ranks.trace_options(traced_rounds), *(["--tune"] if tune else [])]
     invocation = ranks.Invocation("speedup", file, overrides, options)
 
     def compare(world: World, folder: Path) -> None:
-        with show_progress(experiment.rounds, shown=world.rank == 0) as progress:
+        runs = len(experiment.seeds) * len(resolve_methods(experiment)) if experiment.budget_s and not tune else 0
+        with show_progress(experiment.rounds, world.rank == 0, runs) as progress:
             log = ranks.choose_log_callback(world)
             compare_on_ranks(world, experiment, folder, invocation.command, progress, traced_rounds, log, tune)
 
-    return ranks.run_on_ranks(invocation, loaded, compare, out=out, nproc=nproc, lab=lab)
+    folder = ranks.run_on_ranks(invocation, loaded, compare, out=out, nproc=nproc, lab=lab, continues=continues)
+    if folder is not None and experiment.limit:
+        with configure_torch(experiment), loaded.document.locate_errors():
+            add_limit(experiment, folder, lambda *_: None, tune)
+    return folder

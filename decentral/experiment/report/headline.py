@@ -5,6 +5,7 @@ import math
 from decentral.experiment.report import tables
 from decentral.experiment.report.missing_values import NOT_REACHED, TARGET_FIELDS, count_missing, describe_failures
 from decentral.experiment.report.quantities import (
+    format_name,
     format_value,
     in_loss,
     in_percent,
@@ -21,6 +22,9 @@ def build_headline(comparison: Comparison) -> str:
     """Name the method that reached the target first, and compare it with the best baseline."""
     first = _leaders(comparison, comparison.methods)
     gossip = _leaders(comparison, [method for method in comparison.methods if not method.baseline])
+    rated = [method for method in tables.sort_methods(comparison) if not method.baseline and method.speedup_vs_best]
+    if comparison.target is None and rated:
+        return f"By the time to the same loss, {_names(rated[:1])}: {describe_speedup(rated[0])}."
     if not first:
         return _describe_final_scores(comparison)
     if first[0].rounds_to_target == 0:
@@ -48,7 +52,7 @@ def _leaders(comparison: Comparison, methods: list[MethodResult]) -> list[Method
 
 
 def _names(methods: list[MethodResult]) -> str:
-    *others, last = (to_printable(method.name) for method in methods)
+    *others, last = (format_name(method.name) for method in methods)
     return f"{', '.join(others)} and {last}" if others else last
 
 
@@ -86,7 +90,7 @@ def _compare_with_best_baseline(method: MethodResult, comparison: Comparison) ->
     best = find_best_baseline(comparison.methods, "seconds_to_target" if timed else "rounds_to_target")
     if best is None:
         return "no centralized method was run"
-    name = f"the best centralized method, {to_printable(best.name)},"
+    name = f"the best centralized method, {format_name(best.name)},"
     if best.rounds_to_target is None:
         return f"{name} did not reach it{_share_of_seeds(best)}"
     return describe_speedup(method) if timed else f"{name} took {_cost(best, comparison)}"
@@ -111,4 +115,5 @@ def _describe_final_scores(comparison: Comparison) -> str:
     name = f"the {_centralized(winners)}" if winners[0].baseline else _names(winners)
     is_asynchronous = any(method.staleness_counts for method in comparison.methods)
     when = "at the end of all runs" if is_asynchronous else f"after {comparison.rounds:,} rounds"
+    when = f"after {format_value(in_seconds, comparison.budget_s)}" if comparison.budget_s else when
     return f"{opening}; {when} {name} {'was' if len(winners) == 1 else 'were'} best, with {_score(comparison, best)}."

@@ -11,7 +11,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.report import tables
 from decentral.experiment.report.page import write_page
 from decentral.experiment.report.privacy_texts import describe_statements, summarize_privacy
-from decentral.experiment.report.quantities import to_printable
+from decentral.experiment.report.quantities import format_name
 from decentral.experiment.report.tables import Cell, Column, Row
 from decentral.experiment.report.tuning_table import describe_tuning
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, MethodResult
@@ -48,14 +48,14 @@ class JointComparison:
         """Return for each method its name, whether it is a baseline, and an entry per comparison; None if not run."""
         columns, baselines = [], {}
         for comparison in self.comparisons.values():
-            pairs = zip(tables.sort_methods(comparison), tables.build_rows(comparison), strict=True)
+            pairs = zip(tables.list_methods(comparison), tables.build_rows(comparison), strict=True)
             shown = [tables.select_scores(comparison).index(column) for column in self._scores]
             entries = {method.name: _entry(method, row, self._scores, shown) for method, row in pairs}
             methods = _by_name(comparison, self._graphs_matter)
             columns.append({name: entries[method.name] for name, method in methods.items()})
             baselines.update({name: method.baseline for name, method in methods.items()})
         names = sorted(baselines, key=lambda name: baselines[name])
-        return [(to_printable(name), baselines[name], [column.get(name) for column in columns]) for name in names]
+        return [(format_name(name), baselines[name], [column.get(name) for column in columns]) for name in names]
 
     def to_document(self) -> list[dict[str, Any]]:
         """Return the table as numbers: for each method and comparison the scores with their ranges, and the rate."""

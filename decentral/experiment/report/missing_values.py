@@ -6,7 +6,8 @@ from decentral.experiment.report.quantities import NONE
 from decentral.experiment.results.comparison import PARTIAL, MethodResult
 
 NOT_REACHED = "not reached"
-TARGET_FIELDS = ("rounds_to_target", "bytes_to_target", "seconds_to_target", "samples_to_target")
+TARGET_FIELDS: tuple[str, ...] = ("rounds_to_target", "bytes_to_target", "seconds_to_target", "samples_to_target")
+TARGET_FIELDS += ("rounds_to_merged", "seconds_to_merged", "rounds_to_every_node", "seconds_to_every_node")
 
 
 def count_missing(method: MethodResult, key: str) -> Counter[str]:

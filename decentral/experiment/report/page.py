@@ -22,8 +22,8 @@ from decentral.experiment.report.figures import (
 )
 from decentral.experiment.report.headline import build_headline, describe_target
 from decentral.experiment.report.prediction_table import build_prediction_table
-from decentral.experiment.report.quantities import to_printable
-from decentral.experiment.report.series import read_series
+from decentral.experiment.report.quantities import format_name, to_printable
+from decentral.experiment.report.series import read_series, shows_worst_node
 from decentral.experiment.report.site_table import build_site_table
 from decentral.experiment.report.throughput_section import build_throughput_section
 from decentral.experiment.report.tuning_table import build_tuning_table, describe_tuning
@@ -55,6 +55,7 @@ def write_report(folder: Path) -> Path:
     """
     comparison = read_comparison(folder / COMPARISON_FILE)
     series = read_series(folder, comparison)
+    of_methods = series[: len(comparison.methods)]  # without the limit
     return write_page(
         folder,
         "report.html.j2",
@@ -69,11 +70,13 @@ def write_report(folder: Path) -> Path:
         tuning=build_tuning_table(comparison),
         tuning_lines=describe_tuning(comparison),
         curves=_curves(comparison, series),
-        between=_between(series),
-        pace=build_throughput_section(comparison, series),
+        between=_between(of_methods),
+        pace=build_throughput_section(comparison, of_methods),
         repulsions=compute_repulsions(comparison, series),
         graphs=_graphs(comparison),
         target=describe_target(comparison),
+        judged=tables.describe_judged_model(comparison),
+        shows_worst=shows_worst_node(comparison),
         link=None if comparison.network is None else tables.describe_network(comparison.network),
     )
 
@@ -101,6 +104,8 @@ def write_page(folder: Path, template: str, **values: Any) -> Path:
 def _curves(comparison: Comparison, series: list[Series]) -> list[dict[str, str]]:
     score, metric = comparison.score, comparison.metric
     pairs = [("round", score), ("bytes_per_node", score), ("seconds", score), ("round", "consensus_distance")]
+    if comparison.budget_s is not None:
+        pairs.insert(0, pairs.pop(2))
     if len({method.steps_per_round for method in comparison.methods if method.steps_per_round}) > 1:
         # Rounds of different methods have different numbers of steps: compare by steps, and by errors on a log axis.
         pairs += [("steps", "error"), ("bytes_per_node", "error")] if score == "accuracy" else [("steps", score)]
@@ -141,7 +146,7 @@ def _graphs(comparison: Comparison) -> list[dict[str, Any]]:
         label = f"Graph {to_printable(name)}: {graph.nodes} nodes, {len(graph.edges)} edges"
         drawable = graph.nodes <= DRAWN_NODES
         drawing = topology_svg(graph, prefix=f"graph-{position}", label=label) if drawable else ""
-        users = [to_printable(m.name) for m in comparison.methods if m.topology == name]
+        users = [format_name(m.name) for m in comparison.methods if m.topology == name]
         thinned = drawable and len(graph.edges) > DRAWN_EDGES
         heading, *lines = graph.plan.describe() if graph.plan else [""]
         is_listed = graph.plan is not None and len(graph.plan.groups) <= LISTED_GROUPS

@@ -3,7 +3,14 @@
 from dataclasses import dataclass
 
 from decentral.experiment.report.missing_values import describe_missing
-from decentral.experiment.report.quantities import NONE, QuantityFormat, format_value, in_rate, in_seconds, to_printable
+from decentral.experiment.report.quantities import (
+    NONE,
+    QuantityFormat,
+    format_name,
+    format_value,
+    in_rate,
+    in_seconds,
+)
 from decentral.experiment.report.tables import sort_methods
 from decentral.experiment.results.comparison import Comparison, MethodResult
 
@@ -47,7 +54,7 @@ def compare_predictions(comparison: Comparison) -> list[tuple[str, PredictedValu
     known = {method.name: method for method in comparison.predicted or ()}
     return [
         (
-            to_printable(method.name),
+            format_name(method.name),
             PredictedValue(predicted.steps_per_second, method.steps_per_second),
             seconds(predicted, method),
         )

@@ -1,5 +1,6 @@
 """Numbers as text, with their units: bytes, seconds, rates, percentages."""
 
+import re
 from collections.abc import Callable, Sequence
 
 NONE = "none"
@@ -40,6 +41,10 @@ def in_loss(value: float) -> tuple[str, str]:
     return f"{value:.4g}", ""
 
 
+def in_share(value: float) -> tuple[str, str]:
+    return f"{value:.2f}", ""
+
+
 def in_times(value: float) -> tuple[str, str]:
     return f"{value:.2f}" if value < 9.995 else f"{value:,.1f}", "x"
 
@@ -76,3 +81,13 @@ def format_tick(value: float, *, percent: bool) -> str:
 def to_printable(text: str) -> str:
     """Replace control characters, which are invalid in XML and unsafe on a terminal."""
     return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in text)
+
+
+_SHORT_FORMS = {r"\bawc\b": "overlapped", r"\bcta\b": "mixing first", r"\btau=(\d+)": r"every \1 rounds"}
+
+
+def format_name(name: str) -> str:
+    """Return a method's name with words for its short forms; in documents and folders the name keeps those."""
+    for pattern, words in _SHORT_FORMS.items():
+        name = re.sub(pattern, words, name)
+    return to_printable(name)

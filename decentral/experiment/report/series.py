@@ -10,7 +10,8 @@ import numpy as np
 from decentral.errors import ConfigError
 from decentral.experiment.report import tables
 from decentral.experiment.report.figures import COLORS, TITLES, Series
-from decentral.experiment.report.quantities import to_printable
+from decentral.experiment.report.quantities import format_name
+from decentral.experiment.results.arrivals import find_worst
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, Evaluation, SeedResult
 from decentral.experiment.results.reading import EXPECTED_CONTENT, read_evaluations
 from decentral.topology.stochastic_matrices import Floats
@@ -29,17 +30,35 @@ def read_series(folder: Path, comparison: Comparison) -> list[Series]:
     """
     found, palettes = [], {False: cycle(COLORS), True: cycle(BASELINE_COLORS)}
     # In the order of the experiment, so that a method has the same color in each of its reports.
+    methods = [*comparison.methods, *filter(None, [comparison.limit])]
     styles = {
         method.name: (next(palettes[method.baseline]), marker)
-        for method, marker in zip(comparison.methods, cycle("osD^vPpXhd"), strict=False)
+        for method, marker in zip(methods, cycle("osD^vPpXhd"), strict=False)
     }
-    for method in tables.sort_methods(comparison):
+    for method in tables.list_methods(comparison):
         runs = [_evaluations_of(folder, run) for run in method.per_seed]
+        if shows_worst_node(comparison):
+            runs = [[_show_worst_node(row, comparison) for row in run] for run in runs]
         failed = tuple(run.failure is not None for run in method.per_seed)
         values = align_runs(runs, method.steps_per_round)
-        name, metric = to_printable(method.name), comparison.metric
+        name, metric = format_name(method.name), comparison.metric
         found.append(Series(name, *styles[method.name], method.baseline, values, failed, metric))
     return found
+
+
+def shows_worst_node(comparison: Comparison) -> bool:
+    """Whether curves show the worst node's scores: they show the model by which the target is judged."""
+    return comparison.target is not None and comparison.target_model != "merged"
+
+
+def _show_worst_node(row: Evaluation, comparison: Comparison) -> Evaluation:
+    is_higher_better = comparison.metric is not None and comparison.metric.better == "higher"
+    scores = {
+        "accuracy": find_worst(row.accuracies, is_higher_better=True),
+        "test_loss": find_worst(row.node_test_losses, is_higher_better=False),
+        "metric": find_worst(row.node_metrics, is_higher_better),
+    }
+    return row.model_copy(update=scores)
 
 
 def align_runs(runs: Sequence[Sequence[Evaluation]], steps_per_round: int | None = None) -> dict[str, Floats]:

@@ -3,7 +3,7 @@
 from statistics import median
 from typing import NamedTuple
 
-from decentral.experiment.report.quantities import NONE, format_value, in_loss, in_percent, to_printable
+from decentral.experiment.report.quantities import NONE, format_name, format_value, in_loss, in_percent, to_printable
 from decentral.experiment.report.tables import sort_methods
 from decentral.experiment.results.comparison import Comparison, MethodResult
 
@@ -38,7 +38,7 @@ def build_site_table(comparison: Comparison) -> SiteTable | None:
             )
             cells.append(format_value(quantity, value, NONE) + change)
         rows.append((to_printable(f"{node} {site.name or ''}".strip()), cells))
-    names = ["Together" if len(comparison.methods) == 1 else to_printable(method.name) for method in methods]
+    names = ["Together" if len(comparison.methods) == 1 else format_name(method.name) for method in methods]
     score = to_printable(metric.name) if metric and key == "metric" else key.replace("_", " ")
     caption = _build_caption(
         comparison, methods, f"{score} ({'higher' if is_higher else 'lower'} is better)", has_alone

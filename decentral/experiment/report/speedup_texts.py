@@ -1,7 +1,13 @@
 """The speed-up over the best centralized baseline in words, for tables and for the first sentence of a report."""
 
 from decentral.experiment.report.missing_values import NOT_REACHED, describe_missing
-from decentral.experiment.report.quantities import format_ends, format_value, in_times, to_printable
+from decentral.experiment.report.quantities import (
+    format_ends,
+    format_name,
+    format_value,
+    in_share,
+    in_times,
+)
 from decentral.experiment.results.comparison import MethodResult, Speedup
 from decentral.experiment.results.paired_ratio import CONFIDENCE, FEWEST_PAIRS
 
@@ -22,11 +28,21 @@ def describe_interval(method: MethodResult) -> str:
     return interval if speedup.finding != "no difference shown" else f"{interval}\n{speedup.finding}"
 
 
+def describe_efficiency_interval(method: MethodResult) -> str:
+    """Return the text under an efficiency; empty for the limit itself, and for too few seeds."""
+    ratio = method.over_limit
+    if ratio is None or ratio.over == method.name or method.efficiency is None or ratio.pairs < FEWEST_PAIRS:
+        return ""
+    return format_ends(in_share, [end for end in (ratio.low, ratio.high) if end is not None])
+
+
 def describe_missing_speedup(method: MethodResult) -> str:
     """Say who missed the target, this method or the baseline."""
-    if method.speedup is None or method.seconds_to_target is None:
+    if method.speedup is None and method.has_arrived:
+        return ""
+    if method.speedup is None or not method.has_arrived:
         return describe_missing(method, "seconds_to_target")
-    return f"{to_printable(method.speedup.over)} {NOT_REACHED}"
+    return f"{format_name(method.speedup.over)} {NOT_REACHED}"
 
 
 def describe_speedup(method: MethodResult) -> str:
@@ -34,10 +50,11 @@ def describe_speedup(method: MethodResult) -> str:
     speedup = method.speedup
     if speedup is None or speedup.median is None:
         raise ValueError(f"{method.name} has no speed-up")
-    rival = f"the best centralized method, {to_printable(speedup.over)}"
+    rival = f"the best centralized method, {format_name(speedup.over)}"
     times = f"{format_value(in_times, speedup.median)} as fast as {rival}"
     if speedup.pairs < FEWEST_PAIRS:
-        return f"{times}, but {speedup.pairs} seeds are too few to show a difference; it takes {FEWEST_PAIRS}"
+        seeds = "1 seed is" if speedup.pairs == 1 else f"{speedup.pairs} seeds are"
+        return f"{times}, but {seeds} too few to show a difference; it takes {FEWEST_PAIRS}"
     interval = f"({CONFIDENCE:.0%} interval: {_format_interval(speedup)})"
     if speedup.finding == "no difference shown":
         return f"no difference shown to {rival}: {format_value(in_times, speedup.median)} as fast {interval}"

@@ -1,12 +1,13 @@
 """The columns, units and cells of a comparison's table, shared by the HTML page and the terminal."""
 
 import math
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Literal
 
 from decentral.config.link_matrices import LATENCIES, RATES, describe_matrix
-from decentral.experiment.report.missing_values import count_missing, describe_failures, describe_missing
+from decentral.experiment.report.missing_values import NOT_REACHED, count_missing, describe_failures, describe_missing
 from decentral.experiment.report.privacy_texts import (
     describe_delta,
     describe_missing_epsilon,
@@ -17,6 +18,7 @@ from decentral.experiment.report.quantities import (
     NONE,
     QuantityFormat,
     format_ends,
+    format_name,
     format_value,
     in_bytes,
     in_loss,
@@ -24,10 +26,16 @@ from decentral.experiment.report.quantities import (
     in_rate,
     in_rounds,
     in_seconds,
+    in_share,
     in_times,
     to_printable,
 )
-from decentral.experiment.report.speedup_texts import NOTE, describe_interval, describe_missing_speedup
+from decentral.experiment.report.speedup_texts import (
+    NOTE,
+    describe_efficiency_interval,
+    describe_interval,
+    describe_missing_speedup,
+)
 from decentral.experiment.report.transport_note import describe_transports
 from decentral.experiment.results.comparison import Comparison, MethodResult, Network
 
@@ -83,6 +91,15 @@ WHOLE_RUN = [
     Column("seconds", "Seconds in all", in_seconds, "lower"),
 ]
 EPSILON_COLUMN = Column("epsilon", "Epsilon", in_epsilon, None, describe_delta, describe_missing_epsilon)
+EFFICIENCY_COLUMN = Column(
+    "efficiency",
+    "Efficiency",
+    in_share,
+    "higher",
+    describe_efficiency_interval,
+    lambda method: describe_missing(method, "seconds_to_target"),
+    "Efficiency is the time of all-reduce over a free network, which is simulated, over that of the method.",
+)
 NEEDS_A_CLOCK = {"seconds_to_target", "seconds"}
 OLDER_SPEEDUPS = ("speedup_vs_allreduce", "speedup_vs_ddp")
 """Fields of `MethodResult` over the fastest baseline of one kind, which the table as numbers has, too."""
@@ -115,16 +132,51 @@ def select_scores(comparison: Comparison) -> list[Column]:
         Column("worst_node_metric", f"Worst node {name}", in_loss, metric.better),
     ]
     common = SCORES["accuracy" if comparison.has_accuracy else "test_loss"]
-    return [*own, *common] if comparison.score == "metric" else [*common, *own]
+    is_main = comparison.score == "metric" or (comparison.target is None and comparison.budget_s is not None)
+    return [*own, *common] if is_main else [*common, *own]
 
 
 def select_columns(comparison: Comparison) -> list[Column]:
     """Select the columns: costs to the target if there is one, times if there is a clock, throughputs if unequal."""
     privacy = [EPSILON_COLUMN] if any(method.privacy for method in comparison.methods) else []
-    every = select_scores(comparison) + privacy + (WHOLE_RUN if comparison.target is None else TO_TARGET)
+    every = select_scores(comparison) + privacy + _select_costs(comparison)
     every += _select_samples(comparison)
     columns = [column for column in every if comparison.clock != "none" or column.key not in NEEDS_A_CLOCK]
+    columns += [EFFICIENCY_COLUMN] if any(method.over_limit for method in comparison.methods) else []
     return columns + _select_speedup(comparison) + ([THROUGHPUT_COLUMN] if has_throughputs(comparison) else [])
+
+
+def select_main_columns(comparison: Comparison) -> list[Column]:
+    """Select the columns for a terminal: all, but few if the merged model's time leads or there is a limit."""
+    columns = select_columns(comparison)
+    is_merged = comparison.target_model == "merged" and comparison.target is not None and comparison.clock != "none"
+    if not is_merged and comparison.limit is None:
+        return columns
+    if not is_merged:
+        keys = {*(each.key for each in columns[:2]), "seconds_to_target", "efficiency", "speedup_vs_best", "epsilon"}
+        return [replace(each, title=each.title.partition(" vs ")[0]) for each in columns if each.key in keys]
+    titles = {"seconds_to_target": "Merged", "seconds_to_every_node": "Every node", "speedup_vs_best": "Speed-up"}
+    titles |= {"efficiency": "Efficiency", "epsilon": "Epsilon", columns[0].key: "At the end"}
+    missing = {key: lambda _: NOT_REACHED for key in ("seconds_to_target", "seconds_to_every_node")}
+    missing |= {key: lambda _: "" for key in ("efficiency", "speedup_vs_best")}
+    kept = [column for column in columns if column.key in titles]
+    return [replace(each, title=titles[each.key], missing=missing.get(each.key, each.missing)) for each in kept]
+
+
+def _select_costs(comparison: Comparison) -> list[Column]:
+    """Return the costs to the target, and beside them the time that answers the other question."""
+    if comparison.target is None:
+        return WHOLE_RUN
+    if comparison.target_model is None or not any(method.has_averaged_model for method in comparison.methods):
+        return TO_TARGET
+    key, words = ("every_node", "every node") if comparison.target_model == "merged" else ("merged", "merged model")
+    unit, quantity = ("rounds", in_rounds) if comparison.clock == "none" else ("seconds", in_seconds)
+    return [*TO_TARGET, Column(f"{unit}_to_{key}", f"{unit.capitalize()}, {words}", quantity, "lower")]
+
+
+def describe_judged_model(comparison: Comparison) -> str:
+    """Say which model must have the target."""
+    return "the merged model" if comparison.target_model == "merged" else "every node's own model"
 
 
 def _select_samples(comparison: Comparison) -> list[Column]:
@@ -145,7 +197,7 @@ def _select_speedup(comparison: Comparison) -> list[Column]:
     """Return the column of the speed-up over the best baseline, if there is one."""
     if not (rivals := {method.speedup.over for method in comparison.methods if method.speedup}):
         return []
-    title = f"Speed-up vs {to_printable(rivals.pop())}"
+    title = f"Speed-up vs {format_name(rivals.pop())}"
     return [Column("speedup_vs_best", title, in_times, "higher", describe_interval, describe_missing_speedup, NOTE)]
 
 
@@ -156,12 +208,22 @@ def has_throughputs(comparison: Comparison) -> bool:
 
 
 def sort_methods(comparison: Comparison) -> list[MethodResult]:
-    """Sort decentralized methods before baselines, then by `cost_to_target`, then by the final score."""
+    """Sort decentralized methods before baselines, then by `cost_to_target`, efficiency and the final score."""
     main = select_scores(comparison)[0]
     return sorted(
         comparison.methods,
-        key=lambda method: (method.baseline, cost_to_target(method, comparison), _loss(method, main)),
+        key=lambda method: (
+            method.baseline,
+            cost_to_target(method, comparison),
+            -(method.efficiency or 0),
+            _loss(method, main),
+        ),
     )
+
+
+def list_methods(comparison: Comparison) -> list[MethodResult]:
+    """List the methods of the table's rows: those of `sort_methods`, and then the limit."""
+    return [*sort_methods(comparison), *([comparison.limit] if comparison.limit else [])]
 
 
 def cost_to_target(method: MethodResult, comparison: Comparison) -> float:
@@ -188,14 +250,21 @@ def describe_learning_rate(method: MethodResult) -> str:
         return ""
     if all(candidate.failure for candidate in tuning.candidates):
         return f"lr {tuning.lr:g}; all of the grid diverged"
+    if tuning.options:
+        return describe_settings(tuning.lr, tuning.options)
     return f"lr {tuning.lr:g}" + (f", the {tuning.edge} of the grid" if tuning.edge else "")
 
 
-def build_rows(comparison: Comparison) -> list[Row]:
-    """Build the table's rows in the order of `sort_methods`."""
-    columns = select_columns(comparison)
+def describe_settings(lr: float, options: Mapping[str, object]) -> str:
+    """Describe those of a trial, such as `lr 0.3, every 20, outer momentum 0.8`."""
+    return ", ".join([f"lr {lr:g}", *(f"{key.replace('_', ' ')} {value}" for key, value in options.items())])
+
+
+def build_rows(comparison: Comparison, columns: list[Column] | None = None) -> list[Row]:
+    """Build the table's rows in the order of `list_methods`; by default with all columns."""
+    columns = columns or select_columns(comparison)
     bests = [_best(comparison.methods, column) for column in columns]
-    return [_row(method, columns, bests) for method in sort_methods(comparison)]
+    return [_row(method, columns, bests) for method in list_methods(comparison)]
 
 
 def build_plain_rows(comparison: Comparison) -> list[dict[str, str | float | None]]:
@@ -203,9 +272,9 @@ def build_plain_rows(comparison: Comparison) -> list[dict[str, str | float | Non
     keys = [column.key for column in select_columns(comparison)]
     keys += OLDER_SPEEDUPS if "speedup_vs_best" in keys else ()
     keys += ["delta"] if "epsilon" in keys else []
-    rates = {m.name: {"lr": m.tuning.lr} if m.tuning else {} for m in comparison.methods}
+    rates = {m.name: {"lr": m.tuning.lr} if m.tuning else {} for m in list_methods(comparison)}
     return [
-        {"method": m.name, **rates[m.name], **{key: getattr(m, key) for key in keys}} for m in sort_methods(comparison)
+        {"method": m.name, **rates[m.name], **{key: getattr(m, key) for key in keys}} for m in list_methods(comparison)
     ]
 
 
@@ -229,11 +298,16 @@ def build_caption(comparison: Comparison) -> str:
     return f"Median of {seeds} seeds; under it their range, and how many have no value."
 
 
-def build_notes(comparison: Comparison) -> list[str]:
+def build_notes(comparison: Comparison, columns: list[Column] | None = None) -> list[str]:
     """Return the caption's notes on single columns and on the target."""
     every = min(comparison.evaluate_every or 1, comparison.rounds)
-    found = [column.note for column in select_columns(comparison) if column.note]
-    if separate := [to_printable(m.name) for m in comparison.methods if not m.has_averaged_model]:
+    found = [column.note for column in columns or select_columns(comparison) if column.note]
+    if comparison.target is not None and comparison.target_model is not None:
+        merge = "The merged model is charged one merge, unless a hub or every node has it"
+        found.insert(0, f"To target: until {describe_judged_model(comparison)} has it. {merge}.")
+    if comparison.target is None and comparison.limit is not None:
+        found.append("Times are to the same test loss of the merged model, with one merge where it is needed.")
+    if separate := [format_name(m.name) for m in comparison.methods if not m.has_averaged_model]:
         which = "" if len(separate) == len(comparison.methods) else f" with {', '.join(separate)}"
         found.append(f"There is no averaged model{which}: its scores are replaced by the means of the nodes' own.")
     found += describe_statements({method.name: method.privacy for method in comparison.methods})
@@ -261,7 +335,7 @@ def _best(methods: list[MethodResult], column: Column) -> float | None:
 def _row(method: MethodResult, columns: list[Column], bests: list[float | None]) -> Row:
     cells = [_cell(method, column, best) for column, best in zip(columns, bests, strict=True)]
     failures = [f"seed {run.seed}: {to_printable(run.failure)}" for run in method.per_seed if run.failure is not None]
-    name, rate = to_printable(method.name), describe_learning_rate(method)
+    name, rate = format_name(method.name), describe_learning_rate(method)
     return Row(name, rate, method.baseline, cells, describe_failures(method), failures)
 
 
@@ -271,7 +345,7 @@ def _cell(method: MethodResult, column: Column, best: float | None) -> Cell:
     if column.subtext:
         missing = column.missing(method) if column.missing else NONE
         return Cell(format_value(column.quantity, found, missing), column.subtext(method), is_best)
-    text = format_value(column.quantity, found, describe_missing(method, column.key))
+    text = format_value(column.quantity, found, (column.missing or partial(describe_missing, key=column.key))(method))
     return Cell(text, _describe_seeds(method, column, text), is_best)
 
 
@@ -282,4 +356,5 @@ def _describe_seeds(method: MethodResult, column: Column, text: str) -> str:
     if not known or (not missing and min(known) == max(known)):
         return ""
     counts = [f"{count} {reason}" for reason, count in missing.items() if f"{reason} by {count}" not in text]
+    counts = [f"{count} never" for count in missing.values()] if column.missing else counts
     return "\n".join([format_ends(column.quantity, known, with_unit=read_value(method, column) is None), *counts])

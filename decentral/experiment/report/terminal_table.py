@@ -4,6 +4,7 @@ from dataclasses import dataclass, replace
 
 from rich.text import Text
 
+from decentral.experiment.report.headline import describe_target
 from decentral.experiment.report.joint_table import JointComparison, ScoreEntry, build_captions
 from decentral.experiment.report.prediction_table import build_prediction_table
 from decentral.experiment.report.quantities import to_printable
@@ -15,7 +16,8 @@ from decentral.experiment.report.tables import (
     build_notes,
     build_rows,
     describe_network,
-    select_columns,
+    select_main_columns,
+    select_scores,
 )
 from decentral.experiment.report.transport_note import describe_transports
 from decentral.experiment.report.tuning_table import describe_tuning
@@ -34,14 +36,18 @@ class TerminalTable:
 
 def build_comparison_table(comparison: Comparison) -> TerminalTable:
     """Build the table of medians, with the seeds' range dimmed under each, and the best of a column in green."""
-    rows = build_rows(comparison)
-    lines = [build_caption(comparison), *build_notes(comparison), *describe_tuning(comparison)]
+    columns = select_main_columns(comparison)
+    rows = build_rows(comparison, columns)
+    lines = [build_caption(comparison), *build_notes(comparison, columns), *describe_tuning(comparison)]
     lines += describe_transports(comparison)
     caption = Text("\n".join(lines), style="dim")
     caption.append("".join(f"\n{row.name}, {line}" for row in rows for line in row.failures), style="red")
+    heading = [f"{network.kind}: {describe_network(network)}"] if (network := comparison.network) else []
+    if comparison.target is not None and columns[0].title != select_scores(comparison)[0].title:
+        heading.append(f"Time to {describe_target(comparison)}, of the merged model and of every node")
     return TerminalTable(
-        "" if comparison.network is None else f"{comparison.network.kind}: {describe_network(comparison.network)}",
-        ["Method", *(column.title for column in select_columns(comparison))],
+        "\n".join(heading),
+        ["Method", *(column.title for column in columns)],
         [[_format_name(row), *map(_format_cell, row.cells)] for row in rows],
         caption,
     )

@@ -8,7 +8,7 @@ from markupsafe import Markup
 
 from decentral.experiment.report import tables
 from decentral.experiment.report.figures import Series
-from decentral.experiment.report.quantities import format_value, in_percent, in_rate, to_printable
+from decentral.experiment.report.quantities import format_name, format_value, in_percent, in_rate, to_printable
 from decentral.experiment.report.throughput_figures import (
     MAX_STALENESS,
     ThroughputSeries,
@@ -47,7 +47,7 @@ def build_throughput_section(comparison: Comparison, series: Sequence[Series]) -
         paces=Markup(throughputs_svg(timed, prefix="paces", label=_throughputs_label(timed)) if timed else ""),
         staleness=Markup(staleness_svg(stale, prefix="staleness", label=_staleness_label(stale)) if stale else ""),
         counts=_counts(asynchronous),
-        hubs=[to_printable(method.name) for method in asynchronous if _is_hub_method(method)],
+        hubs=[format_name(method.name) for method in asynchronous if _is_hub_method(method)],
     )
 
 
@@ -83,7 +83,7 @@ def _is_hub_method(method: MethodResult) -> bool:
 def _counts(methods: Sequence[MethodResult]) -> str:
     users: dict[str, list[str]] = {}
     for method in methods:
-        users.setdefault(to_printable(method.staleness_counts or ""), []).append(to_printable(method.name))
+        users.setdefault(to_printable(method.staleness_counts or ""), []).append(format_name(method.name))
     if len(users) == 1:
         return next(iter(users))
     return "; ".join(f"in {', '.join(names)} {text}" for text, names in users.items())

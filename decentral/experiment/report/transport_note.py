@@ -2,14 +2,14 @@
 
 from collections.abc import Mapping
 
-from decentral.experiment.report.quantities import to_printable
+from decentral.experiment.report.quantities import format_name
 from decentral.experiment.results.comparison import Comparison
 
 
 def describe_transports(comparison: Comparison) -> list[str]:
     """Return the note of a comparison, as a list of one line; an empty one for simulated and older runs."""
     transports = {
-        to_printable(method.name): " or ".join(sorted({run.transport for run in method.per_seed if run.transport}))
+        format_name(method.name): " or ".join(sorted({run.transport for run in method.per_seed if run.transport}))
         for method in comparison.methods
     }
     return [summary] if (summary := summarize_transports(transports)) else []

@@ -1,16 +1,23 @@
-"""The table of the learning rates that were tried, with one row per method and one column per rate."""
+"""The table of the settings that were tried, with one row per method and one column per trial."""
 
 from dataclasses import dataclass
 
-from decentral.experiment.report.quantities import format_value, in_loss, in_percent, in_rounds, to_printable
-from decentral.experiment.report.tables import Cell, sort_methods
+from decentral.experiment.report.quantities import (
+    format_name,
+    format_value,
+    in_loss,
+    in_percent,
+    in_rounds,
+    in_seconds,
+)
+from decentral.experiment.report.tables import Cell, describe_judged_model, describe_settings, sort_methods
 from decentral.experiment.results.comparison import Comparison
-from decentral.experiment.results.tuning import Candidate
+from decentral.experiment.results.tuning import HOPELESS, Candidate, TuningResult
 
 
 @dataclass(frozen=True)
 class TuningTable:
-    """Learning rates from the lowest to the highest, and for each method its name and one cell per rate."""
+    """The rates of a grid or the numbers of trials, and for each method its name and one cell for each."""
 
     rates: list[str]
     rows: list[tuple[str, list[Cell]]]
@@ -19,9 +26,19 @@ class TuningTable:
 def build_tuning_table(comparison: Comparison) -> TuningTable | None:
     """Build the table in the order of the results table; return None if nothing was tuned."""
 
-    def trial(candidate: Candidate, chosen: float) -> Cell:
+    def trial(candidate: Candidate, chosen: TuningResult) -> Cell:
         if candidate.failure is not None:
-            text = "diverged"
+            text = (
+                "ended early"
+                if HOPELESS in candidate.failure
+                else "diverged"
+                if "diverged" in candidate.failure
+                else "failed"
+            )
+        elif candidate.seconds_to_target is not None:
+            text = format_value(in_seconds, candidate.seconds_to_target)
+        elif comparison.budget_s and comparison.target is None:
+            text = format_value(in_loss, candidate.loss)
         elif candidate.rounds_to_target is not None:
             text = f"{format_value(in_rounds, candidate.rounds_to_target)} rounds"
         elif candidate.score is not None and comparison.score == "accuracy":
@@ -30,15 +47,17 @@ def build_tuning_table(comparison: Comparison) -> TuningTable | None:
             text = format_value(in_percent, candidate.accuracy)
         else:
             text = format_value(in_loss, candidate.loss)
-        return Cell(text, best=candidate.lr == chosen)
+        settings = describe_settings(candidate.lr, candidate.options) if is_search else ""
+        return Cell(text, settings, (candidate.lr, candidate.options) == (chosen.lr, chosen.options))
 
     tuned = [(method.name, method.tuning) for method in sort_methods(comparison) if method.tuning is not None]
     if not tuned:
         return None
-    rates = [f"{candidate.lr:g}" for candidate in tuned[0][1].candidates]
-    return TuningTable(
-        rates, [(to_printable(name), [trial(one, tuning.lr) for one in tuning.candidates]) for name, tuning in tuned]
-    )
+    is_search = comparison.tuned is not None and comparison.tuned.trials is not None
+    longest = max((tuning.candidates for _, tuning in tuned), key=len)
+    titles = [f"Trial {number}" if is_search else f"{each.lr:g}" for number, each in enumerate(longest, 1)]
+    rows = [(format_name(name), [trial(one, tuning) for one in tuning.candidates]) for name, tuning in tuned]
+    return TuningTable(titles, [(name, cells + [Cell("")] * (len(titles) - len(cells))) for name, cells in rows])
 
 
 def describe_tuning(comparison: Comparison) -> list[str]:
@@ -47,14 +66,20 @@ def describe_tuning(comparison: Comparison) -> list[str]:
         return []
     seeds = tuned.seeds or [tuned.seed]
     where = f"seed{'s' if len(seeds) > 1 else ''} {', '.join(map(str, seeds))}"
-    held_out = f"on {tuned.validation_samples:,} held-out training samples, in {tuned.rounds:,} rounds at {where}"
+    length = f"{comparison.budget_s:g} s" if comparison.budget_s else f"{tuned.rounds:,} rounds"
+    held_out = f"on {tuned.validation_samples:,} held-out training samples, in {length} at {where}"
     if tuned.target is not None:
-        aim = "fewest rounds until every node's own model has the target, or else the best score of the worst node,"
+        whose = "its best score" if comparison.target_model == "merged" else "the best score of the worst node"
+        cost = "seconds" if tuned.trials else "rounds"
+        aim = f"fewest {cost} until {describe_judged_model(comparison)} has the target, or else {whose},"
     else:
-        aim = f"best {'accuracy' if comparison.has_accuracy else 'loss'} of the averaged model"
+        score = "accuracy" if comparison.has_accuracy and not comparison.budget_s else "loss"
+        aim = f"best {score} of the averaged model"
+    if tuned.trials:
+        return [f"Settings: of up to {tuned.trials} trials of each method, that with the {aim} {held_out}."]
     lines = [f"Learning rates: those of each method's grid with the {aim} {held_out}."]
     for method in comparison.methods:
         tried = method.tuning.candidates if method.tuning else []
         if diverged := [f"{candidate.lr:g}" for candidate in tried if candidate.failure]:
-            lines.append(f"{to_printable(method.name)} diverged in the trial at lr {', '.join(diverged)}.")
+            lines.append(f"{format_name(method.name)} diverged in the trial at lr {', '.join(diverged)}.")
     return lines

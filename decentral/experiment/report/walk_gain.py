@@ -11,7 +11,7 @@ from matplotlib.lines import Line2D
 from matplotlib.ticker import LogLocator, NullFormatter
 
 from decentral.experiment.report.figures import Series, style_axes
-from decentral.experiment.report.quantities import format_tick, to_printable
+from decentral.experiment.report.quantities import format_name, format_tick, to_printable
 from decentral.experiment.results.comparison import Comparison, MethodResult, TopologySummary
 from decentral.topology.analysis.walk_analysis import logarithmic_marks
 from decentral.topology.analysis.walk_convergence import Convergence, simulate_convergence
@@ -88,7 +88,7 @@ def _repulsion(
     marks = logarithmic_marks(visits)
     chains = [_build_chain(comparison.topologies[graph], alpha) for alpha in methods]
     found = [simulate_convergence(chain, a, b, marks, TOKENS, comparison.seeds[0]) for chain in chains]
-    own_colors = [colors[to_printable(method.name)] for method in methods.values()]
+    own_colors = [colors[format_name(method.name)] for method in methods.values()]
     alphas = ", ".join(_alphas(found))
     label = f"Mean squared error of scalar tokens against visits, with the formula, for alpha {alphas}"
     figure = convergence_svg(found, own_colors, prefix=prefix, label=label)

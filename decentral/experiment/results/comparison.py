@@ -96,6 +96,15 @@ class SiteResult(Document):
     """Of a model that the node has trained on its own samples; null before the run's end, or if there is none."""
 
 
+class MergeCost(Document):
+    """What one merge of all models costs a node: an all-reduce of 16 bits a number."""
+
+    seconds: float
+    bytes: int
+    is_counted: bool
+    """Whether the evaluation's seconds and bytes include it, as for methods that end with a merge."""
+
+
 class Evaluation(Document):
     """Evaluation of a run after a round: one line of `metrics.jsonl`."""
 
@@ -155,6 +164,8 @@ class Evaluation(Document):
     sites: list[SiteResult] | None = None
     """Null unless nodes have test samples of their own. Each is then tested on these alone, and the scores of the
     averaged model are means over the sites, weighted by their test samples."""
+    merge: MergeCost | None = None
+    """Null but in the last line of a run with a target or a budget, and where a hub has the merged model."""
 
     @property
     def living_nodes(self) -> list[int]:
@@ -165,6 +176,11 @@ class Evaluation(Document):
     def accuracies(self) -> list[float]:
         """Accuracies of the living nodes' own models; empty if the task has no classes."""
         return [accuracy for accuracy in self.node_accuracy or () if accuracy is not None]
+
+    @property
+    def node_test_losses(self) -> list[float | None]:
+        """Test losses of the living nodes' own models."""
+        return [self.node_test_loss[node] for node in self.living_nodes]
 
     @property
     def node_metrics(self) -> list[float | None]:
@@ -211,11 +227,22 @@ class SeedResult(Document):
     """False if the final scores are the means of the nodes' own."""
     consensus_distance: float | None
     rounds_to_target: int | None
+    """Until the comparison's `target_model` has the target, as are the other numbers to the target."""
     seconds_to_target: float | None
     bytes_to_target: float | None
     """Mean bytes sent by a node until the target."""
+    rounds_to_merged: int | None = None
+    seconds_to_merged: float | None = None
+    """Until the merged model has the target, with the merge; null also in older documents."""
+    rounds_to_every_node: int | None = None
+    seconds_to_every_node: float | None = None
+    """Until every node's own model has it; null also in older documents."""
     seconds: float | None
     """Training seconds of the whole run."""
+    seconds_with_merge: float | None = None
+    """The same with a last merge, if the run needs one and has measured it."""
+    efficiency: float | None = None
+    """After a budget without a target: the seconds in which the limit gets to the final test loss, over these."""
     bytes_per_node: float | None
     """Mean bytes sent by a node in the whole run."""
     speedup_vs_allreduce: float | None
@@ -296,6 +323,10 @@ class MethodResult(Document):
     rounds_to_target: float | None
     seconds_to_target: float | None
     bytes_to_target: float | None
+    rounds_to_merged: float | None = None
+    seconds_to_merged: float | None = None
+    rounds_to_every_node: float | None = None
+    seconds_to_every_node: float | None = None
     seconds: float | None
     bytes_per_node: float | None
     speedup_vs_allreduce: float | None
@@ -306,6 +337,8 @@ class MethodResult(Document):
     samples_per_second: float | None = None
     speedup: Speedup | None = None
     """Null without a clock, a target or a baseline."""
+    over_limit: Speedup | None = None
+    """The same over the comparison's `limit`."""
     spread: dict[str, Spread]
     """Spread of each of the plain numbers above."""
     per_seed: list[SeedResult]
@@ -332,9 +365,19 @@ class MethodResult(Document):
         return all(run.has_averaged_model for run in self.per_seed)
 
     @property
+    def has_arrived(self) -> bool:
+        """Whether there is a time to compare: to the target, or to the limit's loss."""
+        return self.seconds_to_target is not None or any(run.efficiency for run in self.per_seed)
+
+    @property
     def speedup_vs_best(self) -> float | None:
         """Median speed-up over the best centralized baseline; None if this method or the baseline did not arrive."""
-        return self.speedup.median if self.speedup and self.seconds_to_target is not None else None
+        return self.speedup.median if self.speedup and self.has_arrived else None
+
+    @property
+    def efficiency(self) -> float | None:
+        """Median of the limit's seconds to the target over this method's; None if one of the two did not arrive."""
+        return self.over_limit.median if self.over_limit and self.has_arrived else None
 
     @property
     def steps_per_second(self) -> float | None:
@@ -415,6 +458,10 @@ class Comparison(Document):
     score: ScoreName
     """Main score, which the target refers to."""
     target: float | None
+    target_model: Literal["merged", "every-node"] | None = None
+    """Which model the numbers to the target are of; null in older documents, which have those of every node alone."""
+    budget_s: float | None = None
+    """Seconds that each method has trained, in place of `rounds`."""
     metric: MetricDescription | None = None
     """Score of the user's own; null if the experiment has none, and in older documents."""
     evaluate_every: int | None = None
@@ -432,6 +479,8 @@ class Comparison(Document):
     """True if the experiment gives nodes different speeds: by stragglers, a clock or different batch sizes."""
     topologies: dict[str, TopologySummary]
     methods: list[MethodResult]
+    limit: MethodResult | None = None
+    """All-reduce over a network that costs nothing, in virtual time; null if not requested."""
     predicted: list[MethodResult] | None = None
     """The same methods in virtual time, with DDP as all-reduce; folders are in `predicted/`. null if not requested."""
 

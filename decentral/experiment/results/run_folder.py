@@ -72,6 +72,25 @@ def create_run_folder(out: Path | None, name: str) -> Path:
     return folder
 
 
+def open_comparison_folder(out: Path | None, name: str, continues: bool) -> Path:
+    """Return the folder of a comparison: with `continues` one that has begun in `out`, or else a new one.
+
+    Raises:
+        ConfigError: the folder cannot be created, or has a run of another command.
+    """
+    if not continues or out is None or not read_start(out):
+        return create_run_folder(out, name)
+    if (out / "metrics.jsonl").exists():
+        raise ConfigError(f"{out} has a single run, not a comparison; go on with `decentral train --resume {out}`")
+    return out
+
+
+def check_begun(folder: Path) -> None:
+    """Raise ConfigError unless a run has begun in the folder."""
+    if not read_start(folder):
+        raise ConfigError(f"{folder} is not a run folder: it has no started.json; give the folder of an earlier run")
+
+
 def format_start() -> str:
     """Return the `started.json` of a run that begins now."""
     return json.dumps({"started": datetime.now(UTC).isoformat()}) + "\n"

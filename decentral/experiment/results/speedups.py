@@ -1,6 +1,7 @@
-"""Speed-ups over centralized baselines: seconds until every node has the target, at the same seeds."""
+"""Speed-ups over centralized baselines: seconds to the target or to the same loss, at the same seeds."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from math import inf
 from statistics import median
 from typing import Literal
@@ -35,6 +36,46 @@ def compare_with_best_baseline(methods: Sequence[MethodResult]) -> list[MethodRe
     return [method.model_copy(update={"speedup": _compare(method, best)}) for method in methods]
 
 
+def add_efficiencies(methods: Sequence[MethodResult], limit: MethodResult) -> list[MethodResult]:
+    """Add to every method its speed-up over the limit, if that has reached the target at some seed."""
+    if all(run.seconds_to_target is None for run in limit.per_seed):
+        return list(methods)
+    return [method.model_copy(update={"over_limit": _compare(method, limit)}) for method in methods]
+
+
+def add_times_to_same_loss(methods: Sequence[MethodResult], limits: Sequence[MethodResult]) -> list[MethodResult]:
+    """Add efficiencies and speed-ups to the last of some limits, of different budgets, and to every method."""
+
+    def convert(run: SeedResult) -> SeedResult:
+        same = (other for limit in limits for other in limit.per_seed if other.seed == run.seed)
+        known = [(each.seconds, each.final_test_loss) for each in same if each.seconds and each.final_test_loss]
+        if run.final_test_loss is None or not run.seconds_with_merge:
+            return run
+        found = interpolate_seconds(known, run.final_test_loss)
+        return run.model_copy(update={"efficiency": found and found / run.seconds_with_merge})
+
+    rated = [each.model_copy(update={"per_seed": [*map(convert, each.per_seed)]}) for each in (limits[-1], *methods)]
+    rivals = [each for each in rated[1:] if each.baseline]
+    best = max(rivals, key=lambda each: median(run.efficiency or 0.0 for run in each.per_seed), default=None)
+    over = [{"over_limit": _compare(each, rated[0], dict.fromkeys(_read_costs(each), 1.0))} for each in rated]
+    for changes, each in zip(over[1:], rated[1:], strict=True):
+        changes["speedup"] = _compare(each, best) if best else None
+    return [each.model_copy(update=changes) for each, changes in zip(rated, over, strict=True)]
+
+
+def interpolate_seconds(known: Sequence[tuple[float, float]], loss: float) -> float | None:
+    """Return the seconds to a loss, which is linear in their logarithm between known (seconds, loss), and beyond them.
+
+    Runs that are no better than a shorter one are left out; None if fewer than two remain.
+    """
+    ordered = sorted(known)
+    falling = [each for place, each in enumerate(ordered) if all(each[1] < other[1] for other in ordered[:place])]
+    if not (pairs := [*pairwise(falling)]):
+        return None
+    (short, above), (long, below) = next((pair for pair in pairs if loss >= pair[1][1]), pairs[-1])
+    return float(short * (long / short) ** ((above - loss) / (above - below)))
+
+
 def find_best_baseline(methods: Sequence[MethodResult], cost: Cost) -> MethodResult | None:
     """Return the baseline with the lowest median cost, or None if there is no baseline.
 
@@ -49,9 +90,12 @@ def find_best_baseline(methods: Sequence[MethodResult], cost: Cost) -> MethodRes
     return min((method for method in methods if method.baseline), key=rank, default=None)
 
 
-def _compare(method: MethodResult, best: MethodResult) -> Speedup | None:
-    seconds, of_best = ({run.seed: run.seconds_to_target for run in each.per_seed} for each in (method, best))
-    if (found := compare_runs(seconds, of_best)) is None:
+def _read_costs(method: MethodResult) -> dict[int, float | None]:
+    return {run.seed: 1 / run.efficiency if run.efficiency else run.seconds_to_target for run in method.per_seed}
+
+
+def _compare(method: MethodResult, best: MethodResult, costs: Mapping[int, float] | None = None) -> Speedup | None:
+    if (found := compare_runs(_read_costs(method), costs or _read_costs(best))) is None:
         return None
     has_interval = found.pairs >= FEWEST_PAIRS
     return Speedup(

@@ -7,6 +7,7 @@ from typing import Any
 
 from decentral.config import Algorithm, Experiment, MethodSection, Metric
 from decentral.config.resolved_methods import ResolvedMethod, describe_schedule
+from decentral.experiment.results.arrivals import add_last_merge, find_arrivals, find_worst
 from decentral.experiment.results.comparison import (
     Evaluation,
     MethodResult,
@@ -25,6 +26,10 @@ MEASURES = (
     "rounds_to_target",
     "seconds_to_target",
     "bytes_to_target",
+    "rounds_to_merged",
+    "seconds_to_merged",
+    "rounds_to_every_node",
+    "seconds_to_every_node",
     "seconds",
     "bytes_per_node",
     "speedup_vs_allreduce",
@@ -56,6 +61,7 @@ def summarize_run(
     failure: str | None,
     steps_per_round: int | None = None,
     metric: Metric | None = None,
+    is_merged: bool = False,
 ) -> SeedResult:
     """Summarize one run; a failed run has no numbers.
 
@@ -63,9 +69,11 @@ def summarize_run(
         target: accuracy or test loss to reach.
         steps_per_round: steps of all nodes in a round; None: one each.
         metric: the experiment's own score, which may have a target in place of the other.
+        is_merged: whether the numbers to the target are those of the merged model, and not of every node's.
     """
     last = rows[-1] if rows and failure is None else None
-    reached = next((row for row in rows if _reaches(row, target, metric)), None) if last else None
+    merged, every_node = find_arrivals(rows, target, metric) if last else (None, None)
+    reached = merged if is_merged else every_node
     samples = _average_known(last.samples) if last else None
     return SeedResult(
         seed=seed,
@@ -74,13 +82,18 @@ def summarize_run(
         worst_node_accuracy=min(last.accuracies) if last and last.accuracies else None,
         final_test_loss=last.test_loss if last else None,
         final_metric=last.metric if last else None,
-        worst_node_metric=_find_worst(last.node_metrics, metric) if last and metric else None,
+        worst_node_metric=find_worst(last.node_metrics, metric.better == "higher") if last and metric else None,
         has_averaged_model=all(row.has_averaged_model for row in rows),
         consensus_distance=last.consensus_distance if last else None,
-        rounds_to_target=reached.round if reached else None,
+        rounds_to_target=reached.row.round if reached else None,
         seconds_to_target=reached.seconds if reached else None,
         bytes_to_target=reached.bytes_per_node if reached else None,
+        rounds_to_merged=merged.row.round if merged else None,
+        seconds_to_merged=merged.seconds if merged else None,
+        rounds_to_every_node=every_node.row.round if every_node else None,
+        seconds_to_every_node=every_node.seconds if every_node else None,
         seconds=last.seconds if last else None,
+        seconds_with_merge=add_last_merge(last) if last else None,
         bytes_per_node=last.bytes_per_node if last else None,
         speedup_vs_allreduce=None,
         speedup_vs_ddp=None,
@@ -89,7 +102,7 @@ def summarize_run(
         staleness=last.free_run.staleness if last and last.free_run else None,
         final_batch_size=_average_batch_size(last) if last else None,
         samples_per_node=samples,
-        samples_to_target=_average_known(reached.samples) if reached else None,
+        samples_to_target=_average_known(reached.row.samples) if reached else None,
         samples_per_second=samples / last.seconds if samples and last and last.seconds else None,
         sites=last.sites if last else None,
     )
@@ -103,28 +116,6 @@ def _average_known(counts: Sequence[int | None] | None) -> float | None:
 def _average_batch_size(row: Evaluation) -> float | None:
     """Return the mean over the nodes that have drawn samples, which a hub has not."""
     return _average_known([size for size, drawn in zip(row.batch_sizes or (), row.samples or (), strict=True) if drawn])
-
-
-def _find_worst(values: Sequence[float | None], metric: Metric) -> float | None:
-    """Return the worst score of a node; None if a node has none."""
-    known = [value for value in values if value is not None]
-    if not known or len(known) < len(values):
-        return None
-    return min(known) if metric.better == "higher" else max(known)
-
-
-def _reaches(row: Evaluation, target: float | None, metric: Metric | None = None) -> bool:
-    """Whether every living node's own model meets the target: accuracy from below, test loss from above."""
-    if metric is not None and metric.target is not None:
-        worst = _find_worst(row.node_metrics, metric)
-        is_higher = metric.better == "higher"
-        return worst is not None and (worst >= metric.target if is_higher else worst <= metric.target)
-    if target is None:
-        return False
-    if row.node_accuracy is not None:
-        return min(row.accuracies) >= target
-    losses = [row.node_test_loss[node] for node in row.living_nodes]
-    return all(loss is not None and loss <= target for loss in losses)
 
 
 def summarize_method(

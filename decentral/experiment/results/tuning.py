@@ -1,4 +1,4 @@
-"""Documents of the trials by which learning rates were chosen."""
+"""Documents of the trials by which the settings of methods were chosen."""
 
 from typing import Literal
 
@@ -6,11 +6,16 @@ from pydantic import Field
 
 from decentral.experiment.results.document import Document
 
+HOPELESS = "ended early, far behind the best trial"
+"""The `failure` of such a trial."""
+
 
 class Candidate(Document):
-    """Trials of one learning rate of the grid, for one method; numbers are medians over the seeds."""
+    """Trials of one method with the same settings; numbers are medians over the seeds."""
 
     lr: float
+    options: dict[str, int | float | str] = Field(default={})
+    """Those of the method that a search has moved or could move."""
     accuracy: float | None
     """Accuracy of the averaged model on the validation samples after the last round; null if a run ended early."""
     loss: float | None
@@ -18,24 +23,28 @@ class Candidate(Document):
     failure: str | None
     """Why the first run that ended early did so, such as a divergence."""
     rounds_to_target: float | None = None
-    """Rounds until every node's own model has the target on the validation samples; null if it was not reached."""
+    """Rounds until the comparison's `target_model` has the target on the validation samples; null for never."""
+    seconds_to_target: float | None = None
+    """The same in seconds, which decide unless they are null: in the grid of an experiment."""
     score: float | None = None
     """Main score after the last round, by which rates are compared where the rounds do not decide; higher is better."""
 
 
 class TuningResult(Document):
-    """Choice of a method's learning rate."""
+    """Choice of a method's settings."""
 
     lr: float
     """Chosen learning rate; the lowest of the grid if no trial finished."""
+    options: dict[str, int | float | str] = Field(default={})
+    """Chosen options of the method; none of a grid."""
     edge: Literal["lowest", "highest"] | None
-    """Set if the rate is an end of the grid, beyond which a better one may lie."""
+    """Set if the rate is the lowest or highest that was tried, beyond which a better one may lie."""
     candidates: list[Candidate]
-    """Trials, from the lowest rate to the highest."""
+    """Trials, in the order in which they were made."""
 
 
 class TuningSetup(Document):
-    """Settings of the trials by which all methods' learning rates were chosen."""
+    """Settings of the trials by which all methods' settings were chosen."""
 
     seed: int
     """The first of the seeds."""
@@ -44,6 +53,8 @@ class TuningSetup(Document):
     target: float | None = None
     """Target of the trials; null without one, and in older documents."""
     rounds: int
+    trials: int | None = None
+    """The most trials of a method's search; null for a grid."""
     training_samples: int
     validation_samples: int
     """Samples set aside from the training samples; the test set is not used."""

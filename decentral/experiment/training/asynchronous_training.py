@@ -215,6 +215,7 @@ class AsynchronousTraining(AsynchronousRun):
         steps = self._nodes[node].round
         check_finite({node: loss}, steps - 1)
         self._ended_s[node] = now_s
+        self._pace.on_time(now_s)
         row, rest = divmod(steps, self._pace.evaluate_every)
         if not self.is_timed and not rest and row < self.last_row:
             self._evaluation.take_snapshot(row, node, now_s)

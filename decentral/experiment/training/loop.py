@@ -41,6 +41,7 @@ class TrainingSchedule:
     duration_s: float | None = None  # of an asynchronous run
     evaluate_every_s: float | None = None
     on_round: Callable[[int], None] = lambda _: None  # called with the number of completed rounds before each round
+    on_time: Callable[[float], None] = lambda _: None  # of an asynchronous run: called with the time after each step
 
     def is_evaluation_due(self, round: int) -> bool:
         """Whether an evaluation follows this round."""

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from decentral.runtime.emulation.paced_links import PacedLink, Pacer
-from decentral.runtime.simulator.all_reduces import compute_ring_s
+from decentral.runtime.simulator.all_reduces import compute_ring_s, compute_spread_s
 from decentral.runtime.transport.collectives import GlooGroup, WorldGroup
 from decentral.runtime.transport.links import NO_ANSWER, BrokenLinkError
 
@@ -33,7 +33,7 @@ class PacedGroup(WorldGroup):
             self._group.all_reduce(x, timeout_s)
 
     def sum_over_all_links(self, x: Tensor, timeout_s: float) -> None:
-        with self._last(2 * self._compute_spread_s(x.nbytes / len(self._members)), timeout_s):
+        with self._last(compute_spread_s(self._members, x.nbytes, self._pacer.compute_message_s), timeout_s):
             self._group.sum_over_all_links(x, timeout_s)
 
     def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
@@ -50,14 +50,6 @@ class PacedGroup(WorldGroup):
 
     def _compute_ring_s(self, nbytes: int) -> float:
         return compute_ring_s(self._members, nbytes, self._pacer.compute_message_s)
-
-    def _compute_spread_s(self, nbytes: float) -> float:
-        """Return the seconds in which this node sends so many bytes to each other one, and gets as many."""
-        node, message_s = self._pacer.node, self._pacer.compute_message_s
-        others = [other for other in self._members if other != node]
-        lines_s = (message_s(i, i, nbytes * len(others)) - message_s(i, i, 0) for i in self._members)
-        links_s = (message_s(*ends, nbytes) for j in others for ends in ((node, j), (j, node)))
-        return max([max(lines_s) + max((message_s(node, j, 0) for j in others), default=0.0), *links_s])
 
     @contextmanager
     def _last(self, seconds: float, timeout_s: float) -> Iterator[None]:

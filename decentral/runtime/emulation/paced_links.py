@@ -5,7 +5,8 @@ says from when the frame needs the receiver's line. The receiver books that, and
 """
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from math import inf
 from threading import Event, Lock
@@ -34,6 +35,16 @@ class Pacer:
         self.node, self.table, self._lock = node, table, Lock()
         self._outgoing, self._incoming = self._build_line(node, node), self._build_line(node, node)
         self._free_s: dict[int, float] = defaultdict(float)  # by receiver, when the link is
+        self._is_on = True
+
+    @contextmanager
+    def switch(self, *, is_on: bool) -> Iterator[None]:
+        """Pace messages within the context, or let them pass at once."""
+        was_on, self._is_on = self._is_on, is_on
+        try:
+            yield
+        finally:
+            self._is_on = was_on
 
     def _build_line(self, sender: int, receiver: int) -> SimulatedLine:
         return SimulatedLine(self.table.rates[sender][receiver] * PAYLOAD_SHARE / 8)
@@ -41,10 +52,12 @@ class Pacer:
     def compute_message_s(self, sender: int, receiver: int, nbytes: float) -> float:
         """Return the seconds of a message that has its link and both lines to itself."""
         rate = self.table.find_rate(sender, receiver) * PAYLOAD_SHARE
-        return self.table.latencies[sender][receiver] + 8 * nbytes / rate
+        return self.table.latencies[sender][receiver] + 8 * nbytes / rate if self._is_on else 0.0
 
     def book_departure(self, receiver: int, nbytes: int) -> tuple[float, float]:
         """Return when the last byte of a frame leaves, and from when the frame needs the receiver's line."""
+        if not self._is_on:
+            return 0.0, 0.0
         link_s, line_s = (nbytes / self._build_line(end, receiver).bytes_s for end in (self.node, receiver))
         with self._lock:
             now_s = monotonic()
@@ -56,6 +69,8 @@ class Pacer:
 
     def book_arrival(self, nbytes: int, due_s: float) -> float:
         """Return when the last byte of a frame has passed this node's line."""
+        if not due_s:  # it was not paced
+            return 0.0
         with self._lock:
             arrival_s = self._incoming.carry(nbytes, due_s)
         return arrival_s if nbytes > _PACKET_BYTES else due_s + nbytes / self._incoming.bytes_s

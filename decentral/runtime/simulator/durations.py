@@ -10,7 +10,7 @@ from numpy.random import Generator
 
 from decentral.interface.effects import Computation
 from decentral.runtime.drivers.lockstep import DeadlockError
-from decentral.runtime.simulator.all_reduces import compute_halving_s, compute_ring_s
+from decentral.runtime.simulator.all_reduces import compute_fastest_s, compute_ring_s
 from decentral.runtime.simulator.event_log import EventLog, RecordedRun, Transfer
 from decentral.runtime.simulator.lines import SimulatedLine
 from decentral.runtime.simulator.outages import Outages, Slowdowns, compute_end_s, next_up_s
@@ -46,7 +46,7 @@ class VirtualTime:
             message after the other, and receives one after the other.
         lines: in place of that, each node's outgoing and incoming line. A message takes only its share of them, so one
             that is slow elsewhere holds up no others.
-        fastest_all_reduce: whether an all-reduce uses the faster of two algorithms, and not always a ring.
+        fastest_all_reduce: whether an all-reduce uses the fastest of several algorithms, and not always a ring.
         recorded: log of an earlier run, whose times replace all of the above.
         work: for nodes whose batches grow, returns how many times `gradient_s` a computation takes.
         now_s: time of each node.
@@ -71,6 +71,7 @@ class VirtualTime:
     _random: dict[tuple[int, int], Generator] = field(default_factory=dict)
     _drawn: dict[tuple[int, int], int] = field(default_factory=dict)  # random numbers, for each link
     _sent: dict[tuple[int, int], int] = field(default_factory=dict)  # messages over each link
+    _all_reduces_s: dict[tuple[int, ...], float] = field(default_factory=dict)  # by bytes and members
     _gradients: list[int] = field(init=False)  # gradients begun by each node
 
     def __post_init__(self) -> None:
@@ -239,7 +240,8 @@ class VirtualTime:
         return link.latency_s + nbytes / min(link.bytes_s, *ends)
 
     def all_reduce_s(self, members: Sequence[int], nbytes: int) -> float:
-        """Return the seconds of an all-reduce; a node sends to one other at a time, so links do not share its rate."""
-        send_s = self.compute_message_s
-        ring_s = compute_ring_s(members, nbytes, send_s)
-        return min(ring_s, compute_halving_s(members, nbytes, send_s)) if self.fastest_all_reduce else ring_s
+        """Return the seconds of an all-reduce that has the links to itself."""
+        if (key := (nbytes, *members)) not in self._all_reduces_s:
+            compute_s = compute_fastest_s if self.fastest_all_reduce else compute_ring_s
+            self._all_reduces_s[key] = compute_s(members, nbytes, self.compute_message_s)
+        return self._all_reduces_s[key]

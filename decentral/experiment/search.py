@@ -1,0 +1,67 @@
+"""The search for a method's best settings, with equally many trials for every method, of an experiment or a script."""
+
+from collections.abc import Callable, Iterable, Mapping
+from itertools import cycle, islice
+from math import inf
+from typing import Any
+
+from decentral.experiment.results.tuning import Candidate, TuningResult
+
+Settings = Mapping[str, Any]
+Trial = Callable[[Settings, Candidate | None], Candidate]
+"""Called as trial(settings, the best candidate so far)."""
+
+SEARCHED = ("lr", "every", "bits", "outer_momentum", "outer_lr", "server_lr", "buffer")
+"""The settings that a search moves, in its order."""
+FACTOR, BITS = 1.5, (2, 4, 8, 16)
+
+
+def try_grid(trial: Trial, rates: Iterable[Any]) -> TuningResult:
+    """Try each learning rate."""
+    tried: list[Candidate] = []
+    for lr in rates:
+        tried.append(trial({"lr": lr}, None))
+    return select_best(tried)
+
+
+def search(trial: Trial, start: Settings, trials: int) -> TuningResult:
+    """Move each setting in turn up, or down if that does not help, until the trials are spent or no move helps."""
+    best, tried = start, [(trial(start, None), start)]
+    directions = dict.fromkeys(start, 1)
+    for key in islice(cycle(start), trials * len(start)):
+        for direction in (directions[key], -directions[key]):
+            moved = {**best, key: move(key, best[key], direction)}
+            if len(tried) < trials and all(moved != other for _, other in tried):
+                tried.append((trial(moved, min((each for each, _ in tried), key=rank)), moved))
+                best = min(tried, key=lambda pair: rank(pair[0]))[1]
+                if best is moved:
+                    directions[key] = direction
+                    break
+    return select_best([each for each, _ in tried])
+
+
+def move(key: str, value: Any, direction: int) -> Any:
+    """Return a setting's next larger (1) or smaller (-1) value."""
+    if key == "bits":
+        place = BITS.index(value if value in BITS else 4) + direction
+        return BITS[min(max(place, 0), len(BITS) - 1)]
+    if key == "outer_momentum":
+        return min(max(0.0, round(1 - (1 - value) / FACTOR**direction, 2)), 0.99)
+    if key in ("every", "buffer"):
+        return max(1, (max if direction > 0 else min)(value + direction, round(value * FACTOR**direction)))
+    return float(f"{value * FACTOR**direction:.3g}")
+
+
+def rank(candidate: Candidate) -> tuple[bool, float, float, float]:
+    """Order candidates: those that finished first, then by the cost of the target, the score and the loss."""
+    cost = candidate.rounds_to_target if candidate.seconds_to_target is None else candidate.seconds_to_target
+    score = candidate.accuracy if candidate.score is None else candidate.score
+    loss = inf if candidate.loss is None else candidate.loss
+    return candidate.failure is not None, inf if cost is None else cost, inf if score is None else -score, loss
+
+
+def select_best(candidates: list[Candidate]) -> TuningResult:
+    """Select the first of the best candidates, and tell whether its rate is the lowest or the highest of several."""
+    best, rates = min(candidates, key=rank), sorted({each.lr for each in candidates})
+    edge = None if len(rates) < 2 else "lowest" if best.lr == rates[0] else "highest" if best.lr == rates[-1] else None
+    return TuningResult(lr=best.lr, options=best.options, edge=edge, candidates=candidates)

@@ -1,0 +1,46 @@
+# Equal slow links: a model of 16 bits takes 100 steps over each line.
+#   apt install dataset-fashion-mnist
+#   decentral speedup situation_slow_links --simulated --tune
+nodes: 8
+rounds: 1000
+budget_s: 10                                  # the time of 1,000 steps
+evaluate_every_s: 2.5
+seeds: [1, 2, 3, 4, 5, 6]
+limit: true
+metric: loss
+diagnostics: []
+tune: {trials: 8, seed: 0, validation: 0.2, only: {streaming auto: [lr]}}
+
+batch_size: 16
+data: {name: fashion-mnist, size: 14}
+model: {name: mlp, hidden: [64, 48]}
+optimizer: {name: sgd, lr: 0.1, momentum: 0.9, schedule: {name: linear, warmup: 50}}
+clock:
+  rate_bit_s: null
+  all_reduce: fastest
+  latency_s: 0
+  rates: [259kbit, 259kbit, 259kbit, 259kbit, 259kbit, 259kbit, 259kbit, 259kbit]
+
+algorithm: streaming
+topology: auto
+compare:
+  - label: pairs
+    algorithm: {name: streaming, groups: edges, bits: auto}
+    topology: hypercube
+baselines:                                    # with the settings from which their trials begin
+  - label: DDP
+    algorithm: {name: allreduce, compression: bf16}
+  - label: local SGD
+    algorithm: {name: fedavg, every: 200, compression: bf16}
+    optimizer: {name: sgd, lr: 0.06, momentum: 0.9, schedule: {name: linear, warmup: 50}}
+  - label: DiLoCo
+    algorithm: {name: diloco, every: 200, outer_lr: 1, outer_momentum: 0.6, compression: bf16}
+    optimizer: {name: sgd, lr: 0.3, momentum: 0, schedule: {name: linear, warmup: 50}}
+  - label: Streaming DiLoCo
+    algorithm: {name: streaming-diloco, bits: auto, outer_lr: 1, outer_momentum: 0.8}
+    topology: complete
+    optimizer: {name: sgd, lr: 0.2, momentum: 0, schedule: {name: linear, warmup: 50}}
+  - label: FedBuff
+    algorithm: {name: fedbuff, every: 200, buffer: 4, discount: false, compression: bf16}
+    topology: star
+    optimizer: {name: sgd, lr: 0.06, momentum: 0.9, schedule: {name: linear, warmup: 50}}

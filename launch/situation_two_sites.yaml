@@ -1,0 +1,61 @@
+# Two sites: a model of 16 bits takes 4 steps over each line, and 400 over each link between the sites.
+#   apt install dataset-fashion-mnist
+#   decentral speedup situation_two_sites --simulated --tune
+nodes: 8
+rounds: 1000
+budget_s: 10                                  # the time of 1,000 steps
+evaluate_every_s: 2.5
+seeds: [1, 2, 3, 4, 5, 6]
+limit: true
+metric: loss
+diagnostics: []
+tune: {trials: 8, seed: 0, validation: 0.2, only: {streaming auto: [lr]}}
+
+batch_size: 16
+data: {name: fashion-mnist, size: 14}
+model: {name: mlp, hidden: [64, 48]}
+optimizer: {name: sgd, lr: 0.1, momentum: 0.9, schedule: {name: linear, warmup: 50}}
+clock:
+  rate_bit_s: null
+  all_reduce: fastest
+  latency_s: 0
+  rates:
+    - [6490kbit, null, null, null, 64.9kbit, 64.9kbit, 64.9kbit, 64.9kbit]
+    - [null, 6490kbit, null, null, 64.9kbit, 64.9kbit, 64.9kbit, 64.9kbit]
+    - [null, null, 6490kbit, null, 64.9kbit, 64.9kbit, 64.9kbit, 64.9kbit]
+    - [null, null, null, 6490kbit, 64.9kbit, 64.9kbit, 64.9kbit, 64.9kbit]
+    - [64.9kbit, 64.9kbit, 64.9kbit, 64.9kbit, 6490kbit, null, null, null]
+    - [64.9kbit, 64.9kbit, 64.9kbit, 64.9kbit, null, 6490kbit, null, null]
+    - [64.9kbit, 64.9kbit, 64.9kbit, 64.9kbit, null, null, 6490kbit, null]
+    - [64.9kbit, 64.9kbit, 64.9kbit, 64.9kbit, null, null, null, 6490kbit]
+
+algorithm: streaming
+topology: auto
+compare:
+  - label: pairs
+    algorithm: {name: streaming, groups: edges, bits: auto}
+    topology: hypercube
+baselines:                                    # with the settings from which their trials begin
+  - label: DDP
+    algorithm: {name: allreduce, compression: bf16}
+  - label: local SGD
+    algorithm: {name: fedavg, every: 200, compression: bf16}
+    optimizer: {name: sgd, lr: 0.06, momentum: 0.9, schedule: {name: linear, warmup: 50}}
+  - label: DiLoCo
+    algorithm: {name: diloco, every: 200, outer_lr: 1, outer_momentum: 0.6, compression: bf16}
+    optimizer: {name: sgd, lr: 0.3, momentum: 0, schedule: {name: linear, warmup: 50}}
+  - label: Streaming DiLoCo
+    algorithm: {name: streaming-diloco, bits: auto, outer_lr: 1, outer_momentum: 0.8}
+    topology: complete
+    optimizer: {name: sgd, lr: 0.2, momentum: 0, schedule: {name: linear, warmup: 50}}
+  - label: FedBuff
+    algorithm: {name: fedbuff, every: 24, buffer: 3, compression: bf16}
+    topology: star
+    optimizer: {name: sgd, lr: 0.06, momentum: 0.9, schedule: {name: linear, warmup: 50}}
+  - label: two levels
+    algorithm: {name: streaming, bits: auto, groups: [[0, 1, 2, 3], [4, 5, 6, 7], [0, 1, 2, 3, 4, 5, 6, 7]]}
+    topology: complete
+  - label: slow nodes left out
+    algorithm: {name: streaming, bits: auto}
+    topology: complete
+    nodes: 4

@@ -1,0 +1,144 @@
+"""`decentral speedup` for the merged model, within a budget, beside the limit, with a search, and resumed."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from decentral.experiment import compare
+from decentral.experiment.results.reading import read_evaluations
+from decentral.experiment.results.tuning import HOPELESS
+from tests.cli.conftest import Command
+
+BUDGET = """\
+nodes: 4
+rounds: 40
+budget_s: 0.4
+evaluate_every_s: 0.1
+diagnostics: []
+data: digits
+model: linear
+optimizer: {lr: 0.3, schedule: linear}
+algorithm: streaming
+topology: auto
+baselines:
+  - {label: local, algorithm: {name: fedavg, every: 8}}
+clock: {latency_s: 0, rate_bit_s: null, rates: [100mbit, 100mbit, 100mbit, 780kbit]}
+"""
+AVERAGE_S = 1.5 * 650 * 32 / 780e3  # a ring, over the slow line
+
+
+@pytest.fixture
+def speedup(decentral: Command, tmp_path: Path) -> Command:
+    (tmp_path / "budget.yaml").write_text(BUDGET)
+    return lambda *options: decentral("speedup", "budget.yaml", "--simulated", *options)
+
+
+def by_name(document: Any) -> dict[str, Any]:
+    return {method["name"]: method for method in document["methods"]}
+
+
+def test_a_method_that_blocks_takes_the_rounds_that_fit_and_is_charged_a_merge(
+    speedup: Command, tmp_path: Path
+) -> None:
+    ours, local = (each["per_seed"][0] for each in speedup("--out", "a", "--json").json["methods"])
+    last = read_evaluations(tmp_path / "a" / local["folder"] / "metrics.jsonl")[-1]
+    assert last.round in (27, 28)
+    assert last.seconds == pytest.approx(0.01 * last.round + 3 * AVERAGE_S)
+    assert local["seconds_with_merge"] == pytest.approx(last.seconds + AVERAGE_S / 2, abs=0.003)
+    assert ours["seconds_with_merge"] == ours["seconds"] == pytest.approx(0.4 + AVERAGE_S / 2, abs=0.003)
+
+
+def test_on_a_free_network_all_reduce_has_the_efficiency_1(speedup: Command) -> None:
+    free = ("-s", "clock.rates=null", "-s", "algorithm=allreduce", "-s", "baselines=[]", "-s", "limit=true")
+    result = speedup(*free, "--json")
+    assert result.json["methods"][0]["over_limit"]["median"] == pytest.approx(1, abs=1e-3)
+
+
+@pytest.mark.parametrize("model", ["merged", "every-node"])
+def test_both_times_to_the_target_are_given_and_one_leads(speedup: Command, model: str) -> None:
+    slow = (
+        "-s",
+        "algorithm={name: dsgd, every: 40}",
+        "-s",
+        "topology=ring",
+        "-s",
+        "partition={name: dirichlet, alpha: 0.3}",
+    )
+    found = speedup(*slow, "-s", "target=0.6", "-s", f"target_model={model}", "--json").json["methods"][0]
+    assert found["seconds_to_every_node"] is None or found["seconds_to_merged"] < found["seconds_to_every_node"]
+    assert found["seconds_to_merged"] == pytest.approx(0.01 * found["rounds_to_merged"] + AVERAGE_S / 2, abs=0.003)
+    assert found["seconds_to_target"] == found[f"seconds_to_{model.replace('-', '_')}"]
+
+
+def test_without_the_slow_node_all_rounds_fit(speedup: Command, tmp_path: Path) -> None:
+    fewer = "baselines=[{algorithm: allreduce, nodes: 3}]"
+    run = by_name(speedup("-s", fewer, "--out", "a", "--json").json)["allreduce on 3 nodes"]["per_seed"][0]
+    last = read_evaluations(tmp_path / "a" / run["folder"] / "metrics.jsonl")[-1]
+    assert (len(last.bytes_sent), last.round) == (3, 38)
+
+
+def test_a_search_is_resumed_and_only_what_has_changed_runs_again(
+    speedup: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tune = ("--tune", "-s", "tune={trials: 4, seed: 5, only: {streaming auto: [lr]}}")
+    first = speedup(*tune, "--out", "a", "--json").json
+    ours, local = (each["tuning"] for each in first["methods"])
+    assert all(not each["options"] for each in ours["candidates"])
+    assert len({(each["lr"], each["options"]["every"]) for each in local["candidates"]}) == 4
+    assert "Trial 4" in (tmp_path / "a/report.html").read_text()
+    ran, simulate = set(), compare.simulate
+
+    def count(prepared: Any, *arguments: Any, **options: Any) -> Any:
+        ran.add((prepared.label, prepared.task.seed))
+        return simulate(prepared, *arguments, **options)
+
+    monkeypatch.setattr(compare, "simulate", count)
+    assert speedup(*tune, "--resume", "a", "--json").json == first
+    assert not ran
+    (tmp_path / "a/01-local/seed-0/result.json").write_text('{"cut')
+    assert speedup(*tune, "--out", "a", "--continue", "--json").json == first
+    assert ran == {("local", 0)}
+    speedup(*tune, "--resume", "a", "-s", "algorithm={name: streaming, bits: 4}", "-s", "tune.only={}")
+    assert ran == {("local", 0), ("streaming auto bits=4", 5), ("streaming auto bits=4", 0)}
+
+
+@pytest.mark.parametrize(
+    ("options", "told"),
+    [
+        ("-s tune={}", "found neither lr nor trials"),
+        ("--tune -s tune={trials:~4,~only:~{locl:~[lr]}}", "found no method 'locl'; did you mean 'local'?"),
+        ("--tune -s tune={trials:~4,~only:~{local:~[bits]}}", "found bits; required for local: some of lr, every"),
+        ("-s baselines=[{algorithm:~allreduce,~nodes:~5}]", "found 5; required: at most the 4 nodes"),
+        ("-s duration_s=1", "found budget_s too"),
+        ("-s clock=null", "found no `clock:`"),
+        ("--resume nowhere", "nowhere is not a run folder"),
+        ("--continue", "--continue without --out"),
+    ],
+)
+def test_mistakes_take_one_line(speedup: Command, options: str, told: str) -> None:
+    result = speedup(*(word.replace("~", " ") for word in options.split()))
+    assert result.code == 2
+    assert told in result.line
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_real_processes_search_end_a_hopeless_trial_and_resume(decentral: Command, tmp_path: Path) -> None:
+    text = BUDGET.partition("algorithm")[0].replace("budget_s: 0.4\nevaluate_every_s: 0.1", "target: 0.5")
+    (tmp_path / "real.yaml").write_text(
+        text + "algorithm: allreduce\ntopology: ring\nbaselines: []\nleast_gradient_s: 0.01"
+    )
+    options = (
+        "speedup",
+        "real.yaml",
+        "--tune",
+        "-s",
+        "tune={trials: 3, seed: 5}",
+        "-s",
+        "optimizer.lr=0.001",
+        "--json",
+    )
+    first = decentral(*options, "--out", "a").json
+    assert any(HOPELESS in (each["failure"] or "") for each in first["methods"][0]["tuning"]["candidates"])
+    assert decentral(*options, "--resume", "a").json == first
