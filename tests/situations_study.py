@@ -17,9 +17,13 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from decentral.config.loading import load_experiment
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, MethodResult
 from decentral.experiment.results.paired_ratio import compare_pairs
 from decentral.experiment.results.reading import read_comparison
+from decentral.experiment.results.speedups import interpolate_seconds
+from decentral.experiment.simulator_setup import read_link_matrices
+from decentral.runtime.emulation.paced_links import PAYLOAD_SHARE
 from decentral.topology.drawing.picture import Picture
 
 DOCS = Path(__file__).parents[1] / "docs"
@@ -50,6 +54,7 @@ METHODS = {  # title, color and marker
     "DDP": ("DDP", "#111111", "|"),
 }
 OUTCOMES = {"faster": "win", "slower": "**loss**", "no difference shown": "tie"}
+IN_LAB, SLOWER = {"slow_links": "run", "one_slow_link": "mpirun", "two_sites": "run"}, 10
 Cell = dict[str, Any]
 
 
@@ -87,6 +92,31 @@ def keep(name: str, comparison: Comparison) -> None:
     cells += [{"situation": name, "method": each.name, **summarize(each, comparison)} for each in comparison.methods]
     cells.sort(key=lambda cell: [*SITUATIONS].index(cell["situation"]))
     RESULTS.write_text("[\n" + ",\n".join(map(json.dumps, cells)) + "\n]\n")
+
+
+def confirm(name: str, launcher: str, runs: Path) -> str:
+    """Run `streaming` at the first seed in the network lab, where steps and links are slower by the same factor."""
+    virtual = read_comparison(runs / name / COMPARISON_FILE).methods[0]
+    experiment, out = load_experiment(Path(f"situation_{name}")).experiment, runs / f"lab-{name}"
+    matrix = read_link_matrices(experiment.clock, experiment.nodes, experiment.folder)["rates"]
+    rates = json.dumps([[rate and f"{rate / SLOWER / PAYLOAD_SHARE:.0f}bit" for rate in row] for row in matrix])
+    budget_s, run = experiment.budget_s * SLOWER, virtual.per_seed[0]
+    settings = {"compare": [], "baselines": [], "limit": False, "seeds": [run.seed], "optimizer.lr": virtual.tuning.lr}
+    settings |= {"budget_s": budget_s, "evaluate_every_s": budget_s, "least_gradient_s": budget_s / experiment.rounds}
+    settings |= {"transport.timeout_s": 120, "topology": {"name": "auto", "rates": json.loads(rates)}}
+    lab = [sys.executable, str(DOCS.parent / "launch" / "netlab"), launcher, "--hosts", "8", "--rate", rates, "--"]
+    command = [sys.executable, "-m", "decentral", "speedup", f"situation_{name}", "--continue", "--out", str(out)]
+    options = [f"--set={key}={json.dumps(value)}" for key, value in settings.items()]
+    subprocess.run([*lab, *command, *options], stdout=sys.stderr, check=True)
+    (real,) = read_comparison(out / COMPARISON_FILE).methods[0].per_seed
+    limits = [read_comparison(path).methods[0].per_seed[0] for path in (runs / name / "limit").rglob(COMPARISON_FILE)]
+    worth_s = interpolate_seconds([(each.seconds, each.final_test_loss) for each in limits], real.final_test_loss)
+    cells = [f"{run.final_test_loss:.3f}, {real.final_test_loss:.3f}"]
+    cells += [
+        f"{run.seconds * SLOWER:.0f}, {real.seconds:.0f}",
+        f"{run.efficiency:.2f}, {worth_s * SLOWER / real.seconds:.2f}",
+    ]
+    return f"| {SITUATIONS[name]} | {real.transport} | {' | '.join(cells)} |"
 
 
 def select(cells: list[Cell], situation: str) -> dict[str, Cell]:
@@ -136,7 +166,12 @@ def main() -> None:
     parser.add_argument("--situations", nargs="*", choices=list(SITUATIONS), default=list(SITUATIONS))
     parser.add_argument("--runs", type=Path, default=Path("runs/situations"), help="a run folder for each")
     parser.add_argument("--jobs", type=int, default=2, help="situations at a time")
+    parser.add_argument("--lab", action="store_true", help="instead, repeat three of them on real processes (root)")
     asked = parser.parse_args()
+    if asked.lab:
+        for name in (name for name in asked.situations if name in IN_LAB):
+            print(confirm(name, IN_LAB[name], asked.runs), flush=True)
+        return
     with ThreadPoolExecutor(asked.jobs) as pool:
         compared = pool.map(partial(compare, runs=asked.runs), asked.situations)
         for name, found in zip(asked.situations, compared, strict=True):
