@@ -24,7 +24,7 @@ def build_headline(comparison: Comparison) -> str:
     gossip = _leaders(comparison, [method for method in comparison.methods if not method.baseline])
     rated = [method for method in tables.sort_methods(comparison) if not method.baseline and method.speedup_vs_best]
     if comparison.target is None and rated:
-        return f"By the time to the same loss, {_names(rated[:1])}: {describe_speedup(rated[0])}."
+        return f"{_names(rated[:1])} gets to the same loss {describe_speedup(rated[0], leads_with_finding=False)}."
     if not first:
         return _describe_final_scores(comparison)
     if first[0].rounds_to_target == 0:

@@ -45,7 +45,7 @@ def describe_missing_speedup(method: MethodResult) -> str:
     return f"{format_name(method.speedup.over)} {NOT_REACHED}"
 
 
-def describe_speedup(method: MethodResult) -> str:
+def describe_speedup(method: MethodResult, leads_with_finding: bool = True) -> str:
     """Compare a method that reached the target with the best baseline, which did so too, in one clause."""
     speedup = method.speedup
     if speedup is None or speedup.median is None:
@@ -56,6 +56,8 @@ def describe_speedup(method: MethodResult) -> str:
         seeds = "1 seed is" if speedup.pairs == 1 else f"{speedup.pairs} seeds are"
         return f"{times}, but {seeds} too few to show a difference; it takes {FEWEST_PAIRS}"
     interval = f"({CONFIDENCE:.0%} interval: {_format_interval(speedup)})"
+    if speedup.finding == "no difference shown" and not leads_with_finding:
+        return f"{times} {interval}: no difference shown"
     if speedup.finding == "no difference shown":
         return f"no difference shown to {rival}: {format_value(in_times, speedup.median)} as fast {interval}"
     return f"{times} {interval}"
