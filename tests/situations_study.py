@@ -54,7 +54,7 @@ METHODS = {  # title, color and marker
     "DDP": ("DDP", "#111111", "|"),
 }
 OUTCOMES = {"faster": "win", "slower": "**loss**", "no difference shown": "tie"}
-IN_LAB, SLOWER = {"slow_links": "run", "one_slow_link": "mpirun", "two_sites": "run"}, 10
+IN_LAB, SLOWER = {"slow_links": "run", "one_slow_link": "mpirun", "skewed_data": "run"}, 10
 Cell = dict[str, Any]
 
 

@@ -125,7 +125,10 @@ def test_mistakes_take_one_line(speedup: Command, options: str, told: str) -> No
 @pytest.mark.long
 @pytest.mark.processes
 def test_real_processes_search_end_a_hopeless_trial_and_resume(decentral: Command, tmp_path: Path) -> None:
-    text = BUDGET.partition("algorithm")[0].replace("budget_s: 0.4\nevaluate_every_s: 0.1", "target: 0.5")
+    """A higher loss counts as better here, so that the search tries a rate that is too low."""
+    text = "metric: {name: loss, better: higher, target: 9}\n" + BUDGET.partition("algorithm")[0].replace(
+        "budget_s: 0.4\nevaluate_every_s: 0.1", "evaluate_every: 2"
+    )
     (tmp_path / "real.yaml").write_text(
         text + "algorithm: allreduce\ntopology: ring\nbaselines: []\nleast_gradient_s: 0.01"
     )
