@@ -26,4 +26,4 @@ def test_two_hosts_outlive_the_first_and_the_result_loads(tmp_path: Path) -> Non
     assert losses.keys() == {"1", "2"}
     assert losses["1"] == losses["2"]
     assert losses["1"][1] < losses["1"][0] - 0.2
-    assert "'generated_text': 'A class can" in done.stdout
+    assert re.search("'generated_text': .A class can", done.stdout)
