@@ -302,10 +302,6 @@ def prepare_main_method(
 
 def check_transport_support(prepared: PreparedRun, transport: Transport) -> None:
     """Raise ConfigError if a method's nodes cannot use a transport on their device."""
-    if prepared.method.nodes is not None:
-        raise ConfigError(
-            f"{prepared.label} has its own `nodes`, but all processes train; use --simulated, or remove it"
-        )
     prepared.plan.check_transport(transport, prepared.task.device_name)
 
 

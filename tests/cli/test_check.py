@@ -53,7 +53,9 @@ def test_every_shipped_experiment_is_sound(decentral: Command, name: str) -> Non
     told = [line for line in told if not line.removeprefix("decentral: ").startswith(expected)]
     biased = "decentral: warning: async-sgd with assign: ready, by which fast nodes get more jobs"
     rule = "decentral: agreed, rate follows: the learning rate is lr * (batch size / 4), which is lr * 1 at first"
-    assert told == {"stragglers": [biased], "batch_sizes": [rule]}.get(name, []), "it compares what that costs"
+    costs = {"stragglers": [biased], "batch_sizes": [rule]}
+    costs["situation_skewed_data"] = [biased.replace("async-sgd", "fedbuff")]
+    assert told == costs.get(name, []), "it compares what that costs"
 
 
 def test_it_lists_the_methods_that_speedup_would_run(decentral: Command, small: Path) -> None:

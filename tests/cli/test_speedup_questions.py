@@ -78,6 +78,13 @@ def test_without_the_slow_node_all_rounds_fit(speedup: Command, tmp_path: Path) 
     assert (len(last.bytes_sent), last.round) == (3, 38)
 
 
+def test_real_processes_leave_no_node_out(decentral: Command, tmp_path: Path) -> None:
+    (tmp_path / "fewer.yaml").write_text(BUDGET.replace("label: local", "label: local, nodes: 3").partition("clock")[0])
+    result = decentral("speedup", "fewer.yaml")
+    assert result.code == 2
+    assert "found `nodes` in local, but all processes train" in result.line
+
+
 def test_a_search_is_resumed_and_only_what_has_changed_runs_again(
     speedup: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

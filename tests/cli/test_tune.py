@@ -16,7 +16,7 @@ def test_each_method_runs_at_the_rate_that_was_chosen_for_it(decentral: Command,
     tuned = decentral("speedup", str(small), *COMPARED, "--simulated", "--tune", "--out", "run", "--json").json
     assert "--simulated --tune" in tuned["command"]
     samples = {"training_samples": 1150, "validation_samples": 288}
-    assert tuned["tuned"] == {"seed": 0, "seeds": [0, 1], "target": 0.5, "rounds": 8, **samples}
+    assert tuned["tuned"] == {"seed": 1, "seeds": [1, 2], "target": 0.5, "rounds": 8, "trials": None, **samples}
     assert [method["name"] for method in tuned["methods"]] == ["dsgd ring", "qg-dsgdm ring", "allreduce"]
     for method in tuned["methods"]:
         candidates = method["tuning"]["candidates"]

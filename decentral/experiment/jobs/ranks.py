@@ -166,6 +166,8 @@ def run_on_ranks(
         if (transport := experiment.transport).survive:
             at = (*transport.path, "survive")
             raise ConfigError(f"survive is for train, not for {invocation.verb}; leave survive out", at)
+        if fewer := [method.label for method in resolve_methods(experiment) if method.nodes is not None]:
+            raise ConfigError(f"found `nodes` in {fewer[0]}, but all processes train; remove it, or simulate the nodes")
         if this is None:
             with check_before_launch(nproc, experiment, lab):
                 steps = load_consensus_steps(None, log=log_consensus_step)
