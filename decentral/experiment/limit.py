@@ -17,8 +17,8 @@ from decentral.experiment.results.speedups import add_efficiencies, add_times_to
 from decentral.experiment.tuning import Progress
 
 LIMIT_FOLDER, LIMIT_NAME = "limit", "all-reduce, free network"
-PARTS = (256, 64, 16, 8, 4, 2, 1)
-"""Without a target, the limit runs for these parts of the budget, each with a learning-rate schedule of its own."""
+PARTS = (256, 64, 16, 8, 4, 2)
+"""Without a target, the limit also runs for these parts of the budget, each with a whole learning-rate schedule."""
 
 
 def add_limit(experiment: Experiment, folder: Path, progress: Progress, tuning: bool = False) -> None:
@@ -36,7 +36,7 @@ def add_limit(experiment: Experiment, folder: Path, progress: Progress, tuning: 
         free, budget_s = _free_network(experiment, compared), experiment.budget_s
         limit = simulate(LIMIT_FOLDER, budget_s)
         if compared.target is None and budget_s is not None:
-            short = [simulate(f"{LIMIT_FOLDER}/{n}th", budget_s / n, evaluate_every_s=budget_s) for n in PARTS[:-1]]
+            short = [simulate(f"{LIMIT_FOLDER}/{n}th", budget_s / n, evaluate_every_s=budget_s) for n in PARTS]
             limit, *methods = add_times_to_same_loss(compared.methods, [*short, limit])
         else:
             limit, *methods = add_efficiencies([limit, *compared.methods], limit)

@@ -1,4 +1,4 @@
-"""The search for a method's best settings, with equally many trials for every method, of an experiment or a script."""
+"""The search for a method's best settings, with equally many trials for every method."""
 
 from collections.abc import Callable, Iterable, Mapping
 from itertools import cycle, islice
@@ -16,12 +16,9 @@ SEARCHED = ("lr", "every", "bits", "outer_momentum", "outer_lr", "server_lr", "b
 FACTOR, BITS = 1.5, (2, 4, 8, 16)
 
 
-def try_grid(trial: Trial, rates: Iterable[Any]) -> TuningResult:
+def try_grid(trial: Trial, rates: Iterable[float]) -> TuningResult:
     """Try each learning rate."""
-    tried: list[Candidate] = []
-    for lr in rates:
-        tried.append(trial({"lr": lr}, None))
-    return select_best(tried)
+    return select_best([trial({"lr": lr}, None) for lr in rates])
 
 
 def search(trial: Trial, start: Settings, trials: int) -> TuningResult:
