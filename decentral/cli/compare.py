@@ -7,9 +7,9 @@ import typer
 
 from decentral.cli.console import print_json
 from decentral.cli.options import AsJson, Emulate, Out, locate_network
+from decentral.cli.speedup import report_comparison
 from decentral.config.notices import print_stderr
 from decentral.errors import INTERRUPTED, ConfigError
-from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.experiment.scripts.document import ScriptComparison
@@ -45,6 +45,10 @@ def compare(
         str | None,
         typer.Option("--lr", metavar="RATES", help="First choose each variant's learning rate, such as 0.03,0.1,0.3."),
     ] = None,
+    trials: Annotated[
+        int | None,
+        typer.Option("--trials", min=1, metavar="N", help="First search for each variant's best settings, by N runs."),
+    ] = None,
     steps: Annotated[
         int | None, typer.Option("--steps", min=2, metavar="N", help="End each run after so many steps.")
     ] = None,
@@ -67,8 +71,11 @@ def compare(
     from decentral.experiment.scripts.target import Target
     from decentral.experiment.scripts.variants import check_environment, parse_rates, parse_variants
 
-    if until is None and (pattern or lr):
-        raise ConfigError(f"{'--pattern' if pattern else '--lr'} without --until; say which value counts: accuracy=0.9")
+    given = [name for name, value in {"--pattern": pattern, "--lr": lr, "--trials": trials}.items() if value]
+    if until is None and given:
+        raise ConfigError(f"{given[0]} without --until; say which value counts: accuracy=0.9")
+    if lr and trials:
+        raise ConfigError("--lr cannot be combined with --trials, which also searches for the rate; give one of them")
     if until is None and steps is None and seconds is None:
         seconds = DEFAULT_SECONDS
     check_environment()
@@ -78,6 +85,7 @@ def compare(
         repetitions=repetitions,
         target=None if until is None else Target.parse(until, pattern),
         rates=parse_rates(lr),
+        trials=trials,
         steps=steps,
         seconds=seconds,
         network=emulate and locate_network(emulate),
@@ -94,29 +102,15 @@ def compare(
     report_script_comparison(comparer.write(), folder, json)
 
 
-def report_script_comparison(comparison: "ScriptComparison", folder: Path, json: bool) -> None:
-    """Write the page, and print the table or the document."""
-    from rich.text import Text
+def report_script_comparison(record: "ScriptComparison", folder: Path, json: bool) -> None:
+    """Write the comparison of a script's runs, and report it like any other; `json` prints the record of the runs."""
+    from decentral.experiment.report.page import write_report
+    from decentral.experiment.results.comparison import COMPARISON_FILE
+    from decentral.experiment.results.run_folder import write_json
+    from decentral.experiment.scripts.results import build_comparison
 
-    from decentral.experiment.scripts.page import write_script_page
-    from decentral.experiment.scripts.table import build_caption, build_headline, build_rows, list_titles
-
-    page = write_script_page(comparison, folder)
+    write_json(folder / COMPARISON_FILE, build_comparison(record).model_dump(mode="json"))
     if json:
-        print_json(comparison.model_dump(mode="json") | {"report": str(page)})
-        return
-    rows = []
-    for row in build_rows(comparison):
-        name = Text(row.name)
-        if row.error:
-            name.append(f"\n{row.error}", style="red")
-        cells = [Text(cell.text).append(f"\n{cell.spread}" if cell.spread else "", style="dim") for cell in row.cells]
-        rows.append([name, *cells])
-    out = stdout()
-    print_table(["Variant", *list_titles(comparison)], rows)
-    out.print()
-    out.print(build_headline(comparison))
-    for note in comparison.notes:
-        out.print(f"note: {note}")
-    out.print(Text(build_caption(comparison), style="dim"))
-    out.print(f"report: {page}", soft_wrap=True)
+        print_json(record.model_dump(mode="json") | {"report": str(write_report(folder))})
+    else:
+        report_comparison(folder, json)

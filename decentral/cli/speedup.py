@@ -169,4 +169,6 @@ def report_comparison(folder: Path, json: bool) -> None:
         stdout().print()
         print_captioned(table)
     stdout().print(f"\n{build_headline(comparison)}")
+    for note in comparison.script.notes if comparison.script else ():
+        stdout().print(f"note: {note}")
     stdout().print(f"report: {page}", soft_wrap=True)

@@ -5,6 +5,8 @@ from itertools import cycle, islice
 from math import inf
 from typing import Any
 
+from decentral.algorithms.gossip.streaming import OUTER_MOMENTUM
+from decentral.config import Algorithm, MethodSection
 from decentral.experiment.results.tuning import Candidate, TuningResult
 
 Settings = Mapping[str, Any]
@@ -14,6 +16,16 @@ Trial = Callable[[Settings, Candidate | None], Candidate]
 SEARCHED = ("lr", "every", "bits", "outer_momentum", "outer_lr", "server_lr", "buffer")
 """The settings that a search moves, in its order."""
 FACTOR, BITS = 1.5, (2, 4, 8, 16)
+
+
+def list_options(section: Algorithm, topology: str) -> dict[str, Any]:
+    """Return those options of an algorithm that a search can move, with the values that it has on a topology."""
+    options = section.model_dump() if isinstance(section, MethodSection) else {}
+    if "bits" in options and options["bits"] is None:
+        options["bits"] = "auto" if topology == "auto" else 16
+    if section.name == "streaming" and options["outer_momentum"] is None and not options["keep_optimizer"]:
+        options["outer_momentum"] = OUTER_MOMENTUM
+    return {key: options[key] for key in SEARCHED if options.get(key) is not None}
 
 
 def try_grid(trial: Trial, rates: Iterable[float]) -> TuningResult:
@@ -61,4 +73,4 @@ def select_best(candidates: list[Candidate]) -> TuningResult:
     """Select the first of the best candidates, and tell whether its rate is the lowest or the highest of several."""
     best, rates = min(candidates, key=rank), sorted({each.lr for each in candidates})
     edge = None if len(rates) < 2 else "lowest" if best.lr == rates[0] else "highest" if best.lr == rates[-1] else None
-    return TuningResult(lr=best.lr, options=best.options, edge=edge, candidates=candidates)
+    return TuningResult(lr=best.lr, is_factor=best.is_factor, options=best.options, edge=edge, candidates=candidates)

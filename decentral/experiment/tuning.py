@@ -5,8 +5,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from decentral.algorithms.gossip.streaming import OUTER_MOMENTUM
-from decentral.config import Experiment, MethodSection, Tune
+from decentral.config import Experiment, Tune
 from decentral.config.resolved_methods import (
     ResolvedMethod,
     resolve_methods,
@@ -23,7 +22,7 @@ from decentral.experiment.results.reading import read_evaluations
 from decentral.experiment.results.run_folder import MetricsWriter, method_folder_name
 from decentral.experiment.results.summary import compute_medians, describe_metric, find_target
 from decentral.experiment.results.tuning import HOPELESS, Candidate, TuningResult, TuningSetup
-from decentral.experiment.search import SEARCHED, Settings, search, try_grid
+from decentral.experiment.search import SEARCHED, Settings, list_options, search, try_grid
 from decentral.experiment.training.task import Task, build_task
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 
@@ -199,13 +198,7 @@ def is_hopeless(row: Evaluation, best: Sequence[Evaluation]) -> bool:
 
 def _read_settings(method: ResolvedMethod) -> dict[str, Any]:
     """Return those of a method's settings that a search can move."""
-    section, found = method.algorithm, {"lr": method.optimizer.lr}
-    options = section.model_dump() if isinstance(section, MethodSection) else {}
-    if "bits" in options and options["bits"] is None:
-        options["bits"] = "auto" if method.topology.name == "auto" else 16
-    if section.name == "streaming" and options["outer_momentum"] is None and not options["keep_optimizer"]:
-        options["outer_momentum"] = OUTER_MOMENTUM
-    return found | {key: options[key] for key in SEARCHED if options.get(key) is not None}
+    return {"lr": method.optimizer.lr, **list_options(method.algorithm, method.topology.name)}
 
 
 def _apply(method: ResolvedMethod, settings: Settings) -> ResolvedMethod:

@@ -12,12 +12,15 @@ from typing import Any
 import pytest
 
 from decentral.errors import ConfigError
+from decentral.experiment.report.headline import build_headline
+from decentral.experiment.report.tables import build_rows
+from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.scripts import running
 from decentral.experiment.scripts.comparing import Plan, ScriptComparer
+from decentral.experiment.scripts.notes import build_notes
 from decentral.experiment.scripts.rank_logs import RunLogs, find_arrival
+from decentral.experiment.scripts.results import build_comparison
 from decentral.experiment.scripts.running import run_command
-from decentral.experiment.scripts.statistics import build_notes
-from decentral.experiment.scripts.table import build_headline
 from decentral.experiment.scripts.target import Target
 from decentral.experiment.scripts.variants import Variant, parse_variant
 from decentral.integrations.loop.printed_values import watch_stream
@@ -40,9 +43,7 @@ def test_a_gossip_script_is_compared_with_ddp_in_turns(tmp_path: Path) -> None:
     assert len(order) == 12
     assert found.baseline == "ddp"
     assert (found.ratios["script"].median, found.ratios["script"].finding) == (2, "faster")
-    assert build_headline(found) == (
-        "script takes steps 2.00 times as fast as ddp (95% confidence interval: 2.00x to 2.00x)."
-    )
+    assert build_headline(build_comparison(found)) == ("script takes steps 2.00x as fast as ddp (95% interval: 2.00).")
     assert json.loads((tmp_path / "script-comparison.json").read_text()) == found.model_dump(mode="json")
 
 
@@ -52,7 +53,7 @@ def test_a_target_counts_the_seconds_until_it_is_reached(tmp_path: Path) -> None
     found, _ = compare(tmp_path, variants=variants, target=Target.parse("accuracy=0.45"))
     assert [variant.runs[0].arrived_s for variant in found.variants] == [0.5, 1.0, None]
     assert (found.ratios["script"].finding, found.ratios["late"].finding) == ("faster", "slower")
-    assert "ddp reaches accuracy ≥ 0.45, and late does not." in build_headline(found)
+    assert "ddp reaches accuracy ≥ 0.45, and late does not." in build_headline(build_comparison(found))
 
 
 @pytest.mark.long
@@ -67,6 +68,19 @@ def test_each_variant_gets_the_rate_at_which_it_arrives_first(tmp_path: Path) ->
     ]
     assert [variant.variables["DECENTRAL_LR"] for variant in found.variants] == ["3", "3"]
     assert [trial.arrived_s for trial in found.variants[0].trials] == [None, 0.3, 0.5]
+
+
+def test_a_search_moves_the_rate_and_the_options_of_a_named_method(tmp_path: Path) -> None:
+    variants = [parse_variant(text) for text in ("script", "rare={algorithm: {name: dsgd, every: 4}, lr: 2}")]
+    found, _ = compare(tmp_path, variants=variants, target=Target.parse("accuracy=0.9"), trials=3, repetitions=1)
+    script, rare = found.variants
+    assert [(trial.lr, trial.arrived_s) for trial in script.trials] == [("x1", 0.9), ("x1.5", 0.6), ("x2.25", 0.4)]
+    assert [(trial.lr, trial.options["every"]) for trial in rare.trials] == [("2", 4), ("3", 4), ("3", 6)]
+    assert rare.variables == {"DECENTRAL_ALGORITHM": '{"every": 6, "name": "dsgd"}', "DECENTRAL_LR": "3"}
+    assert [row.rate for row in build_rows(build_comparison(found))] == [
+        "lr 3, every 6",
+        "lr x2.25, the highest of the grid",
+    ]
 
 
 def test_a_variant_that_fails_is_reported_and_the_others_go_on(tmp_path: Path) -> None:
@@ -225,6 +239,8 @@ WRONG = {
     ("--until", "a=1", "--pattern", "a: .*"): "--pattern a: .*: found 0 groups; required: one, around the number",
     ("--until", "a=1", "--lr", "0.1,high"): "--lr: found high; required: a learning rate",
     ("--lr", "0.1"): "--lr without --until",
+    ("--trials", "4"): "--trials without --until",
+    ("--until", "a=1", "--lr", "0.1", "--trials", "4"): "--lr cannot be combined with --trials",
     (): "no-such-program cannot be started: No such file or directory",
 }
 
@@ -245,6 +261,16 @@ def test_the_command_prints_a_table_or_a_document_and_writes_a_page(decentral: C
     result = decentral("compare", "--json", "--out", "b", "--repetitions", "1", "--", *STAND_IN)
     assert [variant["name"] for variant in result.json["variants"]] == ["script", "ddp"]
     assert "stand_in.py" in Path(result.json["report"]).read_text()
+    assert read_comparison(tmp_path / "a" / "comparison.json").methods[0].speedup_vs_best == 2
+    assert decentral("report", "a", "b").line.startswith("a compares a script, which has no final scores")
+
+
+def test_the_record_of_a_release_opens(decentral: Command, tmp_path: Path) -> None:  # noqa: F811
+    """It was the only document of a comparison, and knew no search."""
+    (tmp_path / "script-comparison.json").write_text(Path(__file__).with_name("released.json").read_text())
+    printed = decentral("report", ".").out
+    assert "lr x2, the highest of the grid" in printed
+    assert re.search(r"script +0.50 s +1,000 .* 2.00x", printed)
 
 
 LOOP = """\

@@ -13,6 +13,7 @@ from decentral.experiment.report.quantities import (
     in_seconds,
     to_printable,
 )
+from decentral.experiment.report.script_texts import describe_script_target, describe_variants
 from decentral.experiment.report.speedup_texts import describe_speedup
 from decentral.experiment.results.comparison import Comparison, MethodResult
 from decentral.experiment.results.speedups import find_best_baseline
@@ -20,6 +21,8 @@ from decentral.experiment.results.speedups import find_best_baseline
 
 def build_headline(comparison: Comparison) -> str:
     """Name the method that reached the target first, and compare it with the best baseline."""
+    if comparison.script:
+        return describe_variants(comparison)
     first = _leaders(comparison, comparison.methods)
     gossip = _leaders(comparison, [method for method in comparison.methods if not method.baseline])
     rated = [method for method in tables.sort_methods(comparison) if not method.baseline and method.speedup_vs_best]
@@ -68,6 +71,8 @@ def _describe_partial_success(comparison: Comparison, *, baseline: bool | None =
 
 
 def _score(comparison: Comparison, value: float) -> str:
+    if comparison.script:
+        return describe_script_target(comparison)
     if comparison.score == "metric" and comparison.metric is not None:
         return f"{to_printable(comparison.metric.name)} {format_value(in_loss, value)}"
     text = f"{format_value(in_percent, value)} test accuracy"

@@ -79,13 +79,15 @@ def read_joint_comparison(folders: Sequence[Path]) -> JointComparison:
     """Read the comparisons of several run folders, each titled by its path in the folder that contains them all.
 
     Raises:
-        ConfigError: a document cannot be read, a folder is given twice, or the kinds of scores differ.
+        ConfigError: a document cannot be read, is of a script or is given twice, or the kinds of scores differ.
     """
     resolved = [folder.resolve() for folder in folders]
     common = Path(os.path.commonpath(resolved))
     if common in resolved or len(set(resolved)) < len(resolved):
         raise ConfigError("a run folder is given twice, or lies in another; give each comparison's own folder once")
     found = {str(folder.relative_to(common)): read_comparison(folder / COMPARISON_FILE) for folder in resolved}
+    if scripts := [title for title, one in found.items() if one.script]:
+        raise ConfigError(f"{scripts[0]} compares a script, which has no final scores for one table; report it alone")
     if len(scores := {_name_score(one) for one in found.values()}) > 1:
         raise ConfigError(f"the scores are {' and '.join(sorted(scores))}; one table needs one kind of score")
     return JointComparison(common, found)

@@ -26,13 +26,13 @@ def describe_missing(method: MethodResult, key: str) -> str:
     """Describe a missing median, such as `not reached by 2 of 3 seeds`; `key` is that of `count_missing`."""
     ((reason, count),) = count_missing(method, key).most_common(1) or [(NONE, 0)]
     seeds = len(method.per_seed)
-    return f"{reason} by {count} of {seeds} seeds" if reason == NOT_REACHED and seeds > 1 else reason
+    return f"{reason} by {count} of {seeds} {method.run_kind}s" if reason == NOT_REACHED and seeds > 1 else reason
 
 
 def describe_failures(method: MethodResult) -> str:
     """Count the failed seeds, such as `1 of 3 seeds diverged`; empty if all runs finished."""
     count = sum(run.failure is not None for run in method.per_seed)
-    return f"{count} of {len(method.per_seed)} seeds {classify_failure(method)}" if count else ""
+    return f"{count} of {len(method.per_seed)} {method.run_kind}s {classify_failure(method)}" if count else ""
 
 
 def classify_failure(method: MethodResult) -> str:

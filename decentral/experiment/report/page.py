@@ -1,4 +1,4 @@
-"""The report of a comparison: one self-contained HTML file, built from a run folder of `decentral speedup`."""
+"""The report of a comparison: one self-contained HTML file, built from its run folder."""
 
 from importlib import resources
 from pathlib import Path
@@ -22,7 +22,7 @@ from decentral.experiment.report.figures import (
 )
 from decentral.experiment.report.headline import build_headline, describe_target
 from decentral.experiment.report.prediction_table import build_prediction_table
-from decentral.experiment.report.quantities import format_name, to_printable
+from decentral.experiment.report.quantities import format_name, format_value, in_seconds, to_printable
 from decentral.experiment.report.series import read_series, shows_worst_node
 from decentral.experiment.report.site_table import build_site_table
 from decentral.experiment.report.throughput_section import build_throughput_section
@@ -69,7 +69,8 @@ def write_report(folder: Path) -> Path:
         prediction=build_prediction_table(comparison),
         tuning=build_tuning_table(comparison),
         tuning_lines=describe_tuning(comparison),
-        curves=_curves(comparison, series),
+        curves=[] if comparison.script else _curves(comparison, series),
+        strips=_strips(comparison) if comparison.script else [],
         between=_between(of_methods),
         pace=build_throughput_section(comparison, of_methods),
         repulsions=compute_repulsions(comparison, series),
@@ -126,6 +127,20 @@ def _curves(comparison: Comparison, series: list[Series]) -> list[dict[str, str]
         drawing = render_svg(draw_curves(series, x, y, target=target), f"{y}-{x}", label)
         found.append({"title": title, "svg": Markup(drawing)})
     return found
+
+
+def _strips(comparison: Comparison) -> list[dict[str, Any]]:
+    """Return for each variant of a script the place of each run on an axis from 0 to 100, with its label."""
+    times = {
+        method.name: [seconds for run in method.per_seed if (seconds := run.step_s or run.seconds_to_target)]
+        for method in tables.sort_methods(comparison)
+    }
+    most = max((seconds for own in times.values() for seconds in own), default=0.0)
+    return [
+        {"name": name, "dots": [(100 * seconds / most, format_value(in_seconds, seconds)) for seconds in own]}
+        for name, own in times.items()
+        if own
+    ]
 
 
 def _between(series: list[Series]) -> list[dict[str, str]]:

@@ -36,7 +36,7 @@ def read_series(folder: Path, comparison: Comparison) -> list[Series]:
         for method, marker in zip(methods, cycle("osD^vPpXhd"), strict=False)
     }
     for method in tables.list_methods(comparison):
-        runs = [_evaluations_of(folder, run) for run in method.per_seed]
+        runs = [[] if comparison.script else _evaluations_of(folder, run) for run in method.per_seed]
         if shows_worst_node(comparison):
             runs = [[_show_worst_node(row, comparison) for row in run] for run in runs]
         failed = tuple(run.failure is not None for run in method.per_seed)

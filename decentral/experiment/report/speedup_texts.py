@@ -23,8 +23,8 @@ def describe_interval(method: MethodResult) -> str:
     if speedup is None or speedup.over == method.name or method.speedup_vs_best is None:
         return ""
     if speedup.pairs < FEWEST_PAIRS:
-        return "too few seeds"
-    interval = _format_interval(speedup)
+        return f"too few {method.run_kind}s"
+    interval = format_interval(speedup)
     return interval if speedup.finding != "no difference shown" else f"{interval}\n{speedup.finding}"
 
 
@@ -55,7 +55,7 @@ def describe_speedup(method: MethodResult, leads_with_finding: bool = True) -> s
     if speedup.pairs < FEWEST_PAIRS:
         seeds = "1 seed is" if speedup.pairs == 1 else f"{speedup.pairs} seeds are"
         return f"{times}, but {seeds} too few to show a difference; it takes {FEWEST_PAIRS}"
-    interval = f"({CONFIDENCE:.0%} interval: {_format_interval(speedup)})"
+    interval = f"({CONFIDENCE:.0%} interval: {format_interval(speedup)})"
     if speedup.finding == "no difference shown" and not leads_with_finding:
         return f"{times} {interval}: no difference shown"
     if speedup.finding == "no difference shown":
@@ -63,6 +63,7 @@ def describe_speedup(method: MethodResult, leads_with_finding: bool = True) -> s
     return f"{times} {interval}"
 
 
-def _format_interval(speedup: Speedup) -> str:
+def format_interval(speedup: Speedup) -> str:
+    """Format the interval of a speed-up that has enough pairs for one."""
     ends = [end for end in (speedup.low, speedup.high) if end is not None]
     return format_ends(in_times, ends) if len(ends) == 2 else f"more than {format_value(in_times, ends[0])}"

@@ -1,7 +1,7 @@
 """The columns, units and cells of a comparison's table, shared by the HTML page and the terminal."""
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Literal
@@ -30,6 +30,7 @@ from decentral.experiment.report.quantities import (
     in_times,
     to_printable,
 )
+from decentral.experiment.report.script_texts import describe_script_runs, describe_script_target
 from decentral.experiment.report.speedup_texts import (
     NOTE,
     describe_efficiency_interval,
@@ -38,6 +39,7 @@ from decentral.experiment.report.speedup_texts import (
 )
 from decentral.experiment.report.transport_note import describe_transports
 from decentral.experiment.results.comparison import Comparison, MethodResult, Network
+from decentral.experiment.results.tuning import Candidate, TuningResult
 
 
 @dataclass(frozen=True)
@@ -72,6 +74,7 @@ class Row:
     cells: list[Cell]
     failed: str
     failures: list[str]
+    method: str = ""  # what a script said that it trains by
 
 
 SCORES = {
@@ -122,6 +125,19 @@ THROUGHPUT_COLUMN = Column(
 )
 
 
+def format_repeated_throughputs(method: MethodResult) -> str:
+    """Format the range of a script's steps per second over its repetitions; empty if they are equal."""
+    rates = {rate for run in method.per_seed for rate in run.steps_per_second or () if rate}
+    return format_ends(in_rate, [*rates]) if len(rates) > 1 else ""
+
+
+STEPS_OF_A_SCRIPT = [
+    Column("steps_per_second", "Steps per second", in_rate, "higher", format_repeated_throughputs),
+    Column("waited_s", "Waiting per step", in_seconds, "lower"),
+    Column("step_bytes", "Sent per step", in_bytes, "lower"),
+]
+
+
 def select_scores(comparison: Comparison) -> list[Column]:
     """Select the columns of the scores, with the main score first."""
     if (metric := comparison.metric) is None:
@@ -138,6 +154,10 @@ def select_scores(comparison: Comparison) -> list[Column]:
 
 def select_columns(comparison: Comparison) -> list[Column]:
     """Select the columns: costs to the target if there is one, times if there is a clock, throughputs if unequal."""
+    if comparison.script:
+        title = f"Seconds to {describe_script_target(comparison)}"
+        arrival = [replace(TO_TARGET[-1], title=title)] if comparison.metric else []
+        return [*arrival, *STEPS_OF_A_SCRIPT, *(replace(each, note="") for each in _select_speedup(comparison))]
     privacy = [EPSILON_COLUMN] if any(method.privacy for method in comparison.methods) else []
     every = select_scores(comparison) + privacy + _select_costs(comparison)
     every += _select_samples(comparison)
@@ -249,15 +269,20 @@ def describe_learning_rate(method: MethodResult) -> str:
     if (tuning := method.tuning) is None:
         return ""
     if all(candidate.failure for candidate in tuning.candidates):
-        return f"lr {tuning.lr:g}; all of the grid diverged"
-    if tuning.options:
-        return describe_settings(tuning.lr, tuning.options)
-    return f"lr {tuning.lr:g}" + (f", the {tuning.edge} of the grid" if tuning.edge else "")
+        return f"{describe_settings(tuning)}; all of the grid {'failed' if method.run_kind != 'seed' else 'diverged'}"
+    edge = f", the {tuning.edge} of the grid" if tuning.edge and not tuning.options else ""
+    return describe_settings(tuning) + edge
 
 
-def describe_settings(lr: float, options: Mapping[str, object]) -> str:
+def describe_settings(trial: Candidate | TuningResult) -> str:
     """Describe those of a trial, such as `lr 0.3, every 20, outer momentum 0.8`."""
-    return ", ".join([f"lr {lr:g}", *(f"{key.replace('_', ' ')} {value}" for key, value in options.items())])
+    options = (f"{key.replace('_', ' ')} {value}" for key, value in trial.options.items())
+    return ", ".join([f"lr {format_rate(trial)}", *options])
+
+
+def format_rate(trial: Candidate | TuningResult) -> str:
+    """Format a learning rate, or as `x3` a factor of a script's own."""
+    return f"{'x' * trial.is_factor}{trial.lr:g}"
 
 
 def build_rows(comparison: Comparison, columns: list[Column] | None = None) -> list[Row]:
@@ -292,14 +317,17 @@ def describe_network(network: Network) -> str:
 
 def build_caption(comparison: Comparison) -> str:
     """Explain the numbers of a cell."""
-    seeds = len(comparison.seeds)
-    if seeds == 1:
-        return "One seed: no spread can be given."
-    return f"Median of {seeds} seeds; under it their range, and how many have no value."
+    kind = "repetition" if comparison.script else "seed"
+    runs = max(len(method.per_seed) for method in comparison.methods) if comparison.script else len(comparison.seeds)
+    if runs == 1:
+        return f"One {kind}: no spread can be given."
+    return f"Median of {runs} {kind}s; under it their range, and how many have no value."
 
 
 def build_notes(comparison: Comparison, columns: list[Column] | None = None) -> list[str]:
     """Return the caption's notes on single columns and on the target."""
+    if comparison.script:
+        return [describe_script_runs(comparison.nodes, comparison.script)]
     every = min(comparison.evaluate_every or 1, comparison.rounds)
     found = [column.note for column in columns or select_columns(comparison) if column.note]
     if comparison.target is not None and comparison.target_model is not None:
@@ -334,9 +362,10 @@ def _best(methods: list[MethodResult], column: Column) -> float | None:
 
 def _row(method: MethodResult, columns: list[Column], bests: list[float | None]) -> Row:
     cells = [_cell(method, column, best) for column, best in zip(columns, bests, strict=True)]
-    failures = [f"seed {run.seed}: {to_printable(run.failure)}" for run in method.per_seed if run.failure is not None]
+    failures = [f"{method.run_kind} {run.seed}: {to_printable(run.failure)}" for run in method.per_seed if run.failure]
     name, rate = format_name(method.name), describe_learning_rate(method)
-    return Row(name, rate, method.baseline, cells, describe_failures(method), failures)
+    said = to_printable(method.algorithm) if method.run_kind == "repetition" else ""
+    return Row(name, rate, method.baseline, cells, describe_failures(method), failures, said)
 
 
 def _cell(method: MethodResult, column: Column, best: float | None) -> Cell:

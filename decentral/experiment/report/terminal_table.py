@@ -43,7 +43,11 @@ def build_comparison_table(comparison: Comparison) -> TerminalTable:
     caption = Text("\n".join(lines), style="dim")
     caption.append("".join(f"\n{row.name}, {line}" for row in rows for line in row.failures), style="red")
     heading = [f"{network.kind}: {describe_network(network)}"] if (network := comparison.network) else []
-    if comparison.target is not None and columns[0].title != select_scores(comparison)[0].title:
+    if (
+        comparison.target_model == "merged"
+        and comparison.target is not None
+        and columns[0].title != select_scores(comparison)[0].title
+    ):
         heading.append(f"Time to {describe_target(comparison)}, of the merged model and of every node")
     return TerminalTable(
         "\n".join(heading),

@@ -10,7 +10,7 @@ from decentral.experiment.report.quantities import (
     in_rounds,
     in_seconds,
 )
-from decentral.experiment.report.tables import Cell, describe_judged_model, describe_settings, sort_methods
+from decentral.experiment.report.tables import Cell, describe_judged_model, describe_settings, format_rate, sort_methods
 from decentral.experiment.results.comparison import Comparison
 from decentral.experiment.results.tuning import HOPELESS, Candidate, TuningResult
 
@@ -47,21 +47,24 @@ def build_tuning_table(comparison: Comparison) -> TuningTable | None:
             text = format_value(in_percent, candidate.accuracy)
         else:
             text = format_value(in_loss, candidate.loss)
-        settings = describe_settings(candidate.lr, candidate.options) if is_search else ""
-        return Cell(text, settings, (candidate.lr, candidate.options) == (chosen.lr, chosen.options))
+        settings = describe_settings(candidate) if is_search else ""
+        is_chosen = describe_settings(candidate) == describe_settings(chosen)
+        return Cell(text, settings, is_chosen and candidate.failure is None)
 
     tuned = [(method.name, method.tuning) for method in sort_methods(comparison) if method.tuning is not None]
     if not tuned:
         return None
-    is_search = comparison.tuned is not None and comparison.tuned.trials is not None
+    is_search = comparison.trials is not None
     longest = max((tuning.candidates for _, tuning in tuned), key=len)
-    titles = [f"Trial {number}" if is_search else f"{each.lr:g}" for number, each in enumerate(longest, 1)]
+    titles = [f"Trial {number}" if is_search else format_rate(each) for number, each in enumerate(longest, 1)]
     rows = [(format_name(name), [trial(one, tuning) for one in tuning.candidates]) for name, tuning in tuned]
     return TuningTable(titles, [(name, cells + [Cell("")] * (len(titles) - len(cells))) for name, cells in rows])
 
 
 def describe_tuning(comparison: Comparison) -> list[str]:
     """Describe how the learning rates were chosen, with a line for each method that diverged at some."""
+    if comparison.script and any(method.tuning for method in comparison.methods):
+        return ["Settings: those of each variant's trial that reached the target first, or else came closest."]
     if (tuned := comparison.tuned) is None:
         return []
     seeds = tuned.seeds or [tuned.seed]

@@ -266,6 +266,12 @@ class SeedResult(Document):
     """Of the mean node; null without a clock."""
     sites: list[SiteResult] | None = None
     """As in the last evaluation."""
+    waited_s: float | None = None
+    """Of a script: seconds of a step in which a rank waits for others or for its messages, the mean over ranks."""
+    step_bytes: float | None = None
+    """Of a script: bytes that the busiest rank sends in a step."""
+    step_s: float | None = None
+    """Of a script without a target: seconds of a step of the slowest rank, by which its variants are compared."""
 
 
 class RepulsionSettings(Document):
@@ -335,6 +341,8 @@ class MethodResult(Document):
     samples_per_node: float | None = None
     samples_to_target: float | None = None
     samples_per_second: float | None = None
+    waited_s: float | None = None
+    step_bytes: float | None = None
     speedup: Speedup | None = None
     """Null without a clock, a target or a baseline."""
     over_limit: Speedup | None = None
@@ -342,6 +350,8 @@ class MethodResult(Document):
     spread: dict[str, Spread]
     """Spread of each of the plain numbers above."""
     per_seed: list[SeedResult]
+    run_kind: Literal["seed", "repetition"] = "seed"
+    """What tells the runs apart: a script has its own seeds, and is repeated."""
     pace: ThroughputSpread | None = None
     """Steps per second; null without a clock, if no run finished, and in older documents."""
     staleness_counts: str | None = None
@@ -366,8 +376,8 @@ class MethodResult(Document):
 
     @property
     def has_arrived(self) -> bool:
-        """Whether there is a time to compare: to the target, or to the limit's loss."""
-        return self.seconds_to_target is not None or any(run.efficiency for run in self.per_seed)
+        """Whether there is a time to compare: to the target, to the limit's loss, or of a script's step."""
+        return self.seconds_to_target is not None or any(run.efficiency or run.step_s for run in self.per_seed)
 
     @property
     def speedup_vs_best(self) -> float | None:
@@ -444,6 +454,20 @@ class Network(Document):
         return {key: [[value or empty for value in row] for row in rows] for key, rows, empty in both if rows}
 
 
+class ScriptSetup(Document):
+    """Where and how the variants of a user's script were run."""
+
+    hosts: int
+    cores: int
+    """Cores that a rank may use on its host."""
+    network: str | None
+    """What `--emulate` said; null without it."""
+    trials: int | None
+    """The most trials of a variant's search; null without a search."""
+    notes: list[str]
+    """Why the figures may not mean what they seem to."""
+
+
 class Comparison(Document):
     """Results of a whole comparison."""
 
@@ -467,7 +491,7 @@ class Comparison(Document):
     evaluate_every: int | None = None
     """Rounds between evaluations, which limit how exactly a target is timed; null in timed runs and older documents."""
     parameters: int
-    """Number of parameters of the model; of different models, the largest."""
+    """Number of parameters of the model; of different models, the largest; 0 for a script."""
     models: int = 1
     """Number of different models among the nodes."""
     versions: dict[str, str]
@@ -483,6 +507,14 @@ class Comparison(Document):
     """All-reduce over a network that costs nothing, in virtual time; null if not requested."""
     predicted: list[MethodResult] | None = None
     """The same methods in virtual time, with DDP as all-reduce; folders are in `predicted/`. null if not requested."""
+    script: ScriptSetup | None = None
+    """Null unless `decentral compare` has run a script: its variants are the methods, which have no evaluations."""
+
+    @property
+    def trials(self) -> int | None:
+        """The most trials of a method's search; None if there was none."""
+        setup = self.tuned or self.script
+        return setup.trials if setup else None
 
     @property
     def has_accuracy(self) -> bool:

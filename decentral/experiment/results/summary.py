@@ -39,6 +39,8 @@ METRIC_MEASURES = ("final_metric", "worst_node_metric")
 """Further ones of runs with a score of the user's own."""
 BATCH_MEASURES = ("final_batch_size", "samples_per_node", "samples_to_target", "samples_per_second")
 """Further ones of runs with `adaptive_batch`."""
+SCRIPT_MEASURES = ("waited_s", "step_bytes")
+"""Further ones of runs of a script."""
 
 
 def describe_metric(section: Metric | None) -> MetricDescription | None:
@@ -139,6 +141,8 @@ def compute_medians(runs: Sequence[SeedResult], metric: MetricDescription | None
     spread = {name: _spread(_read_values(runs, name), name) for name in MEASURES}
     if any(run.samples_per_node is not None for run in runs):
         spread |= {name: _spread(_read_values(runs, name), name, name.endswith("second")) for name in BATCH_MEASURES}
+    if any(run.waited_s is not None for run in runs):
+        spread |= {name: _spread(_read_values(runs, name), name) for name in SCRIPT_MEASURES}
     if metric is not None:
         is_higher = metric.better == "higher"
         spread |= {name: _spread(_read_values(runs, name), name, is_higher) for name in METRIC_MEASURES}

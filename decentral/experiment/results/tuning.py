@@ -14,6 +14,8 @@ class Candidate(Document):
     """Trials of one method with the same settings; numbers are medians over the seeds."""
 
     lr: float
+    is_factor: bool = False
+    """Whether `lr` multiplies the rate that a script has."""
     options: dict[str, int | float | str] = Field(default={})
     """Those of the method that a search has moved or could move."""
     accuracy: float | None
@@ -35,6 +37,7 @@ class TuningResult(Document):
 
     lr: float
     """Chosen learning rate; the lowest of the grid if no trial finished."""
+    is_factor: bool = False
     options: dict[str, int | float | str] = Field(default={})
     """Chosen options of the method; none of a grid."""
     edge: Literal["lowest", "highest"] | None

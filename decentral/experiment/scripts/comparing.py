@@ -3,18 +3,26 @@
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from math import inf
 from pathlib import Path
 
 from decentral.errors import ConfigError
+from decentral.experiment.report.tables import describe_settings
 from decentral.experiment.results.run_folder import collect_versions, method_folder_name, write_json
-from decentral.experiment.scripts.document import DOCUMENT_FILE, RateTrial, ScriptComparison, ScriptRun, ScriptVariant
+from decentral.experiment.scripts.document import (
+    DOCUMENT_FILE,
+    ScriptComparison,
+    ScriptRun,
+    ScriptVariant,
+    SpeedRatio,
+)
+from decentral.experiment.scripts.notes import build_notes
 from decentral.experiment.scripts.rank_logs import RunLogs, find_arrival, summarize_steps
+from decentral.experiment.scripts.results import build_comparison, rate_trial
 from decentral.experiment.scripts.running import LOG_FILE, run_command
-from decentral.experiment.scripts.statistics import build_notes, choose_baseline, compute_ratio
 from decentral.experiment.scripts.target import Target
+from decentral.experiment.scripts.tuning import VariantTuner
 from decentral.experiment.scripts.variants import SCRIPT, Variant, choose_variants
-from decentral.integrations.loop.overrides import EMULATE, MEASUREMENT, RATE, read_emulation
+from decentral.integrations.loop.overrides import EMULATE, MEASUREMENT, read_emulation
 from decentral.integrations.loop.step_log import Measurement
 
 UNKNOWN_RANKS = "the pattern matches no line that a rank has printed from Python, so the first rank to arrive counts"
@@ -28,6 +36,7 @@ class Plan:
         command: that starts the script, with its launcher.
         variants: empty to choose them by what the script does.
         rates: learning rates of which each variant uses the best; empty to leave them.
+        trials: of a search for each variant's best settings, in place of `rates`.
         steps: after which a run ends.
         seconds: of training after which a run ends.
         network: to emulate, as `transport.emulate` in YAML.
@@ -38,12 +47,18 @@ class Plan:
     repetitions: int = 6
     target: Target | None = None
     rates: Sequence[str] = ()
+    trials: int | None = None
     steps: int | None = None
     seconds: float | None = None
     network: str | None = None
 
     def __post_init__(self) -> None:
         read_emulation(self.variables)
+
+    @property
+    def is_tuned(self) -> bool:
+        """Whether trials come before the repetitions."""
+        return bool(self.rates or self.trials)
 
     @property
     def variables(self) -> dict[str, str]:
@@ -73,14 +88,14 @@ class ScriptComparer:
         """
         has_begun = False
         if not self._plan.variants:  # the script's own method decides what to compare it with
-            if not self._plan.rates:
+            if not self._plan.is_tuned:
                 self._repeat(self._variants[0], 0)
                 has_begun = True
             else:
                 self._tune(self._variants[0])
             self._variants += _list_results(choose_variants(self._variants[0].method))
         for variant in self._variants:
-            if self._plan.rates and not variant.trials:
+            if self._plan.is_tuned and not variant.trials:
                 self._tune(variant)
         for repetition in range(self._plan.repetitions):
             turn = repetition % len(self._variants)
@@ -93,28 +108,15 @@ class ScriptComparer:
             raise ConfigError(f"no variant has finished a run; {first.name}: {first.error}")
 
     def _tune(self, variant: ScriptVariant) -> None:
-        """Run a variant once with each learning rate, and choose the best for its repetitions."""
-        target = self._plan.target
-        assert target is not None
-        for rate in self._plan.rates:
-            run = self._run(variant, variant.variables | {RATE: rate}, f"lr={rate}", 0)
-            trial = RateTrial(lr=rate, arrived_s=None, last_value=None, error=run if isinstance(run, str) else None)
-            if isinstance(run, ScriptRun):
-                trial = RateTrial(lr=rate, arrived_s=run.arrived_s, last_value=run.last_value)
-            variant.trials.append(trial)
-        usable = [trial for trial in variant.trials if trial.error is None]
-        if not usable:
-            variant.error = variant.trials[0].error
-            return
-        sign = -1 if target.is_least else 1
+        """Choose a variant's settings for its repetitions."""
 
-        def rank(trial: RateTrial) -> tuple[float, float]:
-            value = inf if trial.last_value is None else sign * trial.last_value
-            return inf if trial.arrived_s is None else trial.arrived_s, value
+        def run(variables: Mapping[str, str], label: str, most_s: float | None) -> ScriptRun | str:
+            return self._run(variant, variables, label, 0, most_s)
 
-        best = min(usable, key=rank)
-        self._log(f"{variant.name}: learning rate {best.lr}")
-        variant.variables[RATE] = best.lr
+        assert self._plan.target is not None
+        best = VariantTuner(variant, self._plan.target, run).tune(self._plan.rates, self._plan.trials)
+        if best.error is None:
+            self._log(f"{variant.name}: {describe_settings(rate_trial(best, self._plan.target))}")
 
     def _repeat(self, variant: ScriptVariant, repetition: int) -> None:
         """Run a variant once, and keep its measurement or its error."""
@@ -126,7 +128,12 @@ class ScriptComparer:
             self.write()  # now, since the comparison may be killed
 
     def _run(
-        self, variant: ScriptVariant, variables: Mapping[str, str], label: str, repetition: int
+        self,
+        variant: ScriptVariant,
+        variables: Mapping[str, str],
+        label: str,
+        repetition: int,
+        most_s: float | None = None,
     ) -> ScriptRun | str:
         """Run the command once; return what was measured, or what went wrong."""
         plan, target = self._plan, self._plan.target
@@ -134,7 +141,7 @@ class ScriptComparer:
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
         pattern = target.pattern.pattern if target and target.pattern else None
-        measurement = Measurement(str(folder), plan.steps, plan.seconds, target is not None, pattern)
+        measurement = Measurement(str(folder), plan.steps, most_s or plan.seconds, target is not None, pattern)
         variables = {**variables, **plan.variables, MEASUREMENT: measurement.to_json()}
         outcome = run_command(plan.command, variables, folder, target, self._log)
         logs = RunLogs.read(folder)
@@ -173,16 +180,10 @@ class ScriptComparer:
     def build_document(self) -> ScriptComparison:
         """Return the results so far."""
         has_target, variants = self._plan.target is not None, self._variants
-        baseline = choose_baseline(variants)
+        measured = [variant for variant in variants if variant.runs]
+        baseline = next((each for each in measured if each.method.startswith("DDP(")), next(iter(measured), None))
         ranks, hosts, cores = self._shape
-        ratios = {
-            variant.name: ratio
-            for variant in variants
-            if baseline is not None
-            and variant is not baseline
-            and (ratio := compute_ratio(variant, baseline, has_target)) is not None
-        }
-        return ScriptComparison(
+        record = ScriptComparison(
             command=list(self._plan.command),
             target=None if self._plan.target is None else str(self._plan.target),
             repetitions=self._plan.repetitions,
@@ -190,12 +191,18 @@ class ScriptComparer:
             hosts=hosts,
             cores=cores,
             network=self._plan.network,
+            trials=self._plan.trials,
             variants=variants,
             baseline=None if baseline is None else baseline.name,
-            ratios=ratios,
+            ratios={},
             notes=build_notes(variants, baseline, has_target, -(-ranks // hosts), cores),
             versions=collect_versions(),
         )
+        for method in build_comparison(record).methods:
+            if method.speedup and not method.baseline and method.per_seed[0].failure is None:
+                fields = method.speedup.model_dump(exclude={"over"})
+                record.ratios[method.name] = SpeedRatio(**fields | {"low": method.speedup.low or 0.0})
+        return record
 
     def write(self) -> ScriptComparison:
         """Write the results so far into the folder, and return them."""

@@ -1,4 +1,4 @@
-"""Results of a comparison in the user's own program: one document, from which the table and the page are made."""
+"""The record of the runs of a user's program; `results.build_comparison` makes a comparison of it."""
 
 from pathlib import Path
 
@@ -35,9 +35,11 @@ class ScriptRun(Document):
 
 
 class RateTrial(Document):
-    """A run with a learning rate that was tried before the comparison."""
+    """A run with settings that were tried before the comparison."""
 
     lr: str
+    options: dict[str, int | float | str] = Field(default={})
+    """Those of the method that a search has moved or could move."""
     arrived_s: float | None
     last_value: float | None
     error: str | None = None
@@ -84,11 +86,13 @@ class ScriptComparison(Document):
     """Cores that a rank may use on its host."""
     network: str | None = None
     """What `--emulate` said; null without it."""
+    trials: int | None = None
+    """What `--trials` said; null without it."""
     variants: list[ScriptVariant]
     baseline: str | None
     """Variant that the others are compared with; null if none has finished a run."""
     ratios: dict[str, SpeedRatio]
-    """By the name of each other variant."""
+    """By the name of each other variant: the speed-ups of the comparison."""
     notes: list[str]
     """Why the figures may not mean what they seem to."""
     versions: dict[str, str]

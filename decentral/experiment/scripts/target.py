@@ -9,7 +9,7 @@ from decentral.config.strict_yaml import one_line
 from decentral.errors import ConfigError
 from decentral.integrations.loop.printed_values import find_value
 
-_FORM = re.compile(r"\s*([\w./ -]+?)\s*(<=|>=|=|<|>)\s*(\S+)\s*")
+_FORM = re.compile(r"\s*([\w./ -]+?)\s*(<=|>=|[=<>≤≥])\s*(\S+)\s*")
 _LOWER_IS_BETTER = re.compile(r"loss|err|perplexity|ppl|nll|mse|mae|rmse|fid|wer|cer|bpb|bpc", re.IGNORECASE)
 
 
@@ -44,7 +44,7 @@ class Target:
             raise ConfigError(
                 f"--until {one_line(text)}: required: a name and a number, as accuracy=0.9 or 'loss<=0.3'"
             )
-        is_least = found[2][0] == ">" or (found[2] == "=" and not _LOWER_IS_BETTER.search(found[1]))
+        is_least = found[2][0] in ">≥" or (found[2] == "=" and not _LOWER_IS_BETTER.search(found[1]))
         return cls(found[1], value, is_least, None if pattern is None else _compile(pattern))
 
     def is_met(self, value: float) -> bool:

@@ -1,45 +1,14 @@
-"""Compares the variants of a script by pairs of runs, and says when the figures mean little."""
+"""Says when the figures of a script's variants mean little."""
 
 from collections.abc import Sequence
 from math import inf
 from statistics import median
 
-from decentral.experiment.results.paired_ratio import FEWEST_PAIRS, compare_runs, to_finite
-from decentral.experiment.scripts.document import ScriptRun, ScriptVariant, SpeedRatio
+from decentral.experiment.results.paired_ratio import FEWEST_PAIRS
+from decentral.experiment.scripts.document import ScriptVariant
 
 BUSY_SHARE = 0.1
 """Share of the cores that other programs may use before a note says so."""
-
-
-def choose_baseline(variants: Sequence[ScriptVariant]) -> ScriptVariant | None:
-    """Return the first variant that trains by DDP, else the first, of those with a run."""
-    measured = [variant for variant in variants if variant.runs]
-    return next((each for each in measured if each.method.startswith("DDP(")), next(iter(measured), None))
-
-
-def read_cost(run: ScriptRun, has_target: bool) -> float | None:
-    """Return the seconds until the target, or of a step if there is none; None if the run did not arrive."""
-    return run.arrived_s if has_target else run.step_s
-
-
-def list_costs(variant: ScriptVariant, has_target: bool) -> list[float]:
-    """Return the seconds that the comparison is about, of each repetition that has them."""
-    costs = (read_cost(run, has_target) for run in variant.runs)
-    return [cost for cost in costs if cost is not None]
-
-
-def compute_ratio(variant: ScriptVariant, baseline: ScriptVariant, has_target: bool) -> SpeedRatio | None:
-    """Compare a variant with the baseline over the repetitions that both have; None if there is none."""
-    own, theirs = ({run.repetition: read_cost(run, has_target) for run in each.runs} for each in (variant, baseline))
-    if (found := compare_runs(own, theirs)) is None:
-        return None
-    return SpeedRatio(
-        median=to_finite(found.median),
-        low=found.low,
-        high=to_finite(found.high),
-        pairs=found.pairs,
-        finding=found.finding,
-    )
 
 
 def build_notes(
@@ -76,7 +45,8 @@ def build_notes(
 
 def _describe_scatter(variants: Sequence[ScriptVariant], baseline: ScriptVariant, has_target: bool) -> list[str]:
     """Return a note if the repetitions of a variant differ more than the variants do."""
-    known = {each.name: list_costs(each, has_target) for each in variants}
+    costs = {each.name: [run.arrived_s if has_target else run.step_s for run in each.runs] for each in variants}
+    known = {name: [cost for cost in own if cost is not None] for name, own in costs.items()}
     medians = {name: median(own) for name, own in known.items() if own}
     if len(medians) < 2 or baseline.name not in medians:
         return []

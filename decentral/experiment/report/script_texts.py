@@ -1,0 +1,48 @@
+"""The sentences of a comparison in the user's own program, whose baseline need not be centralized."""
+
+from decentral.experiment.report.quantities import format_name, format_value, in_times, to_printable
+from decentral.experiment.report.speedup_texts import format_interval
+from decentral.experiment.results.comparison import Comparison, MethodResult, ScriptSetup, Speedup
+from decentral.experiment.results.paired_ratio import CONFIDENCE
+
+
+def describe_script_target(comparison: Comparison) -> str:
+    """Describe the target, such as `accuracy ≥ 0.9`; empty if there is none."""
+    if (metric := comparison.metric) is None:
+        return ""
+    return f"{to_printable(metric.name)} {'≥' if metric.better == 'higher' else '≤'} {comparison.target:g}"
+
+
+def describe_variants(comparison: Comparison) -> str:
+    """Say in a sentence for each variant that has finished a run whether it is faster than the baseline."""
+    finished = [method for method in comparison.methods if method.per_seed[0].failure is None]
+    if len(finished) < 2:
+        who = f"Only {format_name(finished[0].name)}" if finished else "No variant"
+        return f"{who} has finished a run, so there is nothing to compare."
+    target = describe_script_target(comparison)
+    sentences = [_compare(each, each.speedup, target) for each in finished if each.speedup and not each.baseline]
+    return " ".join(sentences) or f"No variant reaches {target}."
+
+
+def _compare(method: MethodResult, speedup: Speedup, target: str) -> str:
+    name, baseline = format_name(method.name), format_name(speedup.over)
+    if speedup.finding == "no difference shown":
+        return f"No difference shown between {name} and {baseline} (repetitions: {speedup.pairs})."
+    if speedup.median is None:
+        return f"{name} reaches {target}, and {baseline} does not."
+    if speedup.median == 0:
+        return f"{baseline} reaches {target}, and {name} does not."
+    times = f"{format_value(in_times, speedup.median)} as fast as {baseline}"
+    what = f"To reach {target}, {name} is" if target else f"{name} takes steps"
+    return f"{what} {times} ({CONFIDENCE:.0%} interval: {format_interval(speedup)})."
+
+
+def describe_script_runs(ranks: int, script: ScriptSetup) -> str:
+    """Say where the runs were made, and what their times mean."""
+    where = f"{script.hosts} hosts" if script.hosts > 1 else "one host"
+    links = f", on emulated links ({to_printable(script.network)})" if script.network else ""
+    return (
+        f"{ranks} rank{'s' if ranks > 1 else ''} on {where} with {script.cores} cores{links}. Seconds count from the "
+        "end of the first step, without evaluations of the averaged model. Waiting is communication that computation "
+        "does not hide."
+    )

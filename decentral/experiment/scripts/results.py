@@ -1,0 +1,102 @@
+"""The runs of a script as a `Comparison`, from which the table and the page of every comparison are made."""
+
+import shlex
+from math import isfinite
+from typing import Any
+
+from decentral.experiment.results.comparison import (
+    Comparison,
+    MethodResult,
+    MetricDescription,
+    ScriptSetup,
+    SeedResult,
+)
+from decentral.experiment.results.speedups import compare_with_best_baseline
+from decentral.experiment.results.summary import compute_medians
+from decentral.experiment.results.tuning import Candidate
+from decentral.experiment.scripts.document import RateTrial, ScriptComparison, ScriptRun, ScriptVariant
+from decentral.experiment.scripts.target import Target
+from decentral.experiment.search import select_best
+from decentral.integrations.loop.overrides import parse_rate
+
+_UNMEASURED: dict[str, Any] = {name: None for name, field in SeedResult.model_fields.items() if field.is_required()}
+
+
+def build_comparison(record: ScriptComparison) -> Comparison:
+    """Return the comparison of those variants that have run: a variant is a method, and a repetition a seed."""
+    target = None if record.target is None else Target.parse(record.target)
+    metric = MetricDescription(name=target.name, better="higher" if target.is_least else "lower") if target else None
+    methods = []
+    for variant in (variant for variant in record.variants if variant.runs or variant.error):
+        runs = _list_runs(variant, target)
+        methods.append(
+            MethodResult(
+                name=variant.name,
+                algorithm=variant.method,
+                topology=None,
+                baseline=variant.name == record.baseline,
+                tuning=select_best([rate_trial(each, target) for each in variant.trials]) if variant.trials else None,
+                per_seed=runs,
+                run_kind="repetition",
+                **compute_medians(runs, metric),
+            )
+        )
+    setup = {"hosts": record.hosts, "cores": record.cores, "network": record.network, "trials": record.trials}
+    return Comparison(
+        experiment=next((word for word in record.command if word.endswith(".py")), record.command[0]),
+        command=shlex.join(record.command),
+        clock="wall",
+        nodes=record.ranks,
+        rounds=max((run.steps for variant in record.variants for run in variant.runs), default=0),
+        seeds=[*range(record.repetitions)],
+        score="metric",
+        target=target and target.value,
+        metric=metric,
+        parameters=0,
+        versions=record.versions,
+        topologies={},
+        methods=compare_with_best_baseline(methods),
+        script=ScriptSetup.model_validate(setup | {"notes": record.notes}),
+    )
+
+
+def rate_trial(trial: RateTrial, target: Target | None) -> Candidate:
+    """Return a trial as the search of every comparison ranks it."""
+    rate, factor = parse_rate(trial.lr)
+    value = _drop_nan(trial.last_value)
+    return Candidate(
+        lr=factor if rate is None else rate,
+        is_factor=rate is None,
+        options=trial.options,
+        accuracy=None,
+        loss=value,
+        failure=trial.error,
+        seconds_to_target=trial.arrived_s,
+        score=value if value is None or (target and target.is_least) else -value,
+    )
+
+
+def _list_runs(variant: ScriptVariant, target: Target | None) -> list[SeedResult]:
+    """Return the runs that ended well, and the one after which there were no more."""
+
+    def convert(run: ScriptRun) -> dict[str, Any]:
+        return {
+            "seed": run.repetition,
+            "seconds": run.seconds,
+            "seconds_to_target": run.arrived_s,
+            "worst_node_metric": _drop_nan(run.last_value),
+            "step_s": None if target else run.step_s,
+            "steps_per_second": [1 / run.step_s] if run.step_s else None,
+            "waited_s": run.waited_s,
+            "step_bytes": run.step_bytes,
+            "transport": variant.transport,
+        }
+
+    runs = [*map(convert, variant.runs)]
+    if variant.error:
+        runs.append({"seed": len(runs), "failure": variant.error})
+    return [SeedResult.model_validate(_UNMEASURED | {"folder": ""} | run) for run in runs]
+
+
+def _drop_nan(value: float | None) -> float | None:
+    return value if value is not None and isfinite(value) else None
