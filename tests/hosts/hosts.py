@@ -53,18 +53,22 @@ class Command:
 
 
 class Hosts:
-    """A context manager. Each host works in the folder `home`, where it sees its own disk, and no other."""
+    """A context manager. Each host works in the folder `home`, where it sees its own disk, and no other.
 
-    def __init__(self, count: int, folder: Path) -> None:
-        self.count, self.home, self._folder = count, folder / "home", folder
+    Args:
+        links: options of `netlab run`, such as the rate.
+    """
+
+    def __init__(self, count: int, folder: Path, links: Sequence[str] = ()) -> None:
+        self.count, self.home, self._folder, self._links = count, folder / "home", folder, links
         self._commands: list[Command] = []
 
     def __enter__(self) -> Self:
         for path in (self.home, *map(self.get_disk, range(self.count))):
             path.mkdir(parents=True)
         keep = ["sh", "-c", 'echo "$NETLAB $$"; exec sleep infinity']  # the lab stands as long as these run
-        words = [sys.executable, str(NETLAB), "run", "--hosts", str(self.count), "--prefix", "none", "--", *keep]
-        self._lab = subprocess.Popen(words, stdout=subprocess.PIPE, text=True)
+        words = [sys.executable, str(NETLAB), "run", "--hosts", str(self.count), *self._links, "--prefix", "none"]
+        self._lab = subprocess.Popen([*words, "--", *keep], stdout=subprocess.PIPE, text=True)
         assert self._lab.stdout is not None
         lines = [self._lab.stdout.readline().split() for _ in range(self.count)]
         self._name, self._keepers = lines[0][0], {int(pid) for _, pid in lines}

@@ -1,0 +1,195 @@
+"""One host of `tests.benchmarks.peers`: one training loop, under decentral, torchft or hivemind.
+
+It runs in the program's own environment, and talks to the benchmark by files on its disk: it reads `job.json` and
+`samples.pt`, writes its `address`, waits for `go`, and keeps its `model` and the times of its `steps` up to date.
+"""
+
+# ruff: noqa: T201
+
+import json
+import os
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from itertools import pairwise
+from pathlib import Path
+from threading import Lock, Thread
+from typing import Any
+
+import torch
+from torch import nn
+
+HOSTS, BATCH, STEP_S, PORT = 4, 16, 0.05, 29400
+WIDTHS = (196, 96, 144, 144, 10)  # the three large layers, which are torchft's fragments, are about alike
+LIGHTHOUSE, PATIENCE_S = f"10.77.0.1:{PORT + 1}", 5  # on the first host
+
+
+@dataclass(frozen=True)
+class Job:
+    """What a host is told: `peers` are the addresses that the living hosts have written, none for the first host."""
+
+    program: str
+    settings: dict[str, Any]
+    seed: int
+    survive: bool
+    host: int
+    address: str
+    mbit_s: float
+    peers: list[str]
+
+
+Trained = tuple[nn.Module, Any]  # the model to call, and its optimizer
+
+
+def build_model() -> nn.Sequential:
+    layers = [layer for shape in pairwise(WIDTHS) for layer in (nn.Linear(*shape), nn.ReLU())]
+    return nn.Sequential(*layers[:-1])
+
+
+def build_optimizer(model: nn.Module, job: Job) -> torch.optim.SGD:
+    """DiLoCo does better with its outer momentum alone."""
+    return torch.optim.SGD(model.parameters(), job.settings["lr"], momentum=0.0 if job.program == "torchft" else 0.9)
+
+
+def publish(name: str, content: bytes) -> None:
+    Path("new").write_bytes(content)
+    Path("new").replace(name)
+
+
+def wait_for_start() -> None:
+    while not Path("go").exists():
+        time.sleep(0.005)
+
+
+def join_decentral(model: nn.Sequential, job: Job) -> Trained:
+    import decentral
+
+    os.environ.update(RANK=str(job.host), LOCAL_RANK="0", WORLD_SIZE=str(HOSTS), DECENTRAL_SECRET="lab")
+    os.environ.update(MASTER_ADDR=[*job.peers, job.address][0], MASTER_PORT=str(PORT))
+    publish("address", job.address.encode())
+    decentral.init({"survive": job.survive})
+    return decentral.wrap(model, build_optimizer(model, job), algorithm="streaming", topology="auto")
+
+
+def join_torchft(model: nn.Sequential, job: Job) -> Trained:
+    """Streaming DiLoCo, with a lighthouse on the first host. A fragment travels for `overlap` of its `every` steps."""
+    from torchft import Manager, ProcessGroupGloo
+    from torchft.local_sgd import DiLoCo
+
+    publish("address", job.address.encode())
+    optimizer, timeout = build_optimizer(model, job), timedelta(seconds=PATIENCE_S if job.survive else 60)
+
+    def load(state: dict[str, Any]) -> None:
+        model.load_state_dict(state["model"])
+        optimizer.load_state_dict(state["optimizer"])
+
+    store = torch.distributed.TCPStore(job.address, PORT, is_master=True, wait_for_workers=False)
+    manager = Manager(
+        pg=ProcessGroupGloo(timeout),
+        load_state_dict=load,
+        state_dict=lambda: {"model": model.state_dict(), "optimizer": optimizer.state_dict()},
+        min_replica_size=2,
+        use_async_quorum=False,
+        timeout=timeout,
+        rank=0,
+        world_size=1,
+        store_addr=job.address,
+        store_port=PORT,
+        lighthouse_addr=f"http://{LIGHTHOUSE}",
+        replica_id=f"host{job.host}",
+        init_sync=False,
+        quorum_retries=1000,  # to outlive a restart of the lighthouse
+    )
+    fragments, momentum = [model[:2], model[2:4], model[4:]], job.settings["outer_momentum"]
+    outer = [torch.optim.SGD(each.parameters(), 1.0, momentum, nesterov=momentum > 0) for each in fragments]
+    turn = job.settings["every"]
+    delay = min(round(job.settings["overlap"] * turn), turn - 1)
+    DiLoCo(
+        manager,
+        fragments,
+        optimizer,
+        outer,
+        turn * len(fragments),
+        fragment_sync_delay=delay,
+        fragment_update_alpha=0.5,
+    ).__enter__()
+    optimizer.store = store  # it lives as long as the loop
+    return model, optimizer
+
+
+def join_hivemind(model: nn.Sequential, job: Job) -> Trained:
+    """One average after the other in the background, among the lab's addresses alone.
+
+    No step waits for these. Under `hivemind.Optimizer`, the step after an average has begun would wait for its end.
+    """
+    import hivemind
+    from hivemind.compression import Float16Compression, Uniform8BitQuantization
+
+    listening = [f"/ip4/{job.address}/tcp/{PORT}"]
+    dht = hivemind.DHT(job.peers, host_maddrs=listening, nat_port_map=False, auto_nat=False, start=True)
+    publish("address", str(dht.get_visible_maddrs()[0]).encode())
+    optimizer, lock, matchmaking_s = build_optimizer(model, job), Lock(), job.settings["matchmaking_s"]
+    averager = hivemind.TrainingAverager(
+        optimizer,
+        average_parameters=True,
+        average_gradients=False,
+        dht=dht,
+        prefix="lab",
+        target_group_size=HOSTS,
+        min_matchmaking_time=matchmaking_s,
+        request_timeout=matchmaking_s / 2,
+        next_chunk_timeout=PATIENCE_S,
+        compression=Uniform8BitQuantization() if job.settings["bits"] <= 8 else Float16Compression(),
+        bandwidth=job.mbit_s,  # a slow host then averages less of the model
+        start=True,
+    )
+    if Path("go").exists():  # the host has come back
+        averager.load_state_from_peers(timeout=2 * PATIENCE_S)
+
+    def average() -> None:
+        wait_for_start()
+        while True:
+            try:
+                print(time.monotonic(), "averaged with", len(averager.step(lock, timeout=2 * PATIENCE_S)), flush=True)
+            except Exception as error:  # noqa: BLE001  # the next average may do better
+                print(repr(error), flush=True)
+
+    # The averager must not change the parameters during a gradient or a step.
+    model.register_forward_pre_hook(lambda *_: lock.acquire() and None)
+    model[0].weight.register_post_accumulate_grad_hook(lambda _: lock.release())
+    optimizer.register_step_pre_hook(lambda *_: lock.acquire() and None)
+    optimizer.register_step_post_hook(lambda *_: lock.release())
+    Thread(target=average, daemon=True).start()
+    return model, optimizer
+
+
+PROGRAMS: dict[str, Callable[[nn.Sequential, Job], Trained]] = {
+    "decentral": join_decentral,
+    "torchft": join_torchft,
+    "hivemind": join_hivemind,
+}
+
+
+def train(job: Job) -> None:
+    """Take padded steps until the host is killed."""
+    inputs, targets = torch.load("samples.pt")
+    torch.manual_seed(job.seed)
+    plain = build_model()
+    model, optimizer = PROGRAMS[job.program](plain, job)
+    torch.manual_seed(time.monotonic_ns() if Path("go").exists() else job.seed * HOSTS + job.host)
+    Path("ready").touch()
+    wait_for_start()
+    with Path("steps").open("a", buffering=1) as steps:
+        while True:
+            padded_s, batch = time.monotonic() + STEP_S, torch.randint(len(targets), (BATCH,))
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(model(inputs[batch]), targets[batch]).backward()
+            publish("model", nn.utils.parameters_to_vector(plain.parameters()).detach().numpy().tobytes())
+            time.sleep(max(padded_s - time.monotonic(), 0))
+            optimizer.step()
+            steps.write(f"{time.monotonic()}\n")
+
+
+if __name__ == "__main__":
+    train(Job(**json.loads(Path("job.json").read_text())))
