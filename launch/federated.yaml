@@ -20,10 +20,10 @@ algorithm: fedavg
 topology: complete                           # of gossip; the others have node 0 as their server
 compare:
   - {label: SCAFFOLD, algorithm: scaffold}
-  - {label: Mime, algorithm: mime}
-  - {label: MimeLite, algorithm: mime-lite}
+  - {label: Mime, algorithm: {name: mime, momentum: 0.5}}
+  - {label: MimeLite, algorithm: {name: mime-lite, momentum: 0.5}}
   - {label: FedSpeed, algorithm: fedspeed}
-  - {label: FedAWARE, algorithm: fedaware}
+  - {label: FedAWARE, algorithm: {name: fedaware, server_lr: 5}}
   - {label: FedGA, algorithm: fedga}
   - {label: GradAlign, algorithm: gradalign, participation: {fraction: 0.1, every: 10}}
   - {label: easy samples first, algorithm: curriculum}

@@ -356,6 +356,8 @@ class MLP(Section):
     name: Literal["mlp"]
     hidden: list[Annotated[int, Field(ge=1)]] = Field([64])
     """Widths of the hidden layers."""
+    gain: float = Field(1.0, gt=0)
+    """Constant factor of the outputs, for optimizers that keep the norms of the weights."""
 
 
 class CNN(Section):

@@ -116,6 +116,12 @@ def test_mlp_without_hidden_layers_is_linear():
     )
 
 
+def test_the_gain_of_an_mlp_multiplies_its_outputs_and_is_no_parameter():
+    plain, louder = (build_model(config.MLP(name="mlp", gain=g), (6,), 2, 0, torch.float32, Path()) for g in (1, 8))
+    assert plain.state_dict().keys() == louder.state_dict().keys()
+    assert torch.equal(louder(torch.ones(1, 6)), 8 * plain(torch.ones(1, 6)))
+
+
 @pytest.mark.parametrize("shape", [(1, 4, 4), (3, 32, 32), (2, 7, 5)])
 def test_cnn_takes_any_image_of_at_least_four_by_four(shape):
     assert made("cnn", shape, outputs=3)(torch.zeros(2, *shape)).shape == (2, 3)

@@ -71,7 +71,17 @@ def _mlp(section: config.MLP, *, sample_shape: Shape, outputs: int, **_: Any) ->
     layers: list[nn.Module] = [nn.Flatten()]
     for width, following in pairwise(widths):
         layers += [nn.Linear(width, following), nn.ReLU()]
-    return nn.Sequential(*layers, nn.Linear(widths[-1], outputs))
+    layers.append(nn.Linear(widths[-1], outputs))
+    return nn.Sequential(*layers) if section.gain == 1 else nn.Sequential(*layers, _Gain(section.gain))
+
+
+class _Gain(nn.Module):
+    def __init__(self, factor: float) -> None:
+        super().__init__()
+        self.factor = factor
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        return self.factor * inputs
 
 
 def _features(section: config.Linear | config.MLP, sample_shape: Shape) -> int:

@@ -16,11 +16,10 @@ from collections.abc import Callable, Sequence
 from itertools import permutations
 from math import inf
 
+from decentral.runtime.transport.spanning_tree import TREE_PIECES
+
 TimeFunction = Callable[[int, int, float], float]
 """Computes the seconds that a message of so many bytes takes between two nodes, or over one node's line."""
-
-PIECES = 16
-"""In which a vector flows along a tree."""
 
 
 def compute_ring_s(members: Sequence[int], nbytes: int, send_s: TimeFunction) -> float:
@@ -57,6 +56,6 @@ def compute_fastest_s(members: Sequence[int], nbytes: int, send_s: TimeFunction)
     if not (others := [node for node in members if node != leaf]):
         return 0.0
     there_s = min(
-        max(send_s(leaf, j, nbytes), send_s(j, leaf, nbytes)) + send_s(j, leaf, nbytes / PIECES) for j in others
+        max(send_s(leaf, j, nbytes), send_s(j, leaf, nbytes)) + send_s(j, leaf, nbytes / TREE_PIECES) for j in others
     )
     return min(compute_s(members), there_s + compute_s(others) if others[1:] else inf)

@@ -12,7 +12,7 @@ from torch import Tensor
 from decentral.runtime.transport.courier import NO_DATA, PIECE_BYTES
 
 _CHILDREN = 2
-_PIECES, _SMALLEST_PIECE_BYTES = 16, 1 << 11  # a node passes a piece on only when it has all of it
+TREE_PIECES, _SMALLEST_PIECE_BYTES = 16, 1 << 11  # a node passes a piece on only when it has all of it
 
 
 class Adjacency(NamedTuple):
@@ -61,7 +61,7 @@ def choose_parents(root: int, graph: Mapping[int, Sequence[int]]) -> dict[int, i
 
 def split_into_pieces(x: Tensor) -> Sequence[Tensor]:
     """Return views of `x: (d,)`, each of which fits into a message."""
-    size = min(max(x.nbytes // _PIECES, _SMALLEST_PIECE_BYTES), PIECE_BYTES)
+    size = min(max(x.nbytes // TREE_PIECES, _SMALLEST_PIECE_BYTES), PIECE_BYTES)
     pieces: Sequence[Tensor] = x.split(size // x.element_size())  # type: ignore[no-untyped-call]
     return pieces
 
@@ -83,7 +83,7 @@ class TreeSum:
         pieces = split_into_pieces(self.total)
         self._rising, self._falling = deque([NO_DATA] if is_broadcast else pieces), deque(pieces)
         # If all of a short vector queued on a slow line, TCP's acknowledgments of the way back would wait behind it.
-        self._window = inf if is_broadcast or own.nbytes > _PIECES * PIECE_BYTES else 2 * tree.depth + 1
+        self._window = inf if is_broadcast or own.nbytes > TREE_PIECES * PIECE_BYTES else 2 * tree.depth + 1
 
     def advance(self, received: Mapping[int, deque[Tensor]]) -> bool:
         """Use up what has come from parent and children; return whether the result is complete."""
