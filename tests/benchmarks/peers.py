@@ -47,12 +47,12 @@ STARTS: dict[str, dict[str, Settings]] = {  # the settings from which the trials
     "equal links": {
         "decentral": {"lr": 0.05},
         "torchft": {"lr": 0.12, "every": 12, "outer_momentum": 0.7, "overlap": 0.5},
-        "hivemind": {"lr": 0.02, "matchmaking_s": 1.0, "bits": 16},
+        "hivemind": {"lr": 0.02, "pause_s": 3.0, "bits": 16},
     },
     "one slow link": {
         "decentral": {"lr": 0.05},
         "torchft": {"lr": 0.15, "every": 50, "outer_momentum": 0.6, "overlap": 0.7},
-        "hivemind": {"lr": 0.02, "matchmaking_s": 1.0, "bits": 16},
+        "hivemind": {"lr": 0.02, "pause_s": 3.0, "bits": 16},
     },
 }
 

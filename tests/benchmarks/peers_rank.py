@@ -119,9 +119,10 @@ def join_torchft(model: nn.Sequential, job: Job) -> Trained:
 
 
 def join_hivemind(model: nn.Sequential, job: Job) -> Trained:
-    """One average after the other in the background, among the lab's addresses alone.
+    """Averages in the background, with `pause_s` between them, among the lab's addresses alone.
 
     No step waits for these. Under `hivemind.Optimizer`, the step after an average has begun would wait for its end.
+    Without the pause, late averages follow each other so closely that the model learns half as fast.
     """
     import hivemind
     from hivemind.compression import Float16Compression, Uniform8BitQuantization
@@ -129,7 +130,7 @@ def join_hivemind(model: nn.Sequential, job: Job) -> Trained:
     listening = [f"/ip4/{job.address}/tcp/{PORT}"]
     dht = hivemind.DHT(job.peers, host_maddrs=listening, nat_port_map=False, auto_nat=False, start=True)
     publish("address", str(dht.get_visible_maddrs()[0]).encode())
-    optimizer, lock, matchmaking_s = build_optimizer(model, job), Lock(), job.settings["matchmaking_s"]
+    optimizer, lock = build_optimizer(model, job), Lock()
     averager = hivemind.TrainingAverager(
         optimizer,
         average_parameters=True,
@@ -137,8 +138,8 @@ def join_hivemind(model: nn.Sequential, job: Job) -> Trained:
         dht=dht,
         prefix="lab",
         target_group_size=HOSTS,
-        min_matchmaking_time=matchmaking_s,
-        request_timeout=matchmaking_s / 2,
+        min_matchmaking_time=1.0,
+        request_timeout=0.5,
         next_chunk_timeout=PATIENCE_S,
         compression=Uniform8BitQuantization() if job.settings["bits"] <= 8 else Float16Compression(),
         bandwidth=job.mbit_s,  # a slow host then averages less of the model
@@ -150,6 +151,7 @@ def join_hivemind(model: nn.Sequential, job: Job) -> Trained:
     def average() -> None:
         wait_for_start()
         while True:
+            time.sleep(job.settings["pause_s"])
             try:
                 print(time.monotonic(), "averaged with", len(averager.step(lock, timeout=2 * PATIENCE_S)), flush=True)
             except Exception as error:  # noqa: BLE001  # the next average may do better
