@@ -1,4 +1,4 @@
-"""The model of `streaming_text`: a transformer of one layer without biases, with 15,936 parameters."""
+"""The model of the situations on text: a transformer of one layer without biases, with 15,936 parameters."""
 
 import torch
 from torch import Tensor, nn

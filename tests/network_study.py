@@ -1,24 +1,33 @@
 """`topology: auto` beside arrangements by hand, on drawn networks in virtual time: `python -m tests.network_study -h`.
 
-All arrangements are `streaming` with `bits: auto`, on the images of `tests.streaming_study`, for the time of 400 steps.
+All arrangements are `streaming` with `bits: auto`, on the experiment `streaming_images`, for the time of 400 steps.
 A cell is the number of steps in which all-reduce over a free network reaches the same loss. The last merge is free.
 """
 
 # ruff: noqa: T201
 
+import json
 from argparse import ArgumentParser
+from contextlib import redirect_stderr, suppress
 from dataclasses import dataclass
+from io import StringIO
 from itertools import combinations, product
-from math import isfinite, prod
+from math import prod
 from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
 
 import networkx as nx
 import numpy as np
 
+import decentral
+from decentral.errors import DivergedError
+from decentral.experiment.results.speedups import interpolate_seconds
 from decentral.topology.auto.planner import Links, find_groups
-from tests.streaming_study import LR, STEP_S, Settings, Study, compute_rate, interpolate_steps
 
-STEPS, SLOW = 400, 4.0
+Settings = dict[str, Any]  # keys of an experiment, as `decentral.simulate` takes them
+
+STEPS, STEP_S, SLOW, MODEL_BITS, LR = 400, 0.01, 4.0, 16 * 29_194, "optimizer.lr"
 DATA: dict[str, Settings] = {"even": {LR: 0.16}, "skewed": {LR: 0.08, "partition": {"name": "dirichlet", "alpha": 0.1}}}
 SEEDS = {"even": (1,), "skewed": (1, 2)}  # of the runs; on skewed data they differ more
 
@@ -84,7 +93,7 @@ class DrawnNetwork:
         return sorted(map(sorted, pairs.edges))
 
     def _describe(self, groups: list[list[int]] | None) -> Settings:
-        rates = [[compute_rate("images", each) if each else None for each in row] for row in self.steps.tolist()]
+        rates = [[MODEL_BITS / (each * STEP_S) if each else None for each in row] for row in self.steps.tolist()]
         graph = {"name": "edges", "edges": sorted(map(list, self.graph.edges))}
         settings = {"nodes": len(self.graph), "clock.rates": rates}
         if groups is None:
@@ -99,13 +108,28 @@ class DrawnNetwork:
         return self._describe([*groups, *(paths[node][-2:] for node in out)]) | down
 
 
-def measure(study: Study, network: DrawnNetwork, data: str, seed: int) -> dict[str, float]:
+def simulate(settings: Settings, seed: int, cache: Path) -> float | None:
+    """Return the merged model's test loss, None if it diverged; a run that the cache has is not repeated."""
+    key = {"task": "images", "seeds": [seed], **settings}
+    lines = map(json.loads, cache.read_text().splitlines() if cache.exists() else ())
+    if (found := next((line for line in lines if line["key"] == key), None)) is None:
+        found = {"key": key, "loss": None}
+        with TemporaryDirectory() as folder, redirect_stderr(StringIO()), suppress(DivergedError):
+            run = decentral.simulate("streaming_images", out=folder, seeds=[seed], **settings)
+            found["loss"] = run.evaluations[-1].test_loss
+        cache.parent.mkdir(parents=True, exist_ok=True)
+        with cache.open("a") as file:
+            file.write(json.dumps(found) + "\n")
+    return found["loss"]
+
+
+def measure(cache: Path, network: DrawnNetwork, data: str, seed: int) -> dict[str, float]:
     """Return the steps of all-reduce that each arrangement is worth."""
     common = DATA[data] | {"rounds": STEPS}
     limit = common | {"nodes": len(network.graph), "algorithm": "allreduce", "clock.node_rate_bit_s": None}
-    limits = {steps: study.run(limit | {"rounds": steps}, seed) for steps in (STEPS // 8, STEPS)}
-    losses = {name: study.run(common | settings, seed) for name, settings in network.arrange().items()}
-    return {name: interpolate_steps(limits, loss) if isfinite(loss) else 0.0 for name, loss in losses.items()}
+    limits = [(steps, simulate(limit | {"rounds": steps}, seed, cache)) for steps in (STEPS // 8, STEPS)]
+    losses = {name: simulate(common | settings, seed, cache) for name, settings in network.arrange().items()}
+    return {name: interpolate_seconds(limits, loss) if loss else 0.0 for name, loss in losses.items()}
 
 
 def main() -> None:
@@ -118,7 +142,7 @@ def main() -> None:
     print(f"| data | network | nodes | sites | {' | '.join(names)} | of the best that keeps all | of left out |")
     for data, number in product(asked.data, asked.networks):
         network = DrawnNetwork.draw(number)
-        runs = [measure(Study("images", asked.cache), network, data, seed) for seed in SEEDS[data]]
+        runs = [measure(asked.cache, network, data, seed) for seed in SEEDS[data]]
         found = {name: prod(run[name] for run in runs) ** (1 / len(runs)) for name in runs[0]}
         best = max(steps for name, steps in found.items() if name not in ("auto", "left out"))
         cells = [f"{found[name]:.0f}" if name in found else "" for name in names]
