@@ -1,10 +1,11 @@
 """A host's copy of the first store takes its place when that falls silent."""
 
+from functools import partial
 from threading import Event
 from typing import Any, cast
 
 import pytest
-from torch.distributed import HashStore, PrefixStore, Store
+from torch.distributed import HashStore, PrefixStore, Store, TCPStore
 
 from decentral.runtime.transport.timed_store import CopiedStore, TimedStore, is_copy
 
@@ -45,3 +46,15 @@ def test_without_a_copy_a_call_fails() -> None:
     with pytest.raises(RuntimeError, match="no answer"):
         PrefixStore("job", store).get("key")
     first.is_plugged.set()
+
+
+def test_a_store_that_has_closed_its_connection_is_not_asked_again(capfd: pytest.CaptureFixture[str]) -> None:
+    """Each try made torch print a trace, twice a second for as long as the job outlived its first host."""
+    server = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    store = TimedStore(partial(TCPStore, "127.0.0.1", server.port), 5.0)
+    store.set("key", "value")
+    del server
+    for _ in range(20):
+        with pytest.raises(RuntimeError):
+            store.add("count", 1)
+    assert capfd.readouterr().err.count("sendBytes failed") <= 1

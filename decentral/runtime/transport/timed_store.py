@@ -9,7 +9,7 @@ from threading import Condition, Thread
 from time import monotonic, sleep
 from typing import Any, TypeVar
 
-from torch.distributed import Store  # type: ignore[attr-defined]
+from torch.distributed import DistNetworkError, Store  # type: ignore[attr-defined]
 
 from decentral.errors import LostNeighborError
 
@@ -109,9 +109,17 @@ class TimedStore(Store):
     def __init__(self, connect: Callable[[], Store], wait_s: float, silence_s: float = SILENCE_S) -> None:
         super().__init__()
         self._connect, self._wait_s, self._calls = cache(connect), wait_s, StoreCalls(silence_s)
+        self._closed: str | None = None  # torch's client never connects again, and prints a trace for each try
 
     def _call(self, name: str, *arguments: object) -> Any:
-        return self._calls.call(lambda: getattr(self._connect(), name)(*arguments))
+        if self._closed is not None:
+            raise DistNetworkError(self._closed)
+        try:
+            return self._calls.call(lambda: getattr(self._connect(), name)(*arguments))
+        except DistNetworkError as error:
+            if "Broken pipe" in str(error):
+                self._closed = str(error)
+            raise
 
     def set(self, key: str, value: str | bytes) -> None:
         self._call("set", key, value)
