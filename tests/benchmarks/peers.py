@@ -31,8 +31,8 @@ from decentral.experiment.results.tuning import Candidate
 from decentral.experiment.search import Settings, search
 from decentral.experiment.training.task import build_task
 from tests.benchmarks import peers_rank
-from tests.benchmarks.peers_rank import HOSTS, LIGHTHOUSE, STEP_S, Job, build_model
-from tests.hosts.hosts import Command, Hosts
+from tests.benchmarks.peers_rank import HOSTS, LIGHTHOUSE, PORT, STEP_S, Job, build_model
+from tests.hosts.hosts import DECENTRAL, Command, Hosts
 from tests.hosts.jobs import wait_until
 
 PACKAGES = {
@@ -46,12 +46,12 @@ KILL_AT_S, KILLS_END_S = 10.0, 45.0
 STARTS: dict[str, dict[str, Settings]] = {  # the settings from which the trials begin
     "equal links": {
         "decentral": {"lr": 0.05},
-        "torchft": {"lr": 0.12, "every": 12, "outer_momentum": 0.7, "overlap": 0.5},
+        "torchft": {"lr": 0.15, "outer_lr": 1.0, "every": 12, "outer_momentum": 0.7, "overlap": 0.4},
         "hivemind": {"lr": 0.02, "pause_s": 3.0, "bits": 16},
     },
     "one slow link": {
         "decentral": {"lr": 0.05},
-        "torchft": {"lr": 0.15, "every": 50, "outer_momentum": 0.6, "overlap": 0.7},
+        "torchft": {"lr": 0.15, "outer_lr": 1.0, "every": 75, "outer_momentum": 0.7, "overlap": 0.5},
         "hivemind": {"lr": 0.02, "pause_s": 3.0, "bits": 16},
     },
 }
@@ -143,7 +143,13 @@ class Cluster:
         if (job.program, host) == ("torchft", 0):
             options = ["--min_replicas=2", "--heartbeat_timeout_ms=1000", "--quorum_tick_ms=10", f"--bind={LIGHTHOUSE}"]
             self._hosts.start(host, [str(self._python.with_name("torchft_lighthouse")), *options])
-        self._living[host] = self._hosts.start(host, [str(self._python), "-P", peers_rank.__file__])
+        words, variables = [str(self._python), "-P", peers_rank.__file__], {}
+        if job.program == "decentral":
+            variables = {"RANK": str(host), "LOCAL_RANK": "0", "WORLD_SIZE": str(HOSTS), "DECENTRAL_SECRET": "lab"}
+            variables |= {"MASTER_ADDR": [*peers, job.address][0], "MASTER_PORT": str(PORT)}
+            words = [*DECENTRAL, "supervise", "--", *words] if job.survive else words
+            self._locate(host, "address").write_text(job.address)  # a supervisor first waits for the others
+        self._living[host] = self._hosts.start(host, words, variables)
 
     def kill(self, host: int) -> None:
         self._hosts.kill(host)

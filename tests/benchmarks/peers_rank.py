@@ -7,7 +7,6 @@ It runs in the program's own environment, and talks to the benchmark by files on
 # ruff: noqa: T201
 
 import json
-import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -65,15 +64,15 @@ def wait_for_start() -> None:
 def join_decentral(model: nn.Sequential, job: Job) -> Trained:
     import decentral
 
-    os.environ.update(RANK=str(job.host), LOCAL_RANK="0", WORLD_SIZE=str(HOSTS), DECENTRAL_SECRET="lab")
-    os.environ.update(MASTER_ADDR=[*job.peers, job.address][0], MASTER_PORT=str(PORT))
-    publish("address", job.address.encode())
     decentral.init({"survive": job.survive})
     return decentral.wrap(model, build_optimizer(model, job), algorithm="streaming", topology="auto")
 
 
 def join_torchft(model: nn.Sequential, job: Job) -> Trained:
-    """Streaming DiLoCo, with a lighthouse on the first host. A fragment travels for `overlap` of its `every` steps."""
+    """Streaming DiLoCo, with a lighthouse on the first host. A fragment travels for `overlap` of its `every` steps.
+
+    The steps that it takes meanwhile are dropped, as by default. Keeping half of them made it learn more slowly.
+    """
     from torchft import Manager, ProcessGroupGloo
     from torchft.local_sgd import DiLoCo
 
@@ -102,18 +101,10 @@ def join_torchft(model: nn.Sequential, job: Job) -> Trained:
         quorum_retries=1000,  # to outlive a restart of the lighthouse
     )
     fragments, momentum = [model[:2], model[2:4], model[4:]], job.settings["outer_momentum"]
-    outer = [torch.optim.SGD(each.parameters(), 1.0, momentum, nesterov=momentum > 0) for each in fragments]
-    turn = job.settings["every"]
+    outer_lr, turn = job.settings["outer_lr"], job.settings["every"]
+    outer = [torch.optim.SGD(each.parameters(), outer_lr, momentum, nesterov=momentum > 0) for each in fragments]
     delay = min(round(job.settings["overlap"] * turn), turn - 1)
-    DiLoCo(
-        manager,
-        fragments,
-        optimizer,
-        outer,
-        turn * len(fragments),
-        fragment_sync_delay=delay,
-        fragment_update_alpha=0.5,
-    ).__enter__()
+    DiLoCo(manager, fragments, optimizer, outer, turn * len(fragments), fragment_sync_delay=delay).__enter__()
     optimizer.store = store  # it lives as long as the loop
     return model, optimizer
 
