@@ -79,7 +79,7 @@ def test_a_search_moves_the_rate_and_the_options_of_a_named_method(tmp_path: Pat
     assert rare.variables == {"DECENTRAL_ALGORITHM": '{"every": 6, "name": "dsgd"}', "DECENTRAL_LR": "3"}
     assert [row.rate for row in build_rows(build_comparison(found))] == [
         "lr 3, every 6",
-        "lr x2.25, the highest of the grid",
+        "lr x2.25, the highest tried",
     ]
 
 
@@ -269,7 +269,7 @@ def test_the_record_of_a_release_opens(decentral: Command, tmp_path: Path) -> No
     """It was the only document of a comparison, and knew no search."""
     (tmp_path / "script-comparison.json").write_text(Path(__file__).with_name("released.json").read_text())
     printed = decentral("report", ".").out
-    assert "lr x2, the highest of the grid" in printed
+    assert "lr x2, the highest tried" in printed
     assert re.search(r"script +0.50 s +1,000 .* 2.00x", printed)
 
 

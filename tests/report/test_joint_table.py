@@ -42,7 +42,7 @@ def test_a_method_named_after_its_graph_meets_itself_and_each_number_stays_in_it
     assert on[0].cell.text == f"{100 * (first.methods[0].final_accuracy or 0):.1f}%"
     assert on[1].cell.text == f"{100 * (second.methods[0].final_accuracy or 0):.1f}%"
     assert on[0].notes[-1] == f"worst node {100 * (first.methods[0].worst_node_accuracy or 0):.1f}%"
-    assert on[1].notes[-1] == "lr 0.25, the lowest of the grid"
+    assert on[1].notes[-1] == "lr 0.25, the lowest tried"
     assert ran[1] is None
     numbers = joint.to_document()[0]
     assert numbers["torus"]["final_accuracy"]["median"] == second.methods[0].final_accuracy
@@ -52,7 +52,7 @@ def test_a_method_named_after_its_graph_meets_itself_and_each_number_stays_in_it
     text = unescape(page)
     for said in (
         "not run",
-        "lr 0.25, the lowest of the grid",
+        "lr 0.25, the lowest tried",
         "dsgd torus diverged in the trial at lr 9.",
         on[1].cell.text,
     ):

@@ -44,7 +44,10 @@ def build_headline(comparison: Comparison) -> str:
 
 def describe_target(comparison: Comparison) -> str:
     """Describe the target, such as `the target of 95.0% test accuracy`."""
-    return "no target" if comparison.target is None else f"the target of {_score(comparison, comparison.target)}"
+    if comparison.target is None:
+        return "no target"
+    score = describe_script_target(comparison) if comparison.script else _score(comparison, comparison.target)
+    return f"the target of {score}"
 
 
 def _leaders(comparison: Comparison, methods: list[MethodResult]) -> list[MethodResult]:
@@ -71,8 +74,6 @@ def _describe_partial_success(comparison: Comparison, *, baseline: bool | None =
 
 
 def _score(comparison: Comparison, value: float) -> str:
-    if comparison.script:
-        return describe_script_target(comparison)
     if comparison.score == "metric" and comparison.metric is not None:
         return f"{to_printable(comparison.metric.name)} {format_value(in_loss, value)}"
     text = f"{format_value(in_percent, value)} test accuracy"

@@ -31,6 +31,7 @@ from decentral.experiment.report.walk_gain import compute_repulsions
 from decentral.experiment.results.atomic_write import write_atomically
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.reading import read_comparison
+from decentral.experiment.results.speedups import read_time
 from decentral.topology.auto.plan import LISTED_GROUPS
 from decentral.topology.drawing.picture import render_svg
 
@@ -132,7 +133,7 @@ def _curves(comparison: Comparison, series: list[Series]) -> list[dict[str, str]
 def _strips(comparison: Comparison) -> list[dict[str, Any]]:
     """Return for each variant of a script the place of each run on an axis from 0 to 100, with its label."""
     times = {
-        method.name: [seconds for run in method.per_seed if (seconds := run.step_s or run.seconds_to_target)]
+        method.name: [seconds for run in method.per_seed if (seconds := read_time(run))]
         for method in tables.sort_methods(comparison)
     }
     most = max((seconds for own in times.values() for seconds in own), default=0.0)

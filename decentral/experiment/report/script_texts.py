@@ -28,10 +28,9 @@ def _compare(method: MethodResult, speedup: Speedup, target: str) -> str:
     name, baseline = format_name(method.name), format_name(speedup.over)
     if speedup.finding == "no difference shown":
         return f"No difference shown between {name} and {baseline} (repetitions: {speedup.pairs})."
-    if speedup.median is None:
-        return f"{name} reaches {target}, and {baseline} does not."
-    if speedup.median == 0:
-        return f"{baseline} reaches {target}, and {name} does not."
+    if not speedup.median:
+        winner, loser = (name, baseline) if speedup.median is None else (baseline, name)
+        return f"{winner} {f'reaches {target}' if target else 'finishes'}, and {loser} does not."
     times = f"{format_value(in_times, speedup.median)} as fast as {baseline}"
     what = f"To reach {target}, {name} is" if target else f"{name} takes steps"
     return f"{what} {times} ({CONFIDENCE:.0%} interval: {format_interval(speedup)})."

@@ -265,12 +265,12 @@ def read_value(method: MethodResult, column: Column) -> float | None:
 
 
 def describe_learning_rate(method: MethodResult) -> str:
-    """Describe a tuned rate, such as `lr 0.3, the highest of the grid`; empty if the rate is the file's."""
+    """Describe a tuned rate, such as `lr 0.3, the highest tried`; empty if the rate is the file's."""
     if (tuning := method.tuning) is None:
         return ""
     if all(candidate.failure for candidate in tuning.candidates):
-        return f"{describe_settings(tuning)}; all of the grid {'failed' if method.run_kind != 'seed' else 'diverged'}"
-    edge = f", the {tuning.edge} of the grid" if tuning.edge and not tuning.options else ""
+        return f"{describe_settings(tuning)}; all trials {'failed' if method.run_kind != 'seed' else 'diverged'}"
+    edge = f", the {tuning.edge} tried" if tuning.edge and not tuning.options else ""
     return describe_settings(tuning) + edge
 
 

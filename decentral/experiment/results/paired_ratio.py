@@ -62,9 +62,9 @@ def compare_runs(costs: Mapping[int, float | None], baseline: Mapping[int, float
     return compare_pairs([costs[run] for run in shared], [baseline[run] for run in shared]) if shared else None
 
 
-def to_finite(value: float) -> float | None:
-    """Return a number for a document, which has null in place of infinity."""
-    return value if isfinite(value) else None
+def to_finite(value: float | None) -> float | None:
+    """Return a number for a document, which has null in place of infinity and NaN."""
+    return value if value is not None and isfinite(value) else None
 
 
 def count_outside(pairs: int) -> int:

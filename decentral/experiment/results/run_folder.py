@@ -146,14 +146,12 @@ def lock_run_folder(folder: Path) -> Iterator[None]:
     Raises:
         ConfigError: another command runs in the folder, or it is not a run folder.
     """
+    if not (folder / "started.json").exists():
+        check_begun(folder)
     try:
         with (folder / "started.json").open("r+") as claim:
             _lock(claim.fileno())
             yield
-    except FileNotFoundError as error:
-        if error.filename != str(folder / "started.json"):
-            raise
-        raise ConfigError(f"{folder} is not a run folder: it has no started.json") from error
     except BlockingIOError as error:
         raise ConfigError(f"another command runs in {folder}; wait for its end, or stop it") from error
 

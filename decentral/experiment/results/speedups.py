@@ -31,7 +31,7 @@ def add_speedups(
 def compare_with_best_baseline(methods: Sequence[MethodResult]) -> list[MethodResult]:
     """Add to every method its speed-up over the best baseline; leave the methods as they are if none has a time."""
     best = find_best_baseline(methods, "seconds_to_target")
-    if best is None or all(_read_time(run) is None for each in methods for run in each.per_seed):
+    if best is None or all(read_time(run) is None for each in methods for run in each.per_seed):
         return list(methods)
     return [method.model_copy(update={"speedup": _compare(method, best)}) for method in methods]
 
@@ -91,10 +91,11 @@ def find_best_baseline(methods: Sequence[MethodResult], cost: Cost) -> MethodRes
 
 
 def _read_costs(method: MethodResult) -> dict[int, float | None]:
-    return {run.seed: 1 / run.efficiency if run.efficiency else _read_time(run) for run in method.per_seed}
+    return {run.seed: 1 / run.efficiency if run.efficiency else read_time(run) for run in method.per_seed}
 
 
-def _read_time(run: SeedResult) -> float | None:
+def read_time(run: SeedResult) -> float | None:
+    """Return the seconds by which a run is compared: of a step in a script without a target, else to the target."""
     return run.step_s or run.seconds_to_target
 
 

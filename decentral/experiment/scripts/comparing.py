@@ -13,11 +13,10 @@ from decentral.experiment.scripts.document import (
     ScriptComparison,
     ScriptRun,
     ScriptVariant,
-    SpeedRatio,
 )
 from decentral.experiment.scripts.notes import build_notes
 from decentral.experiment.scripts.rank_logs import RunLogs, find_arrival, summarize_steps
-from decentral.experiment.scripts.results import build_comparison, rate_trial
+from decentral.experiment.scripts.results import compute_ratios, rate_trial
 from decentral.experiment.scripts.running import LOG_FILE, run_command
 from decentral.experiment.scripts.target import Target
 from decentral.experiment.scripts.tuning import VariantTuner
@@ -183,7 +182,7 @@ class ScriptComparer:
         measured = [variant for variant in variants if variant.runs]
         baseline = next((each for each in measured if each.method.startswith("DDP(")), next(iter(measured), None))
         ranks, hosts, cores = self._shape
-        record = ScriptComparison(
+        return ScriptComparison(
             command=list(self._plan.command),
             target=None if self._plan.target is None else str(self._plan.target),
             repetitions=self._plan.repetitions,
@@ -194,15 +193,10 @@ class ScriptComparer:
             trials=self._plan.trials,
             variants=variants,
             baseline=None if baseline is None else baseline.name,
-            ratios={},
+            ratios={} if baseline is None else compute_ratios(measured, baseline, has_target),
             notes=build_notes(variants, baseline, has_target, -(-ranks // hosts), cores),
             versions=collect_versions(),
         )
-        for method in build_comparison(record).methods:
-            if method.speedup and not method.baseline and method.per_seed[0].failure is None:
-                fields = method.speedup.model_dump(exclude={"over"})
-                record.ratios[method.name] = SpeedRatio(**fields | {"low": method.speedup.low or 0.0})
-        return record
 
     def write(self) -> ScriptComparison:
         """Write the results so far into the folder, and return them."""

@@ -1,7 +1,8 @@
 """The runs of a script as a `Comparison`, from which the table and the page of every comparison are made."""
 
 import shlex
-from math import isfinite
+from collections.abc import Sequence
+from dataclasses import asdict
 from typing import Any
 
 from decentral.experiment.results.comparison import (
@@ -11,10 +12,11 @@ from decentral.experiment.results.comparison import (
     ScriptSetup,
     SeedResult,
 )
+from decentral.experiment.results.paired_ratio import compare_runs, to_finite
 from decentral.experiment.results.speedups import compare_with_best_baseline
 from decentral.experiment.results.summary import compute_medians
 from decentral.experiment.results.tuning import Candidate
-from decentral.experiment.scripts.document import RateTrial, ScriptComparison, ScriptRun, ScriptVariant
+from decentral.experiment.scripts.document import RateTrial, ScriptComparison, ScriptRun, ScriptVariant, SpeedRatio
 from decentral.experiment.scripts.target import Target
 from decentral.experiment.search import select_best
 from decentral.integrations.loop.overrides import parse_rate
@@ -60,10 +62,26 @@ def build_comparison(record: ScriptComparison) -> Comparison:
     )
 
 
+def compute_ratios(
+    variants: Sequence[ScriptVariant], baseline: ScriptVariant, has_target: bool
+) -> dict[str, SpeedRatio]:
+    """Compare each other variant with the baseline, over the repetitions that both have finished."""
+
+    def read_costs(variant: ScriptVariant) -> dict[int, float | None]:
+        return {run.repetition: run.arrived_s if has_target else run.step_s for run in variant.runs}
+
+    ratios = {}
+    for variant in variants:
+        if variant is not baseline and (ratio := compare_runs(read_costs(variant), read_costs(baseline))):
+            finite = {"median": to_finite(ratio.median), "high": to_finite(ratio.high)}
+            ratios[variant.name] = SpeedRatio(**asdict(ratio) | finite, finding=ratio.finding)
+    return ratios
+
+
 def rate_trial(trial: RateTrial, target: Target | None) -> Candidate:
     """Return a trial as the search of every comparison ranks it."""
     rate, factor = parse_rate(trial.lr)
-    value = _drop_nan(trial.last_value)
+    value = to_finite(trial.last_value)
     return Candidate(
         lr=factor if rate is None else rate,
         is_factor=rate is None,
@@ -84,7 +102,7 @@ def _list_runs(variant: ScriptVariant, target: Target | None) -> list[SeedResult
             "seed": run.repetition,
             "seconds": run.seconds,
             "seconds_to_target": run.arrived_s,
-            "worst_node_metric": _drop_nan(run.last_value),
+            "worst_node_metric": to_finite(run.last_value),
             "step_s": None if target else run.step_s,
             "steps_per_second": [1 / run.step_s] if run.step_s else None,
             "waited_s": run.waited_s,
@@ -96,7 +114,3 @@ def _list_runs(variant: ScriptVariant, target: Target | None) -> list[SeedResult
     if variant.error:
         runs.append({"seed": len(runs), "failure": variant.error})
     return [SeedResult.model_validate(_UNMEASURED | {"folder": ""} | run) for run in runs]
-
-
-def _drop_nan(value: float | None) -> float | None:
-    return value if value is not None and isfinite(value) else None
