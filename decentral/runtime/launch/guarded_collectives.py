@@ -22,6 +22,7 @@ from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gloo import abort_gloo_group, describe_connection_error
 from decentral.runtime.transport.liveness import Liveness
+from decentral.runtime.transport.timed_store import resolve_future
 
 Result = TypeVar("Result")
 BEAT_S = 0.25
@@ -116,7 +117,7 @@ class CollectiveGuard:
             BrokenCollectiveError: one of them has ended, or stands still for the transport's `patience_s`.
         """
         result: Future[Result] = Future()
-        Thread(target=_resolve, args=(result, function), name="decentral collective", daemon=True).start()
+        Thread(target=resolve_future, args=(result, function), name="decentral collective", daemon=True).start()
         beats = dict.fromkeys({*members} - {self._world.rank}, (-1, 0))  # the last one, and the looks since
         while not wait([result], BEAT_S).done:
             if reason := self._find_loss(members) or self._find_silence(beats):
@@ -180,10 +181,3 @@ class _GuardedWork:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._work, name)
-
-
-def _resolve(result: Future[Result], function: Callable[[], Result]) -> None:
-    try:
-        result.set_result(function())
-    except Exception as error:  # noqa: BLE001  raised in the thread that waits
-        result.set_exception(error)

@@ -52,10 +52,7 @@ class StoreCalls:
     def _work(self) -> None:
         while True:
             function, outcome = self._queue[0]
-            try:
-                outcome.set_result(function())
-            except Exception as error:  # noqa: BLE001  raised by whoever waits for the call
-                outcome.set_exception(error)
+            resolve_future(outcome, function)
             with self._lock:
                 self._is_silent = False
                 self._queue.popleft()
@@ -75,6 +72,14 @@ class StoreCalls:
         raise SilentStoreError(f"the host at which the job has met gave no answer within {self._timeout_s:.3g} s")
 
 
+def resolve_future(outcome: Future[T], function: Callable[[], T]) -> None:
+    """Give a future what a function returns or raises."""
+    try:
+        outcome.set_result(function())
+    except Exception as error:  # noqa: BLE001  raised by whoever waits for the call
+        outcome.set_exception(error)
+
+
 def call_within(timeout_s: float, function: Callable[[], T]) -> T:
     """Call a function in a thread of its own, since some of torch's outlast their timeouts.
 
@@ -82,14 +87,7 @@ def call_within(timeout_s: float, function: Callable[[], T]) -> T:
         TimeoutError: it has not returned in time, and its thread is left behind.
     """
     outcome: Future[T] = Future()
-
-    def call() -> None:
-        try:
-            outcome.set_result(function())
-        except Exception as error:  # noqa: BLE001  raised by whoever waits for the call
-            outcome.set_exception(error)
-
-    thread = Thread(target=call, daemon=True)
+    thread = Thread(target=resolve_future, args=(outcome, function), daemon=True)
     thread.start()
     thread.join(timeout_s)
     if not outcome.done():
