@@ -57,6 +57,8 @@ class Core(_OfLayers):
     """Every so many steps, the last one trains the core alone."""
     deployed: Literal["core", "full"] = "core"
     """The network that is evaluated and saved."""
+    low_rank: bool = False
+    """Whether the core consists of the factors that `decentral.nn.add_low_rank` has given a model of your own."""
 
 
 class TRP(_OfLayers):

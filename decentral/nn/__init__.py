@@ -1,6 +1,6 @@
 """Changes to a model, for any PyTorch loop: regularizers, sparsity, and weight matching."""
 
-from decentral.nn.core_subnetwork import CoreSubnetwork
+from decentral.nn.core_subnetwork import CoreSubnetwork, add_low_rank
 from decentral.nn.dynamic_pruning import DynamicPruning
 from decentral.nn.ghost_noise import GhostNoise, add_ghost_noise
 from decentral.nn.penalties import SpectralPenalty, WassersteinPenalty
@@ -18,4 +18,5 @@ __all__ = [
     "WassersteinPenalty",
     "WeightMatching",
     "add_ghost_noise",
+    "add_low_rank",
 ]

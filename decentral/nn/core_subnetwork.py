@@ -1,4 +1,4 @@
-"""A narrow core within a network, trained in turns with the whole, so that both can be deployed.
+"""A narrow or low-rank core within a network, trained in turns with the whole, so that both can be deployed.
 
 With p the mask of the core and g the minibatch gradient:
 
@@ -7,6 +7,8 @@ With p the mask of the core and g the minibatch gradient:
 
 `- eta g` stands for the step of the optimizer. A core step leaves all other weights as they are, and their entries in
 each tensor of the optimizer's state that has the parameter's shape, such as momentum, once that tensor exists.
+
+A low-rank core needs weights of the form W + U V, from `add_low_rank`; p then leaves out each W.
 
 Reference: Mohtashami, Jaggi and Stich 2022 (arXiv:2106.08895), alternating training; from memory.
 """
@@ -17,7 +19,8 @@ from itertools import pairwise
 from typing import ClassVar, Literal
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn.utils.parametrize import register_parametrization
 from torch.optim import Optimizer
 
 from decentral.nn.sparsity import Sparsity, Weights, check_option, list_matrices
@@ -38,6 +41,7 @@ class CoreSubnetwork(Sparsity):
         width: share of each layer's units in the core, rounded; at least one.
         every: every so many steps, the last one is a core step; 1 trains the core alone.
         deployed: the network to deploy; only its steps update running statistics.
+        low_rank: in place of a narrow core, the factors that `add_low_rank` has given the model.
     """
 
     changes_updates: ClassVar[bool] = True
@@ -45,8 +49,10 @@ class CoreSubnetwork(Sparsity):
     width: float = 0.5
     every: int = 2
     deployed: Literal["core", "full"] = "core"
+    low_rank: bool = False
 
     def __post_init__(self) -> None:
+        check_option("width", self.width, not self.low_rank or self.width == type(self).width, "none, with low_rank")
         check_option("width", self.width, 0 < self.width <= 1, "a share above 0 and up to 1, such as 0.5")
         check_option("deployed", self.deployed, self.deployed in ("core", "full"), "'core' or 'full'")
         least = 1 if self.deployed == "core" else 2
@@ -60,6 +66,11 @@ class CoreSubnetwork(Sparsity):
         """
         names, chosen = list(weights), self.select_names(weights)
         core: dict[str, Index] = {}
+        if self.low_rank:
+            core = {name: (slice(0),) for name in chosen if name.removesuffix("original") + "0.left" in weights}
+            if not core:
+                raise ValueError("found no low-rank factors in the model; build it with decentral.nn.add_low_rank")
+            return core
         for name, following in pairwise(list_matrices(weights)):
             if name not in chosen:
                 continue
@@ -120,6 +131,34 @@ class CoreSubnetwork(Sparsity):
 
     def _narrow(self, weights: Weights) -> Weights:
         return {name: _zero_outside(weights[name], index) for name, index in self.locate(weights).items()}
+
+
+class _LowRankSum(nn.Module):
+    def __init__(self, weight: Tensor, rank: int) -> None:
+        super().__init__()
+        rows, columns = weight.flatten(1).shape
+        self.left = nn.Parameter(weight.new_empty(rows, rank).normal_(std=rank**-0.5))
+        self.right = nn.Parameter(weight.new_empty(rank, columns).normal_(std=(3 * columns) ** -0.5))
+
+    def forward(self, weight: Tensor) -> Tensor:
+        return weight + (self.left @ self.right).view_as(weight)
+
+
+def add_low_rank(model: nn.Module, rank: int) -> nn.Module:
+    """Make each weight W of a linear or convolutional layer W + U V, with new random factors; return the model.
+
+    Call it before the optimizer is built. It leaves out layers that `rank` would make no smaller.
+
+    Example:
+        >>> model = add_low_rank(nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 2)), rank=4)
+        >>> sparse = SparseTraining(model, torch.optim.SGD(model.parameters()), CoreSubnetwork(low_rank=True))
+    """
+    check_option("rank", rank, rank >= 1, "1 or more")
+    kinds = nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d
+    for layer in [*model.modules()]:
+        if isinstance(layer, kinds) and rank * sum(layer.weight.flatten(1).shape) < layer.weight.numel():
+            register_parametrization(layer, "weight", _LowRankSum(layer.weight, rank))
+    return model
 
 
 def _zero_outside(tensor: Tensor, index: Index) -> Tensor:

@@ -16,6 +16,7 @@ from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.export import load_run_models, select_model
 from decentral.experiment.preparation import prepare_all, prepare_main_method
 from decentral.experiment.training.scoring import score
+from decentral.nn import add_low_rank
 from decentral.runtime.averaged_model import StateDict
 from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.combinations import for_each
@@ -177,3 +178,16 @@ def test_other_keys_work_with_it(name: str, tmp_path: Path) -> None:
         torch.testing.assert_close(export(run, "node=1", "round-14"), final, rtol=0, atol=0)
         if name != "a crash":  # nor does a dense run in rounds resume with the same bits after one
             assert models(place.simulate(kind, resume="round-10")) == whole
+
+
+def build_with_factors() -> torch.nn.Module:
+    layers = torch.nn.Flatten(), torch.nn.Linear(64, 32), torch.nn.ReLU(), torch.nn.Linear(32, 10)
+    return add_low_rank(torch.nn.Sequential(*layers), rank=8)
+
+
+def test_a_run_deploys_its_low_rank_core(tmp_path: Path) -> None:
+    experiment = {"nodes": 2, "rounds": 80, "data": "digits", "algorithm": "dsgd", "topology": "ring"}
+    sections = {"model": build_with_factors, "optimizer": {"lr": 0.2}, "sparsity": {"name": "core", "low_rank": True}}
+    run = decentral.simulate(experiment | sections, out=tmp_path / "run")
+    assert torch.linalg.matrix_rank(run.model("average").get_submodule("1").weight) == 8
+    assert run.curves["accuracy"][-1] > 0.7

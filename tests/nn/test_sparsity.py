@@ -13,7 +13,7 @@ from torch.utils.checkpoint import checkpoint
 
 from decentral.experiment.training.language_models import Transformer
 from decentral.experiment.training.objective import flat_parameters
-from decentral.nn.core_subnetwork import CoreSubnetwork
+from decentral.nn.core_subnetwork import CoreSubnetwork, add_low_rank
 from decentral.nn.dynamic_pruning import DynamicPruning
 from decentral.nn.rank_pruning import RankPruning
 from decentral.nn.sparse_training import SparseTraining
@@ -266,3 +266,29 @@ def test_the_nuclear_norm_counts_under_a_scaler_with_a_fused_optimizer() -> None
         return flat_parameters(loop.model)
 
     torch.testing.assert_close(train(1024), train(1))
+
+
+def test_the_low_rank_core_follows_its_equations() -> None:
+    torch.manual_seed(0)
+    model = add_low_rank(nn.Sequential(nn.Linear(5, 4, bias=False)).double(), rank=2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.2)
+    sparse = SparseTraining(model, optimizer, CoreSubnetwork(low_rank=True))
+    W, U, V = (weight.detach().numpy().copy() for weight in model.parameters())
+    for step in range(1, 7):
+        with sparse.training():
+            torch.autograd.backward(mse_loss(model(torch.tensor(INPUTS)), torch.tensor(TARGETS)))
+        optimizer.step()
+        optimizer.zero_grad()
+        is_full = step % 2
+        G = 2 * (INPUTS @ (is_full * W + U @ V).T - TARGETS).T @ INPUTS / TARGETS.size
+        W, U, V = W - 0.2 * is_full * G, U - 0.2 * G @ V.T, V - 0.2 * U.T @ G
+        assert_close(model[0].weight.detach(), W + U @ V)
+        with sparse.deployed():
+            assert_close(model[0].weight.detach(), U @ V)
+
+
+def test_a_low_rank_core_needs_factors_and_has_no_width() -> None:
+    with pytest.raises(ValueError, match=r"no low-rank factors .* decentral\.nn\.add_low_rank"):
+        Loop(CoreSubnetwork(low_rank=True))
+    with pytest.raises(ValueError, match="width"):
+        CoreSubnetwork(0.3, low_rank=True)
