@@ -1,14 +1,26 @@
 """How an input was read is told on stderr: in plain words, and once."""
 
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 import pytest
+from torch import Tensor
 
+from decentral import Algorithm, Peer, State
 from tests.cli.conftest import Command
 
 RING = "0 1\n1 2\n2 3\n3 0\n"
 TOLD = "ring.txt: 4 edges, undirected; use {} if only the first node of an edge sends to the second"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Clipped(Algorithm):
+    async def step(self, state: State, peer: Peer) -> Tensor:
+        loss, gradient = await peer.gradient(state.x)
+        state.local.step(gradient / max(1.0, gradient.norm().item()))
+        await peer.mix_(state.x)
+        return loss
 
 
 @pytest.mark.parametrize("verb", ["check", "explain", "simulate"])
@@ -51,3 +63,11 @@ def test_a_weighted_walk_goes_by_the_weights(decentral: Command, tmp_path: Path)
     graph = "-s", "weights=given", "-s", "directed=false", "--json"
     weighted = decentral("topology", "population", "pairs.txt", *options, "--loss", "0.1", *graph)
     assert weighted.code == 0, weighted.err
+
+
+def test_explain_says_that_it_cannot_dry_run_a_method_that_trains(decentral: Command, small: Path) -> None:
+    options = "-s", "algorithm=tests.cli.test_notices:Clipped", "-s", "rounds=2"
+    explained = decentral("explain", str(small), *options)
+    assert explained.code == 2
+    assert "Clipped cannot be dry-run on tensors without numbers: " in explained.err.splitlines()[-1], explained.err
+    assert decentral("simulate", str(small), *options).code == 0

@@ -44,7 +44,8 @@ def dry_run(prepared: PreparedRun, node: int) -> tuple[DryRun, State]:
         if not is_user_method(prepared.method):
             raise
         name = prepared.method.algorithm.name
-        raise ConfigError(f"{name} failed in a dry run, without numbers: {describe_error(error)}") from error
+        cause = f"{name} cannot be dry-run on tensors without numbers: {describe_error(error)}"
+        raise ConfigError(f"{cause}. A step that reads values still trains; `simulate` counts its bytes") from error
     return dry, state
 
 
