@@ -24,6 +24,10 @@ _MODULES = {
         "PreemptedError",
     ),
     "decentral.experiment.recorded_encoding": ("load_encoding",),
+    "decentral.integrations.loop.neighbors": ("Neighbors",),
+    "decentral.integrations.programs": ("neighbors", "run_program"),
+    "decentral.runtime.programs.peer": ("ProgramPeer",),
+    "decentral.runtime.programs.running": ("ProgramResult",),
     "decentral.interface": ("Algorithm", "Peer", "State"),
     "decentral.integrations.loop.api": (
         "agree_on_batch_size",

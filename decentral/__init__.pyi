@@ -26,9 +26,14 @@ from decentral.integrations.loop.api import state_dict as state_dict
 from decentral.integrations.loop.api import stats as stats
 from decentral.integrations.loop.api import unwrap as unwrap
 from decentral.integrations.loop.api import wrap as wrap
+from decentral.integrations.loop.neighbors import Neighbors as Neighbors
+from decentral.integrations.programs import neighbors as neighbors
+from decentral.integrations.programs import run_program as run_program
 from decentral.interface.algorithm import Algorithm as Algorithm
 from decentral.interface.algorithm import State as State
 from decentral.interface.peer import Peer as Peer
+from decentral.runtime.programs.peer import ProgramPeer as ProgramPeer
+from decentral.runtime.programs.running import ProgramResult as ProgramResult
 
 __version__: str
 

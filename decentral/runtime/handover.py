@@ -4,19 +4,17 @@ The rest of a State is of the neighbor's own edges, and starts anew. The bytes a
 `state_serialization` in their header: nothing that a neighbor sends becomes code.
 """
 
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
-from safetensors.torch import load, save
 from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import State
 from decentral.interface.optimizer import FlatOptimizer
-from decentral.runtime.state_serialization import pack, unpack, unshare_memory
+from decentral.runtime.state_serialization import pack, read_bytes, unpack, write_bytes
 
 _INITIAL_X = "initial x"
 
@@ -56,14 +54,12 @@ class Handover:
 
     def to_bytes(self) -> bytes:
         """Return everything, for another process."""
-        tensors = unshare_memory({name: tensor.cpu() for name, tensor in self.tensors.items()})
-        return save(tensors, {"document": json.dumps(self.document)})
+        return write_bytes(self.document, self.tensors)
 
     @classmethod
     def from_bytes(cls, content: bytes) -> "Handover":
         """Read what `to_bytes` returned."""
-        header = json.loads(content[8 : 8 + int.from_bytes(content[:8], "little")])
-        return cls(json.loads(header["__metadata__"]["document"]), load(content))
+        return cls(*read_bytes(content))
 
     def read_initial_x(self, own: Tensor | None) -> Tensor | None:
         """Return the neighbor's initial model `(d,)` if the method needs that, or else this node's own."""

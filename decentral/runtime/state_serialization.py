@@ -12,6 +12,7 @@ Finite numbers, strings, booleans and None stand for themselves in the tree; any
     {"dict": [[key, value], ...]}, {"list": [...]}, {"tuple": [...]}, {"float": "nan"}
 """
 
+import json
 import math
 import sys
 import warnings
@@ -21,6 +22,7 @@ from dataclasses import MISSING, fields, is_dataclass
 from typing import Any
 
 import torch
+from safetensors.torch import load, save
 from torch import Tensor
 
 from decentral.errors import ConfigError
@@ -89,6 +91,18 @@ def unshare_memory(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         unshared[name] = tensor.clone() if address in seen else tensor
         seen.add(address)
     return unshared
+
+
+def write_bytes(document: object, tensors: Mapping[str, Tensor]) -> bytes:
+    """Return tensors as safetensors, with a JSON document in their header."""
+    on_cpu = {name: tensor.cpu() for name, tensor in tensors.items()}
+    return save(unshare_memory(on_cpu), {"document": json.dumps(document)})
+
+
+def read_bytes(content: bytes) -> tuple[Any, dict[str, Tensor]]:
+    """Return the document and the tensors of `write_bytes`."""
+    header = json.loads(content[8 : 8 + int.from_bytes(content[:8], "little")])
+    return json.loads(header["__metadata__"]["document"]), load(content)
 
 
 def _model_device(value: object) -> torch.device:

@@ -129,7 +129,7 @@ def test_transports_that_do_not_exist(arguments: dict[str, Any], told: str) -> N
 
 def test_timeouts_reach_the_links() -> None:
     decentral.init(timeout_s=7, connect_timeout_s=8)
-    transport = api._get_session().world.transport
+    transport = api.get_session().world.transport
     assert (transport.timeout_s, transport.connect_timeout_s) == (7, 8)
 
 

@@ -55,7 +55,6 @@ class PublicCopy:
     def of(cls, v: Tensor, compressor: Compressor, peer: Peer) -> "PublicCopy":
         """Return the initial copies from `v: (d,)`, which must be the same at every node, such as zeros."""
         memory = compressor.init_memory(RandomKey.of(peer))
-        memory = compressor.init_memory(RandomKey.of(peer))
         return cls(v.clone(), v.clone(), compressor.allocate_message(v.device), memory)
 
     def encode_messages(

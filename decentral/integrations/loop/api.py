@@ -96,9 +96,17 @@ def ensure_init() -> None:
         init()
 
 
+def count_ranks() -> int:
+    """Return the number of nodes of the job, also before `init`; 1 without a launcher."""
+    if _session is not None:
+        return _session.world.size
+    adopt_ranks()
+    return 1 if (launched := detect_launcher()) is None else launched.size
+
+
 def survives() -> bool:
     """Return whether the job goes on without ranks that die."""
-    return _get_session().world.transport.survive
+    return get_session().world.transport.survive
 
 
 def wrap(
@@ -153,7 +161,7 @@ def wrap(
         "samples": samples,
         "weight_matching": weight_matching,
     }
-    session = _get_session()
+    session = get_session()
     if session.world.rank == 0 and (change := _overrides.describe(arguments)):
         log_event(logging.WARNING, "overridden", change)
     optimizer = read_optimizer(optimizer)
@@ -177,7 +185,7 @@ def unwrap(model: nn.Module, *, average: bool = True) -> nn.Module:
         >>> optimizer.add_param_group({"params": model.body.requires_grad_().parameters()})
         >>> model, optimizer = decentral.wrap(model, optimizer)
     """
-    _get_session().unwrap(model, average=average)
+    get_session().unwrap(model, average=average)
     return model
 
 
@@ -202,7 +210,7 @@ def evaluate_averaged(
         ConfigError: the model is not wrapped.
         LostNeighborError: a rank failed or did not enter in time.
     """
-    averaged = _use_averages(_get_session().find_all_wrapped(model), patience_s, weight_matching)
+    averaged = _use_averages(get_session().find_all_wrapped(model), patience_s, weight_matching)
     return averaged if _log is None else _log.pause(averaged)
 
 
@@ -243,7 +251,7 @@ def finish_steps(*models: nn.Module) -> Joined:
         ConfigError: a model is not wrapped.
         LostNeighborError: a rank failed, or did not call this in time.
     """
-    return _get_session().join(models)
+    return get_session().join(models)
 
 
 def agree_on_batch_size(optimizer: Optimizer, size: int) -> int:
@@ -255,7 +263,7 @@ def agree_on_batch_size(optimizer: Optimizer, size: int) -> int:
         ConfigError: the optimizer is not wrapped, a round is under way, or the method's nodes cannot agree.
         LostNeighborError: a neighbor failed, or did not call this.
     """
-    return agree_between_steps(_get_session().find_wrapped(optimizer), size)
+    return agree_between_steps(get_session().find_wrapped(optimizer), size)
 
 
 def state_dict(optimizer: Optimizer) -> dict[str, Any]:
@@ -266,7 +274,7 @@ def state_dict(optimizer: Optimizer) -> dict[str, Any]:
     Raises:
         ConfigError: the optimizer is not wrapped, or a round is under way: from a forward pass in training to `step()`.
     """
-    return _get_session().find_wrapped(optimizer).state_dict()
+    return get_session().find_wrapped(optimizer).state_dict()
 
 
 def load_state_dict(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
@@ -275,7 +283,7 @@ def load_state_dict(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
     Raises:
         ConfigError: the state is of another rank, number of ranks or method, or a round is under way.
     """
-    _get_session().find_wrapped(optimizer).load_state_dict(saved)
+    get_session().find_wrapped(optimizer).load_state_dict(saved)
 
 
 def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
@@ -304,24 +312,24 @@ def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
         >>> for name, value in decentral.stats(optimizer).items():
         ...     writer.add_scalar(f"decentral/{name}", value, step)
     """
-    return _get_session().find_wrapped(optimizer).read_statistics()
+    return get_session().find_wrapped(optimizer).read_statistics()
 
 
 def rank() -> int:
     """Return the node number of this process, 0..size-1."""
-    return _get_session().world.rank
+    return get_session().world.rank
 
 
 def local_rank() -> int:
     """Return the number of this process on its host, from 0: torch.cuda.set_device(decentral.local_rank())."""
-    _get_session()
+    get_session()
     launched = detect_launcher()
     return 0 if launched is None else launched.local_rank or 0
 
 
 def size() -> int:
     """Return the number of nodes."""
-    return _get_session().world.size
+    return get_session().world.size
 
 
 def shutdown() -> None:
@@ -335,7 +343,8 @@ def shutdown() -> None:
     _overrides = Overrides()
 
 
-def _get_session() -> Session:
+def get_session() -> Session:
+    """Return what `init` has set up."""
     if _session is None:
         raise ConfigError("decentral.init() has not been called; call it first, on every rank")
     return _session

@@ -3,13 +3,15 @@
 import gc
 import warnings
 from collections.abc import Iterator, Sequence
+from functools import partial
 from hashlib import sha256
 from itertools import count
 from numbers import Integral
 from typing import cast
-from weakref import finalize, ref
+from weakref import WeakSet, finalize, ref
 
 import networkx as nx
+import torch
 from torch import nn
 from torch.optim import Optimizer
 
@@ -20,6 +22,7 @@ from decentral.integrations.loop.flat_model import FlatModel
 from decentral.integrations.loop.inner_optimizers import JointOptimizer, list_nested_optimizers
 from decentral.integrations.loop.joining import Joined, join
 from decentral.integrations.loop.model_average import Buffers
+from decentral.integrations.loop.neighbors import Neighbors
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.plain_rounds import PlainRounds
 from decentral.integrations.loop.plans import Planner
@@ -42,6 +45,8 @@ from decentral.runtime.initial_model import broadcast_initial_model
 from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
+from decentral.runtime.programs.network import Network
+from decentral.runtime.programs.peer import ProgramPeer
 
 
 class Session:
@@ -58,6 +63,7 @@ class Session:
         self._unused_number: int | None = None  # after invalid arguments, which only this rank may have given
         self._has_wrapped = False
         self._wrapped: list[ref[WrappedModel]] = []
+        self._neighbors = WeakSet[Neighbors]()
         self._abandoned: list[RankDriver] = []  # of models that exist no more; see `_close_abandoned`
         self.counts = StepCounts(world.open_store("steps"), world.rank, self._list_rounds, world.transport.timeout_s)
         self._planner = Planner(world, ConsensusSteps(world, log=log_consensus_step if world.rank == 0 else None))
@@ -135,6 +141,25 @@ class Session:
         if self.world.size > 1:
             self.counts.start()
         return model, wrapped.optimizer
+
+    def link_neighbors(self, network: Network, device: torch.device) -> Neighbors:
+        """See `decentral.neighbors`."""
+        if self.world.transport.survive:
+            raise ConfigError("decentral.neighbors cannot be combined with `survive`, which is for a wrapped model")
+        self._close_abandoned()
+        number, graph = next(self._run_numbers), network.topology
+        digest = _digest(graph.fingerprint, network.compression.model_dump(), network.seed)
+        if self.world.broadcast_text(f"neighbors/{number}", str(digest)) != str(digest):
+            raise ConfigError(
+                f"node {self.world.rank} has another topology, compression or seed than node 0; every rank must call "
+                "decentral.neighbors with the same"
+            )
+        with prefix_errors_with_key():
+            driver = self.world.with_device(device).build_driver(graph, digest, number)
+        explain = partial(self.counts.explain_loss, number=number, neighbors=())
+        self._neighbors.add(neighbors := Neighbors(ProgramPeer(network, self.world.rank), driver, explain))
+        finalize(neighbors, self._abandoned.append, driver).atexit = False
+        return neighbors
 
     def _close_abandoned(self) -> None:
         """Close the links of models that exist no more, as after each trial of a search; these would run out of files.
@@ -245,6 +270,8 @@ class Session:
         for wrapped in self._list_wrapped():
             wrapped.close("decentral.shutdown() was called")
         self._wrapped.clear()
+        for neighbors in self._neighbors:
+            neighbors.close()
         self._close_abandoned()
 
 

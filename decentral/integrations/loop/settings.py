@@ -108,11 +108,15 @@ def resolve_algorithm(
 
 
 def resolve_topology(
-    topology: SectionSpec | nx.Graph, nodes: int, algorithm: Algorithm, agree: Callable[[Request], Plan] = Request.plan
+    topology: SectionSpec | nx.Graph,
+    nodes: int,
+    algorithm: Algorithm | None,
+    agree: Callable[[Request], Plan] = Request.plan,
 ) -> Topology:
     """Build the topology from the argument of `wrap`: a name, path or graph, or a mapping whose `name` is one of these.
 
     Args:
+        algorithm: None for plain gossip.
         agree: returns the plan of `auto`.
 
     Raises:
@@ -120,7 +124,7 @@ def resolve_topology(
             would be ignored by the algorithm.
     """
     options = _to_mapping(topology)
-    graph = options.get("name")
+    graph, mixes = options.get("name"), algorithm is None or algorithm.uses_weights
     # stacklevel=7 is the line that calls decentral.wrap: above this function, four that plan and the public one.
     with (
         prefix_errors_with_key(),
@@ -130,17 +134,17 @@ def resolve_topology(
         if isinstance(graph, nx.Graph):
             section = validate_sections(topology={**options, "name": "graph"}).topology
             check_mixing_weights(algorithm, section, type(algorithm).__name__)
-            return build_from_graph(graph, section, nodes, mixes=algorithm.uses_weights)
+            return build_from_graph(graph, section, nodes, mixes=mixes)
         limit = options.pop("graph") if graph == AUTO and isinstance(options.get("graph"), nx.Graph) else None
         section = validate_sections(topology=options).topology
         check_mixing_weights(algorithm, section, type(algorithm).__name__)
         if section.name == AUTO:
             plan = agree(gallery.read_request(section, nodes, Path(), limit))
-            return gallery.load(section, nodes, Path(), mixes=algorithm.uses_weights, plan=plan)
+            return gallery.load(section, nodes, Path(), mixes=mixes, plan=plan)
         if nodes == 1:  # a ring of one node has no edges, and other graphs do not exist in this size
             gallery.find(section.name, Path())
             return Topology.static(section.name, nx.empty_graph(1), "metropolis")
-        return gallery.load(section, nodes, Path(), mixes=algorithm.uses_weights)
+        return gallery.load(section, nodes, Path(), mixes=mixes)
 
 
 @contextmanager

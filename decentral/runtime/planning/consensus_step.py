@@ -12,7 +12,6 @@ from pydantic import BaseModel, ConfigDict
 from decentral.compression import Space, to_section
 from decentral.config.resolved_methods import describe_compression
 from decentral.errors import ConfigError
-from decentral.interface.algorithm import Algorithm
 from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
 
@@ -24,7 +23,7 @@ AUTO = "auto"
 _DIGEST_TURNS = 16
 """Number of turns of a schedule that enter its digest."""
 
-A = TypeVar("A", bound=Algorithm | None)
+A = TypeVar("A")
 
 
 class ConsensusStepResult(BaseModel):
@@ -76,7 +75,7 @@ class ConsensusSteps:
         self._agreed: dict[str, ConsensusStepResult] = {}
 
     def resolve(self, algorithm: A, graph: Topology | None, space: Space) -> A:
-        """Return the method with `consensus_step: auto` replaced by the step found, and any other method unchanged.
+        """Return a method or mixer with `consensus_step: auto` replaced by the step found; any other unchanged.
 
         Raises:
             ConfigError: no consensus step converges.

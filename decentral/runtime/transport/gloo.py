@@ -79,13 +79,14 @@ class GlooLink(Link):
                 transfers.append(receive)
             if outgoing is not None:
                 self._outgoing.fit(outgoing.numel())
-                transfers.append(self._group.send([outgoing], self._other, _choose_tag(self._outgoing.nbytes)))
+                tag = _choose_tag(self._outgoing.nbytes or outgoing.numel())
+                transfers.append(self._group.send([outgoing], self._other, tag))
         return partial(self._finish, transfers, buffer, incoming)
 
     def _receive(self, size: int, bound: int = 0) -> tuple[Tensor, Any]:
-        # A message longer than its buffer would end the process; a shorter one is received as it is.
+        # A message longer than its buffer would end the process, so the tag is the buffer's size.
         buffer = self._buffers.acquire(max(size, bound))
-        return buffer, self._group.recv([buffer], self._other, _choose_tag(bound))
+        return buffer, self._group.recv([buffer], self._other, _choose_tag(bound or size))
 
     def deepen(self, size: int, depth: int) -> None:
         # A send never waits for its receive, so the receives need only cover the usual traffic of a round trip.

@@ -1,0 +1,89 @@
+"""Gossip of any tensors from a script: each call runs a coroutine of `ProgramPeer` to its end."""
+
+from collections.abc import Callable, Coroutine
+from functools import wraps
+from typing import Any, Concatenate, Generic, NamedTuple, ParamSpec, Self, cast
+
+import torch
+
+from decentral.errors import ConfigError, LostNeighborError
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.programs.peer import ProgramPeer
+from decentral.runtime.programs.running import Rounds
+from decentral.runtime.programs.values import V
+
+P = ParamSpec("P")
+
+
+class Work(NamedTuple, Generic[V]):
+    """A call that is under way; `wait()` returns its result, once the neighbors' messages have come."""
+
+    wait: Callable[[], V]
+
+
+def _wait_for(
+    call: Callable[Concatenate[ProgramPeer, P], Coroutine[Any, Any, V]],
+) -> Callable[Concatenate["Neighbors", P], V]:
+    @wraps(call)
+    def run(self: "Neighbors", /, *args: P.args, **kwargs: P.kwargs) -> V:
+        return self.run(call(self.peer, *args, **kwargs))
+
+    return run
+
+
+class Neighbors:
+    """This rank's links to its neighbors, from `decentral.neighbors`; the methods are those of `ProgramPeer`.
+
+    They close with `close`, at the end of a `with` block, or in `decentral.shutdown`.
+    """
+
+    def __init__(
+        self, peer: ProgramPeer, driver: RankDriver, explain: Callable[[LostNeighborError], LostNeighborError]
+    ) -> None:
+        self.peer, self._driver, self._explain = peer, driver, explain  # which adds why a neighbor is gone
+        self.weights, self.generator = peer.weights, peer.generator
+        self._round, self._is_closed = 0, False
+
+    mix, exchange = _wait_for(ProgramPeer.mix), _wait_for(ProgramPeer.exchange)
+    track, agree, gather = _wait_for(ProgramPeer.track), _wait_for(ProgramPeer.agree), _wait_for(ProgramPeer.gather)
+
+    def start_mix(self, value: V, name: str = "") -> Work[V]:
+        """Start `mix` without waiting for any neighbor; the value may change at once."""
+        pending = self.run(self.peer.start_mix(value, name))
+        return Work(lambda: self.run(pending.wait()))
+
+    def start_exchange(self, value: V, name: str = "") -> Work[dict[int, V]]:
+        """Start `exchange` without waiting for any neighbor; the value may change at once."""
+        pending = self.run(self.peer.start_exchange(value, name))
+        return Work(lambda: self.run(pending.wait()))
+
+    @property
+    def bytes_sent(self) -> int:
+        """By this rank so far, headers included."""
+        return self._driver.bytes_sent[self.peer.node]
+
+    def run(self, coroutine: Coroutine[Any, Any, V], generator: torch.Generator | None = None) -> V:
+        """Run a coroutine of `peer` to its end, as `Rounds`; after an error in the middle of it, the links close."""
+        rounds = Rounds(coroutine, generator)
+        if self._is_closed and not rounds.is_over:
+            raise ConfigError("these neighbors are closed; call decentral.neighbors again, on all ranks")
+        try:
+            self._round = rounds.run_on_rank(self._driver, self._round)
+        except BaseException as error:
+            self.close(graceful=False)
+            if isinstance(error, LostNeighborError):
+                raise self._explain(error) from None
+            raise
+        return cast(V, rounds.result)
+
+    def close(self, *, graceful: bool = True) -> None:
+        """Close the links; if `graceful`, after the calls that are under way."""
+        if not self._is_closed:
+            self._is_closed = True
+            self._driver.close(graceful=graceful)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.close(graceful=kind is None)

@@ -1,0 +1,100 @@
+"""`decentral.neighbors` and `decentral.run_program`: gossip for computations without a model."""
+
+import networkx as nx
+import torch
+
+from decentral.config.document import format_key_path
+from decentral.config.loading import validate_sections
+from decentral.errors import ConfigError
+from decentral.integrations.loop.api import count_ranks, ensure_init, get_session
+from decentral.integrations.loop.neighbors import Neighbors
+from decentral.integrations.loop.settings import SectionSpec, resolve_topology
+from decentral.runtime.programs import running
+from decentral.runtime.programs.network import Network
+
+
+def neighbors(
+    topology: SectionSpec | nx.Graph = "ring",
+    *,
+    compression: SectionSpec = "none",
+    seed: int = 0,
+    device: torch.device | str = "cpu",
+) -> Neighbors:
+    """Link this rank to its neighbors on a graph, to average or exchange any tensors; all ranks call this together.
+
+    Args:
+        topology: as in `wrap`; it may be directed, and change from turn to turn.
+        compression: of the messages of `mix`, `exchange` and `track`: a compressor's name, or a mapping with `name` and
+            its options. Beyond "bf16" and "fp16", differences are sent, with error feedback.
+        seed: of `generator`, and of compressors.
+        device: of the tensors; on a GPU the links are NCCL's.
+
+    Raises:
+        ConfigError: `init` was not called, or arguments are invalid or differ by rank.
+        LostNeighborError: a rank did not respond in time.
+
+    Example:
+        >>> decentral.init()
+        >>> ring = decentral.neighbors("ring")
+        >>> ring.mix({"loss": torch.tensor(2.0)})
+        {'loss': tensor(2.)}
+    """
+    session = get_session()
+    network = _plan_network(topology, session.world.size, compression, seed)
+    return session.link_neighbors(network, torch.device(device))
+
+
+def run_program(
+    program: running.Program,
+    topology: SectionSpec | nx.Graph = "ring",
+    *,
+    nodes: int | None = None,
+    compression: SectionSpec = "none",
+    seed: int = 0,
+    device: torch.device | str = "cpu",
+) -> running.ProgramResult:
+    """Run `async def program(peer)` on every node, and return what all have returned and recorded.
+
+    In a job of several ranks each is a node, and all call this together. Otherwise the nodes are simulated in this
+    process, with the same bits. Each node has torch's global generator of the CPU for itself, seeded by `seed`.
+
+    Args:
+        program: gets a `ProgramPeer`; returns tensors, numbers, strings and None, or lists, tuples and dicts of them.
+        topology, compression, seed, device: see `neighbors`.
+        nodes: their number; by default that of the ranks, or of the graph's nodes.
+
+    Raises:
+        ConfigError: arguments are invalid, or nodes make different calls.
+        LostNeighborError: a rank failed.
+
+    Example:
+        >>> async def find_mean(peer):
+        ...     return await peer.agree(torch.tensor(float(peer.node)))
+        >>> decentral.run_program(find_mean, "ring", nodes=4).results[0]
+        tensor(1.5000)
+    """
+    ranks = count_ranks()
+    nodes = nodes or (ranks if ranks > 1 else len(topology) if isinstance(topology, nx.Graph) else None)
+    if not isinstance(nodes, int) or nodes < 1 or ranks not in (1, nodes):
+        required = "the number of nodes to simulate" if ranks == 1 else f"{ranks}, one for each rank, or no launcher"
+        raise ConfigError(f"found nodes={nodes!r}; required: {required}")
+    network = _plan_network(topology, nodes, compression, seed)
+    with torch.random.fork_rng(devices=[]), torch.enable_grad():
+        if ranks == 1:
+            return running.simulate_program(program, network)
+        ensure_init()
+        with get_session().link_neighbors(network, torch.device(device)) as links:
+            result = links.run(running.call_program(program, links.peer), links.generator(running.GLOBAL))
+            report = running.write_report(result, links.peer, links.bytes_sent)
+            return links.run(running.gather_result(links.peer, report, torch.device(device)))
+
+
+def _plan_network(topology: SectionSpec | nx.Graph, nodes: int, compression: SectionSpec, seed: int) -> Network:
+    graph = resolve_topology(topology, nodes, None)
+    if graph.plan is not None:
+        raise ConfigError("found a plan of streams, which has no mixing weights; give a graph, such as ring")
+    try:
+        section = validate_sections(algorithm={"name": "choco", "compression": compression}).algorithm.compression
+    except ConfigError as error:
+        raise ConfigError(f"{format_key_path((error.at or ())[1:])}: {error}") from error
+    return Network(graph, section, seed)
