@@ -13,12 +13,15 @@ import sys
 from argparse import ArgumentParser
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from typing import Any
 
+import numpy as np
+
 from decentral.config.loading import load_experiment
-from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, MethodResult
+from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, MethodResult, SeedResult
 from decentral.experiment.results.paired_ratio import compare_pairs
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.speedups import interpolate_seconds
@@ -54,7 +57,10 @@ METHODS = {  # title, color and marker
     "DDP": ("DDP", "#111111", "|"),
 }
 OUTCOMES = {"faster": "win", "slower": "**loss**", "no difference shown": "tie"}
-IN_LAB, SLOWER = {"slow_links": "run", "one_slow_link": "mpirun", "skewed_data": "run"}, 10
+IN_LAB = dict.fromkeys(["slow_links", "two_sites", "cloud_regions", "unequal_speeds", "skewed_data"], "run")
+IN_LAB |= {"one_slow_link": "mpirun"}
+SLOWER = 15
+SMALL, WIDE = [64, 48], [640, 480]  # the hidden layers of the situations, and in the lab
 Cell = dict[str, Any]
 
 
@@ -95,28 +101,53 @@ def keep(name: str, comparison: Comparison) -> None:
 
 
 def confirm(name: str, launcher: str, runs: Path) -> str:
-    """Run `streaming` at the first seed in the network lab, where steps and links are slower by the same factor."""
-    virtual = read_comparison(runs / name / COMPARISON_FILE).methods[0]
-    experiment, out = load_experiment(Path(f"situation_{name}")).experiment, runs / f"lab-{name}"
-    matrix = read_link_matrices(experiment.clock, experiment.nodes, experiment.folder)["rates"]
-    rates = json.dumps([[rate and f"{rate / SLOWER / PAYLOAD_SHARE:.0f}bit" for rate in row] for row in matrix])
-    budget_s, run = experiment.budget_s * SLOWER, virtual.per_seed[0]
-    settings = {"compare": [], "baselines": [], "limit": False, "seeds": [run.seed], "optimizer.lr": virtual.tuning.lr}
-    settings |= {"budget_s": budget_s, "evaluate_every_s": budget_s, "least_gradient_s": budget_s / experiment.rounds}
-    settings |= {"transport.timeout_s": 120, "topology": {"name": "auto", "rates": json.loads(rates)}}
-    lab = [sys.executable, str(DOCS.parent / "launch" / "netlab"), launcher, "--hosts", "8", "--rate", rates, "--"]
-    command = [sys.executable, "-m", "decentral", "speedup", f"situation_{name}", "--continue", "--out", str(out)]
-    options = [f"--set={key}={json.dumps(value)}" for key, value in settings.items()]
-    subprocess.run([*lab, *command, *options], stdout=sys.stderr, check=True)
-    (real,) = read_comparison(out / COMPARISON_FILE).methods[0].per_seed
-    limits = [read_comparison(path).methods[0].per_seed[0] for path in (runs / name / "limit").rglob(COMPARISON_FILE)]
+    """Run `streaming` at the first seed in virtual time and in the network lab, where all is slower by one factor.
+
+    The model is wider and the lines are faster by as much: fragments of the small one are shorter than TCP's headers.
+    """
+    experiment, lr = load_experiment(Path(f"situation_{name}")).experiment, read_kept_rate(name)
+    links = read_link_matrices(experiment.clock, experiment.nodes, experiment.folder)
+    settings = {"compare": [], "baselines": [], "seeds": [1], "optimizer.lr": lr, "model.hidden": WIDE}
+    rates = scale(links["rates"], count_parameters(WIDE) / count_parameters(SMALL))
+
+    def run(folder: Path, launch: list[str], more: dict[str, Any], *flags: str) -> SeedResult:
+        options = [f"--set={key}={json.dumps(value)}" for key, value in (settings | more).items()]
+        command = [sys.executable, "-m", "decentral", "speedup", f"situation_{name}", "--continue", f"--out={folder}"]
+        subprocess.run([*launch, *command, *flags, *options], stdout=sys.stderr, check=True)
+        return read_comparison(folder / COMPARISON_FILE).methods[0].per_seed[0]
+
+    virtual = run(runs / f"wide-{name}", [], {"clock.rates": rates}, "--simulated")
+    lines = {"rates": scale(rates, 1 / SLOWER / PAYLOAD_SHARE, "{:.0f}bit")}
+    lines |= {"latencies": scale(links["latencies"], 1e3 * SLOWER, "{:.3f}ms")} if "latencies" in links else {}
+    lab = [sys.executable, str(DOCS.parent / "launch" / "netlab"), launcher, "--hosts=8"]
+    lab += [f"--{'rate' if key == 'rates' else 'latency'}={json.dumps(matrix)}" for key, matrix in lines.items()]
+    budget_s, steps_s = experiment.budget_s * SLOWER, np.atleast_1d(experiment.clock.gradient_s).tolist()
+    slower = {"budget_s": budget_s, "evaluate_every_s": budget_s, "least_gradient_s": min(steps_s) * SLOWER}
+    factors = {node: seconds / min(steps_s) for node, seconds in enumerate(steps_s)}
+    slower |= {"stragglers": [{"node": node, "slowdown": factor} for node, factor in factors.items() if factor > 1]}
+    slower |= {"limit": False, "transport.timeout_s": 120, "topology": {"name": "auto", **lines}}
+    real = run(runs / f"lab-{name}", [*lab, "--"], slower)
+    paths = (runs / f"wide-{name}" / "limit").rglob(COMPARISON_FILE)
+    limits = [read_comparison(path).methods[0].per_seed[0] for path in paths]
     worth_s = interpolate_seconds([(each.seconds, each.final_test_loss) for each in limits], real.final_test_loss)
-    cells = [f"{run.final_test_loss:.3f}, {real.final_test_loss:.3f}"]
-    cells += [
-        f"{run.seconds * SLOWER:.0f}, {real.seconds:.0f}",
-        f"{run.efficiency:.2f}, {worth_s * SLOWER / real.seconds:.2f}",
+    cells = [
+        f"{virtual.final_test_loss:.3f}, {real.final_test_loss:.3f}",
+        f"{virtual.seconds * SLOWER:.0f}, {real.seconds:.0f}",
+        f"{virtual.efficiency:.2f}, {worth_s * SLOWER / real.seconds:.2f}",
     ]
     return f"| {SITUATIONS[name]} | {real.transport} | {' | '.join(cells)} |"
+
+
+def scale(matrix: Any, factor: float, form: str | None = None) -> list[list[Any]]:
+    return [[value and (form.format(value * factor) if form else value * factor) for value in row] for row in matrix]
+
+
+def count_parameters(hidden: list[int]) -> int:
+    return sum((inputs + 1) * outputs for inputs, outputs in pairwise([14 * 14, *hidden, 10]))
+
+
+def read_kept_rate(name: str) -> float:
+    return select(json.loads(RESULTS.read_text()), name)["streaming auto"]["settings"]["lr"]
 
 
 def select(cells: list[Cell], situation: str) -> dict[str, Cell]:
@@ -166,7 +197,7 @@ def main() -> None:
     parser.add_argument("--situations", nargs="*", choices=list(SITUATIONS), default=list(SITUATIONS))
     parser.add_argument("--runs", type=Path, default=Path("runs/situations"), help="a run folder for each")
     parser.add_argument("--jobs", type=int, default=2, help="situations at a time")
-    parser.add_argument("--lab", action="store_true", help="instead, repeat three of them on real processes (root)")
+    parser.add_argument("--lab", action="store_true", help="instead, repeat six of them on real processes (root)")
     asked = parser.parse_args()
     if asked.lab:
         for name in (name for name in asked.situations if name in IN_LAB):
