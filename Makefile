@@ -5,7 +5,7 @@ BIN := $(VENV)/bin
 export OMP_NUM_THREADS := 1
 export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile all modules again
 
-.PHONY: run test collect test-long test-release test-extras test-conda test-lowest lint bench clean
+.PHONY: run test collect test-long test-release test-extras test-conda test-lowest test-gpu docs lint bench clean
 
 run: $(VENV)/installed
 	$(BIN)/decentral speedup unequal_links
@@ -25,12 +25,14 @@ test-long: $(VENV)/installed
 
 # Before a release, after `make test`: all extras, the long tests, and a new user's start under conda's Python.
 RELEASE := .venv-release
-EXTRAS_TESTS := tests/compression/test_kernels.py tests/integrations tests/wrapping/test_models_and_optimizers.py
+EXTRAS_TESTS := tests/compression/test_kernels.py tests/docs/test_api_examples.py tests/integrations tests/privacy/test_other_packages.py tests/wrapping/test_models_and_optimizers.py
 test-release: test-extras test-conda
 	PATH="$(abspath $(RELEASE))/bin:$$PATH" pytest -n 2 --dist worksteal -m long -rfEs $(addprefix --ignore=,$(EXTRAS_TESTS))
 
 # Triton's kernels and the trainers, in one process: Triton's interpreter must be chosen before its import.
+# dp-accounting asks for an older attrs than the other packages, and works with theirs.
 test-extras: $(RELEASE)/installed
+	$(RELEASE)/bin/pip install --quiet --disable-pip-version-check --no-deps 'dp-accounting>=0.6' absl-py dm-tree wrapt
 	$(RELEASE)/bin/pytest -m '' --no-skips $(EXTRAS_TESTS)
 
 CONDA ?= $(shell command -v micromamba || command -v mamba || command -v conda || true)
@@ -52,6 +54,18 @@ test-lowest:
 	$(LOWEST)/bin/uv pip install --python $(LOWEST)/bin/python -c $(LOWEST)/versions.txt -e '.[dev]'
 	$(LOWEST)/bin/pytest -n 2 --dist worksteal
 
+# The NCCL path, on a machine with two GPUs. pip chooses the torch for them.
+GPU := .venv-gpu
+test-gpu:
+	$(PYTHON) -m venv $(GPU)
+	$(GPU)/bin/pip install --quiet --disable-pip-version-check -e '.[dev,gpu]'
+	$(GPU)/bin/pytest -m gpu --no-skips tests/accelerator/test_two_gpus.py
+
+# The manual as a site with a search, in build/docs.
+docs: $(VENV)/installed
+	$(BIN)/pip install --quiet --disable-pip-version-check -c launch/constraints.txt -e '.[docs]'
+	$(BIN)/sphinx-build --quiet --fail-on-warning --nitpicky docs build/docs
+
 lint: $(VENV)/installed
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
@@ -65,7 +79,7 @@ $(VENV)/installed $(RELEASE)/installed: pyproject.toml launch/constraints.txt
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile -c launch/constraints.txt -e '.[$(EXTRAS)]'
 	touch $@
 
-# The tables of step times in docs/results.md, into bench/: half an hour, on a quiet machine, as root for the network lab.
+# The tables of step times in docs/results/speed.md, into bench/: half an hour, on a quiet machine, as root for the network lab.
 STEP := $(BIN)/decentral bench step launch/bench_step.yaml
 bench: $(VENV)/installed
 	rm -rf bench && mkdir bench
@@ -82,4 +96,4 @@ bench: $(VENV)/installed
 	cat bench/*.txt
 
 clean:
-	rm -rf $(VENV) $(RELEASE) $(LOWEST) .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) $(RELEASE) $(LOWEST) $(GPU) build .pytest_cache .mypy_cache .ruff_cache .hypothesis

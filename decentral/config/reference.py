@@ -1,4 +1,4 @@
-"""The manual's page of all keys: `python -m decentral.config.reference > docs/experiment-file.md`."""
+"""The manual's page of all keys: `python -m decentral.config.reference > docs/reference/experiment-file.md`."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -83,13 +83,13 @@ class _Page:
 
     def find_sections(self, top_key: str, schema: Schema, key: str = "") -> None:
         """Record the sections that a key's schema refers to, directly or through another section."""
-        for name in _find_references(schema):
-            if name in self.sections:
-                continue
+        names = [name for name in dict.fromkeys(_find_references(schema)) if name not in self.sections]
+        for name in names:
             title = f"{top_key}.{key}" if key else top_key
             if constant := self._constant(name):
                 title = f"{key or top_key}: {constant}"
             self.sections[name] = top_key, TITLES.get(name, title)
+        for name in names:  # afterwards, or a method that another one wraps would be named after that key
             for part_key, part in self._definitions[name].get("properties", {}).items():
                 self.find_sections(top_key, part, part_key)
 

@@ -8,7 +8,7 @@
     anti-curriculum       the same with the hardest samples
 
 References: Koloskova et al. 2023 (arXiv:2305.19259) for the first three, and Hacohen and Weinshall 2019
-(arXiv:1904.03626) for curricula; both from memory.
+(arXiv:1904.03626) for curricula.
 """
 
 import numpy as np

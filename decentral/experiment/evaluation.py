@@ -109,7 +109,7 @@ class Evaluator:
         self._matching = build_matching(task) if is_matched(task) else None
 
     def leave_out(self, liars: Collection[int]) -> None:
-        """Measure without lying nodes. Node 0 records even if it lies: its process writes the run's files."""
+        """Measure without Byzantine nodes. Node 0 records even if it lies: its process writes the run's files."""
         self._liars = liars
         self._driver.measure_without(liars)
 

@@ -23,13 +23,7 @@ METADATA_KEY = "encoding"
 
 
 class RecordedEncoding(Encoding):
-    """The encoding of a trained model: it turns raw rows into inputs, and outputs into classes or numbers.
-
-    Example:
-        >>> encoding = decentral.load_encoding("model.safetensors")
-        >>> encoding.decode(model(encoding.encode("patients.csv")))
-        array(['well', 'ill', 'well'], dtype=object)
-    """
+    """The encoding of a trained model: it turns raw rows into inputs, and outputs into classes or numbers."""
 
     def encode(self, rows: Any) -> torch.Tensor:
         """Return the model's inputs for raw rows, `(N, *sample_shape)`.
@@ -65,8 +59,12 @@ def load_encoding(path: str | PathLike[str]) -> RecordedEncoding:
         ConfigError: the model was not trained on a table, or the file is damaged.
 
     Example:
-        >>> encoding = decentral.load_encoding("model.safetensors")
-        >>> inputs = encoding.encode([{"age": 61, "town": "north"}])
+        >>> with open("patients.csv", "w") as table:
+        ...     print("age,town,label", *["61,north,ill", "35,south,well"] * 10, sep="\\n", file=table)
+        >>> run = decentral.simulate(experiment, data="./patients.csv", batch_size=4, out="run")
+        >>> encoding = decentral.load_encoding("run")
+        >>> encoding.decode(run.model()(encoding.encode([{"age": 60, "town": "north"}]))).tolist()
+        ['ill']
     """
     path = Path(path)
     if not path.is_dir():

@@ -30,8 +30,9 @@ def wrap_accelerator(accelerator: Any, **arguments: Any) -> None:
         ConfigError: the accelerator has settings with which its ranks depend on each other, or the job has `survive`.
 
     Example:
-        >>> wrap_accelerator(accelerator, algorithm="streaming", topology="auto")
-        >>> model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+        >>> from accelerate import Accelerator
+        >>> wrap_accelerator(accelerator := Accelerator(), algorithm="streaming", topology="auto")
+        >>> model, optimizer = accelerator.prepare(model, optimizer)
     """
     api.ensure_init()
     if api.survives():

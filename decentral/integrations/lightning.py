@@ -31,6 +31,7 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
         arguments: of `decentral.wrap`, such as algorithm and topology.
 
     Example:
+        >>> from lightning import Trainer
         >>> trainer = Trainer(strategy=GossipStrategy(algorithm="streaming", topology="auto"), devices=4)
     """
 

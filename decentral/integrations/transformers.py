@@ -45,9 +45,9 @@ def wrap_trainer(trainer: Any, **arguments: Any) -> None:
         ConfigError: the Trainer has settings with which its ranks depend on each other in every step.
 
     Example:
-        >>> trainer = Trainer(model=model, args=args, train_dataset=data)
+        >>> from transformers import Trainer, TrainingArguments
+        >>> trainer = Trainer(model=model, args=TrainingArguments("trained"))
         >>> wrap_trainer(trainer, algorithm="streaming", topology="auto")
-        >>> trainer.train()
     """
     api.ensure_init()
     if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:

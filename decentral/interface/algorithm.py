@@ -240,6 +240,11 @@ _add_other_names(Algorithm)
 
 
 def buffer(x: Tensor) -> Tensor:
-    """Return a zero accumulator `(d,)` with the dtype of `x: (d,)`, or float32 if that has fewer bits."""
+    """Return a zero accumulator `(d,)` with the dtype of `x: (d,)`, or float32 if that has fewer bits.
+
+    Example:
+        >>> buffer(torch.ones(2, dtype=torch.bfloat16))
+        tensor([0., 0.])
+    """
     # Not zeros_like, which imports sympy for vectors of the meta device.
     return torch.zeros(x.shape, dtype=torch.promote_types(x.dtype, torch.float32), device=x.device)

@@ -135,7 +135,7 @@ class Traits:
 
     @property
     def liars(self) -> Collection[int]:
-        """Nodes that lie in a simulated attack; evaluations and the averaged model leave them out."""
+        """Byzantine nodes of a simulated attack; evaluations and the averaged model leave them out."""
         return ()
 
     @property

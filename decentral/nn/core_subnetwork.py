@@ -10,7 +10,7 @@ each tensor of the optimizer's state that has the parameter's shape, such as mom
 
 A low-rank core needs weights of the form W + U V, from `add_low_rank`; p then leaves out each W.
 
-Reference: Mohtashami, Jaggi and Stich 2022 (arXiv:2106.08895), alternating training; from memory.
+Reference: Mohtashami, Jaggi and Stich 2022 (arXiv:2106.08895), alternating training.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -150,8 +150,9 @@ def add_low_rank(model: nn.Module, rank: int) -> nn.Module:
     Call it before the optimizer is built. It leaves out layers that `rank` would make no smaller.
 
     Example:
-        >>> model = add_low_rank(nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 2)), rank=4)
-        >>> sparse = SparseTraining(model, torch.optim.SGD(model.parameters()), CoreSubnetwork(low_rank=True))
+        >>> model = decentral.nn.add_low_rank(nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 2)), rank=4)
+        >>> core = decentral.nn.CoreSubnetwork(low_rank=True)
+        >>> sparse = decentral.nn.SparseTraining(model, torch.optim.SGD(model.parameters()), core)
     """
     check_option("rank", rank, rank >= 1, "1 or more")
     kinds = nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d

@@ -7,7 +7,7 @@ With w the dense weights, g the minibatch gradient and m the mask without the sh
 `- eta g` stands for the step of the optimizer. m is renewed every p steps, so a pruned weight can come back. The
 deployed model is w with a new mask of sparsity s: it depends on w alone, so a mean of models is deployed alike.
 
-Reference: Lin et al. 2020 (arXiv:2006.07253). The equations are second-hand, from public implementations. These have
+Reference: Lin et al. 2020 (arXiv:2006.07253). The equations are those of public implementations. These have
 p = 16; the default here is 1, since in short runs pruned weights drift far while a mask holds.
 """
 

@@ -87,6 +87,10 @@ def add_ghost_noise(
 
     Raises:
         ValueError: an option is not valid, or there is no such layer.
+
+    Example:
+        >>> decentral.nn.add_ghost_noise(model, size=4)
+        ['0']
     """
     names = _select_layers(model, [after] if isinstance(after, str) else after)
     for layer in map(model.get_submodule, names):

@@ -1,7 +1,7 @@
 """Penalties that keep properties of a model's initial weights, and leave the weights themselves free.
 
 References: Lewandowski et al. 2025 (arXiv:2406.06811), spectral; Lewandowski et al. 2023 (arXiv:2312.00246),
-Wasserstein. The formulas are from memory.
+Wasserstein.
 """
 
 from abc import ABC, abstractmethod

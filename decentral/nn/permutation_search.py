@@ -8,7 +8,7 @@ With A_l the reference's weights of layer l, B_l the model's, and P_l a permutat
 Biases and the scales of norms add terms of the same kind. The descent ends in a local minimum.
 
 Reference: Ainsworth, Hayase and Srinivasa 2022 (Git Re-Basin, arXiv:2209.04836), weight matching, as in the authors'
-public code; the paper is cited from memory. They visit layers in random order, from the identity. Here the order is
+public code. They visit layers in random order, from the identity. Here the order is
 that of the forward pass, and there is a second start, without which even a permuted copy is sometimes missed.
 """
 

@@ -9,7 +9,7 @@ subgradient of the nuclear norm, and `- eta` stands for the step of the optimize
 filter is a matrix with a row for each output channel.
 
 Reference: Xu et al. 2020 (arXiv:2004.14566). T and energy = 0.99 are as in the authors' code, which in the version read
-truncates before every step; m = 20 and the channel-wise matrix are from memory of the paper.
+truncates before every step; m = 20 and the channel-wise matrix were not checked against the paper.
 """
 
 from collections.abc import Callable

@@ -23,12 +23,12 @@ class SparseTraining:
         ValueError: the rule does not fit the model or the method.
 
     Example:
-        >>> sparse = SparseTraining(model, optimizer, DynamicPruning(0.9))
+        >>> sparse = decentral.nn.SparseTraining(model, optimizer, decentral.nn.DynamicPruning(0.9))
         >>> with sparse.training():
-        ...     loss_of(model(inputs), targets).backward()
+        ...     model(inputs).square().mean().backward()
         >>> optimizer.step()
         >>> with sparse.deployed():
-        ...     pruned = model.state_dict()
+        ...     torch.save(model.state_dict(), "pruned.pt")
     """
 
     def __init__(self, model: nn.Module, optimizer: Optimizer, rule: Sparsity) -> None:

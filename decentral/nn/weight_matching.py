@@ -36,8 +36,8 @@ class WeightMatching:
         ConfigError: the model has nothing to permute, fails on the inputs, or does not use all trained parameters.
 
     Example:
-        >>> matching = WeightMatching(first, inputs)
-        >>> merged.load_state_dict(matching.average([first, second]))
+        >>> first, second = (nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 1)) for _ in range(2))
+        >>> mean = decentral.nn.WeightMatching(first, inputs).average([first, second])
     """
 
     def __init__(self, model: nn.Module, /, *args: Any, **kwargs: Any) -> None:

@@ -1,6 +1,7 @@
 """The learning rate follows the batch size: linearly for SGD, as its square root for Adam and its kin.
 
-Both rules are second-hand, and hold only while batches are small enough for noise to limit the rate.
+Both rules hold only while batches are small enough for noise to limit the rate; for the second see Granziol, Zohren
+and Roberts 2022 (arXiv:2006.09092).
 """
 
 from torch.optim import Optimizer
@@ -25,6 +26,10 @@ def compute_lr_factor(rule: str | Optimizer, batch_size: float, reference: float
 
     Raises:
         ValueError: the rule is unknown, or a size is not positive.
+
+    Example:
+        >>> compute_lr_factor(optimizer, batch_size=128, reference=32)
+        4.0
     """
     name = rule
     if not isinstance(name, str):

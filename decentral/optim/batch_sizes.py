@@ -8,7 +8,7 @@ With g_k the gradients of n single samples, Q = sum_k ||g_k||^2 and S = ||sum_k 
 That is rounded up to a multiple of the first size, so that a batch is some consecutive ones of any loader. Sizes never
 fall.
 
-Chen, Wang, Sundaram, "DiveBatch", arXiv 2509.16173; "AdAdaGrad", arXiv 2402.11215. Second-hand: equations and defaults
+Chen, Wang, Sundaram, "DiveBatch", arXiv 2509.16173; "AdAdaGrad", arXiv 2402.11215. Equations and defaults
 are those of public implementations, not read in the papers.
 """
 

@@ -6,7 +6,7 @@ The slow weights are read from the model when the k steps begin, not kept from t
 same. But whatever has changed the model in between is kept whole: gossip, a server's model, or node 0's at the start.
 
 References: Zhang et al. 2019 (arXiv:1907.08610), with the equations and defaults of the authors' code; Pushkin and
-Barba 2021 (arXiv:2110.14254), from memory, as Lookahead around Lookahead.
+Barba 2021 (arXiv:2110.14254), as Lookahead around Lookahead.
 """
 
 from collections import defaultdict

@@ -8,7 +8,7 @@ Since g is a row j of G, F^-1 g = G^T (damping I + G G^T / m)^-1 e_j. One row of
 takes O(d m + m^3) operations. This replaces the authors' recursion, and has the same solution.
 
 Reference: Frantar et al. 2021 (arXiv:2107.03356). The equations are those of the authors' code; that weight decay is
-part of g is from memory.
+part of g was not checked against a source.
 """
 
 import torch

@@ -7,7 +7,7 @@ With G_t the norm of step t = 0, ..., T - 1 after a median filter of width 2 flo
 
 Constant norms give linear decay to 0, and large norms at the beginning a warm-up.
 
-Reference: Defazio et al. 2023 (arXiv:2310.07831); the equations second-hand, from notes on the authors' program.
+Reference: Defazio et al. 2023 (arXiv:2310.07831); the equations follow notes on the authors' program.
 """
 
 import math
@@ -98,6 +98,10 @@ def measure_gradient_norm(parameters: Iterable[Tensor], norm: Norm = "l2") -> fl
 
     Raises:
         ConfigError: no parameter has a gradient.
+
+    Example:
+        >>> model(inputs).sum().backward()
+        >>> norm = measure_gradient_norm(model.parameters())
     """
     check_refinement(norm, SMOOTHING)
     gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
@@ -116,6 +120,10 @@ def refine_schedule(norms: Sequence[float], norm: Norm = "l2", smoothing: float 
 
     Raises:
         ConfigError: there are fewer than two norms, one is not finite, or one is 0 after smoothing.
+
+    Example:
+        >>> refine_schedule([2.0, 1.0, 1.0, 1.0]).save("schedule.txt")
+        >>> scheduler = RefinedLR(optimizer, "schedule.txt")
     """
     from scipy.ndimage import median_filter  # slow to import
 

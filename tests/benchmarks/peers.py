@@ -1,6 +1,7 @@
 """torchft and hivemind beside decentral, on one loop in the lab: `python -m tests.benchmarks.peers --help`, as root.
 
-Each is installed into an environment of its own. No run is made twice. docs/results.md says what the columns mean.
+Each is installed into an environment of its own. No run is made twice.
+docs/results/situations.md says what the columns mean.
 """
 
 # ruff: noqa: T201

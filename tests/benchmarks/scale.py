@@ -1,7 +1,7 @@
 """What a rank costs in jobs of several sizes: `python -m tests.benchmarks.scale [PART]...`, on Linux.
 
 Ranks are forked processes on a ring, linked by gloo. The parts are `ranks` (of a wrapped loop), `experiment`, `virtual`
-and `memory`. docs/results.md has the tables.
+and `memory`. docs/results/failures.md has the tables.
 """
 
 import json

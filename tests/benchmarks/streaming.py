@@ -1,7 +1,7 @@
 """Streaming on real links: `python -m tests.benchmarks.streaming [steps] [costs]`, as root on an idle machine.
 
 `steps` times padded loops of streaming and its rivals, interleaved, on three kinds of links. `costs` measures processor
-time and memory in loops without padding. docs/results.md says what the columns mean.
+time and memory in loops without padding. docs/results/streaming.md says what the columns mean.
 """
 
 import json

@@ -303,7 +303,7 @@ def test_every_method_of_the_registry_is_controlled_or_refused() -> None:
         if kind not in made:
             allows = kind.allows_extra_gossip
             allows = allows.fget(None) if isinstance(allows, property) else allows
-            assert not allows, f"{name} allows extra gossip: add it to CONTROLLABLE, and to docs/methods.md"
+            assert not allows, f"{name} allows extra gossip: add it to CONTROLLABLE"
     for of in CONTROLLABLE.values():
         assert check_controllable(of, "it") is of
 

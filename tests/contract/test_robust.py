@@ -233,5 +233,5 @@ def test_graphs_that_just_suffice_are_accepted() -> None:
 
 def test_what_exceeds_the_rule_or_the_check_gets_a_warning() -> None:
     attacked = robust("krum", {"name": "foe", "nodes": [0, 1]})
-    assert "node 2 is lied to by 2" in attacked.adapt_topology(graph("complete-8"))[1]
+    assert "node 2 has 2 Byzantine neighbors" in attacked.adapt_topology(graph("complete-8"))[1]
     assert "too large to check" in robust("krum").adapt_topology(shipped("torus", 400))[1]

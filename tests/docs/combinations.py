@@ -1,4 +1,4 @@
-"""The tables of docs/parts.md, from planning a run of each combination: `python -m tests.docs.combinations`."""
+"""The tables of docs/reference/combinations.md, from planning a run of each combination."""
 
 import re
 import warnings
@@ -14,7 +14,7 @@ from decentral.experiment.preparation import _plan_method, build_local_optimizer
 from decentral.interface.guarantees import Guarantee
 from tests.laws.methods import build_settings
 
-PAGE = Path(__file__).parents[2] / "docs" / "parts.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "combinations.md"
 GENERATED = re.compile(r"(<!-- generated: (\w+) -->\n).*?(<!-- end -->\n)", re.DOTALL)
 
 Settings = dict[str, Any]
@@ -23,9 +23,9 @@ ANY_GRAPH_RULE = {"name": "geometric-median", "f": 0}
 """A robust rule that does not refuse a method for the few neighbors of its graph."""
 
 FURTHER_KEYS: dict[str, Callable[[Any], Settings]] = {
-    "[`survive`](failures.md)": lambda _: {"transport": {"survive": True}},
-    "[`participation`](federated.md)": lambda _: {"participation": 0.5},
-    "in [`robust`](robustness.md)": lambda of: {
+    "[`survive`](../guides/fault-tolerance.md)": lambda _: {"transport": {"survive": True}},
+    "[`participation`](../guides/federated.md)": lambda _: {"participation": 0.5},
+    "in [`robust`](../guides/byzantine.md)": lambda of: {
         "algorithm": {"name": "robust", "of": of, "aggregation": ANY_GRAPH_RULE, "check_agreement": False}
     },
     "in [`consensus-control`](methods.md#consensus-control)": lambda of: {
@@ -127,7 +127,3 @@ def build_page() -> str:
     """Return the page with current tables."""
     tables = {"mixers": build_table_of_mixers, "settings": build_table_of_settings}
     return GENERATED.sub(lambda found: f"{found[1]}\n{tables[found[2]]()}\n{found[3]}", PAGE.read_text())
-
-
-if __name__ == "__main__":
-    PAGE.write_text(build_page())

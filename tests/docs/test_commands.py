@@ -47,9 +47,9 @@ def type_commands(commands: str, folder: Path) -> subprocess.CompletedProcess[st
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("page", [page for page in PAGES if page.name != "results.md"], ids=lambda page: page.name)
+@pytest.mark.parametrize("page", [page for page in PAGES if page.parent.name != "results"], ids=lambda page: page.stem)
 def test_every_command_succeeds(page: Path, tmp_path: Path) -> None:
-    """Files that begin with their name are saved first, as the page asks. The commands of results.md take hours."""
+    """Files that begin with their name are saved first, as the page asks. The commands of the results take hours."""
     copy_checkout(tmp_path)
     for note, language, text, output in BLOCK.findall(page.read_text()):
         if named := re.match(r"# ([\w-]+\.\w+)$", text, re.MULTILINE):

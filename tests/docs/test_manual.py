@@ -1,9 +1,10 @@
-"""The manual: its generated page is current, its links lead somewhere, and its examples work."""
+"""The manual: its generated pages are current, its links lead somewhere, and its examples work."""
 
 import ast
 import re
 import runpy
 import warnings
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -14,13 +15,12 @@ import torch
 from nbclient import NotebookClient
 
 from decentral.config.loading import load_experiment
-from decentral.config.reference import build_reference
-from decentral.errors import Notice
-from tests.docs import combinations
+from tests.docs import generate
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
-every_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+DOCS = ROOT / "docs"
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(DOCS.rglob("*.md"))]
+every_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 
 
 def blocks(page: Path, language: str) -> list[str]:
@@ -28,6 +28,7 @@ def blocks(page: Path, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
 
 
+@cache
 def anchors(page: Path) -> set[str]:
     """What links may name: each heading in lower case, without punctuation, with dashes for spaces."""
     text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
@@ -35,18 +36,19 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-def test_the_page_of_all_keys_is_current() -> None:
-    page = ROOT / "docs" / "experiment-file.md"
-    assert page.read_text() == build_reference(), "run python -m decentral.config.reference > docs/experiment-file.md"
+@pytest.mark.parametrize("name", generate.PAGES)
+def test_a_generated_page_is_current(name: str) -> None:
+    assert (DOCS / "reference" / name).read_text() == generate.PAGES[name](), "run python -m tests.docs.generate"
 
 
-def test_the_tables_of_what_combines_are_current() -> None:
-    assert combinations.PAGE.read_text() == combinations.build_page(), "run python -m tests.docs.combinations"
+def test_every_page_is_in_the_contents() -> None:
+    listed = re.findall(r"\]\((\S+\.md)\)", (DOCS / "index.md").read_text())
+    assert sorted(DOCS / name for name in [*listed, "index.md"]) == sorted(DOCS.rglob("*.md"))
 
 
 @every_page
 def test_links_lead_somewhere(page: Path) -> None:
-    for target in re.findall(r"\]\(([^)\s]+)\)", page.read_text()):
+    for target in re.findall(r"\]\(([^)\s]+)\)", re.sub(r"^    .*", "", page.read_text(), flags=re.MULTILINE)):
         if "://" in target:
             continue
         name, _, anchor = target.partition("#")
@@ -76,7 +78,7 @@ def test_whole_experiment_files_are_valid(page: Path, tmp_path: Path) -> None:
 
 
 def test_files_that_decentral_new_writes_are_shown_as_they_are() -> None:
-    shown = blocks(ROOT / "docs" / "own-code.md", "python")
+    shown = [text for name in ("own-code.md", "new-method.md") for text in blocks(DOCS / "guides" / name, "python")]
     for name in ("my_graph.py", "my_method.py"):
         assert (ROOT / "launch" / "examples" / name).read_text() in shown
 
@@ -91,17 +93,6 @@ def test_the_loop_of_the_readme_runs(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert float(accuracy) > 0.9
 
 
-@pytest.mark.long
-def test_the_loop_of_parts_trains(tmp_path: Path) -> None:
-    (program,) = blocks(combinations.PAGE, "python")
-    (tmp_path / "parts.py").write_text(program)
-    torch.manual_seed(0)
-    with pytest.warns(Notice) as notices:
-        names = runpy.run_path(str(tmp_path / "parts.py"), run_name="__main__")
-    assert any("no paper has" in str(notice.message) for notice in notices)
-    assert names["loss"] < 0.2
-
-
 def list_results(cell: Any) -> list[list[str]]:
     """The kinds of what a cell of a notebook shows, without its log."""
     return [sorted(output.data) for output in cell.get("outputs", ()) if "data" in output]
@@ -111,7 +102,7 @@ def list_results(cell: Any) -> list[list[str]]:
 @pytest.mark.processes
 def test_the_notebook_runs(tmp_path: Path) -> None:
     """In a kernel, as Jupyter runs it; a cell that fails raises CellExecutionError."""
-    notebook = nbformat.read(ROOT / "docs" / "notebook.ipynb", as_version=4)
+    notebook = nbformat.read(DOCS / "notebook.ipynb", as_version=4)
     stored = [list_results(cell) for cell in notebook.cells]
     client = NotebookClient(notebook, timeout=100, resources={"metadata": {"path": str(tmp_path)}})
     with warnings.catch_warnings():

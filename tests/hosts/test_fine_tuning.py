@@ -10,14 +10,14 @@ from tests.docs.test_commands import copy_checkout, type_commands
 from tests.docs.test_manual import ROOT, blocks
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(900)]
-PAGE = ROOT / "docs" / "fine-tuning.md"
+PAGE = ROOT / "docs" / "guides" / "language-model.md"
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the network lab needs root")
 def test_two_hosts_outlive_the_first_and_the_result_loads(tmp_path: Path) -> None:
     copy_checkout(tmp_path)
     (tmp_path / "finetune.py").write_text(next(iter(blocks(PAGE, "python"))))
-    fetch, *rest = next(iter(blocks(PAGE, "sh"))).replace("sudo ", "").splitlines()
+    fetch, *rest = next(text for text in blocks(PAGE, "sh") if "netlab" in text).replace("sudo ", "").splitlines()
     if type_commands(fetch, tmp_path).returncode:
         pytest.skip("distilgpt2 cannot be fetched")
     done = type_commands("\n".join(rest), tmp_path)

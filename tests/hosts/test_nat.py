@@ -13,7 +13,7 @@ from tests.hosts.hosts import Hosts
 from tests.hosts.jobs import PATIENCE_S, TRAIN, VARIABLES, CreateHosts, finish, ring, write_job
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(600)]
-PAGE = ROOT / "docs" / "clusters.md"
+PAGE = ROOT / "docs" / "guides" / "clusters.md"
 HIDDEN, ROUTER = 1, 3
 
 

@@ -15,7 +15,7 @@ from tests.docs.test_manual import ROOT, blocks
 from tests.hosts.hosts import Command, Hosts
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(600)]
-PAGE = ROOT / "docs" / "sites.md"
+PAGE = ROOT / "docs" / "guides" / "sites.md"
 
 
 @pytest.fixture

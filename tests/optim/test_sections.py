@@ -28,7 +28,7 @@ def load(section: Any) -> TorchOptimizerFactory:
 
 
 def test_each_short_name_leads_to_its_class_and_is_on_the_page() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "optimizers.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "guides" / "local-training.md").read_text()
     for name in SHORT_OPTIMIZERS:
         kind = import_optimizer(validate_sections(optimizer=name).optimizer.name, ())
         assert kind.__name__.lower() == simplify_name(name)

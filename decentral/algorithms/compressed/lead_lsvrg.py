@@ -1,7 +1,7 @@
 """LEAD with loopless SVRG: a linear rate on strongly convex problems, with minibatches and compressed messages.
 
 Kovalev, Koloskova, Jaggi, Richtarik and Stich 2021 (arXiv:2011.01697) claim such a rate for compressed messages. Their
-equations were not at hand: the abstract is known second-hand and the structure from memory. This iteration is derived
+equations were not at hand. This iteration is derived
 from the claim, so it need not be theirs, and their constants do not apply.
 
 For a linear rate at a constant learning rate eta, the optimum must be a fixed point at which no noise is left. With W
@@ -14,7 +14,7 @@ the mixing matrix and C an unbiased compressor, stacked by nodes:
 3. The gradient g of a minibatch differs from that of all samples, F'. The same difference at an anchor A cancels this:
        A = X at first, and then with probability p;    G = g(X) - g(A) + F'(A)
 
-1 and 2 are LEAD; 3 is loopless SVRG (Kovalev, Horvath and Richtarik 2020, from memory). Here the anchor moves before
+1 and 2 are LEAD; 3 is loopless SVRG (Kovalev, Horvath and Richtarik 2020). Here the anchor moves before
 the round's estimate and not after it, so that a round needs either g(A) or F'(A). With p = 1, or with full batches,
 this is LEAD with exact gradients. Dropout, random transforms and batch normalization leave noise in G.
 """

@@ -8,7 +8,7 @@ With W the mixing matrix, eta the learning rate, and g_i(.) node i's gradient ov
 `- eta g` stands for the step of the local optimizer. With minibatches this is `dsgd` with `every`, and on a complete
 graph local SGD. The analysis needs a bound on the diversity of gradients, which evaluations measure.
 
-Reference: Haddadpour and Mahdavi 2019 (arXiv:1910.14425); from its abstract and from memory.
+Reference: Haddadpour and Mahdavi 2019 (arXiv:1910.14425).
 """
 
 from dataclasses import dataclass

@@ -7,7 +7,7 @@ With the symbols of `mime_lite`, and both g_i on the same minibatch:
 
 With K = 1 this is the base optimizer on c, whatever the minibatches are.
 
-Reference: Karimireddy et al. 2020 (arXiv:2008.03606), as google/fedjax has it; the form of the momentum is from memory.
+Reference: Karimireddy et al. 2020 (arXiv:2008.03606), as google/fedjax has it, but for the form of the momentum.
 """
 
 from dataclasses import dataclass

@@ -10,7 +10,7 @@ V is the optimizer's update of its statistics, and U the direction in which it w
     sgd     V: m+ = beta m + (1 - beta) g                                   U = m+
     adam    V: the same, v+ = beta2 v + (1 - beta2) g^2, t+ = t + 1         U = mhat+ / (sqrt(vhat+) + epsilon)
 
-Reference: Karimireddy et al. 2020 (arXiv:2008.03606), as google/fedjax has it; the form of the momentum is from memory.
+Reference: Karimireddy et al. 2020 (arXiv:2008.03606), as google/fedjax has it, but for the form of the momentum.
 """
 
 from dataclasses import dataclass

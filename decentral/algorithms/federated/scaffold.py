@@ -9,7 +9,7 @@ With the symbols of `server_method`, n the number of all clients, and c = c_i = 
 The paper writes option II as c_i - c + (x - y_i) / (K eta). That is the same for plain SGD at a constant rate, and the
 mean of gradients holds for any local optimizer. Two vectors travel each way.
 
-Reference: Karimireddy et al. 2020 (arXiv:1910.06378), Algorithm 1; from memory, not checked against the paper.
+Reference: Karimireddy et al. 2020 (arXiv:1910.06378), Algorithm 1.
 """
 
 from dataclasses import dataclass

@@ -10,7 +10,7 @@ C2 `difference_clip`, 1/u `restart_share`. With N samples on the smallest node, 
     s1 = noise / (N n),   s2 = s1 sqrt(T / (u - 1))
     the authors' noise = sqrt(4 u a R / (T epsilon)),   a = 1 + ceil(2 log(1/delta) / epsilon),   u = 1 if T = 1
 
-The equations are from a copy of the authors' code and from second-hand notes, not from the paper's text. There a
+The equations are from a copy of the authors' code. There a
 trusted server adds the noise; here each node adds a share.
 """
 

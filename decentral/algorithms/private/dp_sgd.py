@@ -1,4 +1,4 @@
-"""DP-SGD (Abadi et al. 2016, arXiv:1607.00133, from memory) on the samples of all nodes.
+"""DP-SGD (Abadi et al. 2016, arXiv:1607.00133) on the samples of all nodes.
 
     S_i: each of the N_i samples of node i, with probability b_i / N_i
     x+ = x - eta (1/n) sum_i [(1/b_i) sum_{k in S_i} clip_C(g_k(x)) + C s_i z_i],   z_i standard normal

@@ -1,1 +1,1 @@
-"""Gossip that withstands lying nodes: aggregation rules, and attacks to test them with."""
+"""Gossip that withstands Byzantine nodes: aggregation rules, and attacks to test them with."""

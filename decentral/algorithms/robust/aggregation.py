@@ -1,4 +1,4 @@
-"""Aggregation rules: what a node takes in place of the weighted mean, if up to f of its neighbors may lie.
+"""Aggregation rules: what a node takes in place of the weighted mean, if up to f of its neighbors are Byzantine.
 
 Node i has m vectors, its own x_i among them. Each rule computes the change x_i+ - x_i from d_j = x_j - x_i:
 
@@ -49,11 +49,11 @@ class _Differences(NamedTuple):
     rows: Tensor  # (m, d) d_j, in ascending order of nodes
     lengths: list[float]
     nodes: list[int]
-    f: int  # liars that may be among them
+    f: int  # Byzantine nodes that may be among them
 
 
 class WeightedMean(Section):
-    """The weighted mean of plain gossip, which withstands no liar; to see what an attack does."""
+    """The weighted mean of plain gossip, which withstands no Byzantine node; to see what an attack does."""
 
     uses_weights: ClassVar[bool] = True
 
@@ -71,7 +71,7 @@ class RobustRule(Section):
 
     name: str
     f: int = Field(1, ge=0)
-    """Number of liars among the neighbors of any one node that the rule withstands."""
+    """Number of Byzantine nodes among the neighbors of any one node that the rule withstands."""
 
     def count_required_vectors(self) -> tuple[int, str]:
         """Return the least m, and the reason for it."""
@@ -185,7 +185,7 @@ class GeometricMedian(SymmetricRule):
     """Steps of Weiszfeld's iteration, which starts from the trimmed mean."""
 
     def _find_center(self, rows: Tensor, f: int) -> Tensor:
-        # Not from the mean: a liar could put that farther away than any fixed number of steps comes back.
+        # Not from the mean: a Byzantine node could put that farther away than any fixed number of steps comes back.
         center = _trim(rows, f)
         for _ in range(self.iterations):
             weights = vector_norm(rows - center, dim=1).clamp_(min=MIN_DISTANCE).reciprocal_()

@@ -1,8 +1,9 @@
-"""Simulated liars, to test aggregation rules with.
+"""Simulated Byzantine nodes, to test aggregation rules with.
 
-A liar b runs the method as all nodes do, and nobody lies to it. Its true vector x_b goes over the link, and the honest
-receiver i puts the lie in its place before it aggregates. So liars know all that i has in this gossip step, act
-together, and tell each node another lie, without a further message and with the same bits on every driver.
+A Byzantine node b runs the method as all nodes do, and is not attacked itself. Its true vector x_b goes over the link,
+and the honest receiver i puts the lie in its place before it aggregates. So Byzantine nodes know all that i has in this
+gossip step, act together, and tell each node another lie, without a further message and with the same bits on every
+driver.
 
 With H the honest ones among i and its neighbors, mu and sigma the mean and standard deviation of their vectors in each
 coordinate (divided by |H|), and s the strength, node i gets:
@@ -39,7 +40,7 @@ class Attack(Section):
 
     name: str
     nodes: list[Annotated[int, Field(ge=0)]] = Field(min_length=1)
-    """Nodes that lie. Evaluations and the averaged model leave them out."""
+    """Byzantine nodes. Evaluations and the averaged model leave them out."""
 
     def corrupt(self, around: Neighborhood, rule: Rule) -> Neighborhood:
         """Return what a node has once its neighbors have lied."""
@@ -50,11 +51,11 @@ class Attack(Section):
 
     @abstractmethod
     def _build_lies(self, around: Neighborhood, liars: list[int], rule: Rule, /) -> dict[int, Tensor]:
-        """Return the vectors `(d,)` that replace those of the liars."""
+        """Return the vectors `(d,)` that replace those of the Byzantine nodes."""
 
 
 class SignFlip(Attack):
-    """Liars send the negative of their models."""
+    """Byzantine nodes send the negative of their models."""
 
     name: Literal["sign-flip"]
     strength: float = Field(1.0, gt=0)
@@ -65,7 +66,7 @@ class SignFlip(Attack):
 
 
 class LabelFlip(Attack):
-    """Liars train on labels in reverse order, 9 for 0 among ten classes, and send the models that come of it."""
+    """Byzantine nodes train on labels in reverse order, 9 for 0 among ten classes, and send these models."""
 
     name: Literal["label-flip"]
 
@@ -76,8 +77,8 @@ class LabelFlip(Attack):
 class _ShiftOfMean(Attack):
     strength: float
     tries: int = Field(1, ge=1, le=64)
-    """Strengths that liars try on the rule in each step, each half the one before; they take the one that moves the
-    node farthest from the honest mean."""
+    """Strengths that Byzantine nodes try on the rule in each step, each half the one before; they take the one that
+    moves the node farthest from the honest mean."""
 
     def _build_lies(self, around: Neighborhood, liars: list[int], rule: Rule) -> dict[int, Tensor]:
         honest = torch.stack([x for j, x in sorted(around.vectors.items()) if j not in liars])
@@ -94,7 +95,7 @@ class _ShiftOfMean(Attack):
 
 
 class ALittleIsEnough(_ShiftOfMean):
-    """A little is enough (ALIE): liars send the mean of the honest models, less some standard deviations."""
+    """A little is enough (ALIE): Byzantine nodes send the mean of the honest models, less some standard deviations."""
 
     name: Literal["alie"]
     strength: float = Field(1.5, gt=0)
@@ -105,7 +106,7 @@ class ALittleIsEnough(_ShiftOfMean):
 
 
 class FallOfEmpires(_ShiftOfMean):
-    """Fall of empires (FOE), or inner product manipulation (IPM): liars send a multiple of the honest mean."""
+    """Fall of empires (FOE), or inner product manipulation (IPM): attackers send a multiple of the honest mean."""
 
     name: Literal["foe"]
     strength: float = Field(1.1, gt=0)
@@ -116,7 +117,7 @@ class FallOfEmpires(_ShiftOfMean):
 
 
 class Mimic(Attack):
-    """Liars repeat the model of the lowest honest node that the receiver has, whose data then counts too much."""
+    """Attackers repeat the model of the lowest honest node that the receiver has, whose data then counts too much."""
 
     name: Literal["mimic"]
 
@@ -125,7 +126,7 @@ class Mimic(Attack):
 
 
 class Dissensus(Attack):
-    """Liars pull each node away from its honest neighbors."""
+    """Byzantine nodes pull each node away from its honest neighbors."""
 
     name: Literal["dissensus"]
     strength: float = Field(1.5, gt=0)
@@ -140,7 +141,7 @@ class Dissensus(Attack):
 
 
 class NoisyModels(Attack):
-    """Liars add normal noise to their models, drawn anew for each receiver."""
+    """Byzantine nodes add normal noise to their models, drawn anew for each receiver."""
 
     name: Literal["noise"]
     strength: float = Field(1.0, gt=0)
@@ -153,7 +154,7 @@ class NoisyModels(Attack):
 
 
 class NotANumber(Attack):
-    """Liars send NaN for every parameter."""
+    """Byzantine nodes send NaN for every parameter."""
 
     name: Literal["nan"]
 

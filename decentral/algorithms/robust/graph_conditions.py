@@ -1,9 +1,9 @@
-"""Conditions on the graph without which an aggregation rule cannot withstand f liars; necessary, not sufficient.
+"""Necessary conditions on the graph for an aggregation rule to withstand f Byzantine nodes.
 
-A rule bounds what liars do to one node only if the node has enough neighbors in each turn. Honest nodes can agree only
-if there are more than 3f nodes, and no 2f of them separate the graph (Dolev 1982; for approximate agreement Fischer,
-Lynch and Merritt 1986; both from memory). Clipping promises no agreement, only an error that grows with the liars'
-weight; for that, honest nodes must stay connected, so no f nodes may separate the graph.
+A rule bounds what Byzantine nodes do to one node only if the node has enough neighbors in each turn. Honest nodes can
+agree only if there are more than 3f nodes, and no 2f of them separate the graph (Dolev 1982; for approximate agreement
+Fischer, Lynch and Merritt 1986; both from memory). Clipping promises no agreement, only an error that grows with the
+Byzantine nodes' weight; for that, honest nodes must stay connected, so no f nodes may separate the graph.
 """
 
 from collections.abc import Iterator
@@ -36,7 +36,7 @@ def check_degrees(rule: RobustRule, graph: Topology) -> None:
 
 
 def check_agreement(rule: RobustRule, graph: Topology) -> str:
-    """Raise ConfigError if f liars can keep honest nodes apart; return a warning if the graph is too large to tell."""
+    """Raise ConfigError if f Byzantine nodes can keep honest nodes apart; return a warning if that is not known."""
     f, is_clipping = rule.f, isinstance(rule, SelfCenteredClipping)
     if not f:
         return ""
@@ -55,7 +55,7 @@ def check_agreement(rule: RobustRule, graph: Topology) -> str:
             return f"{graph.name} is too large to check that no {paths - 1} nodes separate it, as {rule.name} needs"
         cut = sorted(nx.minimum_node_cut(links))
     if 0 < len(cut) < paths:
-        reason = "one is free of liars" if is_clipping else "most are free of liars"
+        reason = "one is free of Byzantine nodes" if is_clipping else "most are free of Byzantine nodes"
         raise ConfigError(
             f"{graph.name} falls apart without the nodes {cut}; {rule.name} with f: {f} needs {paths} disjoint paths "
             f"between any two nodes, so that {reason}: take a denser graph, {remedy}"
@@ -64,7 +64,7 @@ def check_agreement(rule: RobustRule, graph: Topology) -> str:
 
 
 def check_liars(attack: Attack, rule: Rule, graph: Topology) -> str:
-    """Raise ConfigError if the liars are no proper part of the nodes; return a warning if they exceed the rule's f."""
+    """Raise ConfigError if the attackers are no proper part of the nodes; return a warning if they exceed f."""
     liars = {*attack.nodes}
     if len(liars) < len(attack.nodes) or not liars < {*range(graph.nodes)}:
         raise ConfigError(
@@ -74,7 +74,7 @@ def check_liars(attack: Attack, rule: Rule, graph: Topology) -> str:
     if isinstance(rule, RobustRule):
         for _, row in _list_rows(graph):
             if row.node not in liars and (count := len(liars & {*row.sources})) > rule.f:
-                return f"node {row.node} is lied to by {count} of its neighbors, and {rule.name} withstands f: {rule.f}"
+                return f"node {row.node} has {count} Byzantine neighbors, and {rule.name} withstands f: {rule.f}"
     return ""
 
 

@@ -31,12 +31,12 @@ class MoNNAState(State):
 
 @dataclass(frozen=True, kw_only=True)
 class MoNNA(RobustMethod):
-    """MoNNA (Farhadkhani et al. 2023): local momentum and nearest-neighbor averaging, against lying neighbors."""
+    """MoNNA (Farhadkhani et al. 2023): local momentum and nearest-neighbor averaging, against Byzantine neighbors."""
 
     replaces_optimizer: ClassVar[bool] = True
 
     f: Annotated[int, Field(ge=0)] = 1
-    """Number of liars among the neighbors of any one node that the method withstands."""
+    """Number of Byzantine nodes among the neighbors of any one node that the method withstands."""
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.99
     """beta: decay of the mean of gradients; steps reach their full length after about 1 / (1 - beta) rounds."""
 

@@ -27,7 +27,7 @@ from decentral.topology.stochastic_matrices import MatrixKind
 
 @dataclass(frozen=True, kw_only=True)
 class RobustGossip(Wrapper, RobustMethod):
-    """A gossip method with an aggregation rule that withstands lying neighbors in place of its weighted mean."""
+    """A gossip method with an aggregation rule that withstands Byzantine neighbors in place of its weighted mean."""
 
     needs_whole_model: ClassVar[bool] = True  # type: ignore[misc]  # for the rule, whatever the method
     mixing: ClassVar[MatrixKind] = "column-stochastic"  # `adapt_topology` checks what the method needs

@@ -1,6 +1,7 @@
-"""The base class of methods that aggregate by a rule, and that simulated liars can attack.
+"""The base class of methods that aggregate by a rule, and that simulated Byzantine nodes can attack.
 
-They do not survive failures: a node that comes back takes one neighbor's model unchecked, which may be a liar's.
+They do not survive failures: a node that comes back takes one neighbor's model unchecked, which may be a Byzantine
+node's.
 """
 
 from abc import abstractmethod
@@ -26,15 +27,16 @@ class RobustMethod(Algorithm):
 
     needs_whole_model: ClassVar[bool] = True
     limits: ClassVar[Limits] = {
-        Guarantee.EXTRA_GOSSIP: "must not take weighted means, which one liar decides",
+        Guarantee.EXTRA_GOSSIP: "must not take weighted means, which one Byzantine node decides",
         Guarantee.WHOLE_MODELS: "has a rule of its own",
-        Guarantee.SIZE_AGREEMENT: "expects liars, of which one could set the size of all nodes",
+        Guarantee.SIZE_AGREEMENT: "expects Byzantine nodes, of which one could set the size of all nodes",
     }
 
     attack: Annotated[Attack | None, InFile(AttackSection | None)] = None
-    """Simulated liars to test the method with, such as `{name: alie, nodes: [2, 7]}`; none by default."""
+    """Simulated Byzantine nodes to test the method with, such as `{name: alie, nodes: [2, 7]}`; none by default."""
     check_agreement: bool = True
-    """Whether to refuse a graph on which f liars can keep honest nodes apart. Too few neighbors are always refused."""
+    """Whether to refuse a graph on which f Byzantine nodes can keep honest nodes apart. Too few neighbors are always
+    refused."""
     classes: Internal[int | None] = None
     """Number of classes of the data, set by `for_experiment`."""
 
@@ -75,7 +77,7 @@ class RobustMethod(Algorithm):
             raise ConfigError("found data without classes; label-flip needs some: use another attack", self.attack.path)
         if self.attack and "edges" in diagnostics:
             raise ConfigError(
-                "found edges with an attack; its bound needs all nodes, and liars are not measured: leave edges out",
+                "`edges` cannot be combined with `attack`: its bound needs all nodes, and Byzantine ones are left out",
                 ("diagnostics",),
             )
         return replace(self, classes=classes)

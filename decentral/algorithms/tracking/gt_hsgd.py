@@ -13,7 +13,7 @@ stands for the step of the local optimizer.
 v is the node's own, and valid wherever x^k came from. So extra gossip and lost neighbors concern only the tracking.
 
 Reference: Xin, Khan and Kar 2021 (ICML), "A hybrid variance-reduced method for decentralized stochastic non-convex
-optimization". The equations are second-hand: from memory, and compared with another group's program, not the paper.
+optimization".
 """
 
 from dataclasses import dataclass

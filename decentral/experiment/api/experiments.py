@@ -41,6 +41,11 @@ def simulate(
     Raises:
         ConfigError: bad input.
         DivergedError: a loss is not finite; the evaluations until then are kept.
+
+    Example:
+        >>> run = decentral.simulate(experiment, rounds=20)
+        >>> [evaluation.round for evaluation in run.evaluations]
+        [0, 10, 20]
     """
     loaded = load(experiment, **settings)
     folder = _choose_folder(loaded.experiment.name, out, resume)
@@ -65,6 +70,9 @@ def train(
 
     Raises:
         DecentralError: bad input, or the run failed; the class is that of `simulate`.
+
+    Example:
+        >>> model = decentral.train(experiment, out="run").model("average")
     """
     loaded = load(experiment, **settings)
     folder = _choose_folder(loaded.experiment.name, out, resume)
@@ -92,6 +100,11 @@ def speedup(
 
     Raises:
         DecentralError: bad input, or a process failed.
+
+    Example:
+        >>> compared = decentral.speedup(experiment, simulated=True, baselines=[{"algorithm": "allreduce"}])
+        >>> len(compared.runs)
+        2
     """
     loaded = load(experiment, **settings)
     folder = _choose_folder(loaded.experiment.name, out, resume)

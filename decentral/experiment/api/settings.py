@@ -35,6 +35,10 @@ def load(experiment: ExperimentSource, /, **settings: Any) -> LoadedExperiment:
 
     Raises:
         ConfigError: the file cannot be read, or a key or value is invalid.
+
+    Example:
+        >>> decentral.load(experiment, **{"optimizer.lr": 0.05}).experiment.optimizer.lr
+        0.05
     """
     if isinstance(experiment, LoadedExperiment):
         document = experiment.document

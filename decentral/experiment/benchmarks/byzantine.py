@@ -1,6 +1,6 @@
 """Each aggregation rule against each attack on three graphs: `python -m decentral.experiment.benchmarks.byzantine`.
 
-Data, model, seeds, rules and liars are those of the shipped experiment `byzantine`.
+Data, model, seeds, rules and Byzantine nodes are those of the shipped experiment `byzantine`.
 """
 
 import warnings
@@ -28,7 +28,7 @@ GRAPHS: dict[str, tuple[dict[str, Any], int]] = {
     "dumbbell": ({"name": "two_cliques"}, 1),
     "ring with chords": ({"name": "small_world", "neighbors": 4, "rewire": 0.0}, 1),
 }
-"""Topology, and the largest number of liars among a node's neighbors."""
+"""Topology, and the largest number of Byzantine nodes among a node's neighbors."""
 
 
 def build_table(experiment: Experiment, attacks: Sequence[str] = ATTACKS) -> Iterator[str]:

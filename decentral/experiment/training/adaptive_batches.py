@@ -113,7 +113,7 @@ class AdaptiveBatches:
 
     def count_work(self, effect: Computation[Any]) -> int:
         """Return how many gradients of the first size a computation of this step is worth in virtual time."""
-        kind = getattr(effect, "kind", type(effect))  # a liar's gradient names the kind that it stands for
+        kind = getattr(effect, "kind", type(effect))  # a Byzantine node's gradient names the kind that it stands for
         return self._multiple if kind in (Gradient, RepeatedGradient) else 1
 
     def resize(self, agreed: Tensor | None) -> None:

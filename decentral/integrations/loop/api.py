@@ -64,6 +64,9 @@ def init(
         ConfigError: called twice, with an unknown transport, or with ranks that cannot be divided so.
         MissingEnvironmentError: the launcher's variables are incomplete, or rank 0 cannot be reached.
         LostNeighborError: a rank did not connect in time.
+
+    Example:
+        >>> decentral.init(timeout_s=60)
     """
     global _session, _default_group, _crash_report, _overrides, _log
     if _session is not None:
@@ -150,6 +153,14 @@ def wrap(
     Raises:
         ConfigError: `init` was not called, or arguments are invalid or differ by rank.
         LostNeighborError: a rank did not respond in time.
+
+    Example:
+        >>> decentral.init()
+        >>> model, optimizer = decentral.wrap(model, optimizer, algorithm={"name": "dsgd", "every": 4}, topology="ring")
+        >>> for step in optimizer.steps(8):
+        ...     optimizer.zero_grad()
+        ...     model(inputs).square().mean().backward()
+        ...     optimizer.step()
     """
     arguments: dict[str, Any] = {
         "algorithm": algorithm,
@@ -181,9 +192,8 @@ def unwrap(model: nn.Module, *, average: bool = True) -> nn.Module:
         LostNeighborError: a rank failed or did not call this in time.
 
     Example:
-        >>> decentral.unwrap(model)
-        >>> optimizer.add_param_group({"params": model.body.requires_grad_().parameters()})
-        >>> model, optimizer = decentral.wrap(model, optimizer)
+        >>> model = decentral.unwrap(model)
+        >>> model, optimizer = decentral.wrap(model, torch.optim.AdamW(model[-1].parameters()))
     """
     get_session().unwrap(model, average=average)
     return model
@@ -209,6 +219,10 @@ def evaluate_averaged(
     Raises:
         ConfigError: the model is not wrapped.
         LostNeighborError: a rank failed or did not enter in time.
+
+    Example:
+        >>> with decentral.evaluate_averaged(model):
+        ...     torch.save(model.state_dict(), "model.pt")
     """
     averaged = _use_averages(get_session().find_all_wrapped(model), patience_s, weight_matching)
     return averaged if _log is None else _log.pause(averaged)
@@ -231,6 +245,9 @@ def log_metrics(**values: Any) -> None:
 
     Raises:
         ConfigError: one is no number, or there is none.
+
+    Example:
+        >>> decentral.log_metrics(loss=model(inputs).square().mean().item())
     """
     numbers = to_numbers(values)
     if _log is not None:
@@ -250,6 +267,12 @@ def finish_steps(*models: nn.Module) -> Joined:
     Raises:
         ConfigError: a model is not wrapped.
         LostNeighborError: a rank failed, or did not call this in time.
+
+    Example:
+        >>> with decentral.finish_steps(model):
+        ...     for batch in inputs.chunk(2 + decentral.rank()):
+        ...         model(batch).sum().backward()
+        ...         optimizer.step()
     """
     return get_session().join(models)
 
@@ -262,6 +285,10 @@ def agree_on_batch_size(optimizer: Optimizer, size: int) -> int:
     Raises:
         ConfigError: the optimizer is not wrapped, a round is under way, or the method's nodes cannot agree.
         LostNeighborError: a neighbor failed, or did not call this.
+
+    Example:
+        >>> decentral.agree_on_batch_size(optimizer, 64)
+        64
     """
     return agree_between_steps(get_session().find_wrapped(optimizer), size)
 
@@ -273,6 +300,9 @@ def state_dict(optimizer: Optimizer) -> dict[str, Any]:
 
     Raises:
         ConfigError: the optimizer is not wrapped, or a round is under way: from a forward pass in training to `step()`.
+
+    Example:
+        >>> torch.save(decentral.state_dict(optimizer), f"algorithm-{decentral.rank()}.pt")
     """
     return get_session().find_wrapped(optimizer).state_dict()
 
@@ -282,6 +312,10 @@ def load_state_dict(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
 
     Raises:
         ConfigError: the state is of another rank, number of ranks or method, or a round is under way.
+
+    Example:
+        >>> saved = decentral.state_dict(optimizer)
+        >>> decentral.load_state_dict(optimizer, saved)
     """
     get_session().find_wrapped(optimizer).load_state_dict(saved)
 
@@ -295,7 +329,7 @@ def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
     - `mean_staleness`, `max_staleness`: in steps, of what an asynchronous method has used; 0 for others.
     - `neighbors`, `living_neighbors`: how many the node has, and how many of them it has not lost.
     - `neighbor_distance`: the Euclidean distance from its model to the weighted mean of its neighbors' models in its
-      last exchange, as they were sent; of the public copies, if a method has them. For a model of more than 4,096
+      last exchange, as they were sent; of the public copies, if a method has them. For a model of more than 16,384
       numbers it is estimated from a sample. It is -1 before the first exchange, and where a node never sees its
       neighbors' models: at a hub, and with tokens, relay-sgd, power-gossip and alone.
 
@@ -309,31 +343,50 @@ def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
         ConfigError: it is not wrapped.
 
     Example:
-        >>> for name, value in decentral.stats(optimizer).items():
-        ...     writer.add_scalar(f"decentral/{name}", value, step)
+        >>> decentral.stats(optimizer)["steps"]
+        0
     """
     return get_session().find_wrapped(optimizer).read_statistics()
 
 
 def rank() -> int:
-    """Return the node number of this process, 0..size-1."""
+    """Return the node number of this process, 0..size-1.
+
+    Example:
+        >>> decentral.rank()
+        0
+    """
     return get_session().world.rank
 
 
 def local_rank() -> int:
-    """Return the number of this process on its host, from 0: torch.cuda.set_device(decentral.local_rank())."""
+    """Return the number of this process on its host, from 0: torch.cuda.set_device(decentral.local_rank()).
+
+    Example:
+        >>> decentral.local_rank()
+        0
+    """
     get_session()
     launched = detect_launcher()
     return 0 if launched is None else launched.local_rank or 0
 
 
 def size() -> int:
-    """Return the number of nodes."""
+    """Return the number of nodes.
+
+    Example:
+        >>> decentral.size()
+        1
+    """
     return get_session().world.size
 
 
 def shutdown() -> None:
-    """Close all links, and keep the models as they are; called automatically when the program exits."""
+    """Close all links, and keep the models as they are; called automatically when the program exits.
+
+    Example:
+        >>> decentral.shutdown()
+    """
     global _session, _default_group, _crash_report, _overrides, _log
     atexit.unregister(shutdown)
     for part in (_log, _crash_report, _session, _default_group):

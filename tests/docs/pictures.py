@@ -1,0 +1,136 @@
+"""Draws the pictures of the manual: `python -m tests.docs.pictures`, or with some names for those alone.
+
+`curves` needs the runs of `python -m tests.situations_study --situations one_slow_link`, and `report` needs Chromium.
+"""
+
+import json
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import networkx as nx
+import numpy as np
+from matplotlib.figure import Figure
+from PIL import Image
+
+import decentral
+from decentral.topology.drawing.layout import compute_layout
+from tests.situations_study import METHODS
+
+ROOT = Path(__file__).parents[2]
+BLUE, ORANGE, GRAY = "#3b82d6", "#e59a2b", "#55606e"
+GRAPHS = "ring torus hypercube exponential complete star tree two_cliques caveman small_world racks random_regular"
+
+
+def save(figure: Figure, path: Path) -> None:
+    figure.savefig(path, dpi=110, facecolor="white")
+
+
+def draw_graphs(path: Path, _: Path) -> None:
+    figure = Figure(figsize=(8, 3.1), layout="constrained")
+    for axes, name in zip(figure.subplots(2, 6).flat, GRAPHS.split(), strict=True):
+        graph = nx.from_numpy_array(np.triu(decentral.Graph(name, nodes=16).matrix(), 1))
+        layout = compute_layout(graph)
+        for edge in graph.edges:
+            axes.plot(*layout.curve(*edge, 12).T, color=GRAY, linewidth=0.5)
+        axes.plot(*layout.points.T, "o", color=BLUE, markersize=4)
+        axes.set_title(name, fontsize=9)
+        axes.set(xlim=(-1.1, 1.1), ylim=(1.1, -1.1), aspect=1)
+        axes.axis("off")
+    save(figure, path)
+
+
+def draw_timeline(path: Path, scratch: Path) -> None:
+    """From the event logs of two simulated nodes, over whose link a model takes eight steps."""
+    experiment = {"nodes": 2, "rounds": 60, "data": "digits", "model": "mlp", "topology": "ring"}
+    experiment |= {"clock": {"gradient_s": 0.01, "rate_bit_s": 1e6, "latency_s": 0.001, "log": True}}
+    methods = {
+        "blocking: processor and link take turns": {"name": "dsgd", "every": 4, "compression": "bf16"},
+        "streaming: both work all the time": "streaming",
+    }
+    figure = Figure(figsize=(8, 2.3), layout="constrained")
+    for axes, (title, method) in zip(figure.subplots(2, sharex=True), methods.items(), strict=True):
+        run = decentral.simulate(experiment, algorithm=method, out=scratch / title.partition(":")[0])
+        free_s = 0.0
+        for event in map(json.loads, (run.folder / "events.jsonl").read_text().splitlines()):
+            if event["event"] == "gradient" and event["node"] == 0:
+                axes.barh("steps", event["until_s"] - event["from_s"], 0.7, event["from_s"], color=BLUE, ec="white")
+            elif event["event"] == "message" and event["from"] == 0:
+                start_s, free_s = max(event["at_s"], free_s), event["free_s"]
+                if free_s - start_s > 1e-3:  # shorter ones would only draw over the others
+                    axes.barh("messages", free_s - start_s, 0.7, start_s, color=ORANGE, ec="white")
+        axes.set_title(title, loc="left", fontsize=10)
+        axes.set(xlim=(0, 0.48), ylim=(1.5, -0.5), xticks=[])
+        axes.tick_params(length=0)
+        axes.spines[:].set_visible(False)
+    axes.set_xlabel("time \N{RIGHTWARDS ARROW}", loc="right")
+    save(figure, path)
+
+
+def draw_curves(path: Path, _: Path) -> None:
+    figure = Figure(figsize=(8, 3.2), layout="constrained")
+    axes = figure.add_subplot(xlabel="virtual seconds", ylabel="test loss of the merged model", yscale="log")
+    axes.set_yticks([0.4, 0.6, 1, 2], ["0.4", "0.6", "1", "2"])
+    axes.minorticks_off()
+    runs = decentral.ComparisonResult(ROOT / "runs" / "situations" / "one_slow_link").runs
+    for name, (title, color, marker) in METHODS.items():
+        points = min(len(run.evaluations) for run in runs[name])
+        seconds, loss = (
+            np.median([run.curves[key][-points:] for run in runs[name]], 0) for key in ("seconds", "test_loss")
+        )
+        axes.plot(seconds[1:], loss[1:], marker=marker, color=color, markersize=4, label=title.replace("`", ""))
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.legend(loc="outside right upper", frameon=False, fontsize=9)
+    save(figure, path)
+
+
+def draw_step(path: Path, _: Path) -> None:
+    boxes: dict[str, Any] = {
+        "loop": (0, 1, "integrations/", "your loop:\noptimizer.step()"),
+        "experiment": (0, 0, "experiment/", "a YAML file,\nwith data/"),
+        "node": (1, 0.5, "runtime/node", "begin, answer"),
+        "method": (2, 0.5, "algorithms/", "step: update rule,\nmixer, compression/"),
+        "driver": (3, 0.5, "runtime/drivers", "weights from\ntopology/"),
+        "transport": (4, 1, "runtime/transport", "shared memory,\ngloo, MPI, NCCL"),
+        "simulator": (4, 0, "runtime/simulator", "virtual time"),
+    }
+    arrows = [("loop", "node", "gradient"), ("experiment", "node", ""), ("node", "method", "runs")]
+    arrows += [("method", "driver", "awaits"), ("driver", "transport", ""), ("driver", "simulator", "")]
+    figure = Figure(figsize=(8.6, 2), layout="constrained")
+    axes = figure.add_subplot(xlim=(-0.42, 4.45), ylim=(-0.5, 1.5))
+    style = {"ha": "center", "va": "center", "fontsize": 8}
+    for x, y, title, text in boxes.values():
+        axes.bar(x, 0.85, 0.76, y - 0.425, color="#e8f0fb", ec=BLUE)
+        axes.text(x, y + 0.24, title, weight="bold", **style)
+        axes.text(x, y - 0.13, text, **style)
+    for start, end, label in arrows:
+        (x, y), (other_x, other_y) = boxes[start][:2], boxes[end][:2]
+        axes.annotate("", (other_x - 0.38, other_y), (x + 0.38, y), arrowprops={"arrowstyle": "->", "color": GRAY})
+        axes.text(x + 0.5 + 0.14 * (y == 1), 1.08, label, color=GRAY, **style)
+    axes.axis("off")
+    save(figure, path)
+
+
+def photograph_report(path: Path, scratch: Path) -> None:
+    decentral.speedup("quickstart", out=scratch / "run")
+    options = ["--headless", "--no-sandbox", "--hide-scrollbars", "--window-size=1100,1250", f"--screenshot={path}"]
+    subprocess.run(["chromium", *options, (scratch / "run" / "report.html").as_uri()], check=True, capture_output=True)
+
+
+PICTURES: dict[str, Callable[[Path, Path], None]] = {
+    "graphs": draw_graphs,
+    "timeline": draw_timeline,
+    "curves": draw_curves,
+    "step": draw_step,
+    "report": photograph_report,
+}
+
+if __name__ == "__main__":
+    for name in sys.argv[1:] or PICTURES:
+        picture = ROOT / "docs" / "pictures" / f"{name}.png"
+        with TemporaryDirectory() as folder:
+            PICTURES[name](picture, Path(folder))
+        Image.open(picture).convert("RGB").quantize(128).save(picture, optimize=True)
