@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from decentral.algorithms import STREAMING_METHODS
+from decentral.algorithms.mixers.streams.free_running import Streams
 from decentral.algorithms.mixers.streams.groups import build_streams
 from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers, bundle_letters
 from decentral.compression.block_levels import LEVELS
@@ -88,6 +89,18 @@ def test_cliques_cover_every_edge_and_no_other_pair(seed: int) -> None:
     groups = [stream.members for stream in build_streams(topology, "cliques", 16)]
     assert {pair for group in groups for pair in combinations(group, 2)} == {*topology.edges}
     assert len(groups) < len(topology.edges) / 2
+
+
+@pytest.mark.parametrize(
+    ("nodes", "size", "alone", "nested"),
+    [(8, 16_384, 16, 32), (16, 10**6, 32, 64), (8, 4096, 8, 16), (8, 10**6, 32, 32)],
+)
+def test_a_group_around_others_leaves_them_most_fragments(nodes: int, size: int, alone: int, nested: int) -> None:
+    """Each of its owners holds one all the time; with half of all held, two sites learned a seventh more slowly."""
+    everyone = [*range(nodes)]
+    for groups, fragments in ([everyone], alone), ([everyone[:4], everyone[4:], everyone], nested):
+        mixer = Streams(groups=groups).for_topology(shipped("complete", nodes))
+        assert len(mixer.split_model(size)) == fragments
 
 
 def test_listed_groups_may_overlap_and_have_their_own_bits() -> None:

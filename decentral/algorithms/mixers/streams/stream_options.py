@@ -17,6 +17,8 @@ from decentral.topology.topology import Topology
 FRAGMENTS = 32
 """Fragments of a model by default, unless they would be smaller or larger than this:"""
 FEWEST_NUMBERS, MOST_BYTES = 1024, 1 << 20
+FEWEST_OWNED, FEWEST_NESTED_NUMBERS = 4, 256
+"""Fragments of each member of a group that contains another group, unless they would have fewer numbers than this."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,7 +33,8 @@ class StreamOptions:
     stream fits bits, messages and window to its links. By default 16; auto for free-running streams of a plan."""
     fragment: Annotated[int | None, Field(ge=1)] = None
     """Numbers in a fragment; by default a 32nd of the model, but about 1,000 at least, and 1 MB at most as sent.
-    A fixed schedule has no such upper limit, and takes smaller fragments if it needs more."""
+    A group that contains another one gets four for each member, down to 256 numbers. A fixed schedule has neither
+    that nor an upper limit, and takes smaller fragments if it needs more."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """mu: Nesterov's momentum on a node's way between two averages of a fragment."""
     outer_lr: Annotated[float, Field(gt=0)] = 1.0
@@ -68,10 +71,18 @@ class StreamMixer(StreamOptions, Mixer):
         """Its number of members."""
         return max((len(stream.members) for stream in self.streams), default=1)
 
+    @cached_property
+    def _largest_outer_group(self) -> int:
+        """The members of the largest group that contains another one, as that across two sites does; or 0."""
+        groups = [{*stream.members} for stream in self.streams if len(stream.members) > 1]
+        return max((len(outer) for outer in groups if len(outer) > 2 and any(g < outer for g in groups)), default=0)
+
     def split_model(self, size: int) -> list[slice]:
         """Return the fragments of a model of `size` numbers; only the last one may be shorter than the first."""
         most = MOST_BYTES * 8 // max((stream.bits for stream in self.streams), default=16)
         count = max(min(FRAGMENTS, size // FEWEST_NUMBERS), -(-size // most), 1)
+        # Each owner of a slow stream has a fragment in flight all the time, which the fast ones within cannot average.
+        count = max(count, min(FEWEST_OWNED * self._largest_outer_group, size // FEWEST_NESTED_NUMBERS))
         count += -count % self.largest_group  # so that its members own equally many
         length = self.fragment or -(-size // count)
         return [slice(start, min(start + length, size)) for start in range(0, size, length)]
