@@ -1,14 +1,19 @@
 """`decentral speedup` for the merged model, within a budget, beside the limit, with a search, and resumed."""
 
+import os
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from decentral.experiment import compare
-from decentral.experiment.results.reading import read_evaluations
+from decentral.experiment.report.headline import build_headline
+from decentral.experiment.results.reading import read_comparison, read_evaluations
 from decentral.experiment.results.tuning import HOPELESS
 from tests.cli.conftest import Command
+from tests.cli.test_returning_processes import TRAIN, Jobs, find_port, jobs  # noqa: F401  a fixture
 
 BUDGET = """\
 nodes: 4
@@ -127,6 +132,39 @@ def test_mistakes_take_one_line(speedup: Command, options: str, told: str) -> No
     result = speedup(*(word.replace("~", " ") for word in options.split()))
     assert result.code == 2
     assert told in result.line
+
+
+def test_the_verdict_names_the_score_that_it_gives(speedup: Command, tmp_path: Path) -> None:
+    """It called a loss of 0.359 an accuracy of 35.9 %."""
+    (method,) = speedup("-s", "metric=loss", "-s", "baselines=[]", "--out", "a", "--json").json["methods"]
+    *_, name, value = build_headline(read_comparison(tmp_path / "a" / "comparison.json")).removesuffix(".").split()
+    assert (name, float(value)) == ("loss", pytest.approx(method["per_seed"][0]["final_metric"], rel=1e-3))
+
+
+SLOW_READER = """
+import os, time
+from decentral.cli.main import run
+from decentral.experiment.finished_runs import FinishedRuns
+
+find = FinishedRuns.find_or_run
+FinishedRuns.find_or_run = lambda *given: time.sleep(10 * int(os.environ["RANK"])) or find(*given)
+run()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_the_first_rank_keeps_its_store_for_a_slow_one(decentral: Command, tmp_path: Path) -> None:
+    """With all runs finished, nothing made rank 0 wait, and the others failed to read its results."""
+    (tmp_path / "e.yaml").write_text(
+        "{nodes: 2, rounds: 2, data: digits, model: linear, algorithm: dsgd, topology: ring, baselines: []}"
+    )
+    options = "speedup", "e.yaml", "--continue", "--out", "a"
+    assert decentral(*options, "--json").json["methods"]
+    job = {**os.environ, "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": find_port()}
+    command = sys.executable, "-c", SLOW_READER, *options
+    ranks = [subprocess.Popen(command, cwd=tmp_path, env=job | {"RANK": rank}) for rank in "01"]
+    assert [rank.wait() for rank in ranks] == [0, 0]
 
 
 @pytest.mark.long

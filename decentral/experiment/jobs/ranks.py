@@ -5,7 +5,7 @@ import shlex
 import signal
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -182,7 +182,17 @@ def run_on_ranks(
             world = join_world(this, experiment, experiment_digest(experiment))
             folder = agree_on_run_folder(world, out, experiment.name, continues)
             work(world, folder)
+            _leave_store(world)
     return folder if reports_results(this) else None
+
+
+def _leave_store(world: "World") -> None:
+    """Keep rank 0, with which the store may end, until all ranks have read its last results there."""
+    with suppress(RuntimeError):  # the work is done, and a rank that has failed says so itself
+        world.store.set(f"left/{world.rank}", "")
+        if world.rank == 0:
+            for rank in range(world.size):
+                world.store.get(f"left/{rank}")
 
 
 def launch_job(

@@ -73,8 +73,8 @@ def _describe_partial_success(comparison: Comparison, *, baseline: bool | None =
     return " in more than half of its seeds" if some else ""
 
 
-def _score(comparison: Comparison, value: float) -> str:
-    if comparison.score == "metric" and comparison.metric is not None:
+def _score(comparison: Comparison, value: float, *, is_metric: bool = False) -> str:
+    if (is_metric or comparison.score == "metric") and comparison.metric is not None:
         return f"{to_printable(comparison.metric.name)} {format_value(in_loss, value)}"
     text = f"{format_value(in_percent, value)} test accuracy"
     return text if comparison.score == "accuracy" else f"test loss {format_value(in_loss, value)}"
@@ -122,4 +122,5 @@ def _describe_final_scores(comparison: Comparison) -> str:
     is_asynchronous = any(method.staleness_counts for method in comparison.methods)
     when = "at the end of all runs" if is_asynchronous else f"after {comparison.rounds:,} rounds"
     when = f"after {format_value(in_seconds, comparison.budget_s)}" if comparison.budget_s else when
-    return f"{opening}; {when} {name} {'was' if len(winners) == 1 else 'were'} best, with {_score(comparison, best)}."
+    score = _score(comparison, best, is_metric=column.key == "final_metric")
+    return f"{opening}; {when} {name} {'was' if len(winners) == 1 else 'were'} best, with {score}."
