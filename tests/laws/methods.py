@@ -29,6 +29,9 @@ EXPERIMENT: dict[str, Any] = {
     "topology": "ring",
 }
 
+IN_REAL_SECONDS = {"every_s": 0.03, "weights": "identical"}
+"""For a hub that updates at fixed times, in `wrap`. Its other weights grow with the time that a job takes."""
+
 IN_OWN_LOOPS = [name for name in METHODS if name in {*WRAPPABLE, *CONTROLLERS, *ROBUST_METHODS}]
 """The methods that `wrap` takes. The others need samples or a server, or have no common rounds; DDP is torch's."""
 
@@ -46,6 +49,8 @@ def prepare_run(settings: Mapping[str, Any]) -> PreparedRun:
 def build_wrap_arguments(name: str, **settings: Any) -> dict[str, Any]:
     """Return `algorithm` and `topology` of `wrap` for a method of IN_OWN_LOOPS."""
     chosen = build_settings(name, **settings)
+    if isinstance(algorithm := chosen["algorithm"], dict) and "every_s" in algorithm:
+        chosen["algorithm"] = algorithm | IN_REAL_SECONDS
     return {key: chosen[key] for key in ("algorithm", "topology")}
 
 

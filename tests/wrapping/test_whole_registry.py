@@ -18,7 +18,7 @@ from decentral.experiment.run import simulate
 from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.runtime.transport import small_vectors
-from tests.laws.methods import NODES, build_settings, prepare_run
+from tests.laws.methods import IN_REAL_SECONDS, NODES, build_settings, prepare_run
 from tests.wrapping.every_method import in_sessions
 from tests.wrapping.test_saved_state import write_and_read
 
@@ -40,8 +40,7 @@ def choose_settings(name: str) -> dict[str, Any]:
     if isinstance(settings["algorithm"], dict) and settings["algorithm"].get("visits", 1) > 1:
         settings["algorithm"] = settings["algorithm"] | {"tokens": 1}  # which of several comes first is up to timing
     if isinstance(settings["algorithm"], dict) and "every_s" in settings["algorithm"]:  # real seconds in `wrap`
-        timing = {"every_s": 0.03, "weights": "identical"}  # the other weights grow with the time that a job takes
-        settings |= {"algorithm": settings["algorithm"] | timing, "clock": {"gradient_s": 0.01}}
+        settings |= {"algorithm": settings["algorithm"] | IN_REAL_SECONDS, "clock": {"gradient_s": 0.01}}
     schedule = {"name": "cosine", "rounds": ROUNDS + 1}
     unwrappable = ("participation", "order", "regularizers", "sparsity", "batch_policy")
     settings = {key: value for key, value in settings.items() if key not in unwrappable}
