@@ -64,13 +64,18 @@ SMALL, WIDE = [64, 48], [640, 480]  # the hidden layers of the situations, and i
 Cell = dict[str, Any]
 
 
-def compare(name: str, runs: Path) -> Comparison:
-    """Make what is missing of a situation; it takes over the limit of another, which holds if the task is the same."""
-    out, same_task = runs / name, runs / ("slow_links_text" if name.endswith("text") else "slow_links")
+def share_limit(same_task: Path, out: Path) -> Path:
+    """Begin the folder `out` with the limit of another situation, which holds if the task is the same."""
     out.mkdir(parents=True, exist_ok=True)
     (out / "started.json").write_text("{}")
     if (same_task / "report.html").exists() and not (out / "limit").exists():
         shutil.copytree(same_task / "limit", out / "limit")
+    return out
+
+
+def compare(name: str, runs: Path) -> Comparison:
+    """Make what is missing of a situation."""
+    out = share_limit(runs / ("slow_links_text" if name.endswith("text") else "slow_links"), runs / name)
     command = ["speedup", f"situation_{name}", "--simulated", "--tune", "--resume", str(out)]
     with (runs / f"{name}.log").open("a") as log:
         subprocess.run([sys.executable, "-m", "decentral", *command], stdout=log, stderr=log, check=True)
@@ -116,7 +121,8 @@ def confirm(name: str, launcher: str, runs: Path) -> str:
         subprocess.run([*launch, *command, *flags, *options], stdout=sys.stderr, check=True)
         return read_comparison(folder / COMPARISON_FILE).methods[0].per_seed[0]
 
-    virtual = run(runs / f"wide-{name}", [], {"clock.rates": rates}, "--simulated")
+    wide = share_limit(runs / "wide-slow_links", runs / f"wide-{name}")
+    virtual = run(wide, [], {"clock.rates": rates}, "--simulated")
     lines = {"rates": scale(rates, 1 / SLOWER / PAYLOAD_SHARE, "{:.0f}bit")}
     lines |= {"latencies": scale(links["latencies"], 1e3 * SLOWER, "{:.3f}ms")} if "latencies" in links else {}
     lab = [sys.executable, str(DOCS.parent / "launch" / "netlab"), launcher, "--hosts=8"]
@@ -127,7 +133,7 @@ def confirm(name: str, launcher: str, runs: Path) -> str:
     slower |= {"stragglers": [{"node": node, "slowdown": factor} for node, factor in factors.items() if factor > 1]}
     slower |= {"limit": False, "transport.timeout_s": 120, "topology": {"name": "auto", **lines}}
     real = run(runs / f"lab-{name}", [*lab, "--"], slower)
-    paths = (runs / f"wide-{name}" / "limit").rglob(COMPARISON_FILE)
+    paths = (wide / "limit").rglob(COMPARISON_FILE)
     limits = [read_comparison(path).methods[0].per_seed[0] for path in paths]
     worth_s = interpolate_seconds([(each.seconds, each.final_test_loss) for each in limits], real.final_test_loss)
     cells = [
