@@ -120,7 +120,10 @@ Continue = Annotated[
     typer.Option("--continue", help="Go on with a run that has begun in --out, from its newest checkpoint if any."),
 ]
 From = Annotated[
-    str | None, typer.Option("--from", metavar="round-N", help="Checkpoint of RUN to use instead of the newest.")
+    str | None,
+    typer.Option(
+        "--from", metavar="round-N", help="Checkpoint of RUN to use instead of the newest; later ones are deleted."
+    ),
 ]
 Picture = Annotated[
     Path | None, typer.Option("-o", "--output", metavar="FILE", help="Picture file to write: .svg or .png.")

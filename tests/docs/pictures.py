@@ -4,6 +4,7 @@
 """
 
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Callable
@@ -116,7 +117,8 @@ def draw_step(path: Path, _: Path) -> None:
 
 def photograph_report(path: Path, scratch: Path) -> None:
     decentral.speedup("quickstart", out=scratch / "run")
-    options = ["--headless", "--no-sandbox", "--hide-scrollbars", "--window-size=1100,1250", f"--screenshot={path}"]
+    options = ["--headless", "--hide-scrollbars", "--window-size=1100,1250", f"--screenshot={path}"]
+    options += ["--disable-background-networking", *["--no-sandbox"] * (os.geteuid() == 0)]
     subprocess.run(["chromium", *options, (scratch / "run" / "report.html").as_uri()], check=True, capture_output=True)
 
 

@@ -1,8 +1,8 @@
 """LEAD with loopless SVRG: a linear rate on strongly convex problems, with minibatches and compressed messages.
 
 Kovalev, Koloskova, Jaggi, Richtarik and Stich 2021 (arXiv:2011.01697) claim such a rate for compressed messages. Their
-equations were not at hand. This iteration is derived
-from the claim, so it need not be theirs, and their constants do not apply.
+equations were not at hand. This iteration is derived from the claim, so it need not be theirs, and their constants do
+not apply.
 
 For a linear rate at a constant learning rate eta, the optimum must be a fixed point at which no noise is left. With W
 the mixing matrix and C an unbiased compressor, stacked by nodes:

@@ -10,7 +10,7 @@ N(-1). The Renyi divergences D_a of these pairs add up over the sums, and
 
     epsilon = min_a D_a + log(1 - 1/a) - log(delta a) / (a - 1)
 
-From memory, and tested numerically: this conversion (Canonne, Kamath and Steinke 2020), and that M(0) diverges from
+Checked numerically, not in the papers: this conversion (Canonne, Kamath and Steinke 2020), and that M(0) diverges from
 M(1) no more than the reverse (Mironov, Talwar and Zhang 2019).
 """
 

@@ -14,7 +14,7 @@ With bucketing, the last five see the means of random groups of vectors. A d_j w
 sure: it is left out first, and m and f are smaller by one. Of equal candidates, the lower node is taken.
 
 References: Farhadkhani et al. 2023 (nearest neighbors) and He, Karimireddy and Jaggi 2022 (clipping), as in the
-authors' code. From memory, not compared with the papers: Yin et al. 2018 (trimmed mean, median), Pillutla, Kakade and
+authors' code. Not checked against the papers' text: Yin et al. 2018 (trimmed mean, median), Pillutla, Kakade and
 Harchaoui 2022 (geometric median), Blanchard et al. 2017 (Krum), Karimireddy, He and Jaggi 2022 (bucketing).
 """
 

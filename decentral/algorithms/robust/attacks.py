@@ -17,8 +17,8 @@ coordinate (divided by |H|), and s the strength, node i gets:
     noise        x_b + s N(0, I)
     nan          NaN
 
-The attacks act on models, as in the code of Farhadkhani et al. 2023 and of He, Karimireddy and Jaggi 2022. That ALIE is
-by Baruch et al. 2019, and FOE by Xie et al. 2019, who lie about gradients, is from memory.
+The attacks act on models, as in the code of Farhadkhani et al. 2023 and of He, Karimireddy and Jaggi 2022. ALIE (Baruch
+et al. 2019) and FOE (Xie et al. 2019) first acted on gradients; they are checked against ByzFL, not these papers.
 """
 
 from abc import abstractmethod

@@ -2,7 +2,7 @@
 
 A rule bounds what Byzantine nodes do to one node only if the node has enough neighbors in each turn. Honest nodes can
 agree only if there are more than 3f nodes, and no 2f of them separate the graph (Dolev 1982; for approximate agreement
-Fischer, Lynch and Merritt 1986; both from memory). Clipping promises no agreement, only an error that grows with the
+Fischer, Lynch and Merritt 1986; not checked there). Clipping promises no agreement, only an error that grows with the
 Byzantine nodes' weight; for that, honest nodes must stay connected, so no f nodes may separate the graph.
 """
 
