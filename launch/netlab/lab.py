@@ -28,6 +28,10 @@ _ROUTED_BURST_S = 2e-3
 _ROUTED_SHARE = 0.99  # of the rate: the sender's own queue must be the one that fills, not the router's
 
 
+def _count_queue_bytes(rate_bit_s: float) -> int:
+    return max(int(_QUEUE_S * rate_bit_s / 8), 40 * _FRAME_BYTES)
+
+
 class Lab:
     """Context manager: builds on entry, and takes down whatever stands on exit.
 
@@ -151,6 +155,10 @@ class Lab:
         """Address and route; cubic where the kernel lets a route choose, since bbr (often the default) is erratic."""
         namespace, address = self.names.namespace(host), self.names.address(host)
         up = ["link set lo up", f"addr add {address}/24 dev {INTERFACE}", f"link set {INTERFACE} up"]
+        # ARP waits in the same queues. With its usual second, hosts on full, slow lines count as unreachable.
+        if rates := [rate for each in range(self.names.hosts) if (rate := self.link.get_rate(each, each))]:
+            queue_ms = 8e3 * _count_queue_bytes(min(rates)) / min(rates)
+            up += [f"ntable change name arp_cache dev {INTERFACE} retrans {20 * queue_ms:.0f}"]
         if self.debian:
             up += ["link add docker0 type bridge", "addr add 172.17.0.1/16 dev docker0", "link set docker0 up"]
         iproute.batch(namespace, up)
@@ -165,7 +173,7 @@ class Lab:
         if rate is None:
             return
         namespace = self.names.namespace(host)
-        queue = max(int(_QUEUE_S * rate / 8), 40 * _FRAME_BYTES)
+        queue = _count_queue_bytes(rate)
         if self.link.routed:
             # Room for a whole segment of the kernel's offload; the router's own clock smooths it again.
             burst = max(int((self.link.burst_s or _ROUTED_BURST_S) * rate / 8), 11 * _FRAME_BYTES)
