@@ -7,16 +7,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from datetime import timedelta
 from functools import reduce
+from time import monotonic
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.distributed import AllToAllOptions
 from torch.distributed.distributed_c10d import AllgatherOptions, AllreduceOptions, BroadcastOptions  # type: ignore[attr-defined]
 from torch.nn.functional import pad
 
 from decentral.runtime.transport.gloo import LinkErrors
 from decentral.runtime.transport.transfer_watch import Transfer
+
+_TERM_TAG, _SUM_TAG = 1, 2
 
 
 class ProcessGroup(ABC):
@@ -96,15 +98,24 @@ class GlooGroup(WorldGroup):
     def sum_over_all_links(self, x: Tensor, timeout_s: float) -> None:
         """Each rank gets one part from all, and returns its sum to all; a ring would send all over the slowest link."""
         parts = pad(x.view(-1), (0, -x.numel() % self._size)).view(self._size, -(-x.numel() // self._size))
-        received = torch.empty_like(parts)
+        received, deadline = torch.empty_like(parts), monotonic() + timeout_s
+        self.connect()
+        group, rank = self._group, self._group.rank()
+        others = [(rank + distance) % self._size for distance in range(1, self._size)]
 
-        def swap(group: Any, options: Any) -> Any:
-            return group.alltoall_base(received, parts, [], [], options)
+        def wait(transfers: list[Any]) -> None:
+            for transfer in transfers:
+                transfer.wait(timedelta(seconds=max(deadline - monotonic(), 0.001)))
 
-        self._perform(AllToAllOptions(), timeout_s, swap)
-        parts.copy_(reduce(Tensor.add_, received))
-        self._perform(AllToAllOptions(), timeout_s, swap)
-        x.view(-1).copy_(received.view(-1)[: x.numel()])
+        # All receives first. In gloo's all-to-all their notices queue behind data, and the two directions take turns.
+        with LinkErrors():
+            terms = [group.recv([received[other]], other, _TERM_TAG) for other in others]
+            sums = [group.recv([parts[other]], other, _SUM_TAG) for other in others]  # comes after that part has left
+            wait([*terms, *(group.send([parts[other]], other, _TERM_TAG) for other in others)])
+            received[rank] = parts[rank]
+            parts[rank] = reduce(Tensor.add_, received)
+            wait([*sums, *(group.send([parts[rank]], other, _SUM_TAG) for other in others)])
+        x.view(-1).copy_(parts.view(-1)[: x.numel()])
 
     def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
         rows = own.new_empty((self._size, *own.shape)) if out is None else out
