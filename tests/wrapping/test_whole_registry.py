@@ -95,13 +95,15 @@ def train_with_a_restart(prepared: PreparedRun, settings: dict[str, Any]) -> lis
         states, script.batches.taken = saved[session.world.rank]
         for part, state in zip(script.parts, states, strict=True):
             part.load_state_dict(state)
-        script.train(ROUNDS)
+        script.train(1)  # which is skipped; its messages made streams take their own weights for other ones
+        script.train(ROUNDS - 1)
         return flat_parameters(script.model), script.average(), script.scheduler.last_epoch
 
     with patch.object(small_vectors, "SMALL_BYTES", 1 << 20):  # the first job has mixed as large models do
         return in_sessions(second_job, NODES, wire=WIRE)
 
 
+@pytest.mark.filterwarnings("error:.*state of other weights", "ignore:.*so it is skipped")
 @pytest.mark.parametrize("name", [name for name in METHODS if name not in REFUSALS | ELSEWHERE])
 def test_a_method_trains_saves_and_resumes_as_in_an_experiment(name: str) -> None:
     settings = choose_settings(name)

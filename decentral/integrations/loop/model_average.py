@@ -182,7 +182,7 @@ class ModelAverage:
                 ):
                     raise LostNeighborError(
                         f"node {self.world.rank} is in decentral.evaluate_averaged after {steps} steps, and another "
-                        f"node takes more; {SAME_NUMBER}"
+                        f"node takes more; {SAME_NUMBER}; and every rank must enter it"
                     )
                 self.counts.check_others(self.run_number, "decentral.evaluate_averaged")
                 if monotonic() - began > timeout_s:

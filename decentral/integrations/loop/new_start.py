@@ -76,6 +76,8 @@ class NewStart(RoundObserver):
             self.before_gradient()
             self._settle()
             self.loads.reset()
+        elif self.rounds.is_asynchronous and self.loads.has_state and self.loads.classify() is Load.SAME:
+            self.loads.reset()  # messages move the weights even in a loop that has no step left
 
     def before_round(self) -> None:
         self._look()

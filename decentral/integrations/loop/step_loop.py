@@ -148,7 +148,7 @@ class StepLoop:
             if steps and step >= self._budget.end and not self._has_warned and not rounds.has_just_returned:
                 self._warn(
                     f"optimizer.steps({steps}) stands for steps {start} to {start + steps - 1}, and the loaded state "
-                    f"has {step} done, so it is skipped; to resume, make the calls that a run from step 0 makes"
+                    f"has {step} done, so it is skipped; that is right if a run from step 0 makes the same calls"
                 )
         self._find_schedulers(scheduler, optimizers, step)
         began = self._began
