@@ -117,7 +117,7 @@ def draw_step(path: Path, _: Path) -> None:
 
 def photograph_report(path: Path, scratch: Path) -> None:
     decentral.speedup("quickstart", out=scratch / "run")
-    options = ["--headless", "--hide-scrollbars", "--window-size=1100,1250", f"--screenshot={path}"]
+    options = ["--headless", "--hide-scrollbars", "--window-size=1100,1100", f"--screenshot={path}"]
     options += ["--disable-background-networking", *["--no-sandbox"] * (os.geteuid() == 0)]
     subprocess.run(["chromium", *options, (scratch / "run" / "report.html").as_uri()], check=True, capture_output=True)
 
@@ -135,4 +135,4 @@ if __name__ == "__main__":
         picture = ROOT / "docs" / "pictures" / f"{name}.png"
         with TemporaryDirectory() as folder:
             PICTURES[name](picture, Path(folder))
-        Image.open(picture).convert("RGB").quantize(128).save(picture, optimize=True)
+        Image.open(picture).convert("RGB").quantize(256, Image.Quantize.MAXCOVERAGE).save(picture, optimize=True)
