@@ -9,6 +9,7 @@ project, release = "decentral", __version__
 extensions = ["myst_parser"]
 myst_heading_anchors = 4
 html_theme, html_title = "furo", f"decentral {release}"
+html_static_path, html_css_files = ["site.css"], ["site.css"]
 html_show_copyright = html_copy_source = False
 
 
@@ -17,7 +18,7 @@ def adapt_page(_app, name, source):
     if name == "index":
         readme = (Path(__file__).parents[1] / "README.md").read_text().partition("\n## Manual")[0]
         contents = source[0].replace("\n## ", "\n### ").replace("# ", "## ", 1)
-        for title, text in re.findall(r"^## (.*)\n((?:[^#].*\n|\n)*)", source[0], re.MULTILINE):
+        for title, text in re.findall(r"^## (.*)\n((?:(?!#).*\n)*)", source[0], re.MULTILINE):
             pages = "\n".join(re.findall(r"\]\((\S+)\.md\)", text))
             contents += f"\n```{{toctree}}\n:hidden:\n:caption: {title}\n\n{pages}\n```\n"
         source[0] = f"{readme.replace('](docs/', '](')}\n{contents}"
