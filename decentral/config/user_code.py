@@ -134,10 +134,11 @@ def validate_options(
     parameters = _optional_parameters(function, positional, at)
     fields: dict[str, Any] = {}
     for number, (key, parameter) in enumerate(parameters.items()):
-        unannotated = parameter.annotation is parameter.empty or isinstance(parameter.annotation, str)
+        # Only given options need their types, of which pydantic 2.10 cannot describe all, such as a Topology.
+        untyped = key not in options or parameter.annotation is parameter.empty or isinstance(parameter.annotation, str)
         default = ... if parameter.default is parameter.empty else parameter.default
         # Fields are numbered because pydantic rejects some option names, such as `copy` or `_depth`.
-        fields[f"option_{number}"] = (Any if unannotated else parameter.annotation, Field(default, alias=key))
+        fields[f"option_{number}"] = (Any if untyped else parameter.annotation, Field(default, alias=key))
     for key in options:
         if key not in parameters:
             hint = suggest_name(key, parameters, loosely=True) or "; it takes no options"

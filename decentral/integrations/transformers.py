@@ -136,7 +136,9 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
 
     @contextmanager
     def _resume(self, checkpoint: str | None) -> Iterator[None]:
-        yield
+        # With several ranks transformers 5.12 loads the optimizer to "cpu:0", which torch refuses.
+        with use_state(num_processes=1) if self._trainer.args.device.type == "cpu" else nullcontext():
+            yield
         if checkpoint is not None:
             saved, self._saved = self._saved, None
             load_node_state(self._trainer.model, saved, checkpoint)

@@ -206,6 +206,7 @@ def test_a_silent_neighbor_is_waited_for_once_and_costs_its_own_link_only() -> N
     ]
 
 
+@pytest.mark.skipif(torch.__version__.startswith("2.8."), reason="gloo of torch 2.8 has only the timeout of a group")
 def test_an_all_reduce_that_one_node_leaves_out_ends_within_the_timeout() -> None:
     """Symptom: the wait ended after timeout_s, but the node hung for a minute more when it closed its driver. gloo's
     operation itself ran on until the group's own timeout, which is the one to connect, and a group waits for its

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.optim import SGD, AdamW, Muon, Optimizer
+from torch.optim import SGD, AdamW, Optimizer
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.session import Session
@@ -86,9 +86,10 @@ def unwrap(session: Session, model: nn.Module) -> Tensor:
 
 
 def build_muon_and_adamw(model: Any) -> list[Optimizer]:
-    return [Muon([model[0].weight], 0.02), AdamW([model[0].bias, *model[2].parameters()], 0.02)]
+    return [torch.optim.Muon([model[0].weight], 0.02), AdamW([model[0].bias, *model[2].parameters()], 0.02)]
 
 
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="Muon needs torch 2.9")
 def test_two_optimizers_train_alike_as_a_list_and_one_by_one() -> None:
     first = mlp()
 

@@ -77,7 +77,8 @@ class RobustMethod(Algorithm):
             raise ConfigError("found data without classes; label-flip needs some: use another attack", self.attack.path)
         if self.attack and "edges" in diagnostics:
             raise ConfigError(
-                "`edges` cannot be combined with `attack`: its bound needs all nodes, and Byzantine ones are left out",
+                "`edges` cannot be combined with `attack`: its bound needs all nodes, and Byzantine ones are not "
+                "measured; leave edges out",
                 ("diagnostics",),
             )
         return replace(self, classes=classes)
