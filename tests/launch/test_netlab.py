@@ -178,7 +178,7 @@ def test_train_in_a_lab_gives_the_models_of_simulate_and_says_the_link(tmp_path:
         assert (tmp_path / "train" / name).read_bytes() == (tmp_path / "simulate" / name).read_bytes()
     document = json.loads((tmp_path / "train" / "comparison.json").read_text())
     link = {"hosts": 2, "rate_bit_s": 50e6, "latency_s": 0.001, "jitter_s": None, "loss": None}
-    assert document["network"] == link | {"rates": None, "latencies": None}
+    assert document["network"] == link | {"rates": None, "latencies": None, "is_emulated": False}
     assert document["command"] == "decentral train tiny.yaml -s nodes=2 --netlab 2 --rate 50mbit --latency 1ms"
 
 
