@@ -8,6 +8,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+LEAST_BYTES = 1 << 15
+"""The C library keeps smaller blocks itself, and gives them out faster than the pool could."""
+
 
 class VectorPool:
     """Takes the memory of a vector back when its last view is gone, and gives it out again first.
@@ -20,7 +23,7 @@ class VectorPool:
 
     def allocate(self, size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
         """Return a vector `(size,)` with any content."""
-        if device.type != "cpu":  # torch has a pool for it
+        if size * dtype.itemsize < LEAST_BYTES or device.type != "cpu":  # torch has a pool for other devices
             return torch.empty(size, dtype=dtype, device=device)
         free = self._free[size * dtype.itemsize]
         memory = free.pop() if free else np.empty(size * dtype.itemsize, np.uint8)
