@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from itertools import cycle, islice
-from math import inf
+from math import inf, isclose
 from typing import Any
 
 from decentral.algorithms.gossip.streaming import OUTER_MOMENTUM
@@ -40,13 +40,21 @@ def search(trial: Trial, start: Settings, trials: int) -> TuningResult:
     for key in islice(cycle(start), trials * len(start)):
         for direction in (directions[key], -directions[key]):
             moved = {**best, key: move(key, best[key], direction)}
-            if len(tried) < trials and all(moved != other for _, other in tried):
+            if len(tried) < trials and not any(_is_repeated(moved, other) for _, other in tried):
                 tried.append((trial(moved, min((each for each, _ in tried), key=rank)), moved))
                 best = min(tried, key=lambda pair: rank(pair[0]))[1]
                 if best is moved:
                     directions[key] = direction
                     break
     return select_best([each for each, _ in tried])
+
+
+def _is_repeated(settings: Settings, earlier: Settings) -> bool:
+    """Whether two trials are the same, but for the rounding of a rate that was moved there and back."""
+    return all(
+        isclose(value, earlier[key], rel_tol=0.01) if key.endswith("lr") else value == earlier[key]
+        for key, value in settings.items()
+    )
 
 
 def move(key: str, value: Any, direction: int) -> Any:

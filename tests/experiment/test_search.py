@@ -28,6 +28,11 @@ def test_the_search_ends_when_no_move_helps() -> None:
     assert ([each.lr for each in found.candidates], found.edge) == ([0.225, 0.338, 0.15], None)
 
 
+def test_no_trial_is_spent_on_a_rate_that_differs_only_by_rounding() -> None:
+    """From 0.221 the way down leads to 0.147, which is the first rate again."""
+    assert [each.lr for each in search(try_bowl, {"lr": 0.1475}, 8).candidates] == [0.1475, 0.221, 0.332]
+
+
 @pytest.mark.parametrize(
     ("key", "value", "smaller", "larger"),
     [
