@@ -9,7 +9,7 @@ export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile a
 
 run: $(VENV)/installed
 	$(BIN)/decentral speedup unequal_links
-	@echo "Gossip loses on fast links, with unequal speeds, and elsewhere: see README.md"
+	@echo "In most situations gossip only ties with the best rival, or loses: see README.md"
 
 test: $(VENV)/installed
 	$(MAKE) --no-print-directory -j 2 lint collect

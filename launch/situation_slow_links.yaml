@@ -25,7 +25,7 @@ algorithm: streaming
 topology: auto
 compare:
   - label: pairs
-    algorithm: {name: streaming, groups: edges, bits: auto}
+    algorithm: {name: streaming, groups: edges, bits: auto, outer_momentum: 0.8}
     topology: hypercube
 baselines:                                    # with the settings from which their trials begin
   - label: DDP

@@ -22,7 +22,7 @@ clock:
   latency_s: 0
   rates: [259kbit, 259kbit, 259kbit, 259kbit, 259kbit, 259kbit, 259kbit, 259kbit]
 
-algorithm: streaming
+algorithm: {name: streaming, outer_momentum: 0.8}
 topology: auto
 baselines:                                    # Streaming DiLoCo, with its default of 16 bits and with few
   - label: 16 bits

@@ -5,7 +5,7 @@ from itertools import cycle, islice
 from math import inf, isclose
 from typing import Any
 
-from decentral.algorithms.gossip.streaming import OUTER_MOMENTUM
+from decentral.algorithms.gossip.streaming import OUTER_MOMENTUM, SGD_OUTER_MOMENTUM
 from decentral.config import Algorithm, MethodSection
 from decentral.experiment.results.tuning import Candidate, TuningResult
 
@@ -16,15 +16,20 @@ Trial = Callable[[Settings, Candidate | None], Candidate]
 SEARCHED = ("lr", "every", "bits", "outer_momentum", "outer_lr", "server_lr", "buffer")
 """The settings that a search moves, in its order."""
 FACTOR, BITS = 1.5, (2, 4, 8, 16)
+_OUTER_MOMENTA = {"torch.optim.SGD": SGD_OUTER_MOMENTUM, None: "default"}
 
 
-def list_options(section: Algorithm, topology: str) -> dict[str, Any]:
-    """Return those options of an algorithm that a search can move, with the values that it has on a topology."""
+def list_options(section: Algorithm, topology: str, optimizer: str | None = None) -> dict[str, Any]:
+    """Return those options of an algorithm that a search can move, with the values that it has on a topology.
+
+    Args:
+        optimizer: its import path; None for a script's, which is not known.
+    """
     options = section.model_dump() if isinstance(section, MethodSection) else {}
     if "bits" in options and options["bits"] is None:
         options["bits"] = "auto" if topology == "auto" else 16
     if section.name == "streaming" and options["outer_momentum"] is None and not options["keep_optimizer"]:
-        options["outer_momentum"] = OUTER_MOMENTUM
+        options["outer_momentum"] = _OUTER_MOMENTA.get(optimizer, OUTER_MOMENTUM)
     return {key: options[key] for key in SEARCHED if options.get(key) is not None}
 
 
@@ -63,7 +68,8 @@ def move(key: str, value: Any, direction: int) -> Any:
         place = BITS.index(value if value in BITS else 4) + direction
         return BITS[min(max(place, 0), len(BITS) - 1)]
     if key == "outer_momentum":
-        return min(max(0.0, round(1 - (1 - value) / FACTOR**direction, 2)), 0.99)
+        rest = 1 - (OUTER_MOMENTUM if value == "default" else value)
+        return min(max(0.0, round(1 - rest / FACTOR**direction, 2)), 0.99)
     if key in ("every", "buffer"):
         return max(1, (max if direction > 0 else min)(value + direction, round(value * FACTOR**direction)))
     return float(f"{value * FACTOR**direction:.3g}")

@@ -118,7 +118,9 @@ def tune(
             search(trial, start, section.trials) if section.trials else try_grid(trial, sorted({*(section.lr or ())}))
         )
         tunings[method.label] = found
-    chosen = [_apply(each, {"lr": tunings[each.label].lr, **tunings[each.label].options}) for each in candidates]
+    chosen = [
+        apply_settings(each, {"lr": tunings[each.label].lr, **tunings[each.label].options}) for each in candidates
+    ]
     setup = TuningSetup(
         seed=seeds[0],
         seeds=[*seeds],
@@ -146,7 +148,7 @@ class _Trials:
 
     def run(self, settings: Settings, best: Candidate | None) -> Candidate:
         """Try some settings at each seed."""
-        method, runs = _apply(self.method, settings), []
+        method, runs = apply_settings(self.method, settings), []
         options = {key: value for key, value in settings.items() if key != "lr"}
         for task in self.tasks:
             name = self._name_run(method.optimizer.lr, options, task.seed)
@@ -198,10 +200,11 @@ def is_hopeless(row: Evaluation, best: Sequence[Evaluation]) -> bool:
 
 def _read_settings(method: ResolvedMethod) -> dict[str, Any]:
     """Return those of a method's settings that a search can move."""
-    return {"lr": method.optimizer.lr, **list_options(method.algorithm, method.topology.name)}
+    return {"lr": method.optimizer.lr, **list_options(method.algorithm, method.topology.name, method.optimizer.name)}
 
 
-def _apply(method: ResolvedMethod, settings: Settings) -> ResolvedMethod:
+def apply_settings(method: ResolvedMethod, settings: Settings) -> ResolvedMethod:
+    """Return a method with the learning rate and options of a trial."""
     algorithm = method.algorithm.model_copy(update={key: value for key, value in settings.items() if key != "lr"})
     optimizer = with_learning_rate(method.optimizer, settings.get("lr", method.optimizer.lr))
     return replace(method, algorithm=algorithm, optimizer=optimizer)

@@ -56,7 +56,7 @@ def step_with_growing_momentum(x: Matrix, gradients: Gradients, lr: float, momen
 
 
 ORACLES: dict[str, tuple[dict[str, Any], Callable[..., Matrix], tuple[float, ...]]] = {
-    "streaming": ({"momentum": 0.5}, step_with_growing_momentum, (0.05 * 0.2 / 0.5, 0.8)),
+    "streaming": ({"momentum": 0.5}, step_with_growing_momentum, (0.05 * 0.12 / 0.5, 0.88)),
     "streaming-diloco": ({}, step_with_outer_momentum, (0.05, 0.9, 0.4)),
 }
 """Options of SGD at the rate 0.05; the equations; and the rate, momentum and outer rate that follow."""
@@ -126,7 +126,7 @@ def test_groups_that_cannot_work_are_refused(groups: list[list[int]], message: s
 @pytest.mark.parametrize(
     ("kind", "given", "options", "inner", "momentum"),
     [
-        ("SGD", {"momentum": 0.9, "nesterov": True}, {}, {"lr": 0.2}, 0.8),
+        ("SGD", {"momentum": 0.9, "nesterov": True}, {}, {"lr": 0.12}, 0.88),
         ("SGD", {}, {"outer_momentum": 0.5}, {"lr": 0.05}, 0.5),
         ("AdamW", {"betas": (0.9, 0.95)}, {}, {"lr": 0.04, "betas": (0.0, 0.95)}, 0.8),
         ("SGD", {"momentum": 0.9}, {"keep_optimizer": True}, None, 0),
@@ -188,7 +188,7 @@ def test_a_group_of_all_is_called_an_all_reduce(algorithm: Any, topology: str, l
 
 
 def test_one_line_says_what_becomes_of_the_optimizer() -> None:
-    with pytest.warns(Notice, match="SGD without momentum and at 2 times its learning rate.*keep_optimizer"):
+    with pytest.warns(Notice, match="SGD without momentum and at 1.2 times its learning rate.*keep_optimizer"):
         prepare_run(EXPERIMENT | {"optimizer": {"lr": 0.1, "momentum": 0.9}})
 
 

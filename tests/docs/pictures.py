@@ -1,6 +1,6 @@
 """Draws the pictures of the manual: `python -m tests.docs.pictures`, or with some names for those alone.
 
-`curves` needs the runs of `python -m tests.situations_study --situations one_slow_link`, and `report` needs Chromium.
+`curves` needs Fashion-MNIST, and `report` needs Chromium.
 """
 
 import json
@@ -19,7 +19,9 @@ from PIL import Image
 
 import decentral
 from decentral.topology.drawing.layout import compute_layout
-from tests.situations_study import METHODS
+from tests.situations_study.cells import read_cells, select
+from tests.situations_study.runs import repeat
+from tests.situations_study.table import METHODS
 
 ROOT = Path(__file__).parents[2]
 BLUE, ORANGE, GRAY = "#3b82d6", "#e59a2b", "#55606e"
@@ -76,13 +78,10 @@ def draw_curves(path: Path, _: Path) -> None:
     axes = figure.add_subplot(xlabel="virtual seconds", ylabel="test loss of the merged model", yscale="log")
     axes.set_yticks([0.4, 0.6, 1, 2], ["0.4", "0.6", "1", "2"])
     axes.minorticks_off()
-    runs = decentral.ComparisonResult(ROOT / "runs" / "situations" / "one_slow_link").runs
+    cells = select(read_cells(), "one_slow_link")
     for name, (title, color, marker) in METHODS.items():
-        points = min(len(run.evaluations) for run in runs[name])
-        seconds, loss = (
-            np.median([run.curves[key][-points:] for run in runs[name]], 0) for key in ("seconds", "test_loss")
-        )
-        axes.plot(seconds[1:], loss[1:], marker=marker, color=color, markersize=4, label=title.replace("`", ""))
+        seconds, loss = zip(*((row.seconds, row.test_loss) for row in repeat(cells[name])[1:]), strict=True)
+        axes.plot(seconds, loss, marker=marker, color=color, markersize=4, label=title.replace("`", ""))
     axes.spines[["top", "right"]].set_visible(False)
     figure.legend(loc="outside right upper", frameon=False, fontsize=9)
     save(figure, path)

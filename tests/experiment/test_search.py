@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
+from decentral.config.options import method_section
 from decentral.experiment.results.speedups import interpolate_seconds
 from decentral.experiment.results.tuning import Candidate
-from decentral.experiment.search import Settings, move, search
+from decentral.experiment.search import Settings, list_options, move, search
 from decentral.experiment.tuning import is_hopeless
 
 
@@ -60,3 +61,12 @@ def test_seconds_to_a_loss_are_interpolated_in_their_logarithm() -> None:
     known = [(100, 3.0), (400, 2.0), (500, 2.1), (800, 1.8)]
     assert [interpolate_seconds(known, loss) for loss in (3.5, 2.5, 2.0, 1.6)] == pytest.approx([50, 200, 400, 1600])
     assert interpolate_seconds([(1, 2.0), (2, 2.0)], 2.0) is None
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "momentum"), [("torch.optim.SGD", 0.88), ("torch.optim.AdamW", 0.8), (None, "default")]
+)
+def test_trials_of_streaming_begin_at_its_default_for_the_optimizer(optimizer: str | None, momentum: Any) -> None:
+    options = list_options(method_section("streaming")(name="streaming"), "auto", optimizer)
+    assert options == {"bits": "auto", "outer_momentum": momentum}
+    assert move("outer_momentum", momentum, -1) < 0.85 < move("outer_momentum", momentum, 1)

@@ -21,6 +21,7 @@ from functools import cached_property
 from typing import Annotated, Any
 
 from pydantic import Field
+from torch.optim import SGD
 
 from decentral.algorithms.gossip.streaming_method import StreamingMethod
 from decentral.algorithms.mixers.mixer import Mixer
@@ -28,7 +29,8 @@ from decentral.algorithms.updates.inner_step import InnerStep, compute_inner_set
 from decentral.algorithms.updates.update_rule import UpdateRule
 from decentral.config.options import Internal
 
-OUTER_MOMENTUM = 0.8
+OUTER_MOMENTUM, SGD_OUTER_MOMENTUM = 0.8, 0.88
+"""The defaults for Adam and AdamW, and for SGD. At 0.9, runs of few passes over non-IID data lose again."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,8 +39,8 @@ class Streaming(StreamingMethod):
 
     outer_momentum: Annotated[float | None, Field(ge=0, lt=1)] = None  # type: ignore[assignment]
     """mu: Nesterov's momentum on a node's way between two averages of a fragment; the k-th has at most
-    k / (k + 3). By default 0.8, in place of the momentum of SGD, Adam or AdamW; 0 for other optimizers, and with
-    `keep_optimizer`."""
+    k / (k + 3). By default 0.88 for SGD and 0.8 for Adam or AdamW, in place of their own momentum; 0 for other
+    optimizers, and with `keep_optimizer`."""
     outer_lr: Internal[float] = 1.0
     keep_optimizer: bool = False
     """Leave the optimizer's momentum and learning rate as they are."""
@@ -49,7 +51,9 @@ class Streaming(StreamingMethod):
 
     @property
     def _momentum(self) -> float:
-        return OUTER_MOMENTUM * self._moves_momentum if self.outer_momentum is None else self.outer_momentum
+        if self.outer_momentum is not None or not self._moves_momentum:
+            return self.outer_momentum or 0.0
+        return SGD_OUTER_MOMENTUM if isinstance(self.local.example, SGD) else OUTER_MOMENTUM
 
     def build_rule(self) -> UpdateRule:
         return InnerStep(outer_momentum=self._momentum) if self._moves_momentum else UpdateRule()

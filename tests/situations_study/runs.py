@@ -1,0 +1,54 @@
+"""Runs in virtual time: the comparison of a situation, and one run of a kept cell."""
+
+import json
+import shutil
+import subprocess
+import sys
+import warnings
+from pathlib import Path
+from typing import Any
+
+from decentral.config.resolved_methods import resolve_methods
+from decentral.experiment.budget import Budget
+from decentral.experiment.consensus_steps import load_consensus_steps
+from decentral.experiment.preparation import prepare_all
+from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, Evaluation
+from decentral.experiment.results.reading import read_comparison
+from decentral.experiment.run import simulate
+from decentral.experiment.simulation import configure_torch
+from decentral.experiment.tuning import apply_settings
+from tests.situations_study.cells import Cell, load_situation, read_file
+
+
+def share_limit(same_task: Path, out: Path) -> Path:
+    """Begin the folder `out` with the limit of another situation, which holds if the task is the same."""
+    out.mkdir(parents=True, exist_ok=True)
+    (out / "started.json").write_text("{}")
+    if (same_task / "report.html").exists() and not (out / "limit").exists():
+        shutil.copytree(same_task / "limit", out / "limit")
+    return out
+
+
+def format_settings(settings: dict[str, Any]) -> list[str]:
+    return [f"--set={key}={json.dumps(value)}" for key, value in settings.items()]
+
+
+def compare(name: str, methods: list[str], runs: Path) -> Comparison:
+    """Compare some methods of a situation; its first one always takes part."""
+    out = share_limit(runs / ("slow_links_text" if name.endswith("text") else "slow_links"), runs / name)
+    lists = {key: [each for each in entries if each["label"] in methods] for key, entries in read_file(name)[1].items()}
+    command = ["speedup", f"situation_{name}", "--simulated", "--tune", "--resume", str(out), *format_settings(lists)]
+    with (runs / f"{name}.log").open("a") as log:
+        subprocess.run([sys.executable, "-m", "decentral", *command], stdout=log, stderr=log, check=True)
+    return read_comparison(out / COMPARISON_FILE)
+
+
+def repeat(cell: Cell) -> list[Evaluation]:
+    """Run a cell's method with its chosen settings, at the first of its seeds."""
+    experiment, rows = load_situation(cell["situation"]), list[Evaluation]()
+    (method,) = (each for each in resolve_methods(experiment) if each.label == cell["method"])
+    with configure_torch(experiment), warnings.catch_warnings(action="ignore"):
+        methods = [apply_settings(method, cell["settings"])]
+        (prepared,) = prepare_all(experiment, methods, experiment.seeds[0], load_consensus_steps(None))
+        simulate(Budget(simulate, is_steady=experiment.clock.is_steady).fit(prepared), rows.append)
+    return rows

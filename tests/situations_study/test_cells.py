@@ -1,0 +1,48 @@
+"""The README's table is that of the kept cells, and those are of the shipped files as they are."""
+
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.situations_study import cells
+from tests.situations_study.__main__ import check
+from tests.situations_study.cells import ROOT, SITUATIONS, find_missing, read_cells, select
+from tests.situations_study.table import METHODS, build_table
+
+
+def test_the_readme_has_the_table_of_the_kept_cells() -> None:
+    assert "\n".join(build_table(read_cells())) in (ROOT / "README.md").read_text()
+
+
+def test_no_cell_is_missing() -> None:
+    missing = {name: find_missing(name, read_cells()) for name in SITUATIONS}
+    assert not any(missing.values()), "run python -m tests.situations_study"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "missing"),
+    [
+        ("# Two sites", "# Other words", []),
+        ("name: fedbuff, every: 24", "name: fedbuff, every: 25", ["FedBuff"]),
+        ("batch_size: 16", "batch_size: 8", [*METHODS]),
+    ],
+)
+def test_a_change_of_a_file_outdates_the_cells_that_it_concerns(
+    old: str, new: str, missing: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = (ROOT / "launch" / "situation_two_sites.yaml").read_text()
+    assert old in text
+    (tmp_path / "launch").mkdir()
+    changed = yaml.safe_load(text.replace(old, new))
+    (tmp_path / "launch" / "situation_two_sites.yaml").write_text(yaml.safe_dump(changed))
+    monkeypatch.setattr(cells, "ROOT", tmp_path)
+    assert sorted(find_missing("two_sites", read_cells())) == sorted(missing)
+
+
+@pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.skipif(not Path("/usr/share/datasets/fashion-mnist").exists(), reason="needs dataset-fashion-mnist")
+def test_the_check_finds_a_cell_that_the_code_does_not_give() -> None:
+    cell = select(read_cells(), "two_sites")["DDP"]
+    assert check([cell, cell | {"loss": [loss / 2 for loss in cell["loss"]]}], 1) == 1
