@@ -15,7 +15,7 @@ from decentral.runtime.shards import get_shard
 def broadcast_initial_model(driver: Driver, *modules: nn.Module, patience_s: float = 0.0) -> None:
     """Overwrite all parameters and buffers with those of node 0; all nodes call this together.
 
-    What all have already, such as the weights of a pretrained model, is not sent.
+    What all have already, such as pretrained weights or those of a common seed, is not sent.
 
     Args:
         modules: copies of one model, with the same shapes and dtypes on all nodes.
@@ -27,7 +27,7 @@ def broadcast_initial_model(driver: Driver, *modules: nn.Module, patience_s: flo
     total = sum(tensor.nbytes for tensor in _list_tensors(modules[0]))
     most = pieces.PIECE_BYTES if total > pieces.LARGE_BYTES else total
     tensors, bundle = list(zip(*map(_list_tensors, modules), strict=True)), list[tuple[Tensor, ...]]()
-    if total > pieces.PIECE_BYTES and not driver.is_left_out:
+    if tensors and not driver.is_left_out:
         tensors = _select_different(driver, tensors, patience_s)
     for copies in tensors:
         for rows in zip(*(_split_rows(tensor, most) for tensor in copies), strict=True):

@@ -70,11 +70,13 @@ def test_the_first_model_and_the_merge_go_in_pieces(monkeypatch: pytest.MonkeyPa
     in_sessions(work, 2)
 
 
-def test_of_the_first_model_only_what_differs_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_large", [False, True])
+def test_of_the_first_model_only_what_differs_is_sent(is_large: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     first, sent, broadcast = normalized(), [], RankDriver.broadcast
     models = [first, copy.deepcopy(first), copy.deepcopy(first)]
     models[2][0].weight.data[-1, -1] += 1
-    make_small(monkeypatch)
+    if is_large:
+        make_small(monkeypatch)
     monkeypatch.setattr(RankDriver, "broadcast", lambda own, x, *rest: (sent.append(len(x)), broadcast(own, x, *rest)))
 
     def work(session: Session) -> None:
