@@ -41,10 +41,12 @@ class ConfigError(DecentralError):
 
 @contextmanager
 def locate_at(at: tuple[str | int, ...], kind: type[Exception] = ConfigError) -> Iterator[None]:
-    """Raise errors of a kind within the context as ConfigError at a path of keys."""
+    """Raise errors of a kind within the context as ConfigError at a path of keys, unless they name their own."""
     try:
         yield
     except kind as error:
+        if isinstance(error, ConfigError) and error.at:
+            raise
         raise ConfigError(str(error), at) from error
 
 

@@ -204,6 +204,8 @@ def test_check_accepts_a_file_that_train_runs_and_speedup_does_not(decentral: Co
         (["transport=nccl", "device=cuda", "algorithm=swift"], "swift is asynchronous: NCCL's links need both ends"),
         (["checkpoint={every_s: 1}"], "dsgd ring runs in rounds: give every"),
         (["compare=[{topology: rnig}]"], "'ring'? (`decentral speedup` only: train accepts this file)"),
+        (["topology=auto", "transport.emulate=[1mbit, 2mbit]"], "transport.emulate.rates: found a list of 2"),
+        (["topology=auto", "clock={rates: [1mbit, 2mbit]}"], "clock.rates: found a list of 2"),
     ],
 )
 def test_check_refuses_what_a_run_would(decentral: Command, small: Path, overrides: list[str], line: str) -> None:
