@@ -170,11 +170,26 @@ def launch(
         survives=experiment.transport.survive,
     )
     rendered = render(launcher, job, target.name)
+    _warn_without_checkpoints(experiment)
     if not dry_run:
         _write_files(rendered, target.parent, force)
         if rendered.secret_file:
             _make_secret(target.parent / rendered.secret_file, launcher, job)
     _print_job(rendered, job, target.parent, dry_run, json)
+
+
+def _warn_without_checkpoints(experiment: "Experiment") -> None:
+    from decentral.config import MethodSection
+
+    method, checkpoint = experiment.algorithm, experiment.checkpoint
+    if isinstance(method, MethodSection) and method.is_asynchronous and not (checkpoint.every or checkpoint.every_s):
+        key = "every" if experiment.duration_s is None else "every_s"
+        warnings.warn(
+            f"{method.name} is asynchronous and writes checkpoints only on a signal, so after a crash it would begin "
+            f"anew; set `checkpoint.{key}`",
+            Notice,
+            stacklevel=2,
+        )
 
 
 def _relative_path(folder: Path, file: Path) -> str:
