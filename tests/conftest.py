@@ -47,6 +47,16 @@ def _own_mpi_library() -> Generator[None, None, None]:
         os.environ.pop(LIBRARY_VARIABLE, None)
 
 
+@pytest.fixture(autouse=True)
+def _own_signal_handlers() -> Generator[None, None, None]:
+    """Remove those that torchrun's launcher leaves: with them, Ctrl-C would fail one test and not end the session."""
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    yield
+    for number, handler in handlers.items():
+        if signal.getsignal(number) is not handler:
+            signal.signal(number, handler)
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-skips", action="store_true", help="Let a test that is skipped fail.")
 

@@ -32,9 +32,9 @@ def dropping(small: Path) -> Path:
 
 
 def rows(run: Path) -> list[dict[str, object]]:
-    """Of metrics.jsonl, but for the seconds."""
-    found = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
-    return [{key: value for key, value in row.items() if key != "seconds"} for row in found]
+    """Of metrics.jsonl, but for the seconds of training and of the merge."""
+    lines = (run / "metrics.jsonl").read_text().splitlines()
+    return [json.loads(line, object_hook=lambda part: part | {"seconds": None}) for line in lines]
 
 
 def test_a_preempted_job_is_resumed_and_ends_as_if_it_never_was(small: Path, decentral: Command) -> None:
