@@ -12,6 +12,9 @@ import pytest
 from decentral.runtime.launch.mpi_library import LIBRARY_VARIABLE
 from tests.combinations import mark_long_cases
 
+LONG_TIMEOUT_S = 900
+"""The least for a long test. It only ends a hang: on a slow core beside another test, some need eight minutes."""
+
 
 def pytest_configure(config: pytest.Config) -> None:
     # A shell makes its background jobs ignore SIGINT, and the processes that tests interrupt would inherit that.
@@ -73,6 +76,10 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Runs after the hook of tests/contract, which is registered later, and before `-m` deselects."""
     mark_long_cases(items)
+    for item in items:
+        if item.get_closest_marker("long"):
+            own = item.get_closest_marker("timeout")
+            item.add_marker(pytest.mark.timeout(max(LONG_TIMEOUT_S, own.args[0] if own else 0)), append=False)
 
 
 @pytest.hookimpl(wrapper=True)

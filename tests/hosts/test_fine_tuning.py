@@ -16,7 +16,7 @@ PAGE = ROOT / "docs" / "guides" / "language-model.md"
 @pytest.mark.skipif(os.geteuid() != 0, reason="the network lab needs root")
 def test_two_hosts_outlive_the_first_and_the_result_loads(tmp_path: Path) -> None:
     copy_checkout(tmp_path)
-    (tmp_path / "finetune.py").write_text(next(iter(blocks(PAGE, "python"))))
+    (tmp_path / "finetune.py").write_text(next(text for text in blocks(PAGE, "python") if "# finetune.py" in text))
     fetch, *rest = next(text for text in blocks(PAGE, "sh") if "netlab" in text).replace("sudo ", "").splitlines()
     if type_commands(fetch, tmp_path).returncode:
         pytest.skip("distilgpt2 cannot be fetched")
