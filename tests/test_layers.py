@@ -309,7 +309,6 @@ def test_an_experiment_imports_the_methods_that_it_names_alone() -> None:
     assert not [name for name in loaded if inside(name, "decentral.algorithms.tokens") or name.endswith(".choco")]
 
 
-@pytest.mark.long
 def test_a_short_simulation_loads_what_it_needs(tmp_path: Path) -> None:
     """numba takes a second, torch._dynamo as long as torch, and the others a part of a second each."""
     (tmp_path / "tiny.yaml").write_text(EXPERIMENT)

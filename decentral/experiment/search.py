@@ -5,7 +5,7 @@ from itertools import cycle, islice
 from math import inf, isclose
 from typing import Any
 
-from decentral.algorithms.gossip.streaming import OUTER_MOMENTUM, SGD_OUTER_MOMENTUM
+from decentral.algorithms.updates.inner_step import OUTER_MOMENTUM, SGD_OUTER_MOMENTUM
 from decentral.config import Algorithm, MethodSection
 from decentral.experiment.results.tuning import Candidate, TuningResult
 

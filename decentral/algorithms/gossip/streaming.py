@@ -25,12 +25,15 @@ from torch.optim import SGD
 
 from decentral.algorithms.gossip.streaming_method import StreamingMethod
 from decentral.algorithms.mixers.mixer import Mixer
-from decentral.algorithms.updates.inner_step import InnerStep, compute_inner_settings, has_known_momentum
+from decentral.algorithms.updates.inner_step import (
+    OUTER_MOMENTUM,
+    SGD_OUTER_MOMENTUM,
+    InnerStep,
+    compute_inner_settings,
+    has_known_momentum,
+)
 from decentral.algorithms.updates.update_rule import UpdateRule
 from decentral.config.options import Internal
-
-OUTER_MOMENTUM, SGD_OUTER_MOMENTUM = 0.8, 0.88
-"""The defaults for Adam and AdamW, and for SGD. At 0.9, runs of few passes over non-IID data lose again."""
 
 
 @dataclass(frozen=True, kw_only=True)

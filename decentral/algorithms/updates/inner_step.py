@@ -17,6 +17,9 @@ from torch.optim import SGD, Adam, AdamW, Optimizer
 from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
 from decentral.interface.peer import Peer
 
+OUTER_MOMENTUM, SGD_OUTER_MOMENTUM = 0.8, 0.88
+"""The defaults for Adam and AdamW, and for SGD. At 0.9, runs of few passes over non-IID data lose again."""
+
 
 def has_known_momentum(optimizer: Optimizer) -> bool:
     """Whether an optimizer's momentum can move to the outer step."""
