@@ -7,7 +7,7 @@ export PYTHONDONTWRITEBYTECODE := # or each process of the tests would compile a
 
 .PHONY: run test collect test-long test-release test-extras test-conda test-lowest test-gpu docs lint bench clean
 
-run: $(VENV)/installed
+run: $(VENV)/compiled
 	$(BIN)/decentral speedup unequal_links
 	@echo "In most situations gossip only ties with the best rival, or loses: see README.md"
 
@@ -78,6 +78,15 @@ $(VENV)/installed $(RELEASE)/installed: pyproject.toml launch/constraints.txt
 	$(PYTHON) -m venv $(@D)
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --no-compile -c launch/constraints.txt -e '.[$(EXTRAS)]'
 	touch $@
+
+# A short simulation compiles the modules and numba's loops once. Otherwise each of four ranks would, on few cores.
+$(VENV)/compiled: $(VENV)/installed
+	@echo "compiling, once"
+	@rm -rf $@.run
+	@$(BIN)/python -c 'import torch._dynamo, torch.distributed.run, matplotlib.figure' & \
+	$(BIN)/decentral speedup unequal_links --simulated --out $@.run -s 'seeds=[0]' -s limit=false -s budget_s=0.2 \
+		-s clock.gradient_s=0.02 > $@.log 2>&1 || { cat $@.log; exit 1; }; wait
+	@rm -r $@.run $@.log && touch $@
 
 # The tables of step times in docs/results/speed.md, into bench/: half an hour, on a quiet machine, as root for the network lab.
 STEP := $(BIN)/decentral bench step launch/bench_step.yaml
