@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from collections.abc import Callable
 from copy import deepcopy
 from itertools import pairwise
 
@@ -15,10 +16,12 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.functional import mse_loss
 
 import decentral
+from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
 from decentral.integrations.loop.flat_model import FlatModel
 from decentral.integrations.loop.sharded_model import NormOverParts, check_shards
 from decentral.runtime.launch.node_group import build_sum_over_ranks
+from tests.laws.methods import build_settings
 
 NODES = PARTS = 2
 STEPS = 5
@@ -121,6 +124,10 @@ def check_norm(model: nn.Module) -> None:
     torch.testing.assert_close(norm, whole, rtol=1e-12, atol=0)
 
 
+def gather_parameters(model: nn.Module) -> Tensor:
+    return torch.cat([parameter.full_tensor().detach().reshape(-1) for parameter in model.parameters()])  # type: ignore[attr-defined]
+
+
 def train_divided(order: str, how: str) -> Tensor:
     """What each of four ranks does, as a user writes it."""
     decentral.init(ranks_per_node=PARTS)
@@ -138,17 +145,49 @@ def train_divided(order: str, how: str) -> Tensor:
         if step == 2:
             with decentral.evaluate_averaged(model), torch.no_grad():
                 compute_loss(model, 0, step)
-    found = torch.cat([parameter.full_tensor().detach().reshape(-1) for parameter in model.parameters()])  # type: ignore[attr-defined]
+    found = gather_parameters(model)
     decentral.shutdown()
     return found
 
 
+def stream_shards() -> None:
+    """Nodes that begin apart, and only take steps of length 0, meet at their mean."""
+    model = build_model()
+    mean = nn.utils.parameters_to_vector(model.parameters()).detach() + 0.5
+    load([model], [parameter + decentral.rank() for parameter in model.parameters()])
+    optimizer = torch.optim.SGD(divide(model, "shards").parameters(), lr=0.1)
+    algorithm = {"name": "streaming", "keep_optimizer": True}
+    model, optimizer = decentral.wrap(model, optimizer, algorithm=algorithm, synchronize=False)
+    for step in optimizer.steps(40):
+        (0 * compute_loss(model, dist.get_rank(), step)).backward()
+        dist.barrier()  # a node that stood still would copy the other
+        optimizer.step()
+    torch.testing.assert_close(gather_parameters(model), mean, rtol=0, atol=1e-3)
+
+
+def run_asynchronous_rank() -> None:
+    decentral.init(ranks_per_node=PARTS)
+    for how, parameter in (("copies", "0.weight"), ("tensors", "2.bias")):
+        model = divide(build_model(), how)
+        for name in (name for name in METHODS if name != "ddp" and class_of(name).is_asynchronous):
+            algorithm = build_settings(name)["algorithm"]
+            with pytest.raises(ConfigError, match=f"found 2 copies of parameter {parameter} in a node"):
+                decentral.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1), algorithm=algorithm)
+    stream_shards()
+    decentral.shutdown()
+
+
 def run_rank(order: str, how: str) -> None:
-    dist.init_process_group("gloo")
     expected = train_undivided(order, 1 if how == "tensors" else PARTS)[dist.get_rank() // PARTS]
     tolerance = 1e-5 if order == "qg-dadam" else 1e-6  # Adam's quotients have larger rounding errors
     torch.testing.assert_close(train_divided(order, how), expected, rtol=0, atol=tolerance)
-    dist.destroy_process_group()
+
+
+def start_ranks(function: Callable[..., None], *arguments: str) -> None:
+    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={NODES * PARTS}"]
+    command = [*launcher, "-m", __name__, function.__name__, *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=600)
+    assert done.returncode == 0, done.stderr[-3000:]
 
 
 @pytest.mark.long
@@ -159,9 +198,13 @@ def run_rank(order: str, how: str) -> None:
     [*((order, "shards") for order in (*ORDERS, *MORE)), *((ORDERS[2], how) for how in ("copies", "tensors"))],
 )
 def test_nodes_of_two_ranks_learn_what_undivided_ones_do(order: str, how: str) -> None:
-    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={NODES * PARTS}"]
-    done = subprocess.run([*launcher, "-m", __name__, order, how], capture_output=True, text=True, timeout=200)
-    assert done.returncode == 0, done.stderr[-3000:]
+    start_ranks(run_rank, order, how)
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_asynchronous_methods_take_shards_and_refuse_copies() -> None:
+    start_ranks(run_asynchronous_rank)
 
 
 def test_the_reference_moves_and_differs_by_order() -> None:
@@ -175,4 +218,6 @@ def test_an_undivided_model_of_several_ranks_is_refused() -> None:
 
 
 if __name__ == "__main__":
-    run_rank(*sys.argv[1:])
+    dist.init_process_group("gloo")
+    globals()[sys.argv[1]](*sys.argv[2:])
+    dist.destroy_process_group()

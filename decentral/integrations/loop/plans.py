@@ -25,7 +25,7 @@ from decentral.integrations.loop.settings import (
     resolve_plain_method,
     resolve_topology,
 )
-from decentral.integrations.loop.sharded_model import NormOverParts
+from decentral.integrations.loop.sharded_model import NormOverParts, check_no_copies
 from decentral.integrations.loop.trials import run_trials
 from decentral.integrations.loop.user_optimizer import UserOptimizer
 from decentral.interface.algorithm import Algorithm
@@ -149,6 +149,8 @@ class Planner:
         keys, space = MethodKeys(type(method).__name__), Space.of(flat.x, flat.layout)
         with prefix_errors_with_key():
             self._check_loop(method, synchronize)
+            if method.is_asynchronous and self._world.ranks_per_node > 1 and nodes > 1:
+                check_no_copies(flat.parameters, flat.layout, self._world.ranks_per_node, type(method).__name__)
             plan = plan_node(
                 method,
                 nodes,

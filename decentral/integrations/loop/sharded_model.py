@@ -40,6 +40,22 @@ def check_shards(model: nn.Module, first_rank: int, ranks_per_node: int) -> None
             )
 
 
+def check_no_copies(parameters: Sequence[nn.Parameter], layout: Layout, ranks_per_node: int, method: str) -> None:
+    """Check that each number is on one rank of the node, since an asynchronous `method` mixes each at other times.
+
+    Raises:
+        ConfigError: several ranks have a copy of a parameter, as with HSDP or tensor parallelism.
+    """
+    for parameter, block in zip(parameters, layout, strict=True):
+        if (copies := ranks_per_node // count_parts(parameter)) > 1:
+            raise ConfigError(
+                f"found {copies} copies of parameter {block.name} in a node, which would drift apart, since {method} "
+                "is asynchronous; divide the model over all ranks of a node with fully_shard, or use a method in "
+                "rounds, such as streaming with a `schedule`",
+                ("algorithm",),
+            )
+
+
 class ShardCopies:
     """Keeps a flat vector and the shards of parameters equal.
 
