@@ -41,8 +41,11 @@ def _score(evaluation: "Evaluation") -> str:
 
 
 def _own_metric(evaluation: "Evaluation") -> str:
-    """Format the score of the user's own, if there is one."""
-    return "" if evaluation.node_metric is None else f"  metric {_number(evaluation.metric)}"
+    """Format the experiment's `metric`, if it has one that `_score` does not show."""
+    is_loss = evaluation.metric == evaluation.test_loss
+    if evaluation.node_metric is None or (is_loss and evaluation.accuracy is None):
+        return ""
+    return f"  {'test loss' if is_loss else 'metric'} {_number(evaluation.metric)}"
 
 
 def _number(value: float | None) -> str:

@@ -136,7 +136,9 @@ def test_mistakes_take_one_line(speedup: Command, options: str, told: str) -> No
 
 def test_the_verdict_names_the_score_that_it_gives(speedup: Command, tmp_path: Path) -> None:
     """It called a loss of 0.359 an accuracy of 35.9 %."""
-    (method,) = speedup("-s", "metric=loss", "-s", "baselines=[]", "--out", "a", "--json").json["methods"]
+    done = speedup("-s", "metric=loss", "-s", "baselines=[]", "--out", "a", "--json")
+    assert "  test loss " in done.err
+    (method,) = done.json["methods"]
     *_, name, value = build_headline(read_comparison(tmp_path / "a" / "comparison.json")).removesuffix(".").split()
     assert (name, float(value)) == ("loss", pytest.approx(method["per_seed"][0]["final_metric"], rel=1e-3))
 
