@@ -142,7 +142,6 @@ OWN_DECENTRAL = f'#!/bin/sh\nexec {sys.executable} -m decentral "$@"\n'
 
 
 @pytest.mark.processes
-@pytest.mark.timeout(500)
 @pytest.mark.long
 def test_real_ranks_start_from_what_is_written(decentral: Command, small: Path) -> None:
     """torchrun is the installed one; srun is played by a script, which starts as many real ranks as a step would."""

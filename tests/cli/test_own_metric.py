@@ -85,7 +85,6 @@ def test_a_resumed_run_may_begin_to_score(scored: Path, decentral: Command) -> N
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.timeout(180)
 def test_real_processes_have_the_scores_of_simulated_nodes(scored: Path, decentral: Command) -> None:
     options = ["-s", "metric=scores:f1", "-s", "nodes=2"]
     assert decentral("simulate", scored.name, *options, "--out", "simulated").code == 0

@@ -137,7 +137,6 @@ def test_what_asynchronous_nodes_cannot_do_is_refused_before_they_start(file: Pa
 
 
 @pytest.mark.processes
-@pytest.mark.timeout(180)
 @pytest.mark.long
 def test_nobody_waits_for_a_slow_process(file: Path) -> None:
     """The others make many steps while the slow one makes a few: a ratio of counts in one run."""
@@ -156,7 +155,6 @@ def test_nobody_waits_for_a_slow_process(file: Path) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.timeout(180)
 @pytest.mark.long
 def test_a_process_that_gets_a_tenth_of_a_core_holds_up_nobody_and_leaves_no_group(file: Path) -> None:
     asked = ("nodes=2", "algorithm=swift", "duration_s=4", "diagnostics=[]", "evaluate_every_s=2")

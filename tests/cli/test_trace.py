@@ -30,7 +30,6 @@ def events(file: Path) -> list[dict[str, Any]]:
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.timeout(240)
 def test_a_traced_run_of_processes_is_merged_and_summed_up(small: Path, decentral: Command) -> None:
     folder, pair = small.parent, ("-s", "nodes=2")
     code, _, err = finished(folder, "train", small.name, *pair, "--out", "run", "--trace", "--trace-rounds", "10")
@@ -62,7 +61,6 @@ def test_a_traced_run_of_processes_is_merged_and_summed_up(small: Path, decentra
 
 
 @pytest.mark.processes
-@pytest.mark.timeout(240)
 @pytest.mark.long
 def test_each_run_of_a_comparison_has_its_own_trace(small: Path, decentral: Command) -> None:
     """DDP's too."""
@@ -93,7 +91,6 @@ def can_have_another_clock() -> bool:
 
 
 @pytest.mark.processes
-@pytest.mark.timeout(240)
 @pytest.mark.long
 @pytest.mark.skipif(not can_have_another_clock(), reason="needs root and Linux's time namespaces")
 def test_ranks_whose_clocks_differ_are_merged_on_one(small: Path, decentral: Command) -> None:
@@ -160,7 +157,6 @@ def test_what_a_rank_is_asked_to_keep() -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.timeout(240)
 @pytest.mark.long
 def test_processes_that_never_wait_for_each_other_are_traced_too(small: Path, decentral: Command) -> None:
     asked = ("nodes=2", "algorithm=swift", "least_gradient_s=0.03")

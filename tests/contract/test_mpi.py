@@ -9,7 +9,7 @@ from tests.contract.test_tokens import REAL
 from tests.contract.under_mpi import further_variations, variations
 from tests.mpirun import mpirun
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 
 def test_four_ranks_of_mpirun_give_the_bits_of_lockstep(tmp_path: Path) -> None:

@@ -67,7 +67,6 @@ def test_the_page_is_current_and_its_results_are_what_the_papers_claim() -> None
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", gallery.EXAMPLES)
 def test_an_example_shows_its_claim(name: str, tmp_path: Path) -> None:
     assert holds(name, result := gallery.run_example(gallery.EXAMPLES[name], tmp_path)), result

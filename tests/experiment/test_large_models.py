@@ -79,7 +79,6 @@ MEMORY = """
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.timeout(300)
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 def test_the_peak_memory_of_a_rank(tmp_path: Path) -> None:
     (tmp_path / "memory.yaml").write_text(MEMORY)

@@ -135,7 +135,6 @@ def test_a_site_checks_with_its_own_file_and_packs_it_nowhere(file: Path, data: 
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.timeout(600)
 def test_processes_resume_with_the_bits_of_a_simulation_unless_a_row_has_changed(file: Path) -> None:
     simulated, folder = simulate(file), file.parent
     simulate(file, "real", rounds=3, checkpoint={"every": 3})

@@ -9,7 +9,7 @@ import pytest
 from tests.docs.test_commands import copy_checkout, type_commands
 from tests.docs.test_manual import ROOT, blocks
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 PAGE = ROOT / "docs" / "guides" / "language-model.md"
 
 

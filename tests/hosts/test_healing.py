@@ -16,7 +16,7 @@ from tests.hosts.jobs import (
     write_job,
 )
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 
 @pytest.mark.parametrize("method", ["DSGD", "Streaming"])

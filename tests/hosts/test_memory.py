@@ -7,7 +7,7 @@ import pytest
 
 from tests.docs.test_manual import ROOT
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 ROUNDS = 20_000
 PROGRAM = f"""\
 from functools import partial

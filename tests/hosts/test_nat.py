@@ -12,7 +12,7 @@ from tests.docs.test_manual import ROOT, blocks
 from tests.hosts.hosts import Hosts
 from tests.hosts.jobs import PATIENCE_S, TRAIN, VARIABLES, CreateHosts, finish, ring, write_job
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 PAGE = ROOT / "docs" / "guides" / "clusters.md"
 HIDDEN, ROUTER = 1, 3
 

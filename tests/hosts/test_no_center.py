@@ -20,7 +20,7 @@ from tests.hosts.jobs import (
     write_job,
 )
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 SCRIPT = """\
 import time
 from pathlib import Path

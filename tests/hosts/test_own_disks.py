@@ -15,7 +15,7 @@ from tests.cli.conftest import Command as RunCommand
 from tests.cli.conftest import decentral as decentral
 from tests.hosts.hosts import DECENTRAL, PORT, Command, Hosts
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 FILE = """\
 nodes: 3

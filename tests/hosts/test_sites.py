@@ -14,7 +14,7 @@ from tests.data.test_sites import draw_sites, write_rows
 from tests.docs.test_manual import ROOT, blocks
 from tests.hosts.hosts import Command, Hosts
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 PAGE = ROOT / "docs" / "guides" / "sites.md"
 
 

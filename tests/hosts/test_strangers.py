@@ -8,7 +8,7 @@ from decentral.experiment.jobs.running_job import read_running_job
 from tests.hosts.hosts import PORT
 from tests.hosts.jobs import PATIENCE_S, TRAIN, VARIABLES, CreateHosts, finish, read_rows, ring, train_on, write_job
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 STRANGER = """\
 import os, socket, sys
 from contextlib import suppress

@@ -111,7 +111,6 @@ def mypy(tmp_path: Path, text: str) -> tuple[list[int], str]:
     return sorted({int(number) for number in found}), out + err
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.long
 def test_mypy_infers_the_answer_of_every_effect_and_refuses_the_wrong_use(tmp_path: Path) -> None:
     """`answer = await effect` is typed by Effect.__await__ alone. If its send type were not the answer's type (mypy

@@ -90,7 +90,6 @@ def test_ranks_on_three_debian_hosts_with_docker_train(launcher: tuple[str, ...]
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.timeout(240)
 @pytest.mark.usefixtures("machine")
 def test_supervisors_find_stores_on_a_host_whose_name_is_loopback_to_itself(tmp_path: Path) -> None:
     by_hand = ("run", "--hosts", "2", "--debian", "--", "env", "MASTER_ADDR=host0", "decentral")

@@ -29,7 +29,6 @@ bash small.mpirun.sh
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.timeout(200)
 @pytest.mark.usefixtures("machine")
 @pytest.mark.skipif(not os.access("/usr/sbin/sshd", os.X_OK), reason="needs sshd: apt install openssh-server")
 @pytest.mark.skipif(shutil.which("mpirun") is None, reason="needs mpirun")

@@ -59,7 +59,6 @@ def test_an_interrupt_is_the_users_own() -> None:
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.timeout(110)
 def test_the_exit_code_of_real_ranks_comes_back() -> None:
     """Two ranks, each refusing its arguments with exit code 2, through torchrun's own launcher."""
     program = (

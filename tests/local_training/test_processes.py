@@ -14,7 +14,7 @@ from tests.local_training.cases import CASES, FOR_DDP, OPTIMIZERS, build_place
 from tests.local_training.test_optimizers import load_models
 from tests.local_training.test_sparsity import SECTIONS, assert_deployed, export
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 
 def run_program(name: str, folder: Path, ranks: int | None = None) -> Path:

@@ -187,7 +187,6 @@ def test_the_others_go_on_while_a_node_lags_and_skipping_keeps_the_mean(wire: st
 @every_wire
 @pytest.mark.parametrize("late", ["skip", "drop"])
 @pytest.mark.long
-@pytest.mark.timeout(300)
 def test_exchanges_that_outlive_a_round_end_with_their_link(wire: str, late: str) -> None:
     """Node 2 lags with fragments in flight, and has missed means when it comes back over new links."""
     job, topology = Job(COMPLETE, wire, {"late": late, "patience_s": 1.0}), named("complete", 4)

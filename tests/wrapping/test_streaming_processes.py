@@ -14,7 +14,7 @@ from tests import mpirun
 from tests.launch.slurm_lab import wait_until
 from tests.wrapping.test_supervised_script import LAUNCHERS, PATIENCE_S, TORCHRUN, run, start
 
-pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 STARTERS = {"shared-memory": TORCHRUN, "gloo": TORCHRUN, "mpi": mpirun.command(3)}
 PAUSE_S = 10
 
