@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from copy import deepcopy
 from itertools import pairwise
@@ -25,6 +26,7 @@ from tests.laws.methods import build_settings
 
 NODES = PARTS = 2
 STEPS = 5
+NAMES = [name for name in METHODS if name != "ddp"]  # which has no class
 RATE = {"lr": 0.1, "momentum": 0.9}
 ORDERS = ("adapt-then-combine", "combine-then-adapt", "adapt-while-communicate")
 MORE: dict[str, object] = {
@@ -158,21 +160,49 @@ def stream_shards() -> None:
     optimizer = torch.optim.SGD(divide(model, "shards").parameters(), lr=0.1)
     algorithm = {"name": "streaming", "keep_optimizer": True}
     model, optimizer = decentral.wrap(model, optimizer, algorithm=algorithm, synchronize=False)
-    for step in optimizer.steps(40):
+    for step in range(40):
         (0 * compute_loss(model, dist.get_rank(), step)).backward()
         dist.barrier()  # a node that stood still would copy the other
         optimizer.step()
     torch.testing.assert_close(gather_parameters(model), mean, rtol=0, atol=1e-3)
 
 
+def run_loops_rank() -> None:
+    """The second rank of each node begins late, so its clock differs, and the first node is slow."""
+    decentral.init(ranks_per_node=PARTS)
+    for name in (name for name in NAMES if name == "dsgd" or class_of(name).is_asynchronous):
+        if class_of(name).works_on_request:  # refused
+            continue
+        model, passes = divide(build_model(), "shards"), []
+        model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), lr=0.01), algorithm=name)
+        for steps, seconds in ((10, None), (None, 1.0), (10, None)):
+            time.sleep(0.5 * (dist.get_rank() % PARTS))
+            for step in optimizer.steps(steps, seconds=seconds):
+                optimizer.zero_grad()
+                compute_loss(model, dist.get_rank(), step).backward()
+                time.sleep(0.03 * (dist.get_rank() == 0))
+                optimizer.step()
+                passes.append(step)
+        dist.all_gather_object(by_rank := [None] * NODES * PARTS, passes)
+        assert passes
+        assert by_rank[::PARTS] == by_rank[1::PARTS], name
+    decentral.shutdown()
+
+
+def assert_refused(model: nn.Module, name: str, reason: str) -> None:
+    with pytest.raises(ConfigError, match=reason):
+        decentral.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1), algorithm=build_settings(name)["algorithm"])
+
+
 def run_asynchronous_rank() -> None:
     decentral.init(ranks_per_node=PARTS)
-    for how, parameter in (("copies", "0.weight"), ("tensors", "2.bias")):
-        model = divide(build_model(), how)
-        for name in (name for name in METHODS if name != "ddp" and class_of(name).is_asynchronous):
-            algorithm = build_settings(name)["algorithm"]
-            with pytest.raises(ConfigError, match=f"found 2 copies of parameter {parameter} in a node"):
-                decentral.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1), algorithm=algorithm)
+    shards, copies, tensors = (divide(build_model(), how) for how in ("shards", "copies", "tensors"))
+    for name in NAMES:
+        if class_of(name).works_on_request:
+            assert_refused(shards, name, "the ranks of a node must compute together")
+        elif class_of(name).is_asynchronous:
+            assert_refused(copies, name, "found 2 copies of parameter 0.weight in a node")
+            assert_refused(tensors, name, "found 2 copies of parameter 2.bias in a node")
     stream_shards()
     decentral.shutdown()
 
@@ -205,6 +235,12 @@ def test_nodes_of_two_ranks_learn_what_undivided_ones_do(order: str, how: str) -
 @pytest.mark.processes
 def test_asynchronous_methods_take_shards_and_refuse_copies() -> None:
     start_ranks(run_asynchronous_rank)
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_the_ranks_of_a_node_have_the_same_passes_of_a_loop() -> None:
+    start_ranks(run_loops_rank)
 
 
 def test_the_reference_moves_and_differs_by_order() -> None:

@@ -25,7 +25,7 @@ from decentral.integrations.loop.settings import (
     resolve_plain_method,
     resolve_topology,
 )
-from decentral.integrations.loop.sharded_model import NormOverParts, check_no_copies
+from decentral.integrations.loop.sharded_model import NormOverParts, check_method_takes_shards
 from decentral.integrations.loop.trials import run_trials
 from decentral.integrations.loop.user_optimizer import UserOptimizer
 from decentral.interface.algorithm import Algorithm
@@ -105,8 +105,7 @@ class GossipPlan(Plan):
         weight = samples[world.rank] * len(samples) / sum(samples)
         peer = self.node_plan.build_peer(world.rank, flat.layout, weight)
         if (shared_by := world.ranks_per_node) > 1:
-            first = world.rank * shared_by
-            add_up = build_sum_over_ranks(range(first, first + shared_by))
+            add_up = build_sum_over_ranks(world.node_ranks)
             peer.compute_norm = NormOverParts(flat.parameters, flat.layout, shared_by, add_up)
         counts.follow(number, driver.watch, neighbors)
         explain_loss = partial(counts.explain_loss, number=number, neighbors=neighbors)
@@ -149,8 +148,8 @@ class Planner:
         keys, space = MethodKeys(type(method).__name__), Space.of(flat.x, flat.layout)
         with prefix_errors_with_key():
             self._check_loop(method, synchronize)
-            if method.is_asynchronous and self._world.ranks_per_node > 1 and nodes > 1:
-                check_no_copies(flat.parameters, flat.layout, self._world.ranks_per_node, type(method).__name__)
+            if self._world.ranks_per_node > 1:
+                check_method_takes_shards(method, flat.parameters, flat.layout, self._world.ranks_per_node)
             plan = plan_node(
                 method,
                 nodes,
@@ -195,12 +194,6 @@ class Planner:
             raise ConfigError(
                 f"found synchronize=False; {type(method).__name__} assumes that all first models are equal: leave "
                 "synchronize at True, or take choco with start: zero",
-                ("algorithm",),
-            )
-        if self._world.ranks_per_node > 1 and method.needs_whole_model:
-            raise ConfigError(
-                f"{type(method).__name__} with these options needs whole parameters, and this rank has parts; "
-                "use another method or variant for models that are divided over ranks",
                 ("algorithm",),
             )
 

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import ConfigError
+from decentral.interface.algorithm import Algorithm
 from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.peer import Layout
 from decentral.runtime.parameter_views import ParameterCopies
@@ -40,18 +41,33 @@ def check_shards(model: nn.Module, first_rank: int, ranks_per_node: int) -> None
             )
 
 
-def check_no_copies(parameters: Sequence[nn.Parameter], layout: Layout, ranks_per_node: int, method: str) -> None:
-    """Check that each number is on one rank of the node, since an asynchronous `method` mixes each at other times.
+def check_method_takes_shards(
+    method: Algorithm, parameters: Sequence[nn.Parameter], layout: Layout, ranks_per_node: int
+) -> None:
+    """Check that each rank of a node can run a method on its own shards.
 
     Raises:
-        ConfigError: several ranks have a copy of a parameter, as with HSDP or tensor parallelism.
+        ConfigError: the method needs whole parameters, or would part the ranks' steps or their copies of a parameter.
     """
+    name = type(method).__name__
+    if method.needs_whole_model:
+        raise ConfigError(
+            f"{name} with these options needs whole parameters, and this rank has parts; use another method or variant "
+            "for models that are divided over ranks",
+            ("algorithm",),
+        )
+    if method.works_on_request:
+        raise ConfigError(
+            f"with {name} a rank computes when a token or a job reaches it, but the ranks of a node must compute "
+            "together; use a gossip method for models that are divided over ranks",
+            ("algorithm",),
+        )
     for parameter, block in zip(parameters, layout, strict=True):
-        if (copies := ranks_per_node // count_parts(parameter)) > 1:
+        if method.is_asynchronous and (copies := ranks_per_node // count_parts(parameter)) > 1:
             raise ConfigError(
-                f"found {copies} copies of parameter {block.name} in a node, which would drift apart, since {method} "
-                "is asynchronous; divide the model over all ranks of a node with fully_shard, or use a method in "
-                "rounds, such as streaming with a `schedule`",
+                f"found {copies} copies of parameter {block.name} in a node, which would drift apart, since {name} is "
+                "asynchronous; divide the model over all ranks of a node with fully_shard, or use a method in rounds, "
+                "such as streaming with a `schedule`",
                 ("algorithm",),
             )
 

@@ -2,6 +2,8 @@
 
 The calls of a script follow each other on the job's steps: two of `steps(100)` are steps 0 to 99 and 100 to 199. What
 is done already, after a load or a return, is skipped, so a script can always run from its top.
+
+Ranks that share a node's model must have the same passes. So they go by the largest of their clocks and counts.
 """
 
 import logging
@@ -23,6 +25,7 @@ from decentral.integrations.loop.round_progress import RoundProgress
 from decentral.integrations.loop.schedulers import FollowedScheduler, find_schedulers
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
+from decentral.runtime.launch.node_group import build_max_over_ranks
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import NO_END
 from decentral.runtime.step_total import StepTotal
@@ -53,6 +56,7 @@ class StepLoop:
         self._schedulers: list[FollowedScheduler] = []
         self._kept: dict[str, Any] = {}  # shared state, while the script catches up with the job
         self._has_warned = False
+        self._max_in_node = build_max_over_ranks(world.node_ranks)
         rounds.shared["steps"] = self
 
     @property
@@ -62,7 +66,7 @@ class StepLoop:
             return self._rounds.round
         if not self._rounds.is_in_loop:
             return self._finished_steps + self._rounds.step_count - self._step_count
-        total = self._budget.total if self._total is None else self._total.total
+        total = self._budget.total if self._total is None or self._world.ranks_per_node > 1 else self._total.total
         step = self._budget.first + total // self._nodes
         return step if self._budget.seconds is not None else min(step, max(self._budget.end, self._budget.first))
 
@@ -203,7 +207,7 @@ class StepLoop:
         budget, round = self._budget, self._rounds.round
         if budget.seconds is not None and round >= budget.end:
             # All nodes must end in one round: they compare clocks whenever about half of the time left has passed.
-            rows = [[monotonic() - self._began]]
+            rows = [[self._agree_on_spent_s()]]
             with suppress(LostMeetingError):  # then each node ends by its own clock
                 rows = self._driver.gather({self._world.rank: rows[0]})
             spent_s, made = max(row[0] for row in rows if not isnan(row[0])), round - budget.first
@@ -216,16 +220,23 @@ class StepLoop:
         if self._total is None:
             self._total = StepTotal(self._world, self._run_index, str(budget.call), self._nodes, budget.total)
         self._rounds.start_segment()
-        if self.job_step < budget.end if budget.seconds is None else monotonic() - self._began < budget.seconds:
+        self._agree_on_total(self._total)
+        if self.job_step < budget.end if budget.seconds is None else self._agree_on_spent_s() < budget.seconds:
             return True
         total, self._total = self._total, None
         total.close(self._world.transport.patience_s)
-        budget.total = total.total
+        self._agree_on_total(total)
         self._rounds.drain()
         if budget.seconds is not None:
             total.update()
-            budget.total = total.total
+            self._agree_on_total(total)
         return False
+
+    def _agree_on_spent_s(self) -> float:
+        return self._max_in_node(monotonic() - self._began)
+
+    def _agree_on_total(self, total: StepTotal) -> None:
+        self._budget.total = int(self._max_in_node(total.total))
 
     def _pass(self) -> Iterator[int]:
         rounds = self._rounds

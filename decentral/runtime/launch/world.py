@@ -166,6 +166,11 @@ class World:
         """Whether ranks connect with more than their neighbors, also if nothing needs that."""
         return self.one_machine and self.size <= MOST_IN_PAIRS
 
+    @property
+    def node_ranks(self) -> range:
+        """The ranks of the job that share this node's model."""
+        return range(self.rank * self.ranks_per_node, (self.rank + 1) * self.ranks_per_node)
+
     def select_counterparts(self, ranks_per_node: int) -> "World":
         """Return the world of those ranks that hold the same part of each node's model, numbered by node.
 
