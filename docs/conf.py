@@ -8,6 +8,7 @@ from decentral import __version__
 project, release = "decentral", __version__
 extensions = ["myst_parser"]
 myst_heading_anchors = 4
+smartquotes = False  # they would turn the two hyphens of a flag into a dash
 html_theme, html_title = "furo", f"decentral {release}"
 html_static_path, html_css_files = ["site.css"], ["site.css"]
 html_show_copyright = html_copy_source = False

@@ -27,6 +27,7 @@ def describe_command(command: Any, words: str) -> Iterator[str]:
             continue
         names = [name if name.startswith("-") else name.upper() for name in parameter.opts]
         is_shown = isinstance(parameter.default, str | int | float) and not isinstance(parameter.default, bool)
+        is_shown &= parameter.default != ""
         default = "**required**" if parameter.required else f"`{parameter.default}`" if is_shown else ""
         meaning = " ".join((getattr(parameter, "help", None) or "").split()).replace("|", r"\|")
         rows.append(f"| `{'`, `'.join(names)}` | {default} | {meaning} |")
