@@ -250,7 +250,7 @@ def test_the_reference_moves_and_differs_by_order() -> None:
 
 def test_an_undivided_model_of_several_ranks_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"found ranks_per_node=2 and parameter 0\.weight, which is not divided"):
-        check_shards(build_model(), 0, 2)
+        check_shards(build_model(), range(2))
 
 
 if __name__ == "__main__":

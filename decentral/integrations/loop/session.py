@@ -88,8 +88,8 @@ class Session:
         optimizer = read_optimizer(optimizer)
         self._check_arguments(model, optimizer, buffers, samples)
         self._check_survival()
-        if (shared_by := self.world.ranks_per_node) > 1:
-            check_shards(model, self.world.rank * shared_by, shared_by)
+        if self.world.ranks_per_node > 1:
+            check_shards(model, self.world.node_ranks)
         else:
             check_not_data_parallel(model, optimizer)
         beside = self._end_earlier_stage(model, optimizer)

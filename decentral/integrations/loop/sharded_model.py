@@ -17,21 +17,18 @@ from decentral.runtime.parameter_views import ParameterCopies
 from decentral.runtime.shards import count_parts, get_shard
 
 
-def check_shards(model: nn.Module, first_rank: int, ranks_per_node: int) -> None:
+def check_shards(model: nn.Module, node_ranks: Sequence[int]) -> None:
     """Check that all parameters are divided over the ranks of this node, and over no others.
-
-    Args:
-        first_rank: rank of the node's first process in the job.
 
     Raises:
         ConfigError: a parameter is not.
     """
-    own = set(range(first_rank, first_rank + ranks_per_node))
+    own = set(node_ranks)
     for name, parameter in model.named_parameters():
         mesh = getattr(parameter, "device_mesh", None)
         if mesh is None:
             raise ConfigError(
-                f"found ranks_per_node={ranks_per_node} and parameter {name}, which is not divided over ranks; call "
+                f"found ranks_per_node={len(own)} and parameter {name}, which is not divided over ranks; call "
                 "fully_shard on the whole model before decentral.wrap, or leave ranks_per_node out of decentral.init"
             )
         if not (ranks := set(mesh.mesh.flatten().tolist())) <= own:
