@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -18,7 +18,13 @@ from decentral.runtime.transport.mpi_windows import Window
 _UNSENT: list["MPILink"] = []
 """Closed links whose memory must be kept."""
 _TAG_STRIDE = 1 << 12
-"""Distance between the tags of one run, which has one for each size of the receives that it posts ahead."""
+"""Distance between the tags of one run, which has one for each size of its receives."""
+
+
+class _Receive(NamedTuple):
+    buffer: Tensor
+    request: Any
+    tag: int
 
 
 class MPILink(Link):
@@ -40,10 +46,12 @@ class MPILink(Link):
         self._window = window
         self._context, self._neighbor, self._tag = mpi_context, neighbor, tag
         self._incoming, self._outgoing = FrameBound(largest), FrameBound(largest)
+        self._is_bounded = largest > 0
+        self._size_tags = (mpi_context.largest_tag // _TAG_STRIDE - 2) | 1  # odd, since frames are aligned
         self._sends: dict[tuple[int, int], Any] = {}  # by the frame's address and tag
         self._puts: dict[int, Any] = {}  # by the frame's address
-        self._receives: dict[int, tuple[Tensor, Any]] = {}  # by the buffer's address
-        self._free: dict[int, list[int]] = {}  # by size, buffers that nothing is received into
+        self._receives: dict[int, _Receive] = {}  # by the buffer's address
+        self._free: dict[tuple[int, int], list[int]] = {}  # by size and tag, buffers that nothing is received into
         self._ahead: deque[int] = deque()  # buffers posted before their exchange began
         self._active: set[int] = set()  # buffers that MPI may write to
         self._posted: deque[int] = deque()  # buffers that wait for messages
@@ -55,11 +63,11 @@ class MPILink(Link):
             self._ahead.clear()  # they stay active until the link is closed
         with self._context.translate_errors():
             if incoming:
-                address = self._ahead.popleft() if self._ahead else self._receive(incoming)
-                requests.append(self._receives[address][1])
+                address = self._ahead.popleft() if self._ahead else self._receive_frame(incoming)
+                requests.append(self._receives[address].request)
             if outgoing is not None:
                 self._outgoing.fit(outgoing.numel())
-                requests.append(self._send(outgoing, self._choose_tag(self._outgoing)))
+                requests.append(self._send(outgoing, self._choose_tag(self._outgoing, outgoing.numel())))
         if overlapped:
             self._context.overlap(+1)
         return partial(self._finish, requests, address, incoming, overlapped)
@@ -100,15 +108,16 @@ class MPILink(Link):
         self._incoming = FrameBound(0)  # messages are received one by one
         with self._context.translate_errors():
             while len(self._posted) < self._depth:
-                self._posted.append(self._receive(size))
-            buffer, request = self._receives[self._posted[0]]
+                self._posted.append(self._receive(size, self._tag))
+            buffer, request, _ = self._receives[self._posted[0]]
             if not request.Test():
                 return None
         self._active.discard(self._posted.popleft())
         return buffer
 
-    def _choose_tag(self, bound: FrameBound) -> int:
-        return self._tag + bound.growths * _TAG_STRIDE
+    def _choose_tag(self, bound: FrameBound, size: int) -> int:
+        # Open MPI writes a long message beyond the end of a short buffer, so frames of other sizes have other tags.
+        return self._tag + (bound.growths if self._is_bounded else 1 + size % self._size_tags) * _TAG_STRIDE
 
     def _send(self, frame: Tensor, tag: int) -> Any:
         key = frame.data_ptr(), tag
@@ -117,17 +126,18 @@ class MPILink(Link):
         self._sends[key].Start()
         return self._sends[key]
 
-    def _receive(self, size: int) -> int:
-        size = max(size, self._incoming.nbytes)
-        free = self._free.setdefault(size, [])
+    def _receive_frame(self, size: int) -> int:
+        return self._receive(max(size, self._incoming.nbytes), self._choose_tag(self._incoming, size))
+
+    def _receive(self, size: int, tag: int) -> int:
+        free = self._free.setdefault((size, tag), [])
         if not free:
             buffer = torch.zeros(size, dtype=torch.uint8)
-            tag = self._choose_tag(self._incoming)
             request = self._context.comm.Recv_init(describe_bytes(buffer), self._neighbor, tag)
-            self._receives[buffer.data_ptr()] = buffer, request
+            self._receives[buffer.data_ptr()] = _Receive(buffer, request, tag)
             free.append(buffer.data_ptr())
         address = free.pop()
-        self._receives[address][1].Start()
+        self._receives[address].request.Start()
         self._active.add(address)
         return address
 
@@ -140,19 +150,19 @@ class MPILink(Link):
         if address is None:
             return None
         self._active.discard(address)
-        return self._receives[address][0][:size]
+        return self._receives[address].buffer[:size]
 
     def release(self, frame: Tensor) -> None:
         address = frame.data_ptr()
-        buffer, _ = self._receives[address]
-        self._free[buffer.numel()].append(address)
+        buffer, _, tag = self._receives[address]
+        self._free[buffer.numel(), tag].append(address)
         if self._incoming.nbytes:
-            self._ahead.append(self._receive(self._incoming.nbytes))
+            self._ahead.append(self._receive_frame(self._incoming.nbytes))
 
     def close(self) -> None:
         with suppress(BrokenLinkError), self._context.translate_errors():  # the neighbor may be gone
             for address in self._active:
-                request = self._receives[address][1]
+                request = self._receives[address].request
                 request.Cancel()
                 request.Wait()
             if not all(request.Test() for request in (*self._sends.values(), *self._puts.values())):

@@ -102,6 +102,7 @@ class MPIContext:
                 f"mpi4py has loaded {self._mpi.get_vendor()[0]}, another MPI than the launcher's; "
                 f"{USE_LAUNCHERS_MPI}; {_WITHOUT_MPI}"
             )
+        self.largest_tag: int = world.Get_attr(self._mpi.TAG_UB)
         self.comm = world.Dup()
         self.comm.Set_errhandler(self._mpi.ERRORS_RETURN)  # a lost rank raises an exception instead of ending the job
         self._overlapping = 0
