@@ -3,6 +3,7 @@
 The experiment is simulated; other tests show that `decentral train` has the simulator's bits.
 """
 
+from threading import Event
 from typing import Any
 from unittest.mock import patch
 
@@ -95,7 +96,9 @@ def train_with_a_restart(prepared: PreparedRun, settings: dict[str, Any]) -> lis
         states, script.batches.taken = saved[session.world.rank]
         for part, state in zip(script.parts, states, strict=True):
             part.load_state_dict(state)
-        script.train(1)  # which is skipped; its messages made streams take their own weights for other ones
+        loaded = flat_parameters(script.model)
+        script.train(1)  # which is skipped
+        assert torch.equal(flat_parameters(script.model), loaded)
         script.train(ROUNDS - 1)
         return flat_parameters(script.model), script.average(), script.scheduler.last_epoch
 
@@ -122,6 +125,25 @@ def test_a_method_trains_saves_and_resumes_as_in_an_experiment(name: str) -> Non
     ours, theirs = averages[0] - start, (expected[0] if is_hub else torch.stack(expected).mean(0)) - start
     assert torch.cosine_similarity(ours, theirs, dim=0) > 0.2
     assert 0.1 < ours.norm() / theirs.norm() < 5
+
+
+@pytest.mark.filterwarnings("ignore:.*so it is skipped")
+@pytest.mark.parametrize("first", range(2))
+def test_ranks_that_saved_different_steps_skip_the_same_loops(first: int) -> None:
+    settings = choose_settings("streaming")
+    prepared, has_begun = prepare_run(settings), Event()
+
+    def job(session: Session) -> int:
+        script, rank = Script(session, prepared, settings), session.world.rank
+        script.optimizer.loop.job_step = SAVED_AT - rank % 2  # as after a `break` in the last step
+        has_begun.wait(0 if rank == first else 0.2)
+        script.train(SAVED_AT)
+        has_begun.set()
+        script.train(ROUNDS - SAVED_AT)
+        script.average()
+        return script.optimizer.loop.job_step
+
+    assert in_sessions(job, NODES, wire=WIRE) == [ROUNDS] * NODES
 
 
 @pytest.mark.parametrize("name", REFUSALS)

@@ -56,6 +56,7 @@ class StepLoop:
         self._schedulers: list[FollowedScheduler] = []
         self._kept: dict[str, Any] = {}  # shared state, while the script catches up with the job
         self._has_warned = False
+        self._is_skipping = not world.returns  # until the first loop that is not done already
         self._max_in_node = build_max_over_ranks(world.node_ranks)
         rounds.shared["steps"] = self
 
@@ -152,7 +153,7 @@ class StepLoop:
             if steps and step >= self._budget.end and not self._has_warned and not rounds.has_just_returned:
                 self._warn(
                     f"optimizer.steps({steps}) stands for steps {start} to {start + steps - 1}, and the loaded state "
-                    f"has {step} done, so it is skipped; that is right if a run from step 0 makes the same calls"
+                    f"has {step} done, so it is skipped; a resumed script must begin with its first epoch again"
                 )
         self._find_schedulers(scheduler, optimizers, step)
         began = self._began
@@ -217,6 +218,11 @@ class StepLoop:
 
     def _has_own_step(self) -> bool:
         budget = self._budget
+        self._is_skipping = self._is_skipping and self._agree_on_skip()
+        if self._is_skipping:  # without a segment, in which messages and outer steps would move the model
+            budget.first = max(budget.first, budget.end)
+            self._rounds.drain()
+            return False
         if self._total is None:
             self._total = StepTotal(self._world, self._run_index, str(budget.call), self._nodes, budget.total)
         self._rounds.start_segment()
@@ -231,6 +237,15 @@ class StepLoop:
             total.update()
             self._agree_on_total(total)
         return False
+
+    def _agree_on_skip(self) -> bool:
+        """Return whether the loop is done already. The first rank to ask decides, since saved steps may differ."""
+        budget = self._budget
+        is_done = budget.seconds is None and budget.first >= budget.end
+        with suppress(RuntimeError):
+            store = self._world.run_store(self._run_index, "skipped loops")
+            is_done = store.compare_set(str(budget.call), "", str(is_done)) == b"True"
+        return bool(self._max_in_node(int(is_done)))
 
     def _agree_on_spent_s(self) -> float:
         return self._max_in_node(monotonic() - self._began)
