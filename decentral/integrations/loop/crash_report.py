@@ -46,6 +46,8 @@ class CrashReport:
             error = self._counts.explain_lost_collective(lost, range(self._nodes)) or error
         if self._is_supervised:
             raise SystemExit(self._report_to_supervisor(error))  # Python's own exit code would be 1 for all errors
+        if self._world.mpi_context is not None and not self._world.transport.survive:
+            self._world.mpi_context.abort_at_exit()
         if isinstance(error, BrokenCollectiveError) and not self._claim_report(error.exit_code):
             sleep(LINGER_S)
             return

@@ -119,6 +119,12 @@ class MPIContext:
         """End MPI in this process; all ranks call this together."""
         self._mpi.Finalize()
 
+    def abort_at_exit(self) -> None:
+        """Let the end of this process end the job. MPI would otherwise wait there for ranks that wait for this one."""
+        from mpi4py.run import set_abort_status
+
+        set_abort_status(1)
+
     def wait(self, requests: Sequence[Any], timeout_s: float) -> None:
         """Wait until all requests are complete.
 
