@@ -1,6 +1,7 @@
 """Errors that a user can fix, each with an exit code and one line: what was found, what is required, what to do."""
 
 import errno
+import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from difflib import SequenceMatcher
@@ -8,6 +9,8 @@ from pathlib import Path
 
 from decentral.synonyms import MISSING, SHORT_OPTIMIZERS, SYNONYMS, simplify_name
 
+_LIBRARIES = ("decentral", "torch", "contextlib")
+"""Packages whose frames lie between the user's line and a warning."""
 MIN_SIMILAR = 3
 """Least length of a synonym for which a similar name is taken."""
 MIN_TWO_TYPOS = 9
@@ -147,6 +150,14 @@ def build_error(text: str, exit_code: int) -> DecentralError:
 
 class Notice(UserWarning):
     """Information about how an input was read: issued by `warnings.warn` and printed as a plain line, not an error."""
+
+
+def find_stack_level() -> int:
+    """Return the `stacklevel` at which a warning of the caller names the user's line."""
+    frame, level = sys._getframe(1), 1
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in _LIBRARIES:
+        frame, level = frame.f_back, level + 1
+    return level
 
 
 def suggest_name(name: str, known: Iterable[str], *, loosely: bool = False) -> str:

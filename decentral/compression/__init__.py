@@ -13,7 +13,7 @@ from decentral.compression.random_key import RandomKey
 from decentral.config import compression as config
 from decentral.config.options import InFile
 from decentral.config.section import Section
-from decentral.errors import Notice
+from decentral.errors import Notice, find_stack_level
 from decentral.interface.fused import DTYPES
 
 __all__ = [
@@ -81,7 +81,7 @@ def check_gpu_support(compression: CompressorSpec, compressor: Compressor, devic
         f"{to_section(compression).name} compresses on the CPU, which is slow for a model on {device}; there are CUDA "
         f"kernels for float32 and {', '.join(list_gpu_compressors())}, with default options",
         Notice,
-        stacklevel=2,
+        stacklevel=find_stack_level(),
     )
 
 

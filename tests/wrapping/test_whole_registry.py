@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR
 
 from decentral.config.registry import METHODS, class_of
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, Notice
 from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.run import simulate
 from decentral.experiment.training.objective import flat_parameters
@@ -144,6 +144,15 @@ def test_ranks_that_saved_different_steps_skip_the_same_loops(first: int) -> Non
         return script.optimizer.loop.job_step
 
     assert in_sessions(job, NODES, wire=WIRE) == [ROUNDS] * NODES
+
+
+def test_a_notice_names_the_line_of_the_script(session: Session) -> None:
+    model = torch.nn.Linear(2, 2)
+    _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), 0.1), algorithm="streaming")
+    optimizer.loop.job_step = SAVED_AT
+    with pytest.warns(Notice, match="must begin with its first epoch") as caught:
+        assert not [*optimizer.steps(SAVED_AT)]
+    assert [each.filename for each in caught] == [__file__]
 
 
 @pytest.mark.parametrize("name", REFUSALS)

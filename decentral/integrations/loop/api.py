@@ -14,7 +14,7 @@ import networkx as nx
 from torch import nn
 from torch.optim import Optimizer
 
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.batch_agreement import agree_between_steps
 from decentral.integrations.loop.crash_report import CrashReport
 from decentral.integrations.loop.joining import Joined
@@ -82,7 +82,7 @@ def init(
         section = resolve_transport(transport, **timeouts, emulate=read_emulation(os.environ))
     launched = detect_launcher()
     if (warning := describe_separate_jobs(launched)) is not None and (launched is None or launched.rank == 0):
-        warnings.warn(warning, stacklevel=2)
+        warnings.warn(warning, stacklevel=find_stack_level())
     world = World.single_rank(section) if launched is None else World.join(launched, section, launched.size, 0, None)
     _overrides = Overrides.of_job(world)
     _log = None if _overrides.measurement is None else StepLog.open(world, _overrides.measurement)

@@ -10,7 +10,7 @@ from weakref import WeakSet
 from torch import nn
 from torch.optim import Optimizer
 
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.round_progress import RoundProgress
 from decentral.runtime.launch.world import World
 
@@ -68,7 +68,7 @@ def load_algorithm_state(model: Checkpointed, _: Optimizer, state: dict[str, Any
         try:
             model.load_state_dict(saved)
         except ConfigError as error:
-            warnings.warn(f"the algorithm starts anew from the loaded weights: {error}", stacklevel=2)
+            warnings.warn(f"the algorithm starts anew from the loaded weights: {error}", stacklevel=find_stack_level())
 
 
 def _find_caller() -> FrameType | None:

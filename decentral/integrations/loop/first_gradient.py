@@ -7,6 +7,7 @@ from math import isfinite, sqrt
 import torch
 from torch import Tensor
 
+from decentral.errors import find_stack_level
 from decentral.interface.double_precision import copy_to_host, squared_norm
 from decentral.runtime.launch.world import World
 
@@ -36,7 +37,7 @@ class FirstGradientCheck:
         self._store.set(str(self._node), self._own)
         self._is_compared |= norm == 0 or not isfinite(norm)
         if norm == 0:
-            warnings.warn(NO_GRADIENT, stacklevel=5)
+            warnings.warn(NO_GRADIENT, stacklevel=find_stack_level())
 
     def compare(self) -> None:
         """Compare node 0's gradient with those of its neighbors as soon as all are recorded."""
@@ -48,7 +49,7 @@ class FirstGradientCheck:
             warnings.warn(
                 f"nodes 0 and {alike[0]} computed the same first gradient, so they seem to train on the same samples; "
                 "give each node its own, such as by DistributedSampler(data, decentral.size(), decentral.rank())",
-                stacklevel=5,
+                stacklevel=find_stack_level(),
             )
 
 

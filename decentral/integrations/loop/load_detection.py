@@ -12,6 +12,7 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn
 
+from decentral.errors import find_stack_level
 from decentral.integrations.loop.flat_model import FlatModel
 from decentral.runtime.bitwise_equality import to_bytes
 
@@ -88,7 +89,7 @@ class LoadDetector:
             warnings.warn(
                 "weights were loaded after consecutive steps, so the loading counts as part of the step, as clamping "
                 "does; for the algorithm to start anew from them, leave one step without a load before",
-                stacklevel=2,
+                stacklevel=find_stack_level(),
             )
         return Load.NOTHING if self._follows_load else load
 

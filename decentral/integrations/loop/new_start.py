@@ -16,7 +16,7 @@ from time import monotonic
 import torch
 from torch import Tensor
 
-from decentral.errors import ConfigError, Notice
+from decentral.errors import ConfigError, Notice, find_stack_level
 from decentral.integrations.loop.first_gradient import fingerprint
 from decentral.integrations.loop.flat_model import FlatModel
 from decentral.integrations.loop.load_detection import Load, LoadDetector
@@ -138,7 +138,7 @@ class NewStart(RoundObserver):
                 warnings.warn(
                     f"node {self.world.rank} has loaded the algorithm's state of other weights than its model has, so "
                     "the algorithm starts anew from these; to resume, load the weights that were saved with it",
-                    stacklevel=2,
+                    stacklevel=find_stack_level(),
                 )
         self.loads.has_news = False
 
@@ -167,7 +167,7 @@ class NewStart(RoundObserver):
                 f"ranks have different weights since some were loaded or changed, and the algorithm needs one start; "
                 f"all go on from {start}",
                 Notice,
-                stacklevel=2,
+                stacklevel=find_stack_level(),
             )
         is_source = self.world.rank in sources
         return self.compute_mean(weights if is_source else torch.zeros_like(weights), float(is_source))

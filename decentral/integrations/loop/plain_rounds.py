@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decentral.errors import find_stack_level
 from decentral.integrations.loop.ddp_reducer import DDPReducer
 from decentral.integrations.loop.first_gradient import NO_GRADIENT
 from decentral.integrations.loop.flat_model import FlatModel
@@ -104,7 +105,7 @@ class PlainRounds(RoundProgress):
 
     def answer_gradient(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
         if self.round == 0 and all(parameter.grad is None for parameter in self._model.parameters):
-            warnings.warn(NO_GRADIENT, stacklevel=4)
+            warnings.warn(NO_GRADIENT, stacklevel=find_stack_level())
         self.node.check_kept_gradients()
         if self.node.takes_step and self._reducer is not None:
             self._reducer.finish()  # before the observer waits for other ranks, whose backward pass may wait for this

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decentral.errors import ConfigError, LostNeighborError
+from decentral.errors import ConfigError, LostNeighborError, find_stack_level
 from decentral.integrations.loop.round_progress import RoundProgress
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.step_counts import poll
@@ -74,7 +74,7 @@ def compare_arguments(
     if found := _find_difference(own_settings, first["optimizer"]):
         warnings.warn(
             f"node {world.rank} has an optimizer with {found}; methods expect the same settings on every node",
-            stacklevel=4,
+            stacklevel=find_stack_level(),
         )
 
 
@@ -125,4 +125,4 @@ def compare_progress(
     for index, (name, advice) in enumerate(PROGRESS):
         if (other := next((number for number in others if rows[number][index] != own[index]), None)) is not None:
             found = f"node {other} is at {name} {rows[other][index]:g}, node {first} at {own[index]:g}"
-            warnings.warn(f"{found}; {advice}", stacklevel=4)
+            warnings.warn(f"{found}; {advice}", stacklevel=find_stack_level())

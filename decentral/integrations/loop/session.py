@@ -15,7 +15,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.data_parallel import check_not_data_parallel
 from decentral.integrations.loop.first_gradient import fingerprint
 from decentral.integrations.loop.flat_model import FlatModel
@@ -199,7 +199,7 @@ class Session:
             warnings.warn(
                 f"node {self.world.rank} had trained its model before and now starts from node 0's; load checkpoints "
                 "after decentral.wrap, or give it synchronize=False",
-                stacklevel=4,
+                stacklevel=find_stack_level(),
             )
 
     def _check_arguments(self, model: nn.Module, optimizer: Optimizer, buffers: str, samples: int | None) -> None:

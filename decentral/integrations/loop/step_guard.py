@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.flat_model import FlatModel
 from decentral.integrations.loop.inner_optimizers import list_nested_optimizers
 from decentral.integrations.loop.optimizer import GossipOptimizer
@@ -62,7 +62,7 @@ class StepGuard:
             warnings.warn(
                 f"another optimizer, {name}, trains {len(names)} parameters that were unfrozen after decentral.wrap, "
                 f"such as {names[0]}, and that nodes do not exchange; wrap it too: decentral.wrap(model, optimizer)",
-                stacklevel=5,
+                stacklevel=find_stack_level(),
             )
 
 

@@ -20,7 +20,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, Notice
+from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, Notice, find_stack_level
 from decentral.integrations.loop.round_progress import RoundProgress
 from decentral.integrations.loop.schedulers import FollowedScheduler, find_schedulers
 from decentral.runtime.drivers.rank import RankDriver
@@ -180,7 +180,7 @@ class StepLoop:
     def _warn(self, text: str) -> None:
         self._has_warned = True
         if self._world.rank == 0:
-            warnings.warn(text, Notice, stacklevel=2)
+            warnings.warn(text, Notice, stacklevel=find_stack_level())
 
     def _has_step(self) -> bool:
         """Prepare the next step; return False once the job has spent the budget, and nothing is in flight."""

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from decentral.errors import ConfigError, ExcludedNodeError, LostNeighborError, Notice
+from decentral.errors import ConfigError, ExcludedNodeError, LostNeighborError, Notice, find_stack_level
 from decentral.integrations.loop.data_parallel import check_not_private, check_not_within_ddp
 from decentral.integrations.loop.distributed_checkpoint import (
     CHECKPOINTED,
@@ -100,7 +100,7 @@ class WrappedModel:
             warnings.warn(
                 f"{found} and other buffers stay each node's own, while parameters are averaged; "
                 'use GroupNorm, or buffers="average" to average them in decentral.evaluate_averaged',
-                stacklevel=5,
+                stacklevel=find_stack_level(),
             )
 
     def _on_forward(self) -> None:
@@ -119,7 +119,7 @@ class WrappedModel:
             warnings.warn(
                 f"the optimizer's state was loaded and that of {self.plan.description} was not, so it starts anew; "
                 "load it by decentral.load_state_dict",
-                stacklevel=6,
+                stacklevel=find_stack_level(),
             )
         self._loaded.clear()
         if not self._has_begun:
@@ -140,7 +140,7 @@ class WrappedModel:
                 f"nodes do not exchange {len(names)} of the model's parameters, which require gradients but are not in "
                 f"its optimizer: {', '.join(names[:3])}{', ...' * (len(names) > 3)}",
                 Notice,
-                stacklevel=7,
+                stacklevel=find_stack_level(),
             )
 
     def _on_save(self) -> None:
@@ -242,12 +242,15 @@ class WrappedModel:
         if node > 0 or self.world.size == 1 or rounds.is_plain or self.world.returns or self.driver.bytes_sent[node]:
             return
         if rounds.round:
-            warnings.warn(f"nodes exchanged nothing in {rounds.round} steps of {self.plan.description}", stacklevel=5)
+            warnings.warn(
+                f"nodes exchanged nothing in {rounds.round} steps of {self.plan.description}",
+                stacklevel=find_stack_level(),
+            )
         elif rounds.is_running:
             warnings.warn(
                 "the model was run in training, but step() of the optimizer that decentral.wrap returned was never "
                 "called, so nodes exchanged nothing",
-                stacklevel=5,
+                stacklevel=find_stack_level(),
             )
 
 

@@ -9,7 +9,7 @@ from typing import Any, cast
 from decentral import config
 from decentral.config import KeyPath
 from decentral.config.user_code import call_user_function, import_function, validate_options
-from decentral.errors import ConfigError, Notice, locate_at
+from decentral.errors import ConfigError, Notice, find_stack_level, locate_at
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.guarantees import EVERYTHING, Guarantee, Part, check_parts
 from decentral.interface.optimizer import OptimizerFactory
@@ -90,7 +90,11 @@ def check_mixing_weights(algorithm: Algorithm | None, section: config.Topology, 
             continue
         if algorithm.passes_tokens:  # release 0.1 ignored them
             walk = f"{name} with kernel: {cast(Any, algorithm).kernel}"
-            warnings.warn(f"topology.{key} changes nothing for {walk}; only weighted uses it", Notice, stacklevel=2)
+            warnings.warn(
+                f"topology.{key} changes nothing for {walk}; only weighted uses it",
+                Notice,
+                stacklevel=find_stack_level(),
+            )
             continue
         raise ConfigError(f"found {value}; {name} uses no mixing weights: leave {key} out", (*section.path, key))
 
@@ -160,14 +164,14 @@ def warn_of_bias(algorithm: Algorithm | None, experiment: config.Experiment, is_
         warnings.warn(
             f"{name} with {why}: nodes hold different data ({', '.join(causes)}), and the model will be biased to that "
             f"of fast nodes; {UNBIASED_METHODS}",
-            stacklevel=3,
+            stacklevel=find_stack_level(),
         )
 
 
 def report_equal_weighting(algorithm: Algorithm | None, samples: Sequence[int]) -> None:
     """Report that a method weights nodes equally, if their numbers of training `samples` clearly differ."""
     if max(samples) > UNEVEN_RATIO * min(samples) and not (algorithm and algorithm.weighs_samples):
-        warnings.warn(EQUAL_WEIGHTING_NOTICE, Notice, stacklevel=2)
+        warnings.warn(EQUAL_WEIGHTING_NOTICE, Notice, stacklevel=find_stack_level())
 
 
 def count_vertices(algorithm: Algorithm | None, nodes: int, at: KeyPath) -> int:
@@ -204,7 +208,7 @@ def build_node_topology(algorithm: Algorithm | None, graph: Topology, at: KeyPat
     match result := _call_hook(algorithm.adapt_topology, graph, at):
         case (Topology() as adapted, str() as warning):
             if warning and warns:
-                warnings.warn(warning, stacklevel=3)
+                warnings.warn(warning, stacklevel=find_stack_level())
             return adapted
     name = f"{type(algorithm).__name__}.adapt_topology"
     raise ConfigError(f"{name} returned a {type(result).__name__}; required: a topology, and a warning or ''", at)

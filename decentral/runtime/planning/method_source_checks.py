@@ -11,7 +11,7 @@ from types import FunctionType
 
 from decentral.config.options import PARSER_LOCK
 from decentral.config.signatures import list_annotated_names, read_signature
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, find_stack_level
 from decentral.interface.algorithm import Algorithm
 from decentral.topology.stochastic_matrices import MATRIX_KINDS
 
@@ -41,7 +41,8 @@ def check_declarations(method: type[Algorithm]) -> None:
     for name in sorted(defined - known - options):
         for meant in get_close_matches(name, known - defined, n=1, cutoff=NAME_SIMILARITY):
             warnings.warn(
-                f"{method.__name__} defines {name}, which only its own code uses; did you mean {meant!r}?", stacklevel=2
+                f"{method.__name__} defines {name}, which only its own code uses; did you mean {meant!r}?",
+                stacklevel=find_stack_level(),
             )
 
 
@@ -110,7 +111,7 @@ def warn_of_unused_results(method: type[Algorithm]) -> None:
         warnings.warn(
             f"{method.__name__}, line {line}: the result of peer.{name}(...) is not used, and its arguments are not "
             f"changed{remedy}",
-            stacklevel=2,
+            stacklevel=find_stack_level(),
         )
 
 

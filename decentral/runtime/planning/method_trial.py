@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, find_stack_level
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import NodeOptimizer, OptimizerFactory
 from decentral.interface.peer import Layout, Peer
@@ -58,12 +58,14 @@ def try_method(
         return
     if _is_untrained(algorithm, first, start):
         x = "token.x" if algorithm.passes_tokens else "state.x"
-        warnings.warn(f"{name} did not change the model in {ROUNDS} rounds; change {x} in place", stacklevel=2)
+        warnings.warn(
+            f"{name} did not change the model in {ROUNDS} rounds; change {x} in place", stacklevel=find_stack_level()
+        )
     for purpose in sorted(trial.repeated_purposes):
         warnings.warn(
             f"{name} calls peer.generator({purpose!r}) in several rounds, and gets the same numbers in each; add the "
             f'round to the name, as peer.generator(f"{purpose} {{peer.round}}"), or keep the generator in the State',
-            stacklevel=2,
+            stacklevel=find_stack_level(),
         )
     _warn_of_unused_optimizer(algorithm, used, is_optimizer_given)
 
@@ -75,7 +77,7 @@ def _warn_of_nondeterminism(algorithm: Algorithm, trial: Trial, first: TrialResu
         warnings.warn(
             f"{name} draws from a global random generator, which simulated nodes share, so that simulated and real "
             "runs differ; draw from peer.generator(purpose)",
-            stacklevel=3,
+            stacklevel=find_stack_level(),
         )
         return
     try:
@@ -83,13 +85,15 @@ def _warn_of_nondeterminism(algorithm: Algorithm, trial: Trial, first: TrialResu
         for state in resumed.states.values():
             pack(state, "state")
     except ConfigError as error:
-        warnings.warn(f"{name}: {error}; so its runs can be neither checkpointed nor resumed", stacklevel=3)
+        warnings.warn(
+            f"{name}: {error}; so its runs can be neither checkpointed nor resumed", stacklevel=find_stack_level()
+        )
         return
     if not torch.equal(first.models, again.models) or not torch.equal(first.models, resumed.models):
         warnings.warn(
             f"{name} keeps something outside of its State, as in a class attribute or a global variable, which "
             "simulated nodes share and checkpoints do not contain; make it a field of the State",
-            stacklevel=3,
+            stacklevel=find_stack_level(),
         )
 
 
@@ -105,9 +109,13 @@ def _warn_of_unused_optimizer(algorithm: Algorithm, used: set[str], is_given: bo
     if "step" in used or not is_given:
         return
     if not used:
-        warnings.warn(f"{name} does not use the chosen optimizer: it never calls state.local.step", stacklevel=3)
+        warnings.warn(
+            f"{name} does not use the chosen optimizer: it never calls state.local.step", stacklevel=find_stack_level()
+        )
     elif beyond := algorithm.local.describe_beyond_sgd():
-        warnings.warn(f"{name} uses only the learning rate of the optimizer, and not {beyond}", stacklevel=3)
+        warnings.warn(
+            f"{name} uses only the learning rate of the optimizer, and not {beyond}", stacklevel=find_stack_level()
+        )
 
 
 class RecordingOptimizerFactory:

@@ -14,7 +14,7 @@ from rich.filesize import decimal
 from torch import Tensor
 
 from decentral.config import KeyPath, Transport
-from decentral.errors import ConfigError, Notice
+from decentral.errors import ConfigError, Notice, find_stack_level
 from decentral.interface.absence import IntermittentPeer
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Layout, Peer
@@ -217,7 +217,7 @@ def plan_node(
         taken = check_optimizer(algorithm, keys.name, keys.optimizer)
         for notice in filter(None, (taken, algorithm.describe_changes(keys.name, nodes), _label(algorithm, keys))):
             if warns:
-                warnings.warn(notice, Notice, stacklevel=2)
+                warnings.warn(notice, Notice, stacklevel=find_stack_level())
     check_survival(algorithm, transport, nodes, keys.name)
     if transport.survive and algorithm is not None:
         algorithm = algorithm.for_survival()
