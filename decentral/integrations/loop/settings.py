@@ -11,7 +11,7 @@ import networkx as nx
 
 from decentral.config.document import format_key_path
 from decentral.config.loading import validate_sections
-from decentral.errors import ConfigError, find_stack_level
+from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import OptimizerFactory
 from decentral.runtime.launch.detection import is_first_rank
@@ -125,11 +125,10 @@ def resolve_topology(
     """
     options = _to_mapping(topology)
     graph, mixes = options.get("name"), algorithm is None or algorithm.uses_weights
-    # stacklevel=find_stack_level() is the line that calls decentral.wrap: above this function, four that plan and the public one.
     with (
         prefix_errors_with_key(),
         _silence_other_ranks(),
-        rewrite_options_in_warnings(_format_as_argument, stacklevel=find_stack_level()),
+        rewrite_options_in_warnings(_format_as_argument),
     ):
         if isinstance(graph, nx.Graph):
             section = validate_sections(topology={**options, "name": "graph"}).topology
