@@ -115,7 +115,7 @@ class Clock(Section):
     latency_s: float = Field(0.001, ge=0)
     """Seconds that a message takes one way on any link."""
     rate_bit_s: float | None = Field(1e9, gt=0)
-    """Bits per second of each link in each direction; null for no limit."""
+    """Bits per second of each link in each direction, as a number such as 1e8; null for no limit."""
     node_rate_bit_s: float | None = Field(None, gt=0)
     """Bits per second of each node in each direction, shared by all its links; null for no limit."""
     rates: MatrixSource | None = None

@@ -90,7 +90,7 @@ def _unused_topologies(experiment: Experiment, compared: bool) -> Iterator[str]:
         is_required = section is experiment.topology and not section.options and section.model_fields_set == {"name"}
         if not is_used and not is_required and (compared or section is experiment.topology):
             where = format_key_path(section.path)
-            why = "all nodes average with all others" if class_of(names[0]).communicates else "nodes send nothing"
+            why = "nodes share one model, without a graph" if class_of(names[0]).communicates else "nodes send nothing"
             yield f"{where}: {section.name} changes nothing: with {names[0]}, {why}"
 
 

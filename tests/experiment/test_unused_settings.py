@@ -36,7 +36,7 @@ STRAGGLERS = "stragglers=[{node: 1, slowdown: 3}]"
         (
             ["algorithm=fedavg", "topology.weights=uniform"],
             "train",
-            "topology: ring changes nothing: with fedavg, all nodes average with all others",
+            "topology: ring changes nothing: with fedavg, nodes share one model, without a graph",
         ),
         (["baselines=[{algorithm: ddp, topology: star}]"], "speedup", "baselines.0.topology: star changes nothing"),
     ],

@@ -70,7 +70,8 @@ class RunResult:
             self.name, self.seed = str(self.settings["label"]), int(self.settings["seed"])
         except (OSError, ValueError, KeyError) as error:
             raise ConfigError(
-                f"{self.folder}: not the folder of one run; open that of a comparison with decentral.ComparisonResult"
+                f"{self.folder}: not the folder of one run, which has a readable config.json; give that of rank 0, or "
+                "open a comparison with decentral.ComparisonResult"
             ) from error
         self.evaluations = read_evaluations(self.folder / METRICS_FILE)
 

@@ -183,7 +183,9 @@ class CheckpointStore:
         rounds = rounds or self.list_rounds()
         if wanted is None:
             if not rounds:
-                raise ConfigError(f"{self.folder} has no complete checkpoint; nothing can be resumed from it")
+                raise ConfigError(
+                    f"{self.folder} has no complete checkpoint; a short run writes one only with `checkpoint.every`"
+                )
             return rounds[-1]
         for round in rounds:
             if wanted in (f"round-{round}", checkpoint_name(round), str(round)):

@@ -118,7 +118,8 @@ class Plan(Section):
         kind += f" and {len(self.spares)} spare link{'s' * (len(self.spares) > 1)}" if self.spares else ""
         lines = [f"plan from {self.source}: {kind}; a node has up to {degree} of {self.nodes - 1} others as neighbors"]
         if count <= LISTED_GROUPS:
-            return lines + [f"  nodes {_name_nodes(group.nodes)}{group.describe_links()}" for group in self.groups]
+            lines += [f"  nodes {_name_nodes(group.nodes)}{group.describe_links()}" for group in self.groups]
+            return lines + [f"  nodes {_name_nodes(pair)}: a spare link" for pair in self.spares]
         by_size = groupby(sorted(self.groups, key=lambda group: -len(group.nodes)), lambda group: len(group.nodes))
         for size, groups in ((size, [*groups]) for size, groups in by_size):
             rates = [group.mbit_s for group in groups if group.mbit_s]
