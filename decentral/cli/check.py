@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 from decentral.cli import privacy
 from decentral.cli.console import print_json
+from decentral.cli.imports import import_without_collection
 from decentral.cli.options import AsJson, File, Overrides
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.report.console import stdout
@@ -17,9 +18,10 @@ if TYPE_CHECKING:
 
 def check(file: File, set_: Overrides = None, json: AsJson = False) -> None:
     """Check an experiment: the file, the data, the graphs, the model and every method."""
-    from decentral.config.loading import load_experiment
-    from decentral.data.encoding import ColumnNotice
-    from decentral.runtime.planning.consensus_step import ConsensusSteps
+    with import_without_collection():
+        from decentral.config.loading import load_experiment
+        from decentral.data.encoding import ColumnNotice
+        from decentral.runtime.planning.consensus_step import ConsensusSteps
 
     messages: list[str] = []
     steps = ConsensusSteps(log=messages.append)

@@ -7,6 +7,7 @@ import typer
 
 from decentral.cli import gradient_noise, link_matrices, predicted_steps, privacy
 from decentral.cli.console import print_json
+from decentral.cli.imports import import_without_collection
 from decentral.cli.options import AsJson, File, LinkLatency, Overrides
 from decentral.cli.refine import print_refinement, write_refined_schedule
 from decentral.errors import ConfigError
@@ -59,11 +60,12 @@ def explain(
     ] = None,
 ) -> None:
     """Show an experiment's graphs, their gaps, bytes per round, memory per node, step times, and how to launch it."""
-    from decentral.config.loading import load_experiment
-    from decentral.config.resolved_methods import resolve_methods
-    from decentral.experiment.prediction.plan import launch_commands
-    from decentral.experiment.preparation import check_transport_support, prepare_all
-    from decentral.experiment.sites import load_present_sites
+    with import_without_collection():
+        from decentral.config.loading import load_experiment
+        from decentral.config.resolved_methods import resolve_methods
+        from decentral.experiment.prediction.plan import launch_commands
+        from decentral.experiment.preparation import check_transport_support, prepare_all
+        from decentral.experiment.sites import load_present_sites
 
     for option, value in {"--out": out, "--norm": norm, "--smoothing": smoothing}.items():
         if value is not None and not refine:

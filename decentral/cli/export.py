@@ -6,6 +6,7 @@ from typing import Annotated
 import typer
 
 from decentral.cli.console import print_json
+from decentral.cli.imports import import_without_collection
 from decentral.cli.options import AsJson, From
 from decentral.experiment.report.console import stdout
 
@@ -49,10 +50,11 @@ def export(
         ),
     ] = False,
 ) -> None:
-    from decentral.experiment.export import write_model
-    from decentral.experiment.matched_export import load_model
-    from decentral.experiment.pretrained_export import read_pretrained_run, write_folder
-    from decentral.experiment.recorded_encoding import describe_encoding
+    with import_without_collection():
+        from decentral.experiment.export import write_model
+        from decentral.experiment.matched_export import load_model
+        from decentral.experiment.pretrained_export import read_pretrained_run, write_folder
+        from decentral.experiment.recorded_encoding import describe_encoding
 
     tensors, metadata = load_model(run, from_, model, weight_matching=weight_matching)
     encoding, pretrained = describe_encoding(run), read_pretrained_run(run)

@@ -1,4 +1,4 @@
-"""Faster imports for commands that end after seconds."""
+"""Faster imports for commands that load torch."""
 
 import gc
 import sys

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from decentral.cli.console import print_json
+from decentral.cli.imports import import_without_collection
 from decentral.cli.options import (
     AsJson,
     Emulate,
@@ -63,11 +64,12 @@ def speedup(
     loss: Loss = None,
 ) -> None:
     """Compare the file's algorithm, its `compare:` and its baselines at every seed, in a table and a report."""
-    from decentral.cli.straggler import add_straggler_override
-    from decentral.cli.trace import parse_trace_rounds
-    from decentral.config.loading import load_experiment
-    from decentral.experiment.jobs.netlab import build_lab
-    from decentral.experiment.jobs.speedup import measure_speedup
+    with import_without_collection():
+        from decentral.cli.straggler import add_straggler_override
+        from decentral.cli.trace import parse_trace_rounds
+        from decentral.config.loading import load_experiment
+        from decentral.experiment.jobs.netlab import build_lab
+        from decentral.experiment.jobs.speedup import measure_speedup
 
     overrides = add_emulation(add_straggler_override(set_ or [], straggler), emulate)
     out, continues = _choose_folder(out, resume, continue_), continue_ or resume is not None

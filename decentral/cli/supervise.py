@@ -4,6 +4,7 @@ from typing import Annotated
 
 import typer
 
+from decentral.cli.imports import import_without_collection
 from decentral.config.notices import print_stderr
 
 
@@ -32,7 +33,8 @@ def supervise(
     Alone, it starts all ranks. As a rank of torchrun, mpirun or srun, it supervises one, so that the launcher sees no
     failure. The script calls `decentral.init({"survive": True})`. Options of this command come before the script.
     """
-    from decentral.runtime.launch.script_job import build_command, build_transport, supervise_script
+    with import_without_collection():
+        from decentral.runtime.launch.script_job import build_command, build_transport, supervise_script
 
     command, transport = build_command(words, is_module=is_module), build_transport(interface, connect_timeout_s)
     # Not typer.Exit, to which `run` adds a line about an experiment's results.

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from decentral.cli.console import print_json
+from decentral.cli.imports import import_without_collection
 from decentral.cli.options import (
     AsJson,
     Continue,
@@ -46,10 +47,11 @@ def train(
     loss: Loss = None,
 ) -> None:
     """Train on real processes, one per node: as a rank if a launcher started this one, else by starting them here."""
-    from decentral.cli.straggler import add_straggler_override
-    from decentral.cli.trace import parse_trace_rounds
-    from decentral.experiment.jobs.netlab import build_lab
-    from decentral.experiment.jobs.train import train_experiment
+    with import_without_collection():
+        from decentral.cli.straggler import add_straggler_override
+        from decentral.cli.trace import parse_trace_rounds
+        from decentral.experiment.jobs.netlab import build_lab
+        from decentral.experiment.jobs.train import train_experiment
 
     overrides = add_emulation(add_straggler_override(set_ or [], straggler), emulate)
     traced = parse_trace_rounds(trace, trace_rounds)
