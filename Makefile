@@ -26,8 +26,11 @@ test-long: $(VENV)/installed
 # Before a release, after `make test`: all extras, the long tests, and a new user's start under conda's Python.
 RELEASE := .venv-release
 EXTRAS_TESTS := tests/compression/test_kernels.py tests/docs/test_api_examples.py tests/integrations tests/privacy/test_other_packages.py tests/wrapping/test_models_and_optimizers.py
+# It takes 18 GiB, so no other test runs beside it.
+LARGE_TEST := tests/transport/test_large_frames.py
 test-release: test-extras test-conda
-	PATH="$(abspath $(RELEASE))/bin:$$PATH" pytest -n 2 --dist worksteal -m long -rfEs $(addprefix --ignore=,$(EXTRAS_TESTS))
+	PATH="$(abspath $(RELEASE))/bin:$$PATH" pytest -n 2 --dist worksteal -m long -rfEs $(addprefix --ignore=,$(EXTRAS_TESTS) $(LARGE_TEST))
+	$(RELEASE)/bin/pytest -m long -rfEs $(LARGE_TEST)
 
 # Triton's kernels and the trainers, in one process: Triton's interpreter must be chosen before its import.
 # dp-accounting asks for an older attrs than the other packages, and works with theirs.

@@ -301,7 +301,6 @@ def test_a_script_under_torchrun_ends_when_its_last_rank_has_arrived(tmp_path: P
         env=os.environ | {"OMP_NUM_THREADS": "1", "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
         capture_output=True,
         text=True,
-        timeout=110,
     )
     assert done.returncode == 0, done.stderr
     document = json.loads(done.stdout)

@@ -33,7 +33,7 @@ def send_whole(world: World, nbytes: int, with_collectives: bool) -> None:
             assert has_only(await AllReduce(x), 1.5)
         return LOSS
 
-    with closing(rank_driver(world, nx.path_graph(2), 120)) as driver:
+    with closing(rank_driver(world, nx.path_graph(2), 400)) as driver:
         advance(driver, step())
         x.fill_(world.rank + 5)
         driver.broadcast(x)
@@ -58,6 +58,6 @@ if __name__ == "__main__":
         mpi.MOST_COUNT = mpi_context.MOST_COUNT = most[0]
     launched = detect_launcher()
     assert launched is not None
-    world = World.join(launched, Transport(name=name, timeout_s=120), 2, digest=7)
+    world = World.join(launched, Transport(name=name, timeout_s=400), 2, digest=7)
     send_whole(world, nbytes, bool(most))
     train(world, nbytes // 64 * 64)

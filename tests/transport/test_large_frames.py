@@ -20,5 +20,5 @@ def test_mpi_takes_what_exceeds_its_count() -> None:
 @pytest.mark.skipif(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") < 22 << 30, reason="needs 22 GiB")
 @pytest.mark.parametrize("wire", ["gloo", "shared-memory", "mpi"])
 def test_a_frame_and_a_model_beyond_2_gib(wire: str) -> None:
-    done = mpirun(2, ROOT, *PROGRAM, wire, str(2**31 + 2**20))
+    done = mpirun(2, ROOT, *PROGRAM, wire, str(2**31 + 2**20), timeout_s=840)  # fresh memory can be slow
     assert done.returncode == 0, done.stderr
