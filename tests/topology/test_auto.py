@@ -49,7 +49,7 @@ def test_the_edges_of_a_graph_give_rates_and_limit_who_talks() -> None:
     graph.add_edges_from([(4, 2, {"rate": 5e6, "latency": "20ms"}), (4, 3, {"rate": "1mbit"})])
     plan = load(5, given=graph)
     assert list_groups(plan) == [[0, 1, 2, 3], [2, 4]]
-    assert plan.describe()[-1] == "  nodes 2, 4, 5 Mbit/s, 20 ms"
+    assert plan.describe()[-2:] == ["  nodes 2, 4: 5 Mbit/s, 20 ms", "  nodes 3, 4: a spare link"]
 
 
 def test_pairs_replace_groups_that_would_all_wait_for_the_same_slow_lines() -> None:

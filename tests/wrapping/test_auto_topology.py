@@ -51,14 +51,14 @@ def test_an_experiment_resumes_with_its_plan_on_another_network(tmp_path: Path) 
     (tmp_path / "auto.yaml").write_text(json.dumps(EXPERIMENT))
     shown = run(tmp_path, "decentral", "topology", "plan", "auto.yaml", "-o", "shown.yaml")
     listed = run(tmp_path, "decentral", "topology", "plan", "auto.yaml", "--emulate", "[1gbit, 1gbit, 1gbit, 1mbit]")
-    assert "nodes 0, 3, 1 Mbit/s" in listed
-    assert "nodes 0, 1, 0.1 Mbit/s" in shown
+    assert "nodes 0, 3: 1 Mbit/s" in listed
+    assert "nodes 0, 1: 0.1 Mbit/s" in shown
     assert "streaming shown" in run(tmp_path, "decentral", "simulate", "auto.yaml", "-s", "topology=shown.yaml")
     first = run(tmp_path, "decentral", "train", "auto.yaml", "--emulate", "two-sites", "--out", "run")
     again = run(tmp_path, "decentral", "train", "auto.yaml", "-s", "rounds=12", "--resume", "run")
     assert all("plan from emulated links: 3 streams" in output for output in (first, again))
     run(tmp_path, "decentral", "report", "run")
-    assert "nodes 0-3, 20 Mbit/s, 15 ms" in (tmp_path / "run" / "report.html").read_text()
+    assert "nodes 0-3: 20 Mbit/s, 15 ms" in (tmp_path / "run" / "report.html").read_text()
 
 
 @pytest.mark.long

@@ -32,9 +32,10 @@ class PlannedGroup(Section):
     """Its longest latency one way, for the reader."""
 
     def describe_links(self) -> str:
-        """Describe the slowest link, such as `, 20 Mbit/s, 15 ms`."""
+        """Describe the slowest link, such as `: 20 Mbit/s, 15 ms`."""
         parts = {"Mbit/s": self.mbit_s, "ms": self.ms, "bits": self.bits}
-        return "".join(f", {value:g} {unit}" for unit, value in parts.items() if value)
+        known = ", ".join(f"{value:g} {unit}" for unit, value in parts.items() if value)
+        return known and f": {known}"
 
 
 class Plan(Section):
