@@ -166,7 +166,7 @@ def _own_properties(section: Schema) -> dict[str, Schema]:
 
 
 def _format_number(value: float) -> str:
-    return f"{value:,}" if isinstance(value, int) else f"{value:g}"
+    return f"{int(value):,}" if value % 1 == 0 else f"{value:g}"
 
 
 def _join_lines(schema: Schema) -> str:

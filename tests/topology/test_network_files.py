@@ -103,7 +103,7 @@ def test_parallel_links_count_once(tmp_path: Path) -> None:
     """Networks of providers list each cable, and were refused in every format."""
     graph = nx.MultiGraph([(0, 1, {"speed": 1}), (0, 1, {"speed": 10}), (1, 2, {"speed": 1})])
     (tmp_path / "a.gml").write_text("\n".join(nx.generate_gml(graph)).replace("multigraph 1", ""))
-    (tmp_path / "a.json").write_text(json.dumps(nx.node_link_data(graph, edges="edges")))
+    (tmp_path / "a.json").write_text(json.dumps(nx.node_link_data(graph)))
     for suffix in ("graphml", "gexf", "edgelist"):
         getattr(nx, f"write_{suffix}")(graph, tmp_path / f"a.{suffix}")
     for topology in (graph, *map(str, tmp_path.iterdir())):

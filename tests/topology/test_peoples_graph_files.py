@@ -80,7 +80,7 @@ def test_encodings_and_line_ends(tmp_path: Path, encoding: str, ends: str) -> No
 
 
 def test_json_as_windows_and_pages_have_it(tmp_path: Path) -> None:
-    text = json.dumps(nx.node_link_data(nx.cycle_graph(5), edges="edges"))
+    text = json.dumps(nx.node_link_data(nx.cycle_graph(5)))
     for encoding in ("utf-8-sig", "utf-16"):
         (tmp_path / "a.json").write_text(text, encoding=encoding)
         read(tmp_path / "a.json")

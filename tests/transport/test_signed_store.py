@@ -52,6 +52,7 @@ FORGERIES: dict[str, Callable[[Any, str, dict[str, bytes]], object]] = {
 }
 
 
+@pytest.mark.skipif(not hasattr(HashStore, "list_keys"), reason="the stranger needs a torch that lists keys")
 @pytest.mark.parametrize("forgery", FORGERIES)
 def test_what_a_stranger_writes_is_not_read(forgery: str) -> None:
     server, earlier = HashStore(), HashStore()
