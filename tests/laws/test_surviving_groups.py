@@ -83,12 +83,13 @@ def run_script(world: World, mixer: str, group: int, dies: bool, is_back: dict[i
     _, optimizer = session.wrap(model, inner, algorithm=section, topology="complete")
     wrapped, gradients, is_last = session.find_wrapped(model), [], False
     inner.register_step_pre_hook(lambda *_: gradients.append(model.weight.grad.flatten().clone()))  # type: ignore[union-attr]
+    membership = wrapped.driver.membership
+    assert membership is not None
     for epoch in range(1000):
         gradients.clear()
         for _ in range(EPOCH) if is_last else optimizer.steps(EPOCH):  # which gives fast nodes more steps
             if dies and epoch == 1:
-                assert wrapped.driver.membership is not None
-                wrapped.driver.membership.leave("it was killed")
+                membership.leave("it was killed")
                 wrapped.driver.close(graceful=False)
                 wrapped.rounds.end("it was killed")  # so that the session reports no end in peace
                 session.close()
@@ -104,7 +105,10 @@ def run_script(world: World, mixer: str, group: int, dies: bool, is_back: dict[i
             continue
         if world.returns:
             is_back[world.rank].set()
-        answers = wrapped.driver.gather({world.rank: [float(all(event.is_set() for event in is_back.values()))]})
+        # A node is back with its first link; those to the other members follow while it trains.
+        is_whole = not any(j in membership.lost for j in is_back if j // group == world.rank // group)
+        is_ready = is_whole and all(event.is_set() for event in is_back.values())
+        answers = wrapped.driver.gather({world.rank: [float(is_ready)]})
         is_last = epoch >= 2 and all(row[0] != 0 for row in answers)
     session.close()
     return gradients

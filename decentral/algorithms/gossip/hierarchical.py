@@ -24,7 +24,8 @@ the last change by mixing, and steps that they take after the leader's last one 
 No all-reduce outlives a member. So in a run that survives failures, members are linked to each other and average the
 living ones' gradients over these links; groups exchange as `ranks`, and their members then average their models, which
 a failure may have left different. Asynchronous groups exchange as `ranks` too, so that none depends on a leader; in
-each step the members agree through the store on who lives, and average gradients and models in a group of those.
+each step a member averages gradients and models with those to which it has a link. One that comes back may take a few
+steps before it has them all.
 
 Reference: Lin, Stich, Patel and Jaggi 2020 (arXiv:1808.07217), whose hierarchical local SGD averages inside a host more
 often than between hosts; there all hosts average, here they gossip.
