@@ -84,7 +84,7 @@ def run_script(world: World, name: str, is_back: Event, device: str, dies: bool)
                 losses.append(float(compute_loss(torch.eye(6).to(device))))
             if optimizer.loop.is_behind:
                 continue
-            if world.returns:
+            if world.returns and steps:  # the others may have taken all steps of an asynchronous epoch
                 is_back.set()
             has_all = wrapped.driver.gather({world.rank: [float(is_back.is_set())]})
             if epoch >= 6 and all(row[0] != 0 for row in has_all):
