@@ -23,7 +23,8 @@ MOVED = {
     "algorithms.mixers": "compression.pruning_mask",
     "runtime": "drivers events launch simulator timeline transport training.averaged_model training.batch_agreement "
     "training.bitwise_equality training.cpu_share training.initial_model training.kept_buffers training.matched_models "
-    "training.parameter_views training.shards training.state_serialization training.step_checks training.stragglers",
+    "training.parameter_views training.shards training.state_serialization training.step_checks training.stragglers "
+    "results.atomic_write",
     "runtime.planning": "training.consensus_step training.method_loading training.method_source_checks "
     "training.method_trial training.method_trial_runs",
     "runtime.ddp": "training.ddp_communication training.ddp_shared_memory",

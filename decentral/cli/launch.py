@@ -207,7 +207,7 @@ def _run_folder(experiment: "Experiment", out: Path | None, folder: Path | None)
 
 
 def _write_files(rendered: "RenderedJob", folder: Path, force: bool) -> None:
-    from decentral.experiment.results.atomic_write import write_atomically
+    from decentral.runtime.atomic_write import write_atomically
 
     existing = [folder / name for name in rendered.files if (folder / name).exists()]
     if existing and not force:

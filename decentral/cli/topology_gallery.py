@@ -91,7 +91,7 @@ def write_file(output: Path, content: bytes) -> None:
     Raises:
         ConfigError: the file cannot be written.
     """
-    from decentral.experiment.results.atomic_write import write_atomically
+    from decentral.runtime.atomic_write import write_atomically
 
     try:
         write_atomically(output, content)

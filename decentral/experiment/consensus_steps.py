@@ -6,7 +6,7 @@ from pathlib import Path
 from pydantic import TypeAdapter, ValidationError
 
 from decentral.errors import ConfigError
-from decentral.experiment.results.atomic_write import write_atomically
+from decentral.runtime.atomic_write import write_atomically
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusStepResult, ConsensusSteps
 

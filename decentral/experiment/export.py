@@ -19,10 +19,10 @@ from decentral.errors import ConfigError, Notice
 from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore
 from decentral.experiment.local_training.sparsity import deploy_saved
 from decentral.experiment.participation import has_server
-from decentral.experiment.results.atomic_write import write_atomically
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.results.reading import read_evaluations
 from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE
+from decentral.runtime.atomic_write import write_atomically
 from decentral.runtime.averaged_model import StateDict, to_summation_dtype
 
 

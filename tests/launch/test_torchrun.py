@@ -3,11 +3,12 @@
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
-from decentral.runtime.launch.torchrun import explain_failures
+from decentral.runtime.launch.torchrun import RankOutcome, combine_outcomes, explain_failures, write_error_file
 
 
 def failure(rank: int, exitcode: int, at: int) -> ProcessFailure:
@@ -55,6 +56,22 @@ def test_whom_the_launcher_ended_is_not_the_cause() -> None:
 
 def test_an_interrupt_is_the_users_own() -> None:
     assert code((1, -signal.SIGINT, 10)) == 130
+
+
+def test_a_rank_that_is_ended_while_it_writes_its_error_hides_no_cause(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def end_after_opening(path: Path, *_: object, **__: object) -> None:
+        path.touch()
+        raise SystemExit
+
+    files = [tmp_path / f"{rank}.json" for rank in range(2)]
+    monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(files[0]))
+    monkeypatch.setattr(Path, "write_text", end_after_opening)
+    with pytest.raises(SystemExit):
+        write_error_file("node 0 lost node 1")
+    ranks = {0: RankOutcome(-signal.SIGTERM, 2.0, files[0]), 1: RankOutcome(-signal.SIGKILL, 1.0, files[1])}
+    assert combine_outcomes(ranks)[:2] == (4, "node 1 was ended by SIGKILL; the others were stopped")
 
 
 @pytest.mark.long

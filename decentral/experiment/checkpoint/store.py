@@ -24,11 +24,11 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from decentral.errors import ConfigError
-from decentral.experiment.results.atomic_write import flush_folder, write_durably
 from decentral.experiment.results.comparison import ClockKind, Document, Evaluation
 from decentral.experiment.results.tensor_files import digest_file, is_large, read_large_tensors, write_tensors
 from decentral.experiment.training.snapshot import Snapshot
 from decentral.runtime import pieces
+from decentral.runtime.atomic_write import flush_folder, write_durably
 from decentral.runtime.state_serialization import unshare_memory
 
 MANIFEST_FILE = "manifest.json"

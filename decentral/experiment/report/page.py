@@ -28,10 +28,10 @@ from decentral.experiment.report.site_table import build_site_table
 from decentral.experiment.report.throughput_section import build_throughput_section
 from decentral.experiment.report.tuning_table import build_tuning_table, describe_tuning
 from decentral.experiment.report.walk_gain import compute_repulsions
-from decentral.experiment.results.atomic_write import write_atomically
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.speedups import read_time
+from decentral.runtime.atomic_write import write_atomically
 from decentral.topology.auto.plan import LISTED_GROUPS
 from decentral.topology.drawing.picture import render_svg
 

@@ -23,10 +23,10 @@ from decentral.config import Experiment
 from decentral.config.notices import print_stderr
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError
-from decentral.experiment.results.atomic_write import write_atomically
 from decentral.experiment.results.comparison import Evaluation, Network, TopologySummary
 from decentral.experiment.results.privacy_ledger import LEDGER_FILE
 from decentral.experiment.results.tensor_files import write_tensors
+from decentral.runtime.atomic_write import write_atomically
 from decentral.runtime.averaged_model import StateDict, keep_state_dict
 from decentral.topology.analysis.effective_neighbors import compute_effective_neighbors
 from decentral.topology.analysis.spectrum import EXACT_NODES

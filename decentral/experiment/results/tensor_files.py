@@ -10,8 +10,8 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save, save_file
 from torch import Tensor
 
-from decentral.experiment.results.atomic_write import replace_atomically, write_atomically
 from decentral.runtime import pieces
+from decentral.runtime.atomic_write import replace_atomically, write_atomically
 
 
 def is_large(tensors: Mapping[str, Tensor]) -> bool:

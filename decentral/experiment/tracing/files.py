@@ -14,8 +14,8 @@ from typing import Any, Literal
 from pydantic import BaseModel, ConfigDict, NonNegativeFloat, NonNegativeInt, ValidationError
 
 from decentral.errors import ConfigError
-from decentral.experiment.results.atomic_write import write_atomically
 from decentral.experiment.results.comparison import Document
+from decentral.runtime.atomic_write import write_atomically
 from decentral.runtime.timeline import Span, Timeline
 
 TRACE_FOLDER = "trace"

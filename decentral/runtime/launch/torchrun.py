@@ -18,6 +18,7 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, P
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
 from decentral.errors import INTERRUPTED, LostNeighborError
+from decentral.runtime.atomic_write import replace_atomically
 from decentral.runtime.events import disable_logging
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.stores import LOOPBACK, StoreAddress, host_store
@@ -113,8 +114,9 @@ def write_error_file(reason: str, *, of_user_code: bool = False) -> None:
         extra = {"py_callstack": reason, "timestamp": str(now)}
         message = {"message": reason, "extraInfo": extra} if of_user_code else reason
         content = {"message": message, "timestamp": now}
-        with suppress(OSError):  # the launcher then reports only the exit code
-            Path(path).write_text(json.dumps(content), encoding="utf-8")
+        # The launcher may end this rank meanwhile. It reports the exit code without a file, but fails on half of one.
+        with suppress(OSError), replace_atomically(Path(path)) as temporary:
+            temporary.write_text(json.dumps(content), encoding="utf-8")
 
 
 def explain_failures(failures: Mapping[int, ProcessFailure]) -> JobOutcome:
