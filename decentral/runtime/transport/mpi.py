@@ -27,6 +27,32 @@ class _Receive(NamedTuple):
     tag: int
 
 
+class _CloseNotices:
+    """Tells each end of a link when the other has closed it, and after which exchange.
+
+    MPI has no connection that closes, and a rank that has ended waits in MPI_Finalize for all others. Messages and
+    pushes have close frames of their own.
+    """
+
+    def __init__(self, comm: Any, neighbor: int, tag: int) -> None:
+        # Never freed: the neighbor's notice may arrive in MPI_Finalize, when Python's memory is gone.
+        self._own, self._neighbors = (memoryview(load_mpi().Alloc_mem(8)).cast("q") for _ in range(2))
+        self._send = partial(comm.Isend, self._own, neighbor, tag)
+        self._arrival = comm.Irecv(self._neighbors, neighbor, tag)
+        self._is_closed = False
+
+    def is_dropped(self, exchange: int) -> bool:
+        """Return True if an end has closed the link, and the neighbor has not finished this exchange or a later one."""
+        return self._is_closed or (bool(self._arrival.Test()) and self._neighbors[0] < exchange)
+
+    def close(self, last_finished: int) -> None:
+        """Send this end's notice, once."""
+        if not self._is_closed:
+            self._is_closed, self._own[0] = True, last_finished
+            for request in filter(None, (self._send(), self._arrival)):
+                request.Free()  # MPI completes it all the same
+
+
 class MPILink(Link):
     """One edge by MPI's point-to-point messages.
 
@@ -56,6 +82,8 @@ class MPILink(Link):
         self._active: set[int] = set()  # buffers that MPI may write to
         self._posted: deque[int] = deque()  # buffers that wait for messages
         self._depth = 1  # how many of them
+        self._last_started = self._last_finished = 0  # exchanges, counted from 1
+        self._notices = _CloseNotices(mpi_context.close_comm, neighbor, tag)
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
         requests, address = [], None
@@ -70,7 +98,8 @@ class MPILink(Link):
                 requests.append(self._send(outgoing, self._choose_tag(self._outgoing, outgoing.numel())))
         if overlapped:
             self._context.overlap(+1)
-        return partial(self._finish, requests, address, incoming, overlapped)
+        self._last_started += 1
+        return partial(self._finish, self._last_started, requests, address, incoming, overlapped)
 
     def deepen(self, size: int, depth: int) -> None:  # noqa: ARG002
         self._depth = depth
@@ -142,11 +171,12 @@ class MPILink(Link):
         return address
 
     def _finish(
-        self, requests: Sequence[Any], address: int | None, size: int, overlapped: bool, timeout_s: float
+        self, exchange: int, requests: Sequence[Any], address: int | None, size: int, overlapped: bool, timeout_s: float
     ) -> Tensor | None:
         if overlapped:
             self._context.overlap(-1)
-        self._context.wait(requests, timeout_s)
+        self._context.wait(requests, timeout_s, partial(self._notices.is_dropped, exchange))
+        self._last_finished = max(self._last_finished, exchange)
         if address is None:
             return None
         self._active.discard(address)
@@ -167,6 +197,7 @@ class MPILink(Link):
                 request.Wait()
             if not all(request.Test() for request in (*self._sends.values(), *self._puts.values())):
                 _UNSENT.append(self)  # MPI may still read these frames, if a neighbor ended before it received them
+            self._notices.close(self._last_finished)
         self._receives.clear()
         self._active.clear()  # a link may be closed twice
 

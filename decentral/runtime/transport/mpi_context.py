@@ -7,7 +7,7 @@ that spins would take the core on which another one computes.
 
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, cached_property
 from threading import Condition, Thread
@@ -105,6 +105,7 @@ class MPIContext:
         self.largest_tag: int = world.Get_attr(self._mpi.TAG_UB)
         self.comm = world.Dup()
         self.comm.Set_errhandler(self._mpi.ERRORS_RETURN)  # a lost rank raises an exception instead of ending the job
+        self.close_comm = self.comm.Dup()  # for the notices of links that close, since frames use all tags
         self._overlapping = 0
         self._changed = Condition()
         self._thread: Thread | None = None
@@ -125,8 +126,11 @@ class MPIContext:
 
         set_abort_status(1)
 
-    def wait(self, requests: Sequence[Any], timeout_s: float) -> None:
+    def wait(self, requests: Sequence[Any], timeout_s: float, is_dropped: Callable[[], bool] = lambda: False) -> None:
         """Wait until all requests are complete.
+
+        Args:
+            is_dropped: returns True if the other rank will never complete them.
 
         Raises:
             BrokenLinkError: another rank is gone, or the time is over.
@@ -140,6 +144,8 @@ class MPIContext:
                 polls += 1
                 if polls < _YIELDS:
                     os.sched_yield()
+                elif is_dropped():
+                    raise BrokenLinkError(CLOSED)
                 else:
                     sleep(_NAP_S)
 
