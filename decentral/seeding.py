@@ -6,7 +6,10 @@ from zlib import crc32
 import numpy as np
 
 GLOBAL_GENERATOR_LOCK = RLock()
-"""Held while a node seeds torch's global generator and draws initial weights from it: nodes may be threads."""
+"""Held while a node seeds torch's global generator and draws from it, or reads or sets its state: nodes may be threads.
+
+Python 3.11 may collect garbage while torch reads the state. A second thread that uses it then deadlocks the process.
+"""
 
 
 def build_generator(seed: int, node: int, purpose: str) -> np.random.Generator:

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from decentral.integrations.loop.flat_model import FlatModel
 from decentral.runtime.kept_buffers import copy_buffers, restore_buffers
+from decentral.seeding import GLOBAL_GENERATOR_LOCK
 
 
 class RepeatableClosure:
@@ -31,12 +32,14 @@ class RepeatableClosure:
 
     def _read_generators(self) -> tuple[Tensor, Tensor | None]:
         read = getattr(torch.get_device_module(self._device), "get_rng_state", None)
-        return torch.get_rng_state(), None if read is None else read(self._device)
+        with GLOBAL_GENERATOR_LOCK:
+            return torch.get_rng_state(), None if read is None else read(self._device)
 
     def _set_generators(self, states: tuple[Tensor, Tensor | None]) -> None:
-        torch.set_rng_state(states[0])
-        if states[1] is not None:
-            torch.get_device_module(self._device).set_rng_state(states[1], self._device)
+        with GLOBAL_GENERATOR_LOCK:
+            torch.set_rng_state(states[0])
+            if states[1] is not None:
+                torch.get_device_module(self._device).set_rng_state(states[1], self._device)
 
 
 def repeat_closure(closure: Callable[[], Any], model: FlatModel, out: Tensor) -> Tensor:
