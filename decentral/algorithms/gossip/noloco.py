@@ -20,6 +20,7 @@ Reference: Kolehmainen et al. 2025 (arXiv:2506.10911), whose code has gamma = be
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
+import torch
 from pydantic import Field
 from torch import Tensor
 
@@ -48,10 +49,10 @@ class NoLoCoRule(OuterStep):
 
     def offer_(self, own: NoLoCoBuffers, x: Tensor) -> None:
         if self.pull is not None:
-            x.sub_(own.anchor).mul_(self.outer_lr / self.pull).add_(own.anchor)
+            torch.add((x - own.anchor).mul_(self.outer_lr / self.pull), own.anchor, out=x)
 
     def move_anchor_(self, own: NoLoCoBuffers, x: Tensor) -> None:
-        own.momentum.mul_(self.outer_momentum).add_(x.sub_(own.anchor), alpha=self.pull or self.outer_lr)
+        own.momentum.mul_(self.outer_momentum).add_(x - own.anchor, alpha=self.pull or self.outer_lr)
         own.anchor.add_(own.momentum)
 
 

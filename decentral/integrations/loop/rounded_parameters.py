@@ -102,10 +102,11 @@ class RoundedParameters:
             torch.where(exact[span].to(rounded.dtype) == rounded, exact[span], rounded, out=vector[span])
 
     def read_step(self) -> None:
-        """Add the optimizer's change of the parameters to the vector."""
+        """Add the optimizer's change of the parameters to the vector, in one write: streams may be sending it."""
         assert self.vector is not None
         for span, rounded in self._read_spans():
-            (values := self.vector[span]).sub_(values.to(rounded.dtype)).add_(rounded)  # the remainder is exact
+            before = (values := self.vector[span]).to(rounded.dtype).to(values.dtype)
+            torch.add(torch.sub(values, before, out=before), rounded, out=values)  # the remainder is exact
 
     def _read_spans(self) -> list[tuple[slice, Tensor]]:
         for holder in self._list_holders():

@@ -166,10 +166,11 @@ class RoundRunner(RoundProgress):
     def renew_own_model(self) -> None:
         x = self._model.x
         self.node.driver.finish_exchanges()
-        weights = x.clone()
-        x.neg_()
-        others = list_tensors(self._create_state())
-        x.copy_(weights)
+        self._model.x = x.neg()  # not in place: streams may be sending x
+        try:
+            others = list_tensors(self._create_state())
+        finally:
+            self._model.x = x
         fresh = list_tensors(self._create_state())
         for name, tensor in list_tensors(self.state).items():
             if name in fresh and not is_bitwise_equal(fresh[name], others[name]):

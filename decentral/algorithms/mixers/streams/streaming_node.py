@@ -142,7 +142,8 @@ class StreamingNode:
     def take_snapshot(self, fragment: int) -> tuple[Tensor, Tensor | None, bool]:
         """Return what the node offers `(n,)`, the outer step in that, and whether the fragment is out of date.
 
-        The optimizer may be writing to the model meanwhile. That does no harm: all changes follow from this copy.
+        The optimizer may be writing to the model meanwhile. That does no harm as long as each write leaves a model
+        there: all changes follow from this copy.
         """
         state, part = self.state, self.parts[fragment]
         values, snapshot = self.x[part], self._allocate(fragment)
