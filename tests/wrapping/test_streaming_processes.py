@@ -4,7 +4,9 @@ import json
 import os
 import signal
 import sys
+from contextlib import suppress
 from pathlib import Path
+from subprocess import TimeoutExpired
 from time import sleep
 
 import pytest
@@ -46,7 +48,7 @@ torch.save((before, model.weight.detach(), decentral.stats(optimizer)["steps"]),
 """
 
 SURVIVING = """\
-import os, sys, time
+import faulthandler, os, sys, time
 from pathlib import Path
 import torch
 from torch.nn.functional import cross_entropy
@@ -74,6 +76,7 @@ test = torch.randn(1000, 20, generator=torch.Generator().manual_seed(0))
 own = (model.eval()(test).argmax(1) == (test.sum(1) > 0)).float().mean().item()
 with decentral.evaluate_averaged(model):
     Path(f"result-{rank}").write_text(f"{own} {(model(test).argmax(1) == (test.sum(1) > 0)).float().mean().item()}")
+faulthandler.dump_traceback_later(60)  # so that the log shows where a rank waits that does not end
 """
 
 
@@ -150,7 +153,9 @@ def test_the_others_go_on_while_a_rank_evaluates_is_frozen_or_is_dead(
         wait_for_averages(tmp_path, [0, 1], neighbors=1)
         wait_for_averages(tmp_path, [0, 1, 2], neighbors=2)
         (tmp_path / "end").touch()
-        assert job.wait(PATIENCE_S) == 0, (tmp_path / "log").read_text()
+        with suppress(TimeoutExpired):
+            job.wait(PATIENCE_S)
+        assert job.returncode == 0, (tmp_path / "log").read_text()
     own, merged = zip(
         *(map(float, (tmp_path / f"result-{rank}").read_text().split()) for rank in range(3)), strict=True
     )
