@@ -70,6 +70,8 @@ def test_the_vector_holds_a_model_after_each_operation(section: Section, dtype: 
 
 @pytest.mark.parametrize("name", optim.__all__)
 def test_our_optimizers_leave_a_model_after_each_operation(name: str) -> None:
+    if name == "Muon" and not hasattr(torch.optim, "Muon"):
+        pytest.skip("Muon needs torch 2.9")
     weights, generator = torch.nn.Parameter(torch.full((8, 8), START)), torch.Generator().manual_seed(0)
     build = getattr(optim, name)
     optimizer = build(torch.optim.SGD([weights], lr=1e-3)) if "Lookahead" in name else build([weights], lr=1e-3)

@@ -61,8 +61,7 @@ def test_a_run_is_opened_in_python() -> None:
 
 
 def assert_trained(told: str, ranks: int) -> None:
-    own = [line for line in told.splitlines() if not line.startswith("[Gloo]")]  # which torch 2.8 prints
-    size, *losses = " ".join(own).split()
+    size, *losses = told.splitlines()[-1].split()  # before it, torch 2.8 prints lines of all ranks into each other
     assert int(size) == ranks
     assert [float(loss) for loss in losses] == pytest.approx([1.7295] * 3, abs=0.01)
 
