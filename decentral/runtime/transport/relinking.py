@@ -6,6 +6,7 @@ They meet in the store of the one that is called, which is on its own host if it
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from socket import socket
+from threading import Event
 from typing import NamedTuple
 from uuid import uuid4
 
@@ -55,7 +56,11 @@ class Relinker:
         self._store, self._find_store = store, find_store
         self.timeout_s, self.connect_timeout_s = timeout_s, connector.timeout_s
         domain = shared_memory.memory_domain() if isinstance(frame_pools[0], SharedFramePool) else None
-        self._domain, self._timed = domain or f"node {self._node}", TimedStore(lambda: store, timeout_s, timeout_s)
+        self._has_stopped = Event()
+        self._domain, self._timed = domain or f"node {self._node}", self._limit_waits(store)
+
+    def _limit_waits(self, store: Store) -> Store:
+        return TimedStore(lambda: store, self.timeout_s, self.timeout_s, self._has_stopped.is_set)
 
     def listen(self, answer: Callable[[str, Call], object]) -> None:
         """Pass the purpose of each call, and the call, to a function that must not wait."""
@@ -70,8 +75,7 @@ class Relinker:
 
     def call(self, purpose: str, neighbor: int, seems_dead: bool, frame_pool: FramePool | None = None) -> list[Link]:
         """Link with a neighbor; one that seems dead only on another host, to which the way may have been cut."""
-        found = self._find_store(neighbor)
-        store, token = TimedStore(lambda: found, self.timeout_s, self.timeout_s), uuid4().hex
+        store, token = self._limit_waits(self._find_store(neighbor)), uuid4().hex
         domain = store.get(key).decode() if store.check([key := f"listens/{neighbor}"]) else ""
         if not domain or (domain == self._domain and seems_dead):
             raise BrokenLinkError("nobody listens")
@@ -114,7 +118,8 @@ class Relinker:
         return connector.pace(link, neighbor)
 
     def stop_listening(self) -> None:
-        """Take no further call."""
+        """Take no further call, and wait no longer in a store for the other end of one; that may have died since."""
+        self._has_stopped.set()
         with suppress(RuntimeError):
             stop_calls(self._timed, self._node)
         self._mailbox.close(self.timeout_s)

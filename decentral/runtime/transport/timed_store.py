@@ -102,10 +102,18 @@ class TimedStore(Store):
         connect: returns a client; called when that is first needed.
         wait_s: how long `get` and `wait` wait for a key.
         silence_s: how long a call waits for an answer.
+        is_over: returns True once waits for keys are to fail at once.
     """
 
-    def __init__(self, connect: Callable[[], Store], wait_s: float, silence_s: float = SILENCE_S) -> None:
+    def __init__(
+        self,
+        connect: Callable[[], Store],
+        wait_s: float,
+        silence_s: float = SILENCE_S,
+        is_over: Callable[[], bool] = lambda: False,
+    ) -> None:
         super().__init__()
+        self._is_over = is_over
         self._connect, self._wait_s, self._calls = cache(connect), wait_s, StoreCalls(silence_s)
         self._closed: str | None = None  # torch's client never connects again, and prints a trace for each try
 
@@ -139,7 +147,8 @@ class TimedStore(Store):
         return bool(self._call("check", keys))
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
-        if not wait_for_keys(self, keys, self._wait_s if timeout is None else timeout.total_seconds()):
+        wait_s = self._wait_s if timeout is None else timeout.total_seconds()
+        if not wait_for_keys(self, keys, wait_s, self._is_over):
             raise RuntimeError(f"wait timeout: {', '.join(keys)}")
 
     def clone(self) -> Store:

@@ -1,0 +1,35 @@
+"""A node that ends does not wait for a neighbor that has died after it was called."""
+
+from threading import Event, Thread
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from torch.distributed import HashStore
+
+from decentral.runtime.transport.gloo import create_gloo_device
+from decentral.runtime.transport.links import FramePool
+from decentral.runtime.transport.relinking import Relinker
+
+PATIENCE_S = 600.0
+
+
+def test_a_call_that_nobody_answers_ends_when_the_node_stops_listening() -> None:
+    store, device = HashStore(), create_gloo_device(None, one_machine=True)
+    connectors: list[Any] = [SimpleNamespace(node=j, timeout_s=PATIENCE_S, device=device, pinned=False) for j in (0, 1)]
+    caller, silent = (Relinker(each, store, lambda _: store, [FramePool()], PATIENCE_S) for each in connectors)
+    is_called, has_failed = Event(), Event()
+    caller.listen(lambda *_: None)
+    silent.listen(lambda *_: is_called.set())
+
+    def call() -> None:
+        with pytest.raises(RuntimeError, match="wait timeout"):
+            caller.call("link", 1, seems_dead=False)
+        has_failed.set()
+
+    Thread(target=call, daemon=True).start()
+    assert is_called.wait(20)
+    assert not has_failed.is_set()
+    for relinker in (silent, caller):
+        relinker.stop_listening()
+    assert has_failed.wait(20)
