@@ -10,20 +10,23 @@ from torch.distributed import HashStore
 from decentral.runtime.transport.gloo import create_gloo_device
 from decentral.runtime.transport.links import FramePool
 from decentral.runtime.transport.relinking import Relinker
+from decentral.runtime.transport.shared_memory import SharedFramePool
 
 PATIENCE_S = 600.0
 
 
-def test_a_call_that_nobody_answers_ends_when_the_node_stops_listening() -> None:
+@pytest.mark.parametrize("transport", ["gloo", "shm"])
+def test_a_call_that_nobody_answers_ends_when_the_node_stops_listening(transport: str) -> None:
     store, device = HashStore(), create_gloo_device(None, one_machine=True)
     connectors: list[Any] = [SimpleNamespace(node=j, timeout_s=PATIENCE_S, device=device, pinned=False) for j in (0, 1)]
-    caller, silent = (Relinker(each, store, lambda _: store, [FramePool()], PATIENCE_S) for each in connectors)
+    pools = [SharedFramePool("unused") if transport == "shm" else FramePool()]
+    caller, silent = (Relinker(each, store, lambda _: store, pools, PATIENCE_S) for each in connectors)
     is_called, has_failed = Event(), Event()
     caller.listen(lambda *_: None)
     silent.listen(lambda *_: is_called.set())
 
     def call() -> None:
-        with pytest.raises(RuntimeError, match="wait timeout"):
+        with pytest.raises((RuntimeError, TimeoutError), match=r"wait timeout|timed out"):
             caller.call("link", 1, seems_dead=False)
         has_failed.set()
 

@@ -88,7 +88,8 @@ class Relinker:
             return self._link(neighbor, PrefixStore(token, store), None, frame_pool)
         with closing(LocalListener()) as listener:
             invite(listener.address)
-            return self._link(neighbor, store, lambda: listener.accept(self.timeout_s)[1], frame_pool)
+            is_over = self._has_stopped.is_set
+            return self._link(neighbor, store, lambda: listener.accept(self.timeout_s, is_over)[1], frame_pool)
 
     def answer(self, call: Call, frame_pool: FramePool | None = None) -> list[Link]:
         """Link with a neighbor that calls; from any thread."""
@@ -118,7 +119,7 @@ class Relinker:
         return connector.pace(link, neighbor)
 
     def stop_listening(self) -> None:
-        """Take no further call, and wait no longer in a store for the other end of one; that may have died since."""
+        """Take no further call, and wait no longer for the other end of one; that may have died since."""
         self._has_stopped.set()
         with suppress(RuntimeError):
             stop_calls(self._timed, self._node)

@@ -10,7 +10,7 @@ a process that ends, and frees memory that no process uses: nothing is left behi
 import os
 import secrets
 import socket
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from select import POLLIN, poll
@@ -44,6 +44,7 @@ _FILE = Struct("i")
 _FILE_SPACE = socket.CMSG_LEN(_FILE.size)
 _NO_WAIT = int(socket.MSG_DONTWAIT)
 _LONGEST_POLL_S = 2e6  # milliseconds must fit 31 bits
+_ACCEPT_SLICE_S = 0.1  # after which a listener asks whether it is still to wait
 _KEPT = 4
 """Pushed frames that a neighbor may keep: one that it reads, one unread, and two in flight."""
 _HELLO = Struct("<16sI")  # the secret, the caller's node
@@ -336,16 +337,21 @@ class LocalListener:
             raise
         return connection
 
-    def accept(self, timeout_s: float) -> tuple[int, socket.socket]:
+    def accept(self, timeout_s: float, is_over: Callable[[], bool] = lambda: False) -> tuple[int, socket.socket]:
         """Accept the next neighbor that knows the secret; return its number and the connection.
 
         Raises:
-            TimeoutError: no neighbor connected.
+            TimeoutError: no neighbor connected in time, or before `is_over` returned True.
         """
         deadline = monotonic() + timeout_s
+        self._listener.settimeout(_ACCEPT_SLICE_S)
         while True:
-            self._listener.settimeout(max(deadline - monotonic(), 1e-3))
-            connection, _ = self._listener.accept()
+            try:
+                connection, _ = self._listener.accept()
+            except TimeoutError:
+                if is_over() or monotonic() > deadline:
+                    raise
+                continue
             connection.settimeout(max(deadline - monotonic(), 1e-3))
             _, user, _ = _CREDENTIALS.unpack(
                 connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
