@@ -1,6 +1,7 @@
 """What was written by and for release 3aac47a (0.1.0) works with today's code, unchanged."""
 
 import json
+import re
 import runpy
 import shutil
 import subprocess
@@ -19,6 +20,8 @@ from decentral.peer import Peer
 from tests.cli.conftest import Command
 
 RELEASED = Path(__file__).parent / "3aac47a"
+GLOO_GREETING = re.compile(r"(\[Gloo\] Rank|is connected to|peer ranks\.|Expected number of [a-z ]+:|[\d ])*")
+"""A line of what gloo prints in torch 2.8, where the ranks write its pieces into each other."""
 
 
 def last_evaluation(run: Path) -> dict[str, Any]:
@@ -61,7 +64,10 @@ def test_a_run_is_opened_in_python() -> None:
 
 
 def assert_trained(told: str, ranks: int) -> None:
-    size, *losses = told.splitlines()[-1].split()  # before it, torch 2.8 prints lines of all ranks into each other
+    *earlier, last = told.splitlines()
+    assert all(map(GLOO_GREETING.fullmatch, earlier)), told
+    assert not earlier or "[Gloo]" in told, told
+    size, *losses = last.split()
     assert int(size) == ranks
     assert [float(loss) for loss in losses] == pytest.approx([1.7295] * 3, abs=0.01)
 
