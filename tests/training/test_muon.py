@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from decentral.training.muon import Muon
 from torch import Tensor, nn
 
 from decentral.config.loading import validate_sections
@@ -13,6 +12,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.preparation import prepare_main_method
 from decentral.experiment.training.optimizer import build_optimizer_factory
 from decentral.interface.optimizer import TorchOptimizerFactory
+from decentral.training.muon import Muon
 from tests.contract.problems import DIMENSION, LAYOUTS
 
 pytestmark = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
