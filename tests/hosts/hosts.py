@@ -163,6 +163,12 @@ class Hosts:
         for host, hidden in ((one, other), (other, one)):
             _run("ip", "-n", self._get_namespace(host), "neigh", "del", self.get_address(hidden), "dev", "eth0")
 
+    def lift_rate(self) -> None:
+        """Let the links of a lab with `--rate` run at full speed."""
+        for host in range(self.count):
+            for namespace, interface in ((host, "eth0"), ("hub", f"port{host}")):
+                _run("tc", "-n", self._get_namespace(namespace), "qdisc", "del", "dev", interface, "root")
+
     def hide_behind_nat(self, host: int, router: int) -> str:
         """Plug a host into another one, which masquerades it; return its new address."""
         inner, outer, address = self._get_namespace(host), self._get_namespace(router), "10.1.7.2"

@@ -9,6 +9,7 @@ first message, so an unused one takes no memory.
 import os
 import re
 import socket
+import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
@@ -23,6 +24,7 @@ from torch.distributed import ProcessGroupGloo, Store  # type: ignore[attr-defin
 
 from decentral.errors import MissingEnvironmentError
 from decentral.runtime.transport.frame_bound import FrameBound
+from decentral.runtime.transport.gloo_waits import INSTANT, ConnectionWatch
 from decentral.runtime.transport.links import (
     CLOSED,
     FOR_EVER_S,
@@ -58,6 +60,9 @@ class GlooLink(Link):
     ) -> None:
         self._other = 1 - end
         self._group: Any = create_gloo_group(store, end, 2, device, timeout_s)
+        self._watch = ConnectionWatch(partial(_receive_nothing, self._group, self._other))
+        # Also at exit: a thread that wakes in gloo while Python ends would abort the process.
+        self._stop_watching = weakref.finalize(self, self._watch.stop)
         self._incoming, self._outgoing, self._posts_ahead = FrameBound(largest), FrameBound(largest), largest > 0
         self._ahead: deque[tuple[Tensor, Any]] = deque()  # receives posted before their exchange
         self._outgrown: list[tuple[Tensor, Any]] = []  # posted for smaller frames; gloo cannot cancel them
@@ -127,10 +132,9 @@ class GlooLink(Link):
             raise BrokenLinkError(CLOSED)
         return group
 
-    @staticmethod
-    def _wait(transfer: Any, timeout_s: float) -> None:
+    def _wait(self, transfer: Any, timeout_s: float) -> None:
         with LinkErrors():
-            transfer.wait(timedelta(seconds=timeout_s))
+            self._watch.wait(transfer, timeout_s)
 
     def _finish(self, transfers: Sequence[Any], buffer: Tensor | None, size: int, timeout_s: float) -> Tensor | None:
         deadline = monotonic() + timeout_s
@@ -149,6 +153,7 @@ class GlooLink(Link):
 
     def close(self) -> None:
         self._group = None
+        self._stop_watching()
         self._ahead.clear()  # a posted receive keeps the connection open
         self._outgrown.clear()
         self._posted = deque()  # a new one, since a reader may be at the old one
@@ -222,6 +227,7 @@ class GuardedGlooLink(GlooLink):
         group, self._group = self._group, None
         if group is not None:
             abort_gloo_group(group)
+            self._stop_watching()
         self._posted = deque()
 
 
@@ -230,10 +236,14 @@ def _choose_tag(size: int) -> int:
 
 
 def abort_gloo_group(group: Any) -> None:
-    """Close the connections of a group and end all waits for it, which gloo does only after a timeout."""
+    """Close the connections of a group, which gloo does only after a timeout."""
     for rank in {*range(group.size())} - {group.rank()}:
         with suppress(RuntimeError):
-            group.recv([torch.zeros(1)], rank, _UNUSED_TAG).wait(timedelta(milliseconds=1))
+            _receive_nothing(group, rank).wait(INSTANT)
+
+
+def _receive_nothing(group: Any, rank: int) -> Any:
+    return group.recv([torch.zeros(1, device="cpu")], rank, _UNUSED_TAG)
 
 
 def create_gloo_group(store: Store, rank: int, size: int, device: Any, timeout_s: float) -> Any:

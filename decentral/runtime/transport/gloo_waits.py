@@ -1,0 +1,113 @@
+"""Waits for the sends and receives of a gloo connection, which end when the connection does.
+
+gloo itself then wakes only those who wait for a message that has not begun. The wait for one that is under way lasts
+until its timeout, and cannot be cut into slices, since a timeout closes the connection. So a thread waits for a message
+that is never sent, and aborts the other waits once that fails. `Work::abort` of torch's C++ API has no binding in
+Python, and is called by its symbol.
+"""
+
+import ctypes
+import warnings
+from collections.abc import Callable
+from datetime import timedelta
+from functools import cache
+from threading import Thread, current_thread
+
+import torch
+from torch.distributed import Work
+
+INSTANT = timedelta(milliseconds=1)
+_LIFETIME = timedelta(days=36_500)  # gloo counts nanoseconds in 63 bits
+_CLASSES = ("N4c10d16ProcessGroupGloo8SendWork", "N4c10d16ProcessGroupGloo8RecvWork")  # as the compiler spells them
+_VTABLE_HEADER_BYTES = 2 * ctypes.sizeof(ctypes.c_void_p)
+
+
+class ConnectionWatch:
+    """The waits for one connection, from any thread. It holds the connection open until it is stopped.
+
+    Args:
+        receive_nothing: posts a receive of a message that is never sent.
+    """
+
+    def __init__(self, receive_nothing: Callable[[], Work]) -> None:
+        self._awaited: set[Work] = set()
+        self._failure: str | None = None  # gloo's words for the end of the connection
+        self._watching: tuple[Thread, Work] | None = None
+        try:
+            sentinel = receive_nothing()
+        except RuntimeError:  # the connection has ended already, so no transfer can begin
+            return
+        if _find_abort(sentinel) is None:
+            warnings.warn(
+                f"with torch {torch.__version__}, a neighbor that fails in the middle of a message over gloo is "
+                "noticed only after `timeout_s`, and with `survive` never; use torch 2.8 to 2.14",
+                stacklevel=1,
+            )
+            return
+        self._watching = Thread(target=self._watch, args=(sentinel,), name="gloo watch", daemon=True), sentinel
+        self._watching[0].start()
+
+    def _watch(self, sentinel: Work) -> None:
+        try:
+            sentinel.wait(_LIFETIME)
+        except RuntimeError as error:
+            self._failure = str(error)
+            for transfer in tuple(self._awaited):
+                _abort(transfer)
+
+    def wait(self, transfer: Work, timeout_s: float) -> None:
+        """Wait until a transfer is complete; raises RuntimeError if the connection ends first, or the time."""
+        self._awaited.add(transfer)
+        timeout = timedelta(seconds=timeout_s)
+        try:
+            # A transfer that was complete when the connection ended counts, even if its wait has been aborted.
+            while not transfer.wait(timeout if self._failure is None else INSTANT):
+                pass
+        except RuntimeError as error:
+            raise RuntimeError(self._failure or str(error)) from None
+        finally:
+            self._awaited.discard(transfer)
+
+    def stop(self) -> None:
+        """End the thread; if the connection has ended, that ends all waits first. Call it once."""
+        if self._watching is not None:
+            (thread, sentinel), self._watching = self._watching, None
+            _abort(sentinel)
+            if thread is not current_thread():  # the garbage collector runs in any thread
+                thread.join()
+
+
+def _abort(transfer: Work) -> None:
+    """Let the present or next `wait` of a transfer return False; the transfer itself goes on."""
+    if (abort := _find_abort(transfer)) is not None:
+        abort()
+
+
+def _find_abort(transfer: Work) -> Callable[[], object] | None:
+    """Return the `abort` of a send or receive of gloo; None for other work, or if torch is built in another way."""
+    if type(transfer) is not Work or not (methods := _load_abort_methods()):
+        return None
+    address = _read_pointer(id(transfer) + object.__basicsize__)  # where pybind11 keeps the C++ object
+    method = methods.get(_read_pointer(address))
+    return None if method is None else lambda: method(address)
+
+
+@cache
+def _load_abort_methods() -> dict[int, Callable[[int], object]]:
+    """Return `abort` of each class, by the pointer with which the objects of that class begin."""
+    if type(Work).__name__ != "pybind11_type":
+        return {}
+    library = ctypes.CDLL(torch._C.__file__)
+    methods: dict[int, Callable[[int], object]] = {}
+    for name in _CLASSES:
+        try:
+            vtable, abort = ctypes.c_char.in_dll(library, f"_ZTV{name}E"), library[f"_Z{name}5abortEv"]
+        except (AttributeError, ValueError):
+            return {}
+        abort.argtypes, abort.restype = [ctypes.c_void_p], None
+        methods[ctypes.addressof(vtable) + _VTABLE_HEADER_BYTES] = abort
+    return methods
+
+
+def _read_pointer(address: int) -> int:
+    return ctypes.c_size_t.from_address(address).value
