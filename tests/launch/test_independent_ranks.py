@@ -5,10 +5,11 @@ import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from threading import Barrier
+from threading import Barrier, Lock
 from time import sleep
 
 import pytest
+from torch.distributed.elastic.multiprocessing import SignalException
 
 from decentral.errors import LostNeighborError
 from decentral.runtime.launch import roster
@@ -155,6 +156,29 @@ def test_nobody_is_left_behind(store: JobStore, tmp_path: Path) -> None:
     for pid in out.read_text().split():
         with pytest.raises(ProcessLookupError):
             os.kill(int(pid), 0)
+
+
+def test_a_signal_that_arrives_while_a_rank_is_polled_ends_the_job(store: JobStore, tmp_path: Path) -> None:
+    """`Popen.poll` keeps its lock if a signal's handler raises just after it is taken, and the job would never end."""
+    job, lock, signals = supervise(1, store, print), Lock(), [signal.SIGINT]
+
+    class SignalingLock:
+        release = lock.release
+
+        def acquire(self, blocking: bool) -> bool:
+            assert lock.acquire(blocking)
+            if signals:
+                signal.raise_signal(signals.pop())
+            return True
+
+    def interrupted() -> None:
+        with job.run_ranks(["sleep", "50"], tmp_path):
+            job._running[0].subprocess_handlers[0].proc._waitpid_lock = SignalingLock()
+            job.wait()
+
+    with pytest.raises(SignalException):
+        interrupted()
+    assert not lock.locked()
 
 
 @pytest.mark.parametrize(("events", "code"), [("", 4), ("dead report", 0), ("report dead", 4)])

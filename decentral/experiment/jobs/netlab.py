@@ -6,18 +6,16 @@ import shlex
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import sleep
-from types import FrameType
 from typing import TYPE_CHECKING
 
 from decentral.config.shipped import find_shipped_folder
 from decentral.errors import INTERRUPTED, ConfigError, DecentralError, MissingEnvironmentError
-from decentral.runtime.launch.process_settings import end_with_parent
+from decentral.runtime.launch.process_settings import collect_signals, end_with_parent
 
 if TYPE_CHECKING:
     from decentral.experiment.results.comparison import Network
@@ -131,7 +129,7 @@ def current_lab_options() -> str:
 
 def _run_lab(command: Sequence[str], environment: Mapping[str, str]) -> int:
     """Run the lab until it has removed itself, forwarding signals to it, and return its exit code."""
-    with _defer_signals() as received:
+    with collect_signals(_FORWARDED_SIGNALS) as received:
         process = subprocess.Popen(
             command, env={**os.environ, **environment}, start_new_session=True, preexec_fn=end_with_parent
         )
@@ -141,19 +139,3 @@ def _run_lab(command: Sequence[str], environment: Mapping[str, str]) -> int:
                 process.send_signal(received.pop())
             sleep(_POLL_INTERVAL_S)
         return code
-
-
-@contextmanager
-def _defer_signals() -> Iterator[list[int]]:
-    """Collect signals that would end this process in the yielded list."""
-    received: list[int] = []
-
-    def collect(signum: int, _: FrameType | None) -> None:
-        received.append(signum)
-
-    previous_handlers = {signum: signal.signal(signum, collect) for signum in _FORWARDED_SIGNALS}
-    try:
-        yield received
-    finally:
-        for signum, handler in previous_handlers.items():
-            signal.signal(signum, handler)

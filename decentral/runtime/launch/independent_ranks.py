@@ -17,6 +17,7 @@ from tempfile import TemporaryDirectory
 from time import monotonic, sleep
 
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, PContext, SignalException, start_processes
+from torch.distributed.elastic.multiprocessing.api import RunProcsResult
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
 from decentral.errors import DivergedError, LostNeighborError, PreemptedError
@@ -25,7 +26,7 @@ from decentral.runtime.launch.admission import count_refusals
 from decentral.runtime.launch.detection import RETURNS
 from decentral.runtime.launch.first_fault import has_reported
 from decentral.runtime.launch.job_store import JobStore
-from decentral.runtime.launch.process_settings import use_environment
+from decentral.runtime.launch.process_settings import collect_signals, use_environment
 from decentral.runtime.launch.roster import RENEW_EVERY_S, SILENT_S, Roster
 from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.torchrun import JobOutcome, explain_failures, forward_signal
@@ -37,6 +38,7 @@ LOOK_EVERY_S = 0.05
 END_S = 30
 """Time that ranks have to exit after a signal."""
 NO_SURVIVAL = 'the others were stopped; they go on if the script calls decentral.init({"survive": True})'
+_CAUGHT_BY_TORCH = signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT
 _LOSSES = {DivergedError.exit_code: "diverged", LostNeighborError.exit_code: "could not come back"}
 _SIGNALS_BEHIND_SHELL = {128 + number: number for number in (signal.SIGKILL, signal.SIGSEGV, signal.SIGABRT)}
 """By the exit code with which a shell script says that the signal has ended its program."""
@@ -171,7 +173,7 @@ class Supervisor:
         if monotonic() > self._renewed_at + RENEW_EVERY_S and (outcome := self._follow_job()):
             return outcome
         for rank, context in [*self._running.items()]:
-            if (result := context.wait(0)) is not None:
+            if (result := _poll_rank(context)) is not None:
                 del self._running[rank]
                 if result.failures:  # its data loaders would keep its links open
                     _signal_rank(context, signal.SIGKILL)
@@ -306,13 +308,22 @@ class Supervisor:
         deadline = monotonic() + END_S
         while contexts and monotonic() < deadline:
             with suppress(SignalException):  # the launcher may end the job at the same time
-                contexts = [context for context in contexts if context.wait(0) is None]
+                contexts = [context for context in contexts if _poll_rank(context) is None]
                 sleep(LOOK_EVERY_S)
                 self._roster.renew()
         for context in contexts:
             context.close(signal.SIGKILL)
         for rank in ranks:
             self._roster.release(rank)
+
+
+def _poll_rank(context: PContext) -> RunProcsResult | None:
+    """Return how a rank has ended, or None if it runs."""
+    with collect_signals(_CAUGHT_BY_TORCH) as received:  # an exception within `Popen.poll` can leave it locked for ever
+        result = context.wait(0)
+    for number in received:
+        signal.raise_signal(number)
+    return result
 
 
 def _signal_rank(context: PContext, number: int) -> None:

@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 _SET_PARENT_DEATH_SIGNAL = 1
@@ -82,6 +82,19 @@ def use_environment(variables: Mapping[str, str]) -> Iterator[None]:
                 os.environ.pop(name, None)
             else:
                 os.environ[name] = value
+
+
+@contextmanager
+def collect_signals(numbers: Iterable[int]) -> Iterator[list[int]]:
+    """Put some signals into the yielded list in place of handling them; only the main thread does either."""
+    received: list[int] = []
+    numbers = numbers if threading.current_thread() is threading.main_thread() else ()
+    handlers = {number: signal.signal(number, lambda caught, _: received.append(caught)) for number in numbers}
+    try:
+        yield received
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
 
 
 def end_with_parent(number: int = signal.SIGTERM) -> None:
