@@ -14,18 +14,23 @@ MODEL = {"name": "mlp", "hidden": [4096]}
 """1.2 MB, which take a second to two neighbors."""
 
 
+def wait_for_half_a_message(hosts: Hosts, rounds: int) -> None:
+    train_on(hosts, range(hosts.count), rounds)
+    sleep(0.6)  # a round begins with a pause of 0.2 s
+
+
 @pytest.mark.parametrize("method", ["DSGD", "Streaming"])
 def test_the_others_go_on_if_a_host_fails_in_the_middle_of_a_message(tmp_path: Path, method: str) -> None:
     """First its connections are closed, and then it falls silent."""
     with Hosts(3, tmp_path, ["--rate", "20mbit"]) as hosts:
         write_job(hosts, ring(3), 400, algorithm=f"paced:{method}", model=MODEL, evaluate_every=400)
         commands = hosts.start_ranks(TRAIN, **VARIABLES)
-        train_on(hosts, range(3), 3)
+        wait_for_half_a_message(hosts, 3)
         hosts.kill(2)
         train_on(hosts, range(2), 3)
         commands[2] = start_again(hosts, TRAIN, 2, through=1)
         commands[2].wait_for("node 2 is back", PATIENCE_S)
-        train_on(hosts, range(3), 3)
+        wait_for_half_a_message(hosts, 3)
         hosts.power_off(2)
         train_on(hosts, range(2), 3)
         hosts.lift_rate()
@@ -37,8 +42,7 @@ def test_without_survive_the_others_do_not_wait_for_the_rest_of_a_message(tmp_pa
     with Hosts(2, tmp_path, ["--rate", "5mbit"]) as hosts:
         write_job(hosts, [(0, 1)], model=MODEL, transport={"timeout_s": 10 * PATIENCE_S})
         commands = hosts.start_ranks(TRAIN, **VARIABLES)
-        train_on(hosts, range(2), 1)
-        sleep(1.0)  # of a round's two seconds
+        wait_for_half_a_message(hosts, 1)
         hosts.kill(1)
         assert commands[0].wait(PATIENCE_S) == 4
         assert "connection closed" in commands[0].output
