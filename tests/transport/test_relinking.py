@@ -1,5 +1,6 @@
 """A node that ends does not wait for a neighbor that has died after it was called."""
 
+from contextlib import closing
 from threading import Event, Thread
 from types import SimpleNamespace
 from typing import Any
@@ -10,13 +11,17 @@ from torch.distributed import HashStore
 from decentral.runtime.transport.gloo import create_gloo_device
 from decentral.runtime.transport.links import FramePool
 from decentral.runtime.transport.relinking import Relinker
-from decentral.runtime.transport.shared_memory import SharedFramePool
+from decentral.runtime.transport.shared_memory import LocalListener, SharedFramePool
 
 PATIENCE_S = 600.0
 
 
-@pytest.mark.parametrize("transport", ["gloo", "shm"])
-def test_a_call_that_nobody_answers_ends_when_the_node_stops_listening(transport: str) -> None:
+@pytest.mark.parametrize(
+    ("transport", "error", "message"), [("gloo", RuntimeError, "wait timeout"), ("shm", TimeoutError, "timed out")]
+)
+def test_a_call_that_nobody_answers_ends_when_the_node_stops_listening(
+    transport: str, error: type[Exception], message: str
+) -> None:
     store, device = HashStore(), create_gloo_device(None, one_machine=True)
     connectors: list[Any] = [SimpleNamespace(node=j, timeout_s=PATIENCE_S, device=device, pinned=False) for j in (0, 1)]
     pools = [SharedFramePool("unused") if transport == "shm" else FramePool()]
@@ -26,7 +31,7 @@ def test_a_call_that_nobody_answers_ends_when_the_node_stops_listening(transport
     silent.listen(lambda *_: is_called.set())
 
     def call() -> None:
-        with pytest.raises((RuntimeError, TimeoutError), match=r"wait timeout|timed out"):
+        with pytest.raises(error, match=message):
             caller.call("link", 1, seems_dead=False)
         has_failed.set()
 
@@ -36,3 +41,14 @@ def test_a_call_that_nobody_answers_ends_when_the_node_stops_listening(transport
     for relinker in (silent, caller):
         relinker.stop_listening()
     assert has_failed.wait(20)
+
+
+def test_callers_without_the_secret_do_not_prolong_the_wait() -> None:
+    with closing(LocalListener()) as listener:
+        without_secret = f"{listener.address.partition(':')[0]}:{bytes(16).hex()}"
+        with LocalListener.connect(without_secret, 1), LocalListener.connect(listener.address, 2):
+            with pytest.raises(TimeoutError):
+                listener.accept(PATIENCE_S, is_over=lambda: True)
+            caller, connection = listener.accept(PATIENCE_S)
+            connection.close()
+    assert caller == 2

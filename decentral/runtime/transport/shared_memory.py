@@ -349,19 +349,25 @@ class LocalListener:
             try:
                 connection, _ = self._listener.accept()
             except TimeoutError:
-                if is_over() or monotonic() > deadline:
-                    raise
-                continue
-            connection.settimeout(max(deadline - monotonic(), 1e-3))
-            _, user, _ = _CREDENTIALS.unpack(
-                connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-            )
-            hello = connection.recv(_HELLO.size) if user == os.geteuid() else b""  # others can read the store too
-            if len(hello) == _HELLO.size:
-                secret, node = _HELLO.unpack(hello)
-                if secrets.compare_digest(secret, self._secret):
+                pass
+            else:
+                connection.settimeout(max(deadline - monotonic(), 1e-3))
+                if (node := self._identify(connection)) is not None:
                     return node, connection
-            connection.close()
+                connection.close()
+            if is_over() or monotonic() > deadline:
+                raise TimeoutError("timed out")
+
+    def _identify(self, connection: socket.socket) -> int | None:
+        """Return the number of the neighbor that calls, or None if it is another user or lacks the secret."""
+        _, user, _ = _CREDENTIALS.unpack(
+            connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        )
+        hello = connection.recv(_HELLO.size) if user == os.geteuid() else b""  # others can read the store too
+        if len(hello) != _HELLO.size:
+            return None
+        secret, node = _HELLO.unpack(hello)
+        return int(node) if secrets.compare_digest(secret, self._secret) else None
 
     def close(self) -> None:
         self._listener.close()
