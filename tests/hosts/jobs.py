@@ -10,7 +10,7 @@ import numpy as np
 from decentral.experiment.results.round_log import FOLDER_VARIABLE, read_round_log
 from tests.hosts.hosts import DECENTRAL, PORT, Command, Hosts
 
-CreateHosts = Callable[[int], Hosts]
+CreateHosts = Callable[..., Hosts]
 PATIENCE_S = 240
 TRAIN = (*DECENTRAL, "train", "job.yaml", "--out", "run")
 VARIABLES = {FOLDER_VARIABLE: ".", "DECENTRAL_SECRET": "common"}
