@@ -1,18 +1,17 @@
 """Checkpoint policy of a run: every so many rounds or seconds, on SIGUSR1, and on SIGTERM before the run ends."""
 
 import signal
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
-from threading import current_thread, main_thread
 from time import monotonic
-from types import FrameType
 
 from decentral import config
 from decentral.experiment.checkpoint.store import Manifest
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.training.snapshot import Snapshot
+from decentral.runtime.launch.process_settings import handle_signals
 from decentral.runtime.transport.checkpoint_coordinator import CheckpointRequest
 
 _SIGNALS = {signal.SIGUSR1: CheckpointRequest.SAVE, signal.SIGTERM: CheckpointRequest.STOP}
@@ -77,18 +76,9 @@ class Signals:
         if not request:  # it was met, or given up
             self._since_s = monotonic()
 
-    @contextmanager
-    def catch(self) -> Iterator[None]:
+    def catch(self) -> AbstractContextManager[None]:
         """Record the signals instead of ending the process. Python allows this in the main thread only."""
-        if current_thread() is not main_thread():
-            yield
-            return
-        before = {number: signal.signal(number, self._remember) for number in _SIGNALS}
-        try:
-            yield
-        finally:
-            for number, handler in before.items():
-                signal.signal(number, handler)
+        return handle_signals(_SIGNALS, self._remember)
 
-    def _remember(self, number: int, frame: FrameType | None) -> None:  # noqa: ARG002
+    def _remember(self, number: int) -> None:
         self._request = max(self._request, _SIGNALS[signal.Signals(number)])

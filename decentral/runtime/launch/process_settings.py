@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 _SET_PARENT_DEATH_SIGNAL = 1
@@ -85,16 +85,23 @@ def use_environment(variables: Mapping[str, str]) -> Iterator[None]:
 
 
 @contextmanager
-def collect_signals(numbers: Iterable[int]) -> Iterator[list[int]]:
-    """Put some signals into the yielded list in place of handling them; only the main thread does either."""
-    received: list[int] = []
+def handle_signals(numbers: Iterable[int], handle: Callable[[int], None]) -> Iterator[None]:
+    """Pass some signals to `handle` in place of their handlers. Python allows this in the main thread only."""
     numbers = numbers if threading.current_thread() is threading.main_thread() else ()
-    handlers = {number: signal.signal(number, lambda caught, _: received.append(caught)) for number in numbers}
+    handlers = {number: signal.signal(number, lambda caught, _: handle(caught)) for number in numbers}
     try:
-        yield received
+        yield
     finally:
         for number, handler in handlers.items():
             signal.signal(number, handler)
+
+
+@contextmanager
+def collect_signals(numbers: Iterable[int]) -> Iterator[list[int]]:
+    """Put some signals into the yielded list in place of handling them; see `handle_signals`."""
+    received: list[int] = []
+    with handle_signals(numbers, received.append):
+        yield received
 
 
 def end_with_parent(number: int = signal.SIGTERM) -> None:
