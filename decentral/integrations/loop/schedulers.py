@@ -13,14 +13,21 @@ def find_schedulers(optimizers: Sequence[Optimizer]) -> list[LRScheduler]:
     """Return the schedulers of any of these optimizers that are not part of another one, by name of their class."""
     if "initial_lr" not in optimizers[0].param_groups[0]:
         return []
-    # An optimizer has no reference to its schedulers.
+    # An optimizer has no reference to its schedulers, but each refers to its class. A list of all objects would also
+    # hold the tuples that other threads are building, which makes CPython raise SystemError there.
     schedulers = [
         candidate
-        for candidate in gc.get_objects()
+        for candidate in gc.get_referrers(*_list_subclasses(LRScheduler))
         if issubclass(type(candidate), LRScheduler) and getattr(candidate, "optimizer", None) in optimizers
     ]
     parts = [part for scheduler in schedulers for part in getattr(scheduler, "_schedulers", ())]
     return sorted((each for each in schedulers if each not in parts), key=lambda each: type(each).__name__)
+
+
+def _list_subclasses(base: type) -> list[type]:
+    """Return a class and all that derive from it."""
+    children: list[type] = base.__subclasses__()
+    return [base, *(each for child in children for each in _list_subclasses(child))]
 
 
 class FollowedScheduler:
