@@ -42,6 +42,11 @@ def wrap_accelerator(accelerator: Any, **arguments: Any) -> None:
         )
     if (kind := accelerator.distributed_type.value) in ("DEEPSPEED", "FSDP", "MEGATRON_LM"):
         raise ConfigError(f"found an accelerator with {kind}, which divides one model over all ranks; leave that out")
+    if accelerator.num_processes == 1 < api.size():
+        raise ConfigError(
+            f"found an accelerator of one process in a job of {api.size()} nodes, which would all get the same "
+            "batches; without GPUs, accelerate needs Accelerator(cpu=True)"
+        )
     read_own_batches(accelerator)
     _Gossip(accelerator, arguments)
 

@@ -95,3 +95,18 @@ def test_a_trainer_that_needs_every_rank_says_so(package: str, tmp_path: Path) -
     code, log = run(tmp_path, sys.executable, "-c", script)
     assert code
     assert "cannot be combined with `survive`: its" in log.splitlines()[-1]
+
+
+@pytest.mark.long
+def test_an_accelerator_that_does_not_know_the_other_ranks_is_refused(tmp_path: Path) -> None:
+    pytest.importorskip("accelerate")
+    (tmp_path / "train.py").write_text(
+        "import os; os.environ['CUDA_VISIBLE_DEVICES'] = ''\n"
+        "from accelerate import Accelerator\n"
+        "from decentral.integrations.accelerate import wrap_accelerator\n"
+        "wrap_accelerator(Accelerator())\n"
+    )
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    code, log = run(tmp_path, *torchrun, "train.py")
+    assert code
+    assert "found an accelerator of one process in a job of 2 nodes" in log
