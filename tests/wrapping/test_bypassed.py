@@ -126,7 +126,7 @@ def with_a_divided_optimizer(model: nn.Module) -> tuple[nn.Module, Optimizer]:
     [
         (averaged, "found DistributedDataParallel, which averages"),
         (averaged_in_part, "found DistributedDataParallel, which averages"),
-        (sharded, "found FSDP.*, which averages or divides the model"),
+        (sharded, "found FSDPModule, which divides the model .* ranks_per_node=8"),
         (with_a_divided_optimizer, "found ZeroRedundancyOptimizer, which averages or divides"),
     ],
 )

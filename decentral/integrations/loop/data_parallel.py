@@ -28,6 +28,7 @@ def check_not_data_parallel(model: nn.Module, optimizer: Optimizer) -> None:
                     f"found {kind.__name__}, which divides the model over ranks; tell decentral.init how many ranks "
                     "share a model, such as ranks_per_node=8, and make the mesh of these"
                 )
+        for kind in type(part).__mro__:  # afterwards: the class that `fully_shard` makes is of these modules too
             if kind.__module__.startswith(DATA_PARALLEL_MODULES):
                 raise ConfigError(
                     f"found {kind.__name__}, which averages or divides the model over ranks by itself; "
