@@ -27,7 +27,8 @@ def wrap_accelerator(accelerator: Any, **arguments: Any) -> None:
         arguments: of `decentral.wrap`, such as algorithm and topology.
 
     Raises:
-        ConfigError: the accelerator has settings with which its ranks depend on each other, or the job has `survive`.
+        ConfigError: the accelerator does not know the job's other ranks, has settings with which its ranks depend on
+            each other, or the job has `survive`.
 
     Example:
         >>> from accelerate import Accelerator
@@ -42,7 +43,7 @@ def wrap_accelerator(accelerator: Any, **arguments: Any) -> None:
         )
     if (kind := accelerator.distributed_type.value) in ("DEEPSPEED", "FSDP", "MEGATRON_LM"):
         raise ConfigError(f"found an accelerator with {kind}, which divides one model over all ranks; leave that out")
-    if accelerator.num_processes == 1 < api.size():
+    if accelerator.num_processes == 1 and api.size() > 1:
         raise ConfigError(
             f"found an accelerator of one process in a job of {api.size()} nodes, which would all get the same "
             "batches; without GPUs, accelerate needs Accelerator(cpu=True)"
