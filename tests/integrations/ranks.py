@@ -14,13 +14,13 @@ from torch import Tensor, nn
 
 import decentral
 
+TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[2])}
 
 
 def start(module: str, folder: Path, *cases: str) -> str:
     """Run cases, by default all, and return what the ranks have written to stderr."""
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    command, environment = [*torchrun, "-m", f"tests.integrations.{module}", *cases], os.environ | ENVIRONMENT
+    command, environment = [*TORCHRUN, "-m", f"tests.integrations.{module}", *cases], os.environ | ENVIRONMENT
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stderr[-6000:]
     return done.stderr

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integrations.ranks import start
+from tests.integrations.ranks import TORCHRUN, start
 from tests.wrapping.test_supervised_script import SUPERVISE, run
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -106,7 +106,6 @@ def test_an_accelerator_that_does_not_know_the_other_ranks_is_refused(tmp_path: 
         "from decentral.integrations.accelerate import wrap_accelerator\n"
         "wrap_accelerator(Accelerator())\n"
     )
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    code, log = run(tmp_path, *torchrun, "train.py")
+    code, log = run(tmp_path, *TORCHRUN, "train.py")
     assert code
     assert "found an accelerator of one process in a job of 2 nodes" in log

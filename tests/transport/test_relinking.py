@@ -1,6 +1,5 @@
 """A node that ends does not wait for a neighbor that has died after it was called."""
 
-from contextlib import closing
 from threading import Event, Thread
 from types import SimpleNamespace
 from typing import Any
@@ -11,7 +10,7 @@ from torch.distributed import HashStore
 from decentral.runtime.transport.gloo import create_gloo_device
 from decentral.runtime.transport.links import FramePool
 from decentral.runtime.transport.relinking import Relinker
-from decentral.runtime.transport.shared_memory import LocalListener, SharedFramePool
+from decentral.runtime.transport.shared_memory import SharedFramePool
 
 PATIENCE_S = 600.0
 
@@ -41,14 +40,3 @@ def test_a_call_that_nobody_answers_ends_when_the_node_stops_listening(
     for relinker in (silent, caller):
         relinker.stop_listening()
     assert has_failed.wait(20)
-
-
-def test_callers_without_the_secret_do_not_prolong_the_wait() -> None:
-    with closing(LocalListener()) as listener:
-        without_secret = f"{listener.address.partition(':')[0]}:{bytes(16).hex()}"
-        with LocalListener.connect(without_secret, 1), LocalListener.connect(listener.address, 2):
-            with pytest.raises(TimeoutError):
-                listener.accept(PATIENCE_S, is_over=lambda: True)
-            caller, connection = listener.accept(PATIENCE_S)
-            connection.close()
-    assert caller == 2

@@ -14,6 +14,7 @@ from torch.distributed import distributed_c10d, init_process_group
 from torch.utils.data import DistributedSampler, TensorDataset
 
 import decentral
+from tests.integrations.ranks import TORCHRUN
 
 pytestmark = pytest.mark.usefixtures("without_launcher")
 SCRIPT = """
@@ -66,7 +67,6 @@ def main(rank, size):
 if __name__ == "__main__":
     mp.spawn(main, args=(2,), nprocs=2)
 """
-TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 MPIRUN = ["mpirun", "--oversubscribe", "-n", "2", sys.executable]
 
 
