@@ -1,0 +1,84 @@
+"""What was written by and for release d10f0dc2 (0.2.0) works with today's code, unchanged."""
+
+import runpy
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+from decentral.experiment.api.results import RunResult
+from decentral.topology.auto.plan import Plan
+from tests.cli.conftest import Command
+from tests.released.test_3aac47a import last_evaluation
+
+RELEASED = Path(__file__).parent / "d10f0dc2"
+RUNS = ["run-combined", "run-scheduled", "run-streaming", "run-streaming-diloco"]
+
+
+@pytest.fixture
+def copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A copy of the release's folder, as the working directory."""
+    shutil.copytree(RELEASED, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+def test_the_program_runs(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """It resumes all run folders from their last checkpoints, and compares their ends with those of the release."""
+    runpy.run_path("uses_api.py", run_name="__main__")
+
+    assert capsys.readouterr().out.splitlines()[-1] == "ok"
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_a_run_trains_on_from_its_first_checkpoint(name: str, copy: Path, decentral: Command) -> None:
+    """The last checkpoint is that of the run's end, so only the first one shows that its state is whole."""
+    before = RunResult(name).curves
+    shutil.rmtree(copy / name / "checkpoints" / "round-00000040")
+
+    done = decentral("simulate", f"{name.removeprefix('run-')}.yaml", "--resume", name)
+
+    assert done.code == 0, done.err
+    assert (copy / name / "checkpoints" / "round-00000040" / "manifest.json").is_file()
+    after = RunResult(name).curves
+    assert after["round"][-1] == 40
+    assert after["test_loss"][:3].tolist() == before["test_loss"][:3].tolist()
+    if "streaming" in name:  # free-running streams depend on defaults that may improve
+        assert after["test_loss"][-1] < 1.05 * before["test_loss"][-1]
+    else:
+        assert after["test_loss"][-1] == pytest.approx(before["test_loss"][-1], rel=5e-3)
+        assert after["bytes_sent"].tolist() == before["bytes_sent"].tolist()
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_a_run_is_opened_and_exported(name: str, copy: Path, decentral: Command) -> None:
+    run = RunResult(name)
+    assert run.curves["accuracy"][-1] == last_evaluation(RELEASED / name)["accuracy"]
+    assert run.model("average").state_dict().keys() == run.model(0).state_dict().keys()
+    done = decentral("export", name)
+    assert done.code == 0, done.err
+
+
+def test_a_run_is_reported(copy: Path, decentral: Command) -> None:
+    assert decentral("report", "run-streaming").code == 0
+    assert (copy / "run-streaming" / "report.html").is_file()
+
+
+@pytest.mark.parametrize("name", ["loop-plan.yml", "run-streaming/plan.yaml"])
+def test_a_plan_is_read_whole(name: str) -> None:
+    plan = Plan.read(RELEASED / name)
+    assert plan.model_dump(mode="json", exclude_unset=True) == yaml.safe_load((RELEASED / name).read_text())
+
+
+@pytest.mark.processes
+def test_the_training_loop_resumes_under_torchrun(copy: Path) -> None:
+    """It loads the states and the plan that the release saved, and trains on."""
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "loop.py"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=110)
+
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines()[-1] == "ok"
+    assert (copy / "loop-plan.yml").read_bytes() == (RELEASED / "loop-plan.yml").read_bytes()
