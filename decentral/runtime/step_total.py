@@ -4,7 +4,8 @@ from contextlib import suppress
 from threading import Event, Thread
 
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.timed_store import is_copy
+from decentral.runtime.transport.authentication import read_secret
+from decentral.runtime.transport.timed_store import OPTIONAL, is_copy
 
 PAUSE_S = 2e-3
 """Seconds between two updates at least."""
@@ -13,6 +14,9 @@ PAUSE_S = 2e-3
 class StepTotal:
     """A count in the store, which a thread of each node updates after its steps.
 
+    Without a secret all nodes add to one key, which the store does atomically. In a signed store a far node's addition
+    would lose against each step of a near one, so there each node has a key of its own, and reads those of the others.
+
     Args:
         name: of the count, the same at all nodes.
         known: steps that all nodes have made already, as far as this one knows.
@@ -20,7 +24,12 @@ class StepTotal:
 
     def __init__(self, world: World, run_index: int, name: str, nodes: int, known: int = 0) -> None:
         self._world = world
-        self._store, self._name = world.run_store(run_index, "step totals"), name
+        self._store = world.run_store(run_index, "step totals")
+        self._key = name
+        self._other_keys: list[str] = []
+        if read_secret() is not None:
+            self._other_keys = [f"{name}/{node}{OPTIONAL}" for node in range(world.size)]  # vacant ones may join
+            self._key = self._other_keys.pop(world.rank)
         self._own, self._nodes = 0, nodes
         self._factor = 1  # on own steps that are not reported
         self._reported = 0, known  # own steps in the store, and its total then
@@ -51,12 +60,18 @@ class StepTotal:
         """Report this node's new steps and read the total; from outside only after `close`."""
         own = self._own
         with suppress(RuntimeError):
-            total = self._store.add(self._name, own - self._reported[0])
+            total = self._store.add(self._key, own - self._reported[0])
             if not is_copy(self._world.store):
-                self._reported = own, total
+                self._reported = own, total + self._sum_other_keys()
                 return
         self._factor = self._nodes  # the store of all is gone: the others are taken to be as fast as this node
         self._is_closed.set()
+
+    def _sum_other_keys(self) -> int:
+        if not self._other_keys:
+            return 0
+        counts = self._store.multi_get(self._other_keys)  # type: ignore[attr-defined]
+        return sum(int(count or 0) for count in counts)
 
     def close(self, timeout_s: float) -> None:
         """Report the last steps, and end the thread."""

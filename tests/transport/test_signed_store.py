@@ -1,7 +1,7 @@
 """A signed store does what torch's does, and nothing that is written without its secret is read."""
 
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import timedelta
 from random import Random
 from typing import Any
@@ -11,6 +11,7 @@ from torch.distributed import HashStore, PrefixStore
 
 from decentral.runtime.launch.stores import LOOPBACK, StoreAddress, host_store
 from decentral.runtime.transport.signed_store import SignedStore
+from decentral.runtime.transport.timed_store import TimedStore
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -39,6 +40,22 @@ def test_each_addition_counts_once_and_a_wait_blocks_nobody(server: Any) -> None
         assert sorted(pool.map(lambda store: store.add("count", 1), stores * 30)) == [*range(1, 91)]
         stores[0].set("end", "here")
     assert waiting.result() == b"here"
+
+
+def test_a_batched_read_takes_only_signed_values_and_waits_only_for_keys_that_are_not_optional(server: Any) -> None:
+    writer = SignedStore(server.clone(), b"secret")
+    signed = SignedStore(server, b"secret")
+    timed = TimedStore(lambda: signed, 30)
+    writer.set("set?", "1")
+    server.set(f"{writer._prefix}/unsigned?", "2")
+    for store in (signed, timed):
+        assert store.multi_get(["set?", "unsigned?", "missing?"]) == [b"1", b"", b""]
+        assert not store.check(["missing?"])
+    with ThreadPoolExecutor(2) as pool:
+        readings = [pool.submit(store.multi_get, ["set?", "late"]) for store in (signed, timed)]
+        assert not wait(readings, 0.1).done
+        writer.set("late", "3")
+    assert [reading.result() for reading in readings] == [[b"1", b"3"]] * 2
 
 
 FORGERIES: dict[str, Callable[[Any, str, dict[str, bytes]], object]] = {

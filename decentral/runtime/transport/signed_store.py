@@ -3,6 +3,9 @@
 Each value carries a version and an HMAC (RFC 2104, SHA-256) of its key, version and content, and every write is a
 compare-and-set. A value that is forged, erased or older than one that this process has seen is replaced by that one;
 if there is none, the key counts as missing. So a stranger can read, and can make a process wait, but cannot mislead it.
+
+A write is repeated until no other one came between, so a far process can lose for as long as near ones go on writing.
+A key that is written again and again should have one writer.
 """
 
 import hmac
@@ -15,7 +18,7 @@ from typing import NamedTuple
 
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
-from decentral.runtime.transport.timed_store import wait_for_keys
+from decentral.runtime.transport.timed_store import are_optional, wait_for_keys
 
 _MISSING = token_bytes(16)  # a compare-and-set that expects this reads a key without waiting for it
 _SIGNATURE, _VERSION, _NONCE = 32, 8, 8  # bytes; without a nonce two equal writes would both seem to succeed
@@ -49,7 +52,11 @@ class SignedStore(Store):
         return bytes(self._store.compare_set(f"{self._prefix}/{key}", expected, desired))  # type: ignore[arg-type]
 
     def _read(self, key: str) -> _Entry:
-        known, stored = self._known.get(key), self._swap(key, _MISSING, _MISSING)
+        known = self._known.get(key)
+        return self._verify(key, self._swap(key, _MISSING, _MISSING), known)
+
+    def _verify(self, key: str, stored: bytes, known: _Entry | None) -> _Entry:
+        """Return the entry that counts, given the store's answer and what this process knew before it asked."""
         found, body = _Entry(0, None, b"" if stored == _MISSING else stored), stored[_SIGNATURE:]
         if hmac.compare_digest(stored, self._seal(key, body)):
             found = _Entry(int.from_bytes(body[:_VERSION]), body[_VERSION + _NONCE :], stored)
@@ -62,11 +69,16 @@ class SignedStore(Store):
 
     def _update(self, key: str, change: Callable[[bytes | None], bytes | None]) -> bytes | None:
         """Replace a value, unless `change` returns None for it; return the value afterwards."""
-        while (value := change((old := self._read(key)).value)) is not None:
+        old = self._read(key)
+        while (value := change(old.value)) is not None:
             stored = self._seal(key, (old.version + 1).to_bytes(_VERSION) + token_bytes(_NONCE) + value)
-            if self._swap(key, old.stored, stored) == stored:
+            known = self._known.get(key)
+            answer = self._swap(key, old.stored, stored)
+            if answer == stored:
                 self._known[key] = _Entry(old.version + 1, value, stored)
                 return value
+            # The answer is the winner's value, which saves a round trip. For an erased key it is the expected one.
+            old = self._read(key) if answer == old.stored else self._verify(key, answer, known)
         return old.value
 
     def set(self, key: str, value: str | bytes) -> None:
@@ -76,6 +88,18 @@ class SignedStore(Store):
         while (value := self._read(key).value) is None:
             self.wait([key])
         return value
+
+    def multi_get(self, keys: list[str]) -> list[bytes]:
+        """Return the values of keys. Any number of `OPTIONAL` keys take three round trips, and are not waited for."""
+        if not are_optional(keys):
+            return [self.get(key) for key in keys]
+        known = [self._known.get(key) for key in keys]
+        full_keys = [f"{self._prefix}/{key}" for key in keys]
+        if not self._store.check(full_keys):
+            for full_key in full_keys:  # creates those that torch would wait for; an append awaits no answer
+                self._store.append(full_key, "")  # type: ignore[attr-defined]
+        answers = self._store.multi_get(full_keys)  # type: ignore[attr-defined]
+        return [entry.value or b"" for entry in map(self._verify, keys, answers, known)]
 
     def add(self, key: str, value: int) -> int:
         return int(self._update(key, lambda old: b"%d" % (int(old or 0) + value) if value else None) or 0)

@@ -17,6 +17,8 @@ T = TypeVar("T")
 
 SILENCE_S = 10.0
 """Seconds without an answer after which the store of another host counts as lost."""
+OPTIONAL = "?"
+"""Ending of a key for which `multi_get` of a signed store returns b"" if it is missing, where torch's would wait."""
 _SLICES, _IDLE_S = 8, 0.1
 _POLL_INTERVALS_S = 1e-3, 5e-2  # first and longest pause between two queries of the store
 _IS_COPY, _IS_ALONE = "is a copy", "has lost its original"
@@ -134,6 +136,11 @@ class TimedStore(Store):
         self.wait([key])
         return bytes(self._call("get", key))
 
+    def multi_get(self, keys: list[str]) -> list[bytes]:
+        if not are_optional(keys):
+            return [self.get(key) for key in keys]
+        return list(TimedStore._call(self, "multi_get", keys))  # never from a copy, which would wait for missing keys
+
     def add(self, key: str, value: int) -> int:
         return int(self._call("add", key, value))
 
@@ -184,6 +191,11 @@ class CopiedStore(TimedStore):
         if name != "check":
             keys = [keys] if store.check([keys]) else []
         return answer, {key: store.get(key) for key in keys if answer is not False}
+
+
+def are_optional(keys: list[str]) -> bool:
+    """Whether all keys end in `OPTIONAL`."""
+    return all(key.endswith(OPTIONAL) for key in keys)
 
 
 def is_copy(store: Store) -> bool:
