@@ -2,15 +2,19 @@
 
 import os
 import re
+import shlex
 import stat
 import subprocess
 from collections.abc import Mapping
+from itertools import dropwhile
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import yaml
 from torch.distributed.run import get_args_parser
+from torch.distributed.run import run as run_torchrun
 
 from decentral.config.shipped import find_shipped_folder
 from decentral.errors import ConfigError
@@ -61,58 +65,59 @@ def test_every_word_arrives_as_it_was_meant(tmp_path: Path, launcher: str) -> No
     assert not (tmp_path / "pwned").exists()
 
 
+def list_torchrun_words(tmp_path: Path, launcher: str, **more: Any) -> list[str]:
+    """Return the arguments of torchrun when a script runs on the second host, or on the only one."""
+    called = calls(tmp_path, launcher, rendered(tmp_path, launcher, **more))
+    if "srun" in called:
+        task = tmp_path / "task.sh"
+        task.write_text(shlex.join(dropwhile(lambda word: word.startswith("--"), called["srun"])))
+        said = tmp_path / "said by the task"
+        said.unlink(missing_ok=True)
+        assert run(task, tmp_path / "bin", SAID=str(said), SLURM_NODEID="1").returncode == 0
+        return said.read_text().removesuffix("\0\n").split("\0")[1:]
+    return called["torchrun"]
+
+
 @pytest.mark.parametrize("launcher", ["torchrun", "slurm-torchrun", "kubernetes", "skypilot"])
 @pytest.mark.parametrize("hosts", [1, 2])
-def test_the_installed_torchrun_knows_every_option(tmp_path: Path, launcher: str, hosts: int) -> None:
-    called = calls(tmp_path, launcher, rendered(tmp_path, launcher, ranks_per_host=4 // hosts))
-    words = called["srun"][2:] if "srun" in called else called["torchrun"]
-    parsed = get_args_parser().parse_args(words)
-    assert (parsed.nproc_per_node, parsed.module, parsed.training_script) == (str(4 // hosts), True, "decentral")
-    assert parsed.training_script_args[0] == "train"
-    assert parsed.standalone or parsed.nnodes == str(hosts)
-    with pytest.raises(SystemExit):
-        get_args_parser().parse_args(["--no-such-option", *words])
+@pytest.mark.parametrize("survives", [False, True])
+def test_the_installed_torchrun_takes_each_script_as_a_static_rendezvous(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, launcher: str, hosts: int, survives: bool
+) -> None:
+    """c10d unpickles what anyone writes to its port, and stops all ranks when the first host is lost."""
+    if launcher == "kubernetes":  # Kubeflow Trainer sets them
+        monkeypatch.setenv("PET_MASTER_ADDR", "first-pod")
+        monkeypatch.setenv("PET_MASTER_PORT", "29500")
+    launched = Mock()
+    monkeypatch.setattr("torch.distributed.run.elastic_launch", launched)
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    words = list_torchrun_words(tmp_path, launcher, ranks_per_host=4 // hosts, survives=survives)
+    run_torchrun(get_args_parser().parse_args(words))
+    config = launched.call_args.kwargs["config"]
+    assert (config.rdzv_backend, config.max_nodes, config.nproc_per_node) == ("static", hosts, 4 // hosts)
+    assert launched.return_value.call_args.args[1:4] == ("-m", "decentral", "train")
 
 
 def test_where_the_hosts_of_each_torchrun_meet(tmp_path: Path) -> None:
-    def parsed(launcher: str, **more: Any) -> Any:
-        called = calls(tmp_path, launcher, rendered(tmp_path, launcher, **more))
-        return get_args_parser().parse_args(called["srun"][2:] if "srun" in called else called["torchrun"])
+    def parse(launcher: str, **more: Any) -> tuple[str, int, int]:
+        parsed = get_args_parser().parse_args(list_torchrun_words(tmp_path, launcher, **more))
+        return parsed.master_addr, parsed.master_port, parsed.node_rank
 
-    assert parsed("torchrun").rdzv_endpoint == "first-host:29400"
-    assert parsed("torchrun", host_names=("n1", "n2")).rdzv_endpoint == "n1:29400"
-    assert parsed("slurm-torchrun").rdzv_endpoint == "first-host:23456"
-    sky = parsed("skypilot")
-    assert (sky.master_addr, sky.node_rank, sky.nnodes) == ("10.0.0.1", 1, "2")
-
-
-def test_torchrun_on_many_hosts_asks_for_the_first(tmp_path: Path) -> None:
-    result = rendered(tmp_path, "torchrun")
-    assert result.submit == "bash 'job torchrun.sh' FIRST_HOST"
-    done = run(tmp_path / "job torchrun.sh", stubs(tmp_path / "bin"), SAID=str(tmp_path / "said"))
-    assert done.returncode != 0
-    assert "give the name of the first host" in done.stderr
-    assert rendered(tmp_path, "torchrun", host_names=("a", "b")).submit == "bash 'job torchrun.sh'"
+    assert parse("torchrun") == ("first-host", 29400, 1)
+    assert parse("torchrun", host_names=("n1", "n2")) == ("n1", 29400, 1)
+    assert parse("torchrun", ranks_per_host=4)[0] == "127.0.0.1"
+    assert parse("slurm-torchrun") == ("first-host", 23456, 1)
+    assert parse("skypilot") == ("10.0.0.1", 29500, 1)
 
 
-def test_with_survive_each_torchrun_has_a_fixed_number(tmp_path: Path) -> None:
-    """With c10d, torchrun stopped all ranks when the first host was lost."""
-    programs, said = stubs(tmp_path / "bin"), tmp_path / "words"
-    (programs / "torchrun").write_text(f'#!/bin/sh\nprintf "%s\\n" "$@" > "{said}"\n')
-    (programs / "srun").write_text('#!/bin/sh\nshift 2; SLURM_NODEID=1 exec "$@"\n')
-    told = {"SAID": str(tmp_path / "said"), "SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "any"}
-    for launcher, names, words in (
-        ("torchrun", (), ("first-host", "1")),
-        ("torchrun", ("first-host", "other"), ("1",)),
-        ("slurm-torchrun", (), ()),
-    ):
-        result = rendered(tmp_path, launcher, survives=True, host_names=names)
-        assert result.submit.endswith(" NUMBER") == bool(words)
-        (script := tmp_path / "job.sh").write_text(script_of(launcher, result))
-        assert run(script, programs, *words, **told).returncode == 0
-        parsed = get_args_parser().parse_args(said.read_text().splitlines())
-        assert (parsed.rdzv_backend, parsed.master_addr, parsed.node_rank) == ("static", "first-host", 1)
-        said.unlink()
+def test_torchrun_on_many_hosts_asks_for_the_first_and_for_the_number_of_each(tmp_path: Path) -> None:
+    assert rendered(tmp_path, "torchrun").submit == "bash 'job torchrun.sh' FIRST_HOST NUMBER"
+    programs = stubs(tmp_path / "bin")
+    for arguments, advice in (((), "give the name of the first host"), (("a",), "give the number of this host")):
+        done = run(tmp_path / "job torchrun.sh", programs, *arguments, SAID=str(tmp_path / "said"))
+        assert done.returncode != 0
+        assert advice in done.stderr
+    assert rendered(tmp_path, "torchrun", host_names=("a", "b")).submit == "bash 'job torchrun.sh' NUMBER"
 
 
 SRUN_DIRECTIVES = {"nodes": "2", "ntasks": "4", "ntasks-per-node": "2", "cpus-per-task": "3", "signal": "USR1@120"}

@@ -102,7 +102,9 @@ def calls(tmp_path: Path, launcher: str, result: RenderedJob) -> dict[str, list[
     path = tmp_path / "bin" if (tmp_path / "bin").exists() else stubs(tmp_path / "bin")
     told = {"SAID": str(tmp_path / "said"), "EXPERIMENT": EXPERIMENT, "SLURM_JOB_NODELIST": "h[1-2]"}
     told |= {"SLURM_JOB_ID": "123456", "SKYPILOT_NODE_IPS": "10.0.0.1\n10.0.0.2", "SKYPILOT_NODE_RANK": "1"}
-    done = run(script, path, "first-host", **told)
+    placeholders = {"FIRST_HOST": "first-host", "NUMBER": "1"}
+    arguments = [placeholders[word] for word in result.submit.split() if word in placeholders]
+    done = run(script, path, *arguments, **told)
     assert done.returncode == 0, done.stderr
     lines = (tmp_path / "said").read_bytes().decode().split("\0\n")[:-1]
     return {name: rest for name, *rest in (line.split("\0") for line in lines)}

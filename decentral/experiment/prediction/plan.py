@@ -151,8 +151,8 @@ def launch_commands(file: str, nodes: int) -> list[str]:
     """Return commands that start the experiment: on one machine, on several, under MPI, and by a cluster's script."""
     return [
         f"decentral train {file} --nproc {nodes}",
-        f"torchrun --nnodes {nodes} --nproc-per-node 1 --rdzv-backend c10d --rdzv-endpoint FIRST_HOST:29400 "
-        f"-m decentral train {file}",
+        f"torchrun --nnodes {nodes} --nproc-per-node 1 --node-rank NUMBER --master-addr FIRST_HOST "
+        f"--master-port 29400 -m decentral train {file}",
         f"mpirun -n {nodes} --hostfile HOSTS --bind-to none decentral train {file}",
         f"decentral launch {file} --with slurm  # or mpirun, kubernetes, ...: see --help",
     ]

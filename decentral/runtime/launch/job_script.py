@@ -237,7 +237,7 @@ def render(launcher: str, job: Job, script: str) -> RenderedJob:
         for template, name in names.items()
     }
     first_host = "" if job.host_names or job.hosts == 1 else " FIRST_HOST"
-    first_host += " NUMBER" if job.survives and job.hosts > 1 else ""
+    first_host += " NUMBER" if job.hosts > 1 else ""
     submit = kind.submit.format(script=shlex.quote(script), first=first_host, label=job.label)
     return RenderedJob(texts, submit, secret_file)
 
