@@ -163,6 +163,11 @@ class Hosts:
         for host, hidden in ((one, other), (other, one)):
             _run("ip", "-n", self._get_namespace(host), "neigh", "del", self.get_address(hidden), "dev", "eth0")
 
+    def add_address(self, host: int, address: str) -> None:
+        """Give a host's interface a further address, of IPv4 or IPv6, which `block` does not affect."""
+        words = [f"{address}/64", "nodad"] if ":" in address else [f"{address}/24"]
+        _run("ip", "-n", self._get_namespace(host), "addr", "add", "dev", "eth0", *words)
+
     def lift_rate(self) -> None:
         """Let the links of a lab with `--rate` run at full speed."""
         for host in range(self.count):

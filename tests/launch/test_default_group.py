@@ -2,6 +2,7 @@
 
 import sys
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 import torch
@@ -9,7 +10,9 @@ import torch.distributed as dist
 
 from decentral.config import Transport
 from decentral.experiment.api.progress import is_notebook
-from decentral.runtime.launch.default_group import DefaultGroup, _choose_backends
+from decentral.runtime.launch import address_backend
+from decentral.runtime.launch.address_backend import bind_backend, choose_backends
+from decentral.runtime.launch.default_group import DefaultGroup
 from decentral.runtime.launch.world import World
 
 
@@ -36,7 +39,20 @@ def test_an_accelerator_gets_its_own_backend(
 ) -> None:
     imitate_accelerator(monkeypatch, kind)
     monkeypatch.setattr(dist, "is_backend_available", lambda _: built)
-    assert _choose_backends() == expected
+    assert choose_backends() == expected
+
+
+def test_gloo_has_another_name_only_at_another_address_than_the_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(address_backend, "list_interface_addresses", lambda _: ["10.0.0.1", "127.0.0.1"])
+    world = World.single_rank(Transport())
+    assert bind_backend("gloo", replace(world, address="10.0.0.1")) == "gloo"
+    world = replace(world, address="127.0.0.1")
+    assert bind_backend("cpu:gloo,cuda:nccl", world) == "cpu:gloo_at_address,cuda:nccl"
+    assert bind_backend("nccl", world) == "nccl"
+    with closing(DefaultGroup(world)):
+        total = torch.ones(1)
+        dist.all_reduce(total)
+        assert "gloo_at_address" in dist.get_backend()
 
 
 @pytest.mark.parametrize("entry", [None, object(), 0])

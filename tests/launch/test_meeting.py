@@ -1,7 +1,8 @@
-"""Over which network interface the ranks of a job reach each other, on hosts as people have them."""
+"""Over which interface and address the ranks of a job reach each other, on hosts as people have them."""
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from ipaddress import ip_address
 from pathlib import Path
 from threading import local
 
@@ -10,9 +11,12 @@ from torch.distributed import HashStore  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import MissingEnvironmentError
-from decentral.runtime.launch import meeting
+from decentral.runtime.launch import link_address, meeting
 from decentral.runtime.launch.detection import LaunchedRank
-from decentral.runtime.launch.meeting import Meeting, choose_interface
+from decentral.runtime.launch.link_address import LinkAddress, choose_link_address
+from decentral.runtime.launch.meeting import Meeting
+from decentral.runtime.transport import interfaces
+from decentral.runtime.transport.gloo import loopback_interface
 from decentral.runtime.transport.interfaces import Route, find_route, list_addresses
 from tests.launch.conftest import netlab
 
@@ -20,34 +24,33 @@ TORCHRUN = ("run", "--hosts", "3", "--debian", "--", "torchrun", "--nnodes", "3"
 MEETING = ("--rdzv-backend", "c10d", "--rdzv-endpoint", "host0:29400", "-m", "decentral")
 TRAIN = ("train", "quickstart", "-s", "nodes=3", "-s", "rounds=4", "-s", "topology=ring")
 
-Hosts = Callable[[list[list[tuple[str, str]]], str], list[str | None]]
+Addresses = list[tuple[str, str]]
+Choose = Callable[..., list[LinkAddress]]
+FIRST = [("eth0", "192.168.1.10"), ("eth0", "10.0.0.1"), ("eth0", "2001:db8::1")]
+SECOND = [("eth0", "192.168.2.10"), ("eth0", "10.0.0.2"), ("eth0", "2001:db8::2")]
+OVER_IPV4 = Route("10.0.0.2", "10.0.0.1")
+OVER_IPV6 = Route("2001:db8::2", "2001:db8::1")
 
 
 @pytest.fixture
-def interfaces(monkeypatch: pytest.MonkeyPatch) -> Hosts:
-    """Returns what each rank chooses, given the interfaces of its host and the address of the first rank's host."""
+def choose(monkeypatch: pytest.MonkeyPatch) -> Choose:
+    """Returns what each rank chooses, given the addresses of its host and the routes of the others to the first."""
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
     this = local()  # ranks are threads
+    monkeypatch.setattr(link_address, "find_route", lambda _: this.route)
+    monkeypatch.setattr(interfaces, "list_local_bridges", list)
+    for module in (interfaces, meeting):
+        monkeypatch.setattr(module, "list_addresses", lambda: this.addresses)
 
-    def route(_: str) -> Route:
-        own = this.addresses[-1][1]
-        return Route("127.0.0.1", "127.0.1.1") if this.rank == 0 else Route(own, this.first)
-
-    def find(address: str) -> str | None:
-        return next((name for name, own in this.addresses if own == address), None)
-
-    monkeypatch.setattr(meeting, "find_route", route)
-    monkeypatch.setattr(meeting, "find_interface", find)
-    monkeypatch.setattr(meeting, "list_outward_addresses", lambda: this.addresses)
-    monkeypatch.setattr(meeting, "list_addresses", lambda: this.addresses)
-
-    def choose(hosts: list[list[tuple[str, str]]], first: str) -> list[str | None]:
+    def choose(hosts: list[Addresses], routes: list[Route], interface: str | None = None) -> list[LinkAddress]:
         store = HashStore()
+        routes = [Route("127.0.0.1", "127.0.1.1"), *routes]
 
-        def work(rank: int) -> str | None:
-            this.rank, this.addresses, this.first = rank, hosts[rank], first
-            launched = LaunchedRank("a test", rank, len(hosts), "host0", False, port=1)
-            return choose_interface(launched, Transport(), Meeting(store, "host0"))
+        def work(rank: int) -> LinkAddress:
+            this.addresses = hosts[rank]
+            this.route = routes[rank]
+            launched = LaunchedRank("a test", rank, len(hosts), "host0", False)
+            return choose_link_address(launched, Transport(interface=interface), Meeting(store, "host0"))
 
         with ThreadPoolExecutor(len(hosts)) as pool:
             return list(pool.map(work, range(len(hosts))))
@@ -55,18 +58,40 @@ def interfaces(monkeypatch: pytest.MonkeyPatch) -> Hosts:
     return choose
 
 
-def test_the_first_host_learns_its_interface_from_the_others(interfaces: Hosts) -> None:
+def test_the_first_host_learns_its_interface_from_the_others(choose: Choose) -> None:
     """On Debian a host's own name is 127.0.1.1, by which no other host reaches it."""
     first = [("ens3", "192.168.0.1"), ("ib0", "10.0.0.1")]
-    assert interfaces([first, [("eth1", "10.0.0.2")]], "10.0.0.1") == ["ib0", "eth1"]
+    assert choose([first, [("eth1", "10.0.0.2")]], [OVER_IPV4]) == [("ib0", "10.0.0.1"), ("eth1", "10.0.0.2")]
 
 
-def test_a_host_behind_a_router_uses_its_only_interface_or_asks_for_one(interfaces: Hosts) -> None:
-    others = [("eth0", "198.51.100.7")]
-    assert interfaces([[("eth0", "10.0.0.1")], others], "203.0.113.9") == ["eth0", "eth0"]
+def test_a_host_behind_a_router_uses_its_only_interface_or_asks_for_one(choose: Choose) -> None:
+    second = [("eth0", "198.51.100.7")]
+    routes = [Route("198.51.100.7", "203.0.113.9")]
+    assert choose([[("eth0", "10.0.0.1")], second], routes) == [("eth0", "10.0.0.1"), *second]
     told = r"rank 0 cannot tell which .* set transport.interface to .*: a0 \(10.0.0.1\), b0 \(10.1.0.1\)"
     with pytest.raises(MissingEnvironmentError, match=told):
-        interfaces([[("a0", "10.0.0.1"), ("b0", "10.1.0.1")], others], "203.0.113.9")
+        choose([[("a0", "10.0.0.1"), ("b0", "10.1.0.1")], second], routes)
+
+
+@pytest.mark.parametrize("interface", [None, "eth0"])
+def test_links_listen_at_the_address_of_the_meeting(choose: Choose, interface: str | None) -> None:
+    for route in (OVER_IPV4, OVER_IPV6):
+        assert choose([FIRST, SECOND], [route], interface) == [("eth0", route.other), ("eth0", route.own)]
+
+
+def test_a_named_interface_prevails_over_that_of_the_meeting(choose: Choose) -> None:
+    private = [("wg0", "10.8.0.1"), ("wg0", "10.8.0.2")]
+    assert choose([[*FIRST, private[0]], [*SECOND, private[1]]], [OVER_IPV6], "wg0") == private
+
+
+def test_all_take_ipv4_if_one_rank_has_met_over_it(choose: Choose) -> None:
+    """A name with addresses of both families leads each host another way, and gloo cannot link the two."""
+    chosen = choose([FIRST, SECOND, [("eth0", "10.0.0.3")]], [OVER_IPV6, Route("10.0.0.3", "10.0.0.1")])
+    assert [ip_address(address).version for _, address in chosen] == [4, 4, 4]
+
+
+def test_ranks_of_one_host_take_loopback(choose: Choose) -> None:
+    assert choose([FIRST, FIRST], [Route("2001:db8::1", "2001:db8::1")]) == [(loopback_interface(), "")] * 2
 
 
 def test_a_route_to_this_host_is_known() -> None:

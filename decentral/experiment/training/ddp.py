@@ -20,6 +20,7 @@ from decentral.nn.sparse_training import SparseTraining
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
 from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
+from decentral.runtime.launch.address_backend import bind_backend
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
 from decentral.runtime.timeline import Timeline
@@ -124,7 +125,11 @@ def ddp_group(world: World, epoch: int) -> Iterator[GradientAverager | None]:
     try:
         with world.gloo_interface():
             dist.init_process_group(
-                backend, store=store, rank=world.rank, world_size=world.size, timeout=timedelta(seconds=timeout_s)
+                bind_backend(backend, world),
+                store=store,
+                rank=world.rank,
+                world_size=world.size,
+                timeout=timedelta(seconds=timeout_s),
             )
         if backend == "gloo":
             authenticate_group(dist.group.WORLD, store)

@@ -18,13 +18,14 @@ from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
 from decentral.runtime.stragglers import Straggler
 from decentral.runtime.transport import nccl
 from decentral.runtime.transport.collectives import GlooGroup
+from decentral.runtime.transport.gloo import GLOO_AT_ADDRESS
 
 WARM_UP = 2
 """First steps of PowerSGD that send whole gradients: torch needs two for error feedback."""
 MIN_COMPRESSION_RATE = 2
 _MPS_FALLBACK = "PYTORCH_ENABLE_MPS_FALLBACK"
 _NEEDS_TORCH_GROUP = ("low-rank",)
-_BACKENDS = {"gloo": GlooGroup.name, "nccl": nccl.NAME}
+_BACKENDS = {"gloo": GlooGroup.name, GLOO_AT_ADDRESS: GlooGroup.name, "nccl": nccl.NAME}
 _SENT_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 

@@ -13,11 +13,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
 from decentral.errors import ConfigError
+from decentral.runtime.launch.address_backend import bind_backend, choose_backends
 from decentral.runtime.launch.detection import ADDRESS, detect_launcher
 from decentral.runtime.launch.guarded_collectives import (
     BrokenCollectiveError,
@@ -100,7 +100,7 @@ class DefaultGroup:
         if not dist.is_initialized():
             # Pairs connect when a script's collective first needs them, since hosts may reach only their neighbors.
             with use_environment({} if world.connects_all_pairs else {"TORCH_GLOO_LAZY_INIT": "1"}):
-                self.init(_choose_backends())
+                self.init(choose_backends())
             self._own = dist.group.WORLD
         _replace_everywhere("init_process_group", self._original, self.init)
         if self._guard is not None:
@@ -136,7 +136,7 @@ class DefaultGroup:
             store = self._open_new_store()
         with self._world.gloo_interface():
             self._original(
-                backend,
+                bind_backend(backend, self._world),
                 init_method=init_method,
                 timeout=timeout,
                 world_size=world_size,
@@ -161,7 +161,7 @@ class DefaultGroup:
             guard.check(call, range(world.size))
             store = self._open_new_store().clone()
             with world.gloo_interface():
-                init = partial(_INIT, "gloo", store=store, rank=world.rank, world_size=world.size)
+                init = partial(_INIT, bind_backend("gloo", world), store=store, rank=world.rank, world_size=world.size)
                 guard.watch(call, range(world.size), init)
 
     def _new_group(self, ranks: Any = None, *arguments: Any, **options: Any) -> Any:
@@ -185,18 +185,6 @@ class DefaultGroup:
         if self._own is not None and dist.group.WORLD is self._own:
             dist.destroy_process_group()
         self._own = None
-
-
-def _choose_backends() -> str:
-    """Return gloo for the CPU, and beside it the accelerator's own backend, if it has one.
-
-    Given no backend, torch makes one for the accelerator alone, and tensors on the CPU then have none.
-    """
-    accelerator = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
-    backend = dist.Backend.default_device_backend_map.get(accelerator.type) if accelerator else None
-    if accelerator is None or backend in (None, "gloo") or not dist.is_backend_available(backend):
-        return "gloo"
-    return f"cpu:gloo,{accelerator.type}:{backend}"
 
 
 def _replace_everywhere(name: str, function: Callable[..., Any], replacement: Callable[..., Any]) -> None:

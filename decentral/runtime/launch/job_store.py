@@ -79,7 +79,7 @@ class JobStore:
         """Return this store of another supervisor with a copy in this process, at a port if that is free."""
         route, original, timeout_s = find_route(self.host), self.store, transport.connect_timeout_s
         is_local = route is None or route.is_local
-        named = "" if self.host == LOOPBACK else choose_store_host(transport, one_machine=False)
+        named = "" if self.host == LOOPBACK else choose_store_host(transport, False, self.host)
         host = named or (self.host if route is None or is_local else route.own)
         copy = JobStore.keep(host, timeout_s, port if not is_local and is_port_free(host, port) else 0)
         return replace(self, store=CopiedStore(lambda: original, timeout_s, copy.store), copy=copy)
@@ -162,7 +162,7 @@ def meet_supervisors(launched: LaunchedRank, transport: Transport) -> JobStore:
     meeting = open_meeting(launched, transport, mpi_context)
     if mpi_context is not None:
         mpi_context.finalize()  # while all live: it waits for every rank
-    named = choose_store_host(transport, launched.one_machine)
+    named = choose_store_host(transport, launched.one_machine, meeting.host)
     if launched.rank == 0:
         kept, follows = JobStore.keep(named or meeting.host, timeout_s), meeting.store.check([_ADDRESS_KEY])
         meeting.store.set(_ADDRESS_KEY, f"{kept.port} {named}")

@@ -18,7 +18,6 @@ from decentral.errors import LostNeighborError
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import authenticate_group
 from decentral.runtime.transport.gloo import create_gloo_group, describe_error
-from decentral.runtime.transport.interfaces import list_addresses
 from decentral.topology.auto.planner import Links
 from decentral.topology.edge_coloring import split_into_matchings
 
@@ -38,8 +37,7 @@ def choose_pairs(hosts: int) -> list[tuple[int, int]]:
 
 def connect_both_ways(world: World, store: Store, own: int) -> list[str]:
     """Let both ends of a link connect to each other's address, and return what failed."""
-    addresses = [address for name, address in list_addresses() if name == world.transport.interface]
-    host = (addresses or ["127.0.0.1"])[0]
+    host = world.address or "127.0.0.1"
     with socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as server:
         store.set(f"address/{own}", f"{host} {server.getsockname()[1]}")
         host, port = store.get(f"address/{1 - own}").decode().split()

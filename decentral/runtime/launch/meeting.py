@@ -1,11 +1,11 @@
-"""How the ranks of a job meet at a store, and over which network interface they reach each other."""
+"""How the ranks of a job meet at a store."""
 
 import os
 from datetime import timedelta
 from functools import partial
 from typing import NamedTuple
 
-from torch.distributed import PrefixStore, Store, TCPStore, rendezvous  # type: ignore[attr-defined]
+from torch.distributed import Store, TCPStore, rendezvous  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import MissingEnvironmentError
@@ -21,15 +21,12 @@ from decentral.runtime.launch.stores import (
     locate_store,
     select_only_address,
 )
-from decentral.runtime.transport.gloo import INTERFACE_VARIABLE, loopback_interface
+from decentral.runtime.transport.gloo import INTERFACE_VARIABLE
 from decentral.runtime.transport.interfaces import (
-    find_interface,
     find_reachable,
-    find_route,
     list_addresses,
     list_outward_addresses,
 )
-from decentral.runtime.transport.liveness import was_linked
 from decentral.runtime.transport.mpi_context import MPIContext
 from decentral.runtime.transport.signed_store import select_part
 from decentral.runtime.transport.timed_store import call_within
@@ -37,7 +34,6 @@ from decentral.runtime.transport.timed_store import call_within
 _MAX_ADDRESSES = 16
 MOST_CLIENTS = 16
 """Ranks for which rank 0 keeps the store itself; a `StoreKeeper` takes seconds to start."""
-NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
 _PATIENCE_S = 5.0
 """Seconds after its own timeout that torch may take to give up."""
 
@@ -145,12 +141,13 @@ def _meet_by_mpi(launched: LaunchedRank, transport: Transport, mpi_context: MPIC
     return Meeting(_enter(connect_to_store(host, int(port), timeout_s), launched, transport), host)
 
 
-def choose_store_host(transport: Transport, one_machine: bool) -> str:
-    """Return the address for a further store on this host: that of a named interface, or loopback; else ""."""
-    return find_own_address(_get_named_interface(transport)) or (LOOPBACK if one_machine else "")
+def choose_store_host(transport: Transport, one_machine: bool, meeting_host: str = "") -> str:
+    """Return the address for a further store on this host: one of a named interface, or loopback; else ""."""
+    return find_own_address(get_named_interface(transport), meeting_host) or (LOOPBACK if one_machine else "")
 
 
-def _get_named_interface(transport: Transport) -> str:
+def get_named_interface(transport: Transport) -> str:
+    """Return the interface that the user has named, or ""."""
     return transport.interface or os.environ.get(INTERFACE_VARIABLE, "").split(",")[0]
 
 
@@ -163,51 +160,12 @@ def _list_meeting_addresses(launched: LaunchedRank, transport: Transport) -> lis
     if not chosen:
         raise MissingEnvironmentError(
             f"this host has no address that others reach on {transport.interface or 'any interface'}; "
-            f"{_describe_candidates()}, or set MASTER_ADDR and MASTER_PORT"
+            f"{describe_interfaces()}, or set MASTER_ADDR and MASTER_PORT"
         )
     return chosen
 
 
-def choose_interface(launched: LaunchedRank, transport: Transport, meeting: Meeting) -> str | None:
-    """Return the interface of this host over which the ranks reach each other; None if any does.
-
-    It is the one toward the store. Ranks on the store's own host cannot see it themselves, so a rank of another host
-    tells them the address at which it found the store.
-
-    Raises:
-        MissingEnvironmentError: it cannot be told.
-    """
-    if named := _get_named_interface(transport):
-        return named
-    if launched.one_machine:
-        return None
-    store, route = PrefixStore("interfaces", meeting.store), find_route(meeting.host)
-    away = None if route is None or route.is_local else route
-    if away is not None:
-        store.compare_set("address", "", away.other)
-    elif route is not None and transport.survive and was_linked(meeting.store, launched.rank):
-        store.compare_set("address", "", route.own)  # the others may have had no need to tell
-    if store.add("ranks", 1) == launched.size - len(transport.vacant):
-        store.compare_set("address", "", "none")
-    address = store.get("address").decode() if away is None else away.own
-    if address == "none":
-        return loopback_interface()
-    interface = find_interface(address)
-    if interface is None:  # it is that of a router which forwards to this host, or not Linux
-        candidates = {name for name, _ in list_outward_addresses()}
-        if len(candidates) > 1:
-            raise MissingEnvironmentError(
-                f"rank {launched.rank} cannot tell which network leads to the other hosts; {_describe_candidates()}"
-            )
-        interface = next(iter(candidates), None)
-    return interface
-
-
-def _describe_candidates() -> str:
+def describe_interfaces() -> str:
+    """Return the advice to name an interface, with those of this host."""
     found = ", ".join(f"{name} ({address})" for name, address in list_addresses()) or "none with an address"
     return f"set transport.interface to one of this host's interfaces: {found}"
-
-
-def select_nccl_interface(interface: str) -> None:
-    """Make NCCL use an interface, unless the user has set one."""
-    os.environ.setdefault(NCCL_VARIABLE, f"={interface}")

@@ -9,7 +9,12 @@ from typing import NamedTuple
 
 from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
 
-from decentral.runtime.transport.interfaces import find_route, list_addresses, list_outward_addresses
+from decentral.runtime.transport.interfaces import (
+    find_route,
+    list_interface_addresses,
+    list_outward_addresses,
+    resolve_host,
+)
 from decentral.runtime.transport.timed_store import call_within
 
 LOOPBACK = "127.0.0.1"
@@ -41,9 +46,19 @@ def select_only_address(addresses: Sequence[str]) -> str | None:
     return found[0] if len(found) == 1 else None
 
 
-def find_own_address(interface: str | None) -> str | None:
-    """Return the first address of an interface; None for loopback, and without an interface."""
-    return next((address for name, address in list_addresses() if name == interface), None)
+def find_own_address(interface: str | None, meeting_host: str = "") -> str | None:
+    """Return the address of an interface at which to listen; None for loopback, and without an interface.
+
+    Args:
+        meeting_host: where the job has met. An address that is this host's, or leads to it, prevails over the first.
+    """
+    addresses = list_interface_addresses(interface)
+    if addresses and meeting_host:
+        route = find_route(meeting_host)
+        for preferred in (resolve_host(meeting_host), [route.own] if route else []):
+            if common := [address for address in addresses if address in preferred]:
+                return common[0]
+    return next(iter(addresses), None)
 
 
 def host_store(address: StoreAddress, timeout_s: float, port: int = 0, ranks: int | None = None) -> TCPStore:

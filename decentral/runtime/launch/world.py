@@ -24,7 +24,8 @@ from decentral.runtime.launch.admission import admit
 from decentral.runtime.launch.detection import SUPERVISED_ALONE, TORCHRUN, LaunchedRank
 from decentral.runtime.launch.first_fault import end_rank, read_first_fault, report_fault
 from decentral.runtime.launch.job_store import RankStores, open_rank_stores
-from decentral.runtime.launch.meeting import choose_interface, meet, select_nccl_interface
+from decentral.runtime.launch.link_address import choose_link_address, select_nccl_interface
+from decentral.runtime.launch.meeting import meet
 from decentral.runtime.launch.process_groups import GroupBuilder
 from decentral.runtime.launch.process_settings import (
     end_with_parent,
@@ -33,7 +34,6 @@ from decentral.runtime.launch.process_settings import (
     warn_of_file_limit,
 )
 from decentral.runtime.launch.store_keeper import StoreKeeper
-from decentral.runtime.launch.stores import find_own_address
 from decentral.runtime.launch.survival import Survival, connect_again
 from decentral.runtime.launch.tls import check_tls
 from decentral.runtime.launch.transport_choice import (
@@ -96,6 +96,7 @@ class World:
     own_address: str = ""  # of that store, if it is a supervisor's
     keeper: StoreKeeper | None = None  # of `store`, which so lives as long as this world
     pacer: Pacer | None = None  # if the network is emulated
+    address: str = ""  # at which this rank's links listen; empty for loopback, and if it is not known
 
     @classmethod
     def join(
@@ -135,14 +136,15 @@ class World:
         meeting = meet(launched, transport, mpi_context)
         store, own_store, own_address = open_rank_stores(meeting.store, transport, launched.one_machine)
         admit(store, launched.rank, transport.list_starting_nodes(nodes), digest)
-        if (interface := choose_interface(launched, transport, meeting._replace(store=store))) is not None:
+        interface, address = choose_link_address(launched, transport, meeting._replace(store=store))
+        if interface is not None:
             transport = transport.model_copy(update={"interface": interface})
-            select_nccl_interface(interface)
+            select_nccl_interface(interface, address)
         return cls(
             launched.rank,
             nodes,
             store,
-            create_gloo_device(interface, launched.one_machine),
+            create_gloo_device(interface, launched.one_machine, address),
             transport,
             launched.one_machine,
             None if transport.survive else mpi_context,
@@ -153,6 +155,7 @@ class World:
             own_address=own_address,
             keeper=meeting.keeper,
             pacer=pacer,
+            address=address,
         )
 
     @classmethod
@@ -388,7 +391,7 @@ class World:
             transport.timeout_s,
             self.compute_device.type == "cuda",
             transport.survive,
-            "" if self.one_machine else find_own_address(transport.interface) or socket.gethostname(),
+            "" if self.one_machine else self.address or socket.gethostname(),
         )
         return connector if self.pacer is None else replace(connector, pace=self.pacer.pace)
 

@@ -39,6 +39,8 @@ from decentral.runtime.transport.links import (
 
 _UNUSED_TAG, _ASIDE_TAG = 2**31 - 1, 2**31 - 2
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
+GLOO_AT_ADDRESS = "gloo_at_address"
+"""Backend of torch's own groups where gloo must listen at another address than its interface's first."""
 
 
 class GlooLink(Link):
@@ -254,12 +256,17 @@ def create_gloo_group(store: Store, rank: int, size: int, device: Any, timeout_s
     return ProcessGroupGloo(store, rank, size, options)
 
 
-def create_gloo_device(interface: str | None, one_machine: bool) -> Any:
+def create_gloo_device(interface: str | None, one_machine: bool, address: str = "") -> Any:
     """Create the device that gloo listens on: `interface`, loopback on one machine, or where the host's name leads.
+
+    Args:
+        address: one of the interface's addresses; by default its first.
 
     Raises:
         MissingEnvironmentError: no such interface.
     """
+    if address:
+        return ProcessGroupGloo.create_device(hostname=address)
     interface = interface or os.environ.get(INTERFACE_VARIABLE, "").split(",")[0] or None
     if interface is not None:
         known = [name for _, name in socket.if_nameindex()]

@@ -39,10 +39,21 @@ def find_route(host: str) -> Route | None:
         try:
             with socket.socket(family, kind, protocol) as probe:
                 probe.connect(address)
-                return Route(str(probe.getsockname()[0]), str(probe.getpeername()[0]))
+                route = Route(str(probe.getsockname()[0]), str(probe.getpeername()[0]))
         except OSError:
             continue
+        # Linux sends to a secondary address of its own from the primary one.
+        return route if find_interface(route.other) is None else Route(route.other, route.other)
     return None
+
+
+def resolve_host(host: str) -> list[str]:
+    """Return the addresses of a host's name, in the order in which the system prefers them; none if it is unknown."""
+    try:
+        entries = socket.getaddrinfo(host, _ANY_PORT, type=socket.SOCK_DGRAM)
+    except OSError:
+        return []
+    return list(dict.fromkeys(str(address[0]) for *_, address in entries))
 
 
 def list_addresses() -> list[tuple[str, str]]:
@@ -79,6 +90,11 @@ def _list_ipv6_addresses() -> Iterable[tuple[str, str]]:
 def find_interface(address: str) -> str | None:
     """Return the interface that has an address, or None."""
     return next((name for name, own in list_addresses() if own == address), None)
+
+
+def list_interface_addresses(interface: str | None) -> list[str]:
+    """Return the addresses of an interface; gloo takes the first one if it is given only the interface's name."""
+    return [address for name, address in list_addresses() if name == interface]
 
 
 def list_local_bridges() -> list[str]:
