@@ -70,7 +70,7 @@ class StepTotal:
     def _sum_other_keys(self) -> int:
         if not self._other_keys:
             return 0
-        counts = self._store.multi_get(self._other_keys)  # type: ignore[attr-defined]
+        counts = self._store.multi_get(self._other_keys)
         return sum(int(count or 0) for count in counts)
 
     def close(self, timeout_s: float) -> None:

@@ -1,8 +1,9 @@
 """Whether a process belongs to a job: it has the same secret and the same experiment as node 0.
 
-With a secret, the job uses only a signed part of each store, whose name is drawn anew, so that nothing of an earlier
-job counts. A process finds out there whether it has the secret, before it links with anybody: a mistake is named at
-once, and disturbs nobody. One that skips this is refused by each link (`transport.authentication`).
+With a secret, the job uses only a signed part of each store. A process finds out there whether it has the secret,
+before it links with anybody: a mistake is named at once, and disturbs nobody. Links check the secret once more
+(`transport.authentication`). The part's name is drawn anew for each store, but it is signed by the secret alone:
+whoever has read an earlier job with the same secret can write that job's name and values again.
 """
 
 from collections.abc import Sequence

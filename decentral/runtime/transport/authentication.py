@@ -1,7 +1,8 @@
 """Both ends of a link prove that they know the job's secret, before anything else is sent over it.
 
-Each sends random bytes, and answers those of the other end with their HMAC (RFC 2104, SHA-256). All messages have a
-fixed size, so nothing that a stranger sends is interpreted. The secret itself is never sent.
+Each sends random bytes, and answers those of the other end with their HMAC (RFC 2104, SHA-256). The secret itself is
+never sent. This keeps out a process with another secret, but no attacker: an answer names neither the job nor the link,
+so it can be passed on from another link, and gloo interprets what arrives before this module sees it.
 """
 
 import hmac

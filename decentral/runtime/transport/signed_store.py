@@ -2,7 +2,8 @@
 
 Each value carries a version and an HMAC (RFC 2104, SHA-256) of its key, version and content, and every write is a
 compare-and-set. A value that is forged, erased or older than one that this process has seen is replaced by that one;
-if there is none, the key counts as missing. So a stranger can read, and can make a process wait, but cannot mislead it.
+if there is none, the key counts as missing. So a stranger can read, make a process wait, and show it an earlier value
+that it has not seen replaced, but cannot make up a value.
 
 A write is repeated until no other one came between, so a far process can lose for as long as near ones go on writing.
 A key that is written again and again should have one writer.
@@ -98,7 +99,7 @@ class SignedStore(Store):
         if not self._store.check(full_keys):
             for full_key in full_keys:  # creates those that torch would wait for; an append awaits no answer
                 self._store.append(full_key, "")  # type: ignore[attr-defined]
-        answers = self._store.multi_get(full_keys)  # type: ignore[attr-defined]
+        answers = self._store.multi_get(full_keys)
         return [entry.value or b"" for entry in map(self._verify, keys, answers, known)]
 
     def add(self, key: str, value: int) -> int:
