@@ -42,9 +42,9 @@ decentral.shutdown()
 
 def rewire(hosts: Hosts, network: str, interface: str) -> dict[str, str]:
     """Let hosts reach each other only over further addresses, and return the variables of a job that meets there."""
+    if network == "secondary IPv4":  # the first host's address is then not even the first of its subnet
+        hosts.add_address(0, NETWORKS[network].format(100))
     for host in range(hosts.count):
-        if network == "secondary IPv4":  # the first host's address is then not even the first of its subnet
-            hosts.add_address(host, NETWORKS[network].format(host + 101))
         hosts.add_address(host, NETWORKS[network].format(host + 1))
     for one, other in combinations(range(hosts.count), 2):
         hosts.block(one, other)
@@ -88,7 +88,7 @@ def test_one_default_group_has_both_names_of_gloo(create_hosts: CreateHosts) -> 
 def test_a_host_comes_back(create_hosts: CreateHosts, network: str, interface: str) -> None:
     hosts = create_hosts(3)
     variables = rewire(hosts, network, interface)
-    write_job(hosts, ring(3), 400)
+    write_job(hosts, ring(3))
     commands = hosts.start_ranks(TRAIN, **variables)
     for host, through in ((2, 0), (0, 1)):
         train_on(hosts, range(3), 5)
