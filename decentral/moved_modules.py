@@ -10,7 +10,7 @@ from typing import Any
 
 MOVED = {
     "config": "missing_packages notices operating_system registry shipped signatures text_encoding text_files "
-    "user_code user_errors",
+    "user_code user_errors data.text_layout data.readers.text_layout",
     "topology.files": "topology.dot_files topology.edge_lists topology.file_graph topology.graph_files "
     "topology.listed_edges topology.matrix_graph topology.pasted_edges topology.text_matrices",
     "topology.walks": "topology.markov_chain topology.random_walk topology.token_population topology.walk_steps",
@@ -18,8 +18,7 @@ MOVED = {
     "optim": "training.muon",
     "data": "algorithms.federated.pacing",
     "data.readers": "data.array_archives data.arrow_tables data.cifar data.earlier_tables data.idx_files data.mnist "
-    "data.pickled_arrays data.picture_folders data.pictures data.text_cells data.text_layout data.text_numbers "
-    "data.text_tables",
+    "data.pickled_arrays data.picture_folders data.pictures data.text_cells data.text_numbers data.text_tables",
     "algorithms.mixers": "compression.pruning_mask",
     "runtime": "drivers events launch simulator timeline transport training.averaged_model training.batch_agreement "
     "training.bitwise_equality training.cpu_share training.initial_model training.kept_buffers training.matched_models "

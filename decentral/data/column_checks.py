@@ -1,7 +1,6 @@
 """Check the values of a table's inputs and targets, and report all columns that are at fault together."""
 
 import re
-import unicodedata
 import warnings
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -10,9 +9,9 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral import config
-from decentral.config.text_encoding import remove_invisible
+from decentral.config.text_spellings import is_number, is_word, simplify_text
 from decentral.data.column_choice import ColumnChoice
-from decentral.data.readers.text_numbers import PROBES, is_number, is_word
+from decentral.data.readers.text_numbers import PROBES
 from decentral.data.table import Array, Table, convert_to_text, find_missing, is_text, list_names
 from decentral.errors import ConfigError
 
@@ -154,8 +153,3 @@ def warn_of_spellings(texts: Iterable[str], column: str, source: str) -> None:
     if alike := [" and ".join(map(repr, group)) for group in spellings.values() if len(group) > 1]:
         problem = f"{source}: column {column!r} has {list_names(alike, 3)}, which count as different values"
         warnings.warn(f"{problem}; spell them alike if they mean the same", stacklevel=2)
-
-
-def simplify_text(text: str) -> str:
-    """Return what the spellings of a class or category have in common."""
-    return " ".join(remove_invisible(unicodedata.normalize("NFKC", text)).casefold().split()).rstrip(". ")

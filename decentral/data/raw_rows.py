@@ -12,12 +12,12 @@ import numpy as np
 import pyarrow as pa
 from torch import Tensor
 
-from decentral.data.column_checks import simplify_text
+from decentral.config.text_spellings import is_word, simplify_text
 from decentral.data.column_choice import list_columns, simplify
 from decentral.data.encoding import ColumnEncoding, Encoding, arrange_images
 from decentral.data.file_data import find_table_file, read_table_file
 from decentral.data.readers.arrow_tables import convert_column
-from decentral.data.readers.text_numbers import TextColumn, is_word
+from decentral.data.readers.text_numbers import TextColumn
 from decentral.data.readers.text_tables import Expected
 from decentral.data.table import (
     MISSING_TEXT,

@@ -6,11 +6,11 @@ from typing import Literal, NamedTuple
 from pydantic import BaseModel, ConfigDict
 
 from decentral import config
-from decentral.data.column_checks import list_categories, simplify_text
+from decentral.config.text_spellings import is_number, simplify_text
+from decentral.data.column_checks import list_categories
 from decentral.data.column_choice import EMPTY, ColumnChoice
 from decentral.data.column_targets import describe_quantities
 from decentral.data.encoding import arrange_images
-from decentral.data.readers.text_numbers import is_number
 from decentral.data.table import Array, Table, find_missing, is_text, is_whole, list_names
 from decentral.data.targets import TargetKind
 from decentral.errors import ConfigError, suggest_name

@@ -7,12 +7,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from decentral.config.text_spellings import MISSING as MISSING  # releases had it here
+
 Array = NDArray[Any]
 
-MISSING = frozenset(("", "na", "n/a", "#n/a", "nan", "null", "none", "nil", "?", "-", "."))
-"""Signs of a missing value among numbers, in lower case; in columns of text only those of `MISSING_TEXT` are."""
-
 MISSING_TEXT = frozenset(("", "na", "n/a", "#n/a", "nan", "null", "?"))
+"""Those of `MISSING` that mean a missing value in columns of text too."""
 
 
 class Dialect(NamedTuple):

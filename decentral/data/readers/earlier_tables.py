@@ -14,7 +14,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from decentral.data.readers.text_numbers import GROUPED, TextColumn, cast_to_numpy, is_number
+from decentral.config.text_spellings import GROUPED, is_number
+from decentral.data.readers.text_numbers import TextColumn, cast_to_numpy
 from decentral.data.table import Array
 
 LARGE_BYTES = 4_000_000

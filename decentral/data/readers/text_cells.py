@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import csv as arrow_csv
 
-from decentral.data.readers.text_layout import Layout, Row, read_lines, split_rows
+from decentral.config.text_layout import Layout, Row, read_lines, split_rows
 
 BLOCK_BYTES, BYTES_PER_COLUMN = 1 << 20, 1 << 12
 """Bytes that Arrow splits at a time, and at least for each column; no row may be longer."""

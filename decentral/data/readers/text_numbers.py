@@ -1,7 +1,6 @@
 """Convert the cells of a column from text to whole numbers, numbers or text.
 
-Numbers may have a decimal comma, separators of thousands, and a sign of percent or of a currency. Only one such as
-1,234 or 1.234 can be read in two ways: `find_decimal_signs` tells what the other numbers of a column show.
+It reads the spellings of `config/text_spellings.py`, a whole column at a time.
 """
 
 import re
@@ -14,35 +13,15 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from decentral.config.text_files import parse_decimal
-from decentral.data.table import MISSING, MISSING_TEXT, Array
+from decentral.config.text_spellings import AMBIGUOUS, GROUP_SIGNS, GROUPED, MISSING, UNITS, find_decimal_signs, is_word
+from decentral.config.text_spellings import is_number as is_number  # releases had it here
+from decentral.data.table import MISSING_TEXT, Array
 
 PROBES = 200
 """Number of cells that are looked at before a whole column is."""
 
-UNITS = "%$€£¥ "
-_GROUP_SIGNS = {".": "[,'’ \u00a0\u202f]", ",": "[.'’ \u00a0\u202f]"}  # by the decimal sign
-GROUPED = {sign: rf"[+-]?\d{{1,3}}({others}\d{{3}})+([{sign}]\d*)?" for sign, others in _GROUP_SIGNS.items()}
-"""Numbers with separators of thousands, by their decimal sign."""
-
 _SIGNS = " \t\n\r.,+'%$xX"
 _WHOLE = re.compile(r"\s*[+-]?\d+\s*")
-_AMBIGUOUS = r"^-?[1-9]\d{0,2}[.,]\d{3}$"
-
-
-def is_number(cell: str) -> bool:
-    """Return whether a text is a number with either decimal sign."""
-    cell = cell.strip(UNITS).replace("\u2212", "-")
-    try:
-        parse_decimal(cell)
-    except ValueError:
-        return any(re.fullmatch(pattern, cell) for pattern in GROUPED.values())
-    return True
-
-
-def is_word(cell: str) -> bool:
-    """Return whether a text is neither a number nor the sign of a missing one."""
-    return cell.lower() not in MISSING and not is_number(cell)
 
 
 class TextColumn:
@@ -80,20 +59,11 @@ class TextColumn:
 
     def find_decimal_signs(self) -> set[str]:
         """Return those of point and comma that some number shows to be its decimal sign, such as 2,5 or 1.234.567."""
-        shown = set()
-        for sign in ".,":
-            before = rf"^-?(0\d*|\d{{4,}})?[{sign}]\d|{_GROUP_SIGNS[sign]}\d{{3}}[{sign}]"
-            after = rf"\d[{sign}](\d{{0,2}}$|\d{{4}}|\d*[eE])"
-            if self.contains(sign) and self._find(f"{before}|{after}"):
-                shown.add(sign)
-        for sign, other in (".,", ",."):
-            if not shown and self.contains(other) and self._find(rf"[{other}]\d{{3}}[{other}]"):
-                shown.add(sign)
-        return shown
+        return find_decimal_signs(lambda sign, pattern: self.contains(sign) and self._find(pattern) is not None)
 
     def find_ambiguous(self) -> str | None:
         """Return the first number whose value depends on the decimal sign; None if there is none."""
-        return self._find(_AMBIGUOUS) if self.contains(".,") else None
+        return self._find(AMBIGUOUS) if self.contains(".,") else None
 
     def _find(self, pattern: str) -> str | None:
         for cells in (self._bare[:PROBES], self._bare):
@@ -115,7 +85,7 @@ class TextColumn:
                 whole = cast_to_numpy(self._bare, np.int64)
                 return whole if np.abs(whole).max() < 10**18 else whole.astype(np.float64)
         cells = self._bare
-        if self.contains(_GROUP_SIGNS[decimal].strip("[]")):
+        if self.contains(GROUP_SIGNS[decimal].strip("[]")):
             cells = _remove_groups(cells, decimal, groups_zero)
         if self.contains(","):
             cells = pc.replace_substring(cells, ",", ".")
@@ -150,7 +120,7 @@ class FloatColumn(TextColumn):
 def are_plain_floats(cells: Iterable[str], decimal: str) -> bool:
     """Return whether the first cells of a column are numbers without other signs, and show this decimal sign."""
     present = [cell for cell in cells if cell]
-    is_shown = any(decimal in cell and not re.match(_AMBIGUOUS, cell) for cell in present)
+    is_shown = any(decimal in cell and not re.match(AMBIGUOUS, cell) for cell in present)
     return is_shown and all(map(re.compile(rf"-?\d+([{decimal}]\d+)?([eE][+-]?\d+)?").fullmatch, present))
 
 
@@ -173,7 +143,7 @@ def _remove_groups(cells: Any, decimal: str, groups_zero: bool) -> Any:
         return cells
     if not groups_zero:
         is_grouped = pc.and_not(is_grouped, pc.match_substring_regex(cells, r"^[+-]?0[.,]\d*$"))
-    return pc.if_else(is_grouped, pc.replace_substring_regex(cells, _GROUP_SIGNS[decimal], ""), cells)
+    return pc.if_else(is_grouped, pc.replace_substring_regex(cells, GROUP_SIGNS[decimal], ""), cells)
 
 
 def split_distinct(cells: Any) -> tuple[list[Any], Array]:

@@ -18,11 +18,7 @@ import numpy as np
 import pyarrow as pa
 
 from decentral.config.text_encoding import LEGACY, find_encoding
-from decentral.data.data_files import read_whole
-from decentral.data.readers import earlier_tables
-from decentral.data.readers.arrow_tables import limit_memory
-from decentral.data.readers.text_cells import Floats, drop_empty_rows, split_cells
-from decentral.data.readers.text_layout import (
+from decentral.config.text_layout import (
     SAMPLE_ROWS,
     Layout,
     Row,
@@ -32,7 +28,12 @@ from decentral.data.readers.text_layout import (
     include_sparse_rows,
     read_lines,
     split_rows,
+    take_declared_separator,
 )
+from decentral.data.data_files import read_whole
+from decentral.data.readers import earlier_tables
+from decentral.data.readers.arrow_tables import limit_memory
+from decentral.data.readers.text_cells import Floats, drop_empty_rows, split_cells
 from decentral.data.readers.text_numbers import FloatColumn, TextColumn, are_plain_floats
 from decentral.data.table import Array, Dialect, Table
 from decentral.errors import ConfigError, Notice
@@ -122,8 +123,9 @@ def _read_utf8(path: Path, encoding: str | None, expected: Expected | None) -> t
 
 def _choose_separator(content: bytes, expected: Expected | None) -> tuple[bytes, str | None]:
     """Return the text, in which a line that declares the separator for Excel is emptied, and the separator."""
-    if declared := re.match(rb'"?sep=([\x00-\x7f])"?(?=\r?\n)', content):
-        return content[declared.end() :], declared[1].decode()
+    content, declared = take_declared_separator(content)
+    if declared is not None:
+        return content, declared
     if expected is not None and next(read_lines(content), "").strip().strip('"') in expected.names:
         return content, "\t"  # one column, whose commas and spaces separate nothing
     return content, find_separator(content)

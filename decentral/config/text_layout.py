@@ -11,8 +11,7 @@ from io import BytesIO, TextIOWrapper
 from itertools import islice
 from typing import NamedTuple
 
-from decentral.data.readers.text_numbers import is_number, is_word
-from decentral.data.table import MISSING
+from decentral.config.text_spellings import MISSING, is_number, is_word
 
 SEPARATORS = ("\t", ";", "|", ",")
 
@@ -54,6 +53,13 @@ def split_rows(content: bytes, separator: str | None) -> Iterator[Row]:
         stripped = [field.strip() for field in fields]
         if any(stripped):
             yield Row(reader.line_num, stripped)
+
+
+def take_declared_separator(content: bytes) -> tuple[bytes, str | None]:
+    """Return the text, in which a first line such as Excel's `sep=;` is emptied, and the separator that it declares."""
+    if declared := re.match(rb'"?sep=([\x00-\x7f])"?(?=\r?\n)', content):
+        return content[declared.end() :], declared[1].decode()
+    return content, None
 
 
 def find_separator(content: bytes) -> str | None:

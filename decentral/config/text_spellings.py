@@ -1,0 +1,80 @@
+"""How people and programs spell numbers, missing values and names in the cells of a table.
+
+Numbers may have a decimal comma and separators of thousands. Only one such as 1,234 or 1.234 can be read in two ways:
+`find_decimal_signs` tells what other numbers show. The patterns are written for both `re` and Arrow.
+"""
+
+import re
+import unicodedata
+from collections.abc import Callable
+
+from decentral.config.text_encoding import remove_invisible
+from decentral.config.text_files import parse_decimal
+
+MISSING = frozenset(("", "na", "n/a", "#n/a", "nan", "null", "none", "nil", "?", "-", "."))
+"""Signs of a missing value among numbers, in lower case."""
+
+UNITS = "%$€£¥ "
+"""Signs around a number that are no part of its value."""
+
+GROUP_SIGNS = {".": "[,'’ \u00a0\u202f]", ",": "[.'’ \u00a0\u202f]"}
+"""Separators of thousands, by the decimal sign."""
+
+GROUPED = {sign: rf"[+-]?\d{{1,3}}({others}\d{{3}})+([{sign}]\d*)?" for sign, others in GROUP_SIGNS.items()}
+"""Numbers with separators of thousands, by their decimal sign."""
+
+AMBIGUOUS = r"^-?[1-9]\d{0,2}[.,]\d{3}$"
+"""Numbers whose value depends on the decimal sign."""
+
+
+def is_number(cell: str) -> bool:
+    """Return whether a text is a number with either decimal sign."""
+    cell = cell.strip(UNITS).replace("\u2212", "-")
+    try:
+        parse_decimal(cell)
+    except ValueError:
+        return any(re.fullmatch(pattern, cell) for pattern in GROUPED.values())
+    return True
+
+
+def is_word(cell: str) -> bool:
+    """Return whether a text is neither a number nor the sign of a missing one."""
+    return cell.lower() not in MISSING and not is_number(cell)
+
+
+def find_decimal_signs(occurs: Callable[[str, str], bool]) -> set[str]:
+    """Return those of point and comma that some number shows to be its decimal sign, such as 2,5 or 1.234.567.
+
+    Args:
+        occurs: called as `occurs(sign, pattern)`; tells whether a pattern, which needs that sign, is in some number.
+    """
+    shown = set()
+    for sign in ".,":
+        before = rf"^-?(0\d*|\d{{4,}})?[{sign}]\d|{GROUP_SIGNS[sign]}\d{{3}}[{sign}]"
+        after = rf"\d[{sign}](\d{{0,2}}$|\d{{4}}|\d*[eE])"
+        if occurs(sign, f"{before}|{after}"):
+            shown.add(sign)
+    for sign, other in (".,", ",."):
+        if not shown and occurs(other, rf"[{other}]\d{{3}}[{other}]"):
+            shown.add(sign)
+    return shown
+
+
+def parse_number(cell: str, decimal: str) -> float:
+    """Return the value of one number; the sign `decimal` decides only if the number is `AMBIGUOUS`.
+
+    Raises:
+        ValueError: the text is no number.
+    """
+    cell = cell.replace("\u2212", "-").removeprefix("+")
+    shown = find_decimal_signs(lambda sign, pattern: sign in cell and re.search(pattern, cell) is not None)
+    if len(shown) == 1:
+        decimal = min(shown)
+    if re.fullmatch(GROUPED[decimal], cell):
+        cell = re.sub(GROUP_SIGNS[decimal], "", cell)
+    return parse_decimal(cell)
+
+
+def simplify_text(text: str) -> str:
+    """Return what the spellings of a name, a class or a category have in common."""
+    return " ".join(remove_invisible(unicodedata.normalize("NFKC", text)).casefold().split()).rstrip(". ")
