@@ -1,0 +1,136 @@
+"""The cells of a table of links: values told from names, and their numbers in bits per second or seconds."""
+
+import re
+import warnings
+from collections.abc import Sequence
+from functools import lru_cache
+from math import inf
+from typing import NamedTuple
+
+from decentral.config.link_tables.quantities import LATENCIES, RATES, Quantity, explain_bytes
+from decentral.config.text_spellings import AMBIGUOUS, MISSING, find_decimal_signs, is_number, parse_number
+from decentral.errors import Notice
+
+_EMPTY = MISSING | {"\N{EN DASH}", "\N{EM DASH}", "\N{MINUS SIGN}", "--", "x"}
+_UNLIMITED = ("inf", "infinity", "unlimited", "\N{INFINITY}")
+_AMOUNT = re.compile(r"([-+\N{MINUS SIGN}]?[.,]?\d[\d.,'’ ]*?(?:[eE][-+]?\d+)?) *([sS]?|[^\W\d][/a-zA-Z]+)")
+_ADDRESS = re.compile(r"\d{1,3}(?:\.\d{1,3}){3}")
+
+
+class Entry(NamedTuple):
+    """The text of a value, and its position for errors."""
+
+    text: str
+    where: str
+
+
+class Links(NamedTuple):
+    """The cells that a table has for the links between its nodes."""
+
+    cells: dict[tuple[int, int], Entry]  # by sender and receiver; from a node to itself, its own line
+    heading: str = ""  # what the header says of them, such as their unit
+
+
+class Amount(NamedTuple):
+    """A number and its unit, as they are written."""
+
+    number: str
+    unit: str
+
+
+@lru_cache(maxsize=1 << 16)  # each cell is looked at several times
+def split_amount(text: str) -> Amount | None:
+    """Return the number of a cell and the letters after it; None for any other text, also an IP address."""
+    match = _AMOUNT.fullmatch(text)
+    if match is None or _ADDRESS.fullmatch(text) or not is_number(match[1]):
+        return None
+    return Amount(match[1].replace("\N{MINUS SIGN}", "-").removeprefix("+"), match[2])
+
+
+def is_amount(text: str) -> bool:
+    """Return whether a text is a number, with a unit or without, or says that there is no limit."""
+    return split_amount(text) is not None or text.lower() in _UNLIMITED
+
+
+def is_empty(text: str) -> bool:
+    """Return whether a text says that a value is missing."""
+    return text.lower() in _EMPTY
+
+
+def is_value(text: str) -> bool:
+    """Return whether a text is the content of a cell, and no name."""
+    return is_empty(text) or is_amount(text)
+
+
+def choose_decimal_sign(cells: Sequence[Entry], separator: str | None, source: str) -> str:
+    """Return the decimal sign by which numbers such as 1,250 are read: the one that the other numbers show.
+
+    Args:
+        separator: that of the fields of a file; None for spaces, and for lists.
+        source: name of the file, for notices.
+
+    Raises:
+        ValueError: such a number can be read in two ways.
+    """
+    amounts = {amount: cell for cell in cells if (amount := split_amount(cell.text))}
+    numbers = [amount.number for amount in amounts]
+    shown = find_decimal_signs(lambda sign, pattern: any(sign in text and re.search(pattern, text) for text in numbers))
+    if len(shown) == 1:
+        return min(shown)
+    # A table of fixed decimals has no whole numbers, and no other table has a zero as its last decimal.
+    units_of_whole = {amount.unit for amount in amounts if amount.number.isdecimal() and int(amount.number)}
+    notices = []
+    for amount, cell in amounts.items():
+        if not re.match(AMBIGUOUS, amount.number):
+            continue
+        is_beside_whole = amount.unit in units_of_whole
+        if "," in amount.number:
+            is_unclear = bool(shown) or separator != "," or not is_beside_whole
+        else:
+            is_unclear = is_beside_whole and (separator == ";" or (separator == "\t" and amount.number.endswith("0")))
+        if is_unclear:
+            sign = "comma" if "," in amount.number else "point"
+            raise ValueError(
+                f"found {cell.text!r} in {cell.where}; required: a number without a {sign} that may separate "
+                f"thousands, such as {re.sub('[.,]', '', amount.number)} or {amount.number}0"
+            )
+        if "," in amount.number or separator == ";":
+            notices.append(f"{source}: {amount.number} in {cell.where} is read as {parse_number(amount.number, '.'):g}")
+    if notices:
+        warnings.warn(f"{notices[0]}; if that is wrong, save it without separators of thousands", Notice, stacklevel=2)
+    return "."
+
+
+def parse_cell(cell: Entry, quantity: Quantity, factor: float | None, decimal: str, *, is_own: bool) -> float | None:
+    """Return the bits per second or seconds of a cell; None if it gives none.
+
+    Args:
+        factor: that of numbers without a unit; None if the table names none.
+        decimal: the decimal sign of the table.
+        is_own: whether the cell is on the diagonal.
+
+    Raises:
+        ValueError: the cell has no such value.
+    """
+    if is_empty(cell.text):
+        return None
+    if quantity is RATES and cell.text.lower() in _UNLIMITED:
+        return inf
+    fault = f"found {cell.text[:40]!r} in {cell.where}; required: {quantity.example}"
+    amount = split_amount(cell.text)
+    if amount is None or (amount.unit and quantity.find_factor(amount.unit) is None):
+        raise ValueError(fault + (explain_bytes(cell.text) if quantity is RATES else ""))
+    number = parse_number(amount.number, decimal)
+    if is_own and (number == 0 or quantity is LATENCIES):
+        return None
+    if not 0 <= number < inf or (number == 0 and quantity is RATES):
+        raise ValueError(f"{fault}, above zero")
+    if amount.unit:
+        factor = quantity.find_factor(amount.unit)
+    if factor is None and number:
+        raise MissingUnitError(fault)
+    return number * (factor or 1.0)
+
+
+class MissingUnitError(ValueError):
+    """A number has no unit, and neither has its table."""

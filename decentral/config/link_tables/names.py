@@ -1,0 +1,60 @@
+"""Names of nodes in a table of links, and the words by which a header names senders and receivers."""
+
+import re
+from collections.abc import Sequence
+from functools import lru_cache
+
+from decentral.config.link_tables.cells import is_amount, is_value
+from decentral.config.text_spellings import simplify_text
+
+SENDER_WORDS = ("from", "source", "src", "sender", "client", "origin")
+RECEIVER_WORDS = ("to", "target", "destination", "dest", "dst", "receiver", "server")
+
+
+@lru_cache(maxsize=1 << 14)  # each name is compared with all columns
+def simplify_name(name: str) -> str:
+    """Return what the spellings of a node's name have in common, such as `East US` and `to east-us (ms)`."""
+    if name.endswith(":"):  # as in the title "Table 1: rates"
+        return name
+    name = re.sub(r"^(?:from|to) |(?<=.)[(\[].*?[])]", "", simplify_text(to_node_name(name)))
+    return re.sub(r"(?<!\d)[\W_]|[\W_](?!\d)", "", name)  # 10.1.11 is not 10.11.1
+
+
+def find_column(name: str, columns: Sequence[str]) -> list[int]:
+    """Return the positions of a name among others: of its own spelling, or else of those that are nearest to it."""
+    for simplify in (str, simplify_text, simplify_name):
+        wanted = simplify(name)
+        if positions := [index for index, column in enumerate(columns) if wanted and simplify(column) == wanted]:
+            return positions
+    return []
+
+
+def are_names(texts: Sequence[str]) -> bool:
+    """Return whether all texts of a column are names; NA or x is one if another is no value."""
+    return all(texts) and not any(map(is_amount, texts)) and not all(map(is_value, texts))
+
+
+def to_node_name(text: str) -> str:
+    """Return a name as it is, but a whole number in digits alone: NumPy writes node 1 as 1.0 or 1.000e+00."""
+    return (
+        str(int(float(text))) if re.fullmatch(r"\d+[.]0{1,2}|\d[.]\d+e\+0\d", text) and float(text) % 1 == 0 else text
+    )
+
+
+def is_numbering(texts: Sequence[str]) -> bool:
+    """Return whether texts are the numbers from 0 or from 1 on, in any order."""
+    numbers = {*map(to_node_name, texts)}
+    return any(numbers == {str(first + node) for node in range(len(texts))} for first in (0, 1))
+
+
+def find_roles(header: Sequence[str]) -> tuple[int, int] | None:
+    """Return the columns that a header names as senders and as receivers; None unless it names both."""
+    senders = []
+    receivers = []
+    for column, heading in enumerate(header):
+        words = {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+", heading)}
+        if words.isdisjoint(RECEIVER_WORDS) and not words.isdisjoint(SENDER_WORDS):
+            senders.append(column)
+        if words.isdisjoint(SENDER_WORDS) and not words.isdisjoint(RECEIVER_WORDS):
+            receivers.append(column)
+    return (senders[0], receivers[0]) if senders and receivers else None
