@@ -26,6 +26,8 @@ GROUPED = {sign: rf"[+-]?\d{{1,3}}({others}\d{{3}})+([{sign}]\d*)?" for sign, ot
 AMBIGUOUS = r"^-?[1-9]\d{0,2}[.,]\d{3}$"
 """Numbers whose value depends on the decimal sign."""
 
+_PLAIN = re.compile(r"\d+(?:\.\d{1,2})?")
+
 
 def is_number(cell: str) -> bool:
     """Return whether a text is a number with either decimal sign."""
@@ -67,6 +69,8 @@ def parse_number(cell: str, decimal: str) -> float:
         ValueError: the text is no number.
     """
     cell = cell.replace("\u2212", "-").removeprefix("+")
+    if _PLAIN.fullmatch(cell):  # as most are, which saves the search below
+        return float(cell)
     shown = find_decimal_signs(lambda sign, pattern: sign in cell and re.search(pattern, cell) is not None)
     if len(shown) == 1:
         decimal = min(shown)

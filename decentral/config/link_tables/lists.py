@@ -6,13 +6,19 @@ from collections.abc import Collection, Sequence
 from itertools import combinations
 
 from decentral.config.link_tables.cells import Entry, Links, is_amount, is_empty, is_value, split_amount
-from decentral.config.link_tables.names import are_names, find_roles, is_numbering, simplify_name, to_node_name
+from decentral.config.link_tables.names import (
+    HOST_WORDS,
+    are_names,
+    find_roles,
+    is_numbering,
+    simplify_name,
+    to_node_name,
+)
 from decentral.config.link_tables.quantities import QUANTITIES, RATES, Quantity, is_unit
 from decentral.config.link_tables.sheets import Sheet
 from decentral.errors import Notice
 
 _OTHER_MEASURE = re.compile(r"jitter|loss|dev|std|transfer|interval|duration", re.IGNORECASE)
-_HOST_WORDS = ("host", "hostname", "node", "rank", "name", "site", "machine", "worker", "id")
 _SHOWN_NAMES = 8
 
 
@@ -139,7 +145,7 @@ def is_host_list(sheet: Sheet, nodes: int) -> bool:
 
 def _announces_hosts(sheet: Sheet, nodes: int) -> bool:
     """Return whether the header names a column of rates or latencies, or a column of hosts beside one other."""
-    if len(sheet.header) == 2 and sheet.header[0].lower() in _HOST_WORDS:
+    if len(sheet.header) == 2 and sheet.header[0].lower() in HOST_WORDS:
         return sheet.has_headings or _names_quantity(sheet.header[1])
     if not sheet.has_headings:
         return False

@@ -7,6 +7,7 @@ from functools import lru_cache
 from decentral.config.link_tables.cells import is_amount, is_value
 from decentral.config.text_spellings import simplify_text
 
+HOST_WORDS = ("host", "hostname", "node", "rank", "name", "site", "machine", "worker", "id")
 SENDER_WORDS = ("from", "source", "src", "sender", "client", "origin")
 RECEIVER_WORDS = ("to", "target", "destination", "dest", "dst", "receiver", "server")
 

@@ -9,10 +9,16 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from statistics import median_low
 
 from decentral.config.link_tables.cells import is_amount, is_value
-from decentral.config.link_tables.names import are_names, find_column, find_roles, is_numbering, simplify_name
+from decentral.config.link_tables.names import (
+    HOST_WORDS,
+    are_names,
+    find_column,
+    find_roles,
+    is_numbering,
+    simplify_name,
+)
 from decentral.config.link_tables.quantities import is_unit
 from decentral.config.text_encoding import QUOTES, SPACES
 from decentral.config.text_layout import (
@@ -26,7 +32,7 @@ from decentral.config.text_layout import (
 
 _COMMENT = re.compile(r"""\s*"?(?:%|#(?!N/A))""", re.IGNORECASE)
 _MARKDOWN = re.compile(r"[\s|:+]*[-=]{3}[-=\s|:+]*|```\w*")  # the line below a header, or a fence
-_LIKELIER = {",": rb"\d,\d.*[\t;|]|[\t;|].*\d,\d", None: rb"[\t;|]|,(?!\d)|(?<!\d),"}
+_LIKELIER = {",": rb"^(?=.*[\t;|]).*\d,\d", None: rb"[\t;|]|,(?!\d)|(?<!\d),"}
 """Signs that the commas of a line are decimal ones, or that its spaces stand within fields."""
 _SENTENCE = re.compile(r".*:(?: .*)?|\S+ \S+ .*")
 
@@ -186,7 +192,8 @@ def _has_amount(row: Row) -> bool:
 
 def _count_usual_words(rows: Sequence[Row]) -> int:
     """Return how many words, such as names, a row of values has at most; a title has more."""
-    return max(1, median_low([_count_words(row) for row in rows if _has_amount(row)] or [0]))
+    counts = sorted(_count_words(row) for row in rows[:SAMPLE_ROWS] if _has_amount(row))
+    return max(1, counts[(len(counts) - 1) // 2]) if counts else 1
 
 
 def _split_off_top(rows: list[Row], nodes: int, separator: str | None) -> tuple[list[Row], list[str], list[Row]]:
@@ -211,7 +218,7 @@ def _find_header(rows: Sequence[Row], width: int, usual_words: int, nodes: int) 
         rows = rows[:-1]  # a remark below the table
     position = None
     for index, row in enumerate(rows):
-        header = [] if position is None else rows[position].fields
+        header: list[str] = [] if position is None else rows[position].fields
         is_like_header = len(header) == len(row.fields) and not _is_sentence(rows[position or 0])
         if (row.fields[0] and row.fields[0] in header[1:]) or (is_like_header and all(map(is_amount, row.fields))):
             break
@@ -252,7 +259,7 @@ def _is_header(fields: Sequence[str], below: Sequence[Row], width: int, nodes: i
     may_be_pair = len(fields) == nodes == 3 and sum(map(_has_amount, below[: nodes + 1])) > nodes  # such as 0,1,2
     if len(below) >= nodes and not may_be_pair and _has_numbers_as_names(fields, below[:nodes]):
         return True
-    if any(map(is_amount, fields)) or len(fields) < min(width, nodes):
+    if any(map(is_amount, fields)) or (len(fields) < min(width, nodes) and fields[0].lower() not in HOST_WORDS):
         return False
     if all(map(is_value, fields[1:])):  # as in `EU,NA`
         has_values_below = all(is_value(row.fields[0]) for row in below[:nodes])
