@@ -26,6 +26,10 @@ class ColumnNotice(Notice):
     """Says what became of some columns of a table."""
 
 
+class UnitWarning(UserWarning):
+    """A column seems to have different units at different sites."""
+
+
 class _Document(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True, defer_build=True)
 

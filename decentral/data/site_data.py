@@ -24,6 +24,7 @@ from decentral.data.encoding_fit import choose_target_scale
 from decentral.data.site_columns import CommonColumns, Message, SiteColumns, agree_on_columns
 from decentral.data.site_sums import SiteSums, merge_inputs, merge_moments, unify_spellings
 from decentral.data.site_table import SiteTable
+from decentral.data.site_units import warn_of_other_units
 from decentral.data.table import list_names
 from decentral.data.table_data import report_encoding
 from decentral.data.targets import TargetKind, TargetReading, Targets
@@ -99,6 +100,7 @@ class Sites:
             raise
         report_encoding(encoding)
         _warn_of_differences(known, encoding)
+        warn_of_other_units(known, encoding.source)
         parts = {node: table.encode(encoding, common.choice.label) for node, table in tables.items()}
         if gather is None:
             parts = {node: parts.get(node, parts[min(parts)]) for node in range(self.nodes)}

@@ -6,9 +6,12 @@ from math import nan
 from time import perf_counter
 from typing import Any
 
+import torch
 from torch import nn
 
 from decentral.algorithms.distillation.alone import Alone
+from decentral.data.dataset import Data
+from decentral.data.site_scale import isolate_site
 from decentral.errors import DivergedError
 from decentral.experiment.local_training.unused_parameters import skip_unused_parameters
 from decentral.experiment.preparation import PreparedRun
@@ -17,6 +20,7 @@ from decentral.experiment.results.paired_ratio import to_finite
 from decentral.experiment.training.hosted_nodes import HostedNodes
 from decentral.experiment.training.loop import TrainingSchedule, train
 from decentral.experiment.training.scoring import TIMEOUT_FACTOR, Score, score
+from decentral.experiment.training.task import Task
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.lockstep import LockstepDriver
 
@@ -34,8 +38,7 @@ class SiteEvaluator:
     def score(self, module: nn.Module, node: int) -> Score:
         """Score a model on the test samples of a hosted node."""
         task = self._task.for_node(node)
-        data = task.data.select_site(node).with_test_samples_on(task.device)
-        return score(module, data, task.metric, task.pass_size)
+        return _score_on(module, task.data.select_site(node), task)
 
     def gather(self, together: Mapping[int, Score], rounds: int | None) -> dict[str, Any]:
         """Return the fields of an evaluation that come from all sites; all nodes call this together.
@@ -64,8 +67,9 @@ class SiteEvaluator:
         return {"sites": sites, **dict(zip(Scores.model_fields, map(to_finite, means), strict=True))}
 
     def _train_alone(self, node: int, rounds: int) -> Score | None:
-        """Train as the method `alone` does at a node, in this process; return None if that diverges."""
-        prepared, task = self._prepared, self._task.for_node(node)
+        """Train a node by the method `alone`, on its own scale and in this process; return None if that diverges."""
+        prepared = self._prepared
+        task = _isolate(self._task.for_node(node), node)
         algorithm = skip_unused_parameters(Alone(local=prepared.optimizer_factory), task)
         objective = task.build_objective(node)
         assert algorithm is not None
@@ -75,7 +79,21 @@ class SiteEvaluator:
             models = train(hosted, task.initial_vector(), TrainingSchedule(rounds, rounds), lambda *_: None, None)
         except DivergedError:
             return None
-        return self.score(objective.deploy(models[0]), node)
+        test_data = task.data.select_site(node) if task.data.sites else task.data
+        return _score_on(objective.deploy(models[0]), test_data, task)
+
+
+def _isolate(task: Task, node: int) -> Task:
+    """Return the task with a site's samples on their own scale, if all sites together have set that of a table."""
+    if task.data.encoding is None:
+        return task
+    shards = list(task.shards)
+    shards[node] = torch.arange(len(shards[node]))
+    return replace(task, data=isolate_site(task.data, task.shards[node], node), shards=tuple(shards))
+
+
+def _score_on(module: nn.Module, data: Data, task: Task) -> Score:
+    return score(module, data.with_test_samples_on(task.device), task.metric, task.pass_size)
 
 
 def _list_numbers(found: Score | None) -> list[float]:

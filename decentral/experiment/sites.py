@@ -11,7 +11,7 @@ from decentral.config import Experiment, TableFile
 from decentral.config.notices import print_stderr, print_warnings
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.data.dataset import Data
-from decentral.data.encoding import ColumnNotice
+from decentral.data.encoding import ColumnNotice, UnitWarning
 from decentral.data.loading import open_sites
 from decentral.errors import ConfigError, LostNeighborError, MissingEnvironmentError
 from decentral.experiment.training.task import Task
@@ -33,7 +33,8 @@ def load_own_site(experiment: Experiment, world: World) -> Data | None:
     with warnings.catch_warnings():
         if world.rank and not world.returns:  # which is silent otherwise, but alone knows how its file was read
             warnings.simplefilter("always")
-            warnings.simplefilter("ignore" if world.one_machine else "always", ColumnNotice)
+            for category in (ColumnNotice, UnitWarning):  # which are the same at all ranks
+                warnings.simplefilter("ignore" if world.one_machine else "always", category)
             print_warnings()
         try:
             return sites.load_own(world.rank, world.gather_texts)
