@@ -38,6 +38,7 @@ FORMS = {
     "names like missing values": ("Mbit/s,NA,x,EU\nNA,,1900,50.5\nx,1900,,40\nEU,50.5,40,", LINKS),
     "names like roles": ("Mbit/s,client,server,gpu\nclient,,1900,50.5\nserver,800,,40\ngpu,9,8,", DIRECTED),
     "names last": ("a,b,c,Mbit/s\n,1900,50.5,a\n800,,40,b\n9,8,,c", DIRECTED),
+    "names last, below no heading": ("a,b,c,\n,1.9gbit,50.5mbit,a\n,,40mbit,b\n-,,,c", LINKS),
     "addresses": (
         "from,to,Mbit/s\n192.168.100.101,192.168.100.102,1900\n192.168.100.101,10.0.0.3,50.5\n"
         "192.168.100.102,10.0.0.3,40",

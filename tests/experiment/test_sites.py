@@ -2,6 +2,7 @@
 
 import json
 import re
+import warnings
 from pathlib import Path
 from typing import Any
 
@@ -169,13 +170,13 @@ def write_weights(folder: Path, label: str) -> None:
             write_rows(folder / f"{name}-{site}.csv", rows)
 
 
-@pytest.mark.filterwarnings("default::decentral.data.encoding.UnitWarning")
 @pytest.mark.parametrize("label", ["classes", "numbers"])
 def test_a_site_with_another_unit_is_named_and_trains_alone_on_its_own_scale(
     file: Path, label: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Scaled by the sums of all sites, its weights were nearly constant, and its data looked useless even alone."""
     write_weights(file.parent, label)
+    warnings.simplefilter("always", UnitWarning)
     run = simulate(file, data={"name": "site-{node}.csv", "test": "test-{node}.csv", "missing": "fill"})
     assert re.search(r"column 'weight' has mean 3\.\d+ .* at node 0, but 3,\d+ ", capsys.readouterr().err)
     own_data = {"name": "site-0.csv", "test": "test-0.csv", "missing": "fill"}

@@ -120,7 +120,7 @@ def is_host_list(sheet: Sheet, nodes: int) -> bool:
         return len(_list_values_across(sheet)) == nodes
     first_column = sheet.list_column(0)
     has_names = are_names(first_column) or is_numbering(first_column)
-    if has_names and _announces_hosts(sheet, nodes):
+    if (has_names or sheet.get_heading(0).lower() in HOST_WORDS) and _announces_hosts(sheet, nodes):
         return True
     if nodes == sheet.width == 2 and is_numbering(first_column):
         to_second, own_line = sheet.list_column(1)

@@ -109,13 +109,13 @@ def read_sheet(text: str, nodes: int) -> Sheet:
 
 def _put_names_first(sheet: Sheet) -> Sheet:
     """Return a matrix with the names of its rows in the first column, where they may have followed other columns."""
-    if sheet.names_rows_in_header or not sheet.has_headings or len(sheet.rows) < 2:
+    if sheet.names_rows_in_header or len(sheet.header) < sheet.width - 1 or len(sheet.rows) < 2:
         return sheet
     for column in range(1, sheet.width):
         names = sheet.list_column(column)
         if are_names(names) and len({*names}) == len(names) and all(find_column(name, sheet.header) for name in names):
-            order = [column, *range(column), *range(column + 1, len(sheet.header))]
-            header = [sheet.header[index] for index in order]
+            order = [column, *range(column), *range(column + 1, max(sheet.width, len(sheet.header)))]
+            header = [sheet.get_heading(index) for index in order]
             columns = zip(*map(sheet.list_column, order), strict=True)
             rows = [Row(row.line, list(fields)) for row, fields in zip(sheet.rows, columns, strict=True)]
             return replace(sheet, header=header, rows=rows)
