@@ -66,12 +66,14 @@ def cover_with_cliques(topology: Topology) -> list[tuple[int, ...]]:
         if edge not in left:
             continue
         clique, candidates = [*edge], {*topology.neighbors(edge[0])} & {*topology.neighbors(edge[1])}
-        while gains := {j: sum((min(i, j), max(i, j)) in left for i in clique) for j in sorted(candidates)}:
+        gains = {j: sum((min(i, j), max(i, j)) in left for i in clique) for j in sorted(candidates)}
+        while gains:
             best = max(gains, key=gains.__getitem__)
             if not gains[best]:
                 break
             clique.append(best)
-            candidates &= {*topology.neighbors(best)}
+            neighbors = {*topology.neighbors(best)}
+            gains = {j: gain + ((min(best, j), max(best, j)) in left) for j, gain in gains.items() if j in neighbors}
         cliques.append(tuple(sorted(clique)))
         left -= {*combinations(cliques[-1], 2)}
     return cliques
