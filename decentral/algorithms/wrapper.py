@@ -6,11 +6,10 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any, Self
 
-from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.guarantees import NOTHING, Guarantee, Limits, Part, check_parts
 from decentral.interface.optimizer import OptimizerFactory
-from decentral.topology.schedule import weakest_kind
+from decentral.topology.mixing_kind import check_mixing_kind
 from decentral.topology.topology import Topology
 
 _OF_INNER = Guarantee.OWN_RATES | Guarantee.BATCH_GROWTH | Guarantee.SAMPLE_ORDER
@@ -63,11 +62,7 @@ class Wrapper(Algorithm):
         return self.of.check_optimizer(type(self.of).__name__)
 
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
-        if weakest_kind(needed := self.of.mixing, graph.schedule.kind) != needed:
-            raise ConfigError(
-                f"the mixing matrix of {graph.name} is {graph.schedule.kind}, and {type(self.of).__name__} needs one "
-                f"that is {needed}; use undirected links"
-            )
+        check_mixing_kind(graph, self.of.mixing, type(self.of).__name__)
         graph, warning = self.of.adapt_topology(graph)
         return graph, "; ".join(filter(None, [warning, super().adapt_topology(graph)[1]]))
 

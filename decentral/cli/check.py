@@ -7,7 +7,8 @@ from decentral.cli import privacy
 from decentral.cli.console import print_json
 from decentral.cli.imports import import_without_collection
 from decentral.cli.options import AsJson, File, Overrides
-from decentral.errors import ConfigError, Notice
+from decentral.config.refusals import RefusedMethodsError
+from decentral.errors import Notice
 from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
@@ -29,9 +30,9 @@ def check(file: File, set_: Overrides = None, json: AsJson = False) -> None:
     experiment = loaded.experiment
     with loaded.document.locate_errors(), warnings.catch_warnings():
         warnings.simplefilter("ignore", ColumnNotice)  # part of the result below
-        first = _prepare_for_train(experiment, steps)
-        prepared = [first, *_prepare_for_speedup(experiment, first, steps)]
-    read_as, encoding = first.task.data.read_as, first.task.data.encoding
+        prepared = _prepare_methods(experiment, steps)
+    read_as = prepared[0].task.data.read_as
+    encoding = prepared[0].task.data.encoding
     labels = [method.label for method in prepared]
     if json:
         print_json(
@@ -58,9 +59,10 @@ def check(file: File, set_: Overrides = None, json: AsJson = False) -> None:
     privacy.print_statements(privacy.predict_statements(prepared))
 
 
-def _prepare_for_train(experiment: "Experiment", steps: "ConsensusSteps") -> "PreparedRun":
-    """Prepare the file's own method, and check what `train` checks on any machine."""
-    from decentral.experiment.preparation import check_transport_support, prepare_main_method
+def _prepare_methods(experiment: "Experiment", steps: "ConsensusSteps") -> "list[PreparedRun]":
+    """Prepare the methods that `train` and `speedup` run, and check what these commands check on any machine."""
+    from decentral.config.resolved_methods import resolve_methods
+    from decentral.experiment.preparation import check_transport_support, prepare_all
     from decentral.experiment.resume import is_checkpointed
     from decentral.experiment.sites import load_present_sites
     from decentral.runtime.launch.transport_choice import check_transport_device
@@ -68,27 +70,23 @@ def _prepare_for_train(experiment: "Experiment", steps: "ConsensusSteps") -> "Pr
 
     if experiment.device == "cpu":  # this machine need not have the GPUs of the run
         check_transport_device(experiment.transport, CPU)
-    prepared = prepare_main_method(experiment, steps, load_present_sites(experiment))
-    check_transport_support(prepared, experiment.transport)
-    is_checkpointed(prepared)
-    return prepared
+    methods = resolve_methods(experiment)
+    main_label = methods[0].label
+    if experiment.transport.survive:
+        methods = methods[:1]
 
+    def check_run(run: "PreparedRun") -> None:
+        check_transport_support(run, experiment.transport)
+        if run.label == main_label:
+            is_checkpointed(run)
 
-def _prepare_for_speedup(
-    experiment: "Experiment", first: "PreparedRun", steps: "ConsensusSteps"
-) -> "list[PreparedRun]":
-    """Prepare the methods that only `speedup` runs; none if it does not run this experiment at all."""
-    from decentral.config.resolved_methods import resolve_methods
-    from decentral.experiment.preparation import check_transport_support, prepare
-
+    sites = load_present_sites(experiment)
+    try:
+        prepared = prepare_all(experiment, methods, experiment.seeds[0], steps, sites, check_run)
+    except RefusedMethodsError as error:
+        if any(main_label in refusal.labels for refusal in error.refusals):
+            raise
+        raise RefusedMethodsError(error.refusals, "`decentral speedup` only: train accepts this file") from error
     if experiment.transport.survive:
         warnings.warn("`decentral speedup` would refuse transport.survive, which is for train", Notice, stacklevel=2)
-        return []
-    found = []
-    try:
-        for method in resolve_methods(experiment)[1:]:
-            found.append(prepare(experiment, method, experiment.seeds[0], first.task, steps))
-            check_transport_support(found[-1], experiment.transport)
-    except ConfigError as error:
-        raise ConfigError(f"{error} (`decentral speedup` only: train accepts this file)", error.at) from error
-    return found
+    return prepared

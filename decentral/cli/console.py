@@ -8,6 +8,7 @@ from contextlib import contextmanager, redirect_stdout
 from typing import Any, TextIO
 
 from decentral.config.notices import print_stderr
+from decentral.config.refusals import RefusedMethodsError
 from decentral.errors import DecentralError, JobFailedError, PreemptedError
 from decentral.runtime.launch.detection import STARTED_BY, is_first_rank
 
@@ -44,7 +45,10 @@ def report_error(error: DecentralError) -> int:
     if not is_reported_elsewhere(error):
         print_stderr(str(error))
     if "--json" in sys.argv and is_first_rank() and STARTED_BY not in os.environ:
-        print_json({"error": str(error), "exit_code": error.exit_code})
+        document: dict[str, object] = {"error": str(error), "exit_code": error.exit_code}
+        if isinstance(error, RefusedMethodsError):
+            document["refusals"] = [refusal.to_document() for refusal in error.refusals]
+        print_json(document)
     return error.exit_code
 
 

@@ -1,5 +1,6 @@
 """`decentral explain FILE`: show an experiment's graphs and predict its costs without running it."""
 
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -78,9 +79,9 @@ def explain(
         # Only `train` runs an experiment that survives, and compared methods may name the schedule yet to be written.
         if experiment.transport.survive or refine:
             methods = methods[:1]
-        prepared = prepare_all(experiment, methods, experiment.seeds[0], data=load_present_sites(experiment))
-        for method in prepared:
-            check_transport_support(method, experiment.transport)
+        check = partial(check_transport_support, transport=experiment.transport)
+        sites = load_present_sites(experiment)
+        prepared = prepare_all(experiment, methods, experiment.seeds[0], data=sites, check=check)
         plans = [describe_cost(method, experiment.transport) for method in prepared]
         noise_estimate = gradient_noise.estimate_noise(prepared[0].task) if noise else None
         prediction = None if request is None else predicted_steps.predict_steps(request, experiment, prepared)

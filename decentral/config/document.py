@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from decentral.config import KeyPath
+from decentral.config.refusals import RefusedMethodsError
 from decentral.config.strict_yaml import (
     MAX_BYTES,
     MAX_DEPTH,
@@ -124,6 +125,8 @@ class Document:
         """
         try:
             yield
+        except RefusedMethodsError as error:
+            raise error.locate(self.error_at) from error
         except ConfigError as error:
             if error.at is None:
                 raise

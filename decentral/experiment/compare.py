@@ -3,6 +3,7 @@
 Each seed begins with the next method, so that a drift of the machine's speed affects all methods alike.
 """
 
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -18,7 +19,7 @@ from decentral.experiment.consensus_steps import load_consensus_steps
 from decentral.experiment.data_distribution import compute_data_distribution
 from decentral.experiment.evaluation import EvaluationCallback
 from decentral.experiment.finished_runs import FinishedRuns
-from decentral.experiment.preparation import PreparedRun, prepare_all
+from decentral.experiment.preparation import PreparedRun, check_transport_support, prepare_all
 from decentral.experiment.privacy_claims import account_privacy, is_private, keep_ledger
 from decentral.experiment.recorded_encoding import save_encoding
 from decentral.experiment.results.comparison import (
@@ -46,7 +47,7 @@ from decentral.experiment.results.run_folder import (
 from decentral.experiment.results.speedups import add_speedups, compare_with_best_baseline
 from decentral.experiment.results.summary import describe_metric, find_target, summarize_method, topology_key
 from decentral.experiment.results.throughput import has_unequal_speeds, remove_throughputs
-from decentral.experiment.run import experiment_digest, run_rank, simulate
+from decentral.experiment.run import check_simulatable, experiment_digest, run_rank, simulate
 from decentral.experiment.simulator_setup import clock_kind
 from decentral.experiment.sites import load_own_site
 from decentral.experiment.stragglers import add_stragglers
@@ -122,10 +123,13 @@ def compare_on_ranks(
     steps, chosen = load_consensus_steps(folder, world, log), TunedMethods(resolve_methods(experiment))
     data, budget = load_own_site(experiment, world), Budget(trial, world.broadcast_text)
     finished = FinishedRuns(folder, repr(read_network()), world.rank == 0, world.broadcast_text)
+    check = partial(check_transport_support, transport=world.transport)
     if tuning:
+        with warnings.catch_warnings(action="ignore"):  # of settings that the trials replace
+            prepare_all(experiment, chosen.methods, experiment.seeds[0], steps, data, check)  # refuses before any trial
         chosen = tune(experiment, list_untuned_methods(experiment), finished, budget, steps, progress)
     recording = Recording(folder, command, progress, writes=world.rank == 0)
-    return _compare_methods(experiment, recording, chosen, perform, steps, budget, finished, data)
+    return _compare_methods(experiment, recording, chosen, perform, steps, budget, finished, check, data)
 
 
 def compare_simulated(
@@ -157,7 +161,7 @@ def compare_simulated(
         return partial(simulate, method, folder=run_folder)
 
     recording = Recording(folder, command, progress, clock_kind(experiment))
-    return _compare_methods(experiment, recording, chosen, perform, steps, budget, finished)
+    return _compare_methods(experiment, recording, chosen, perform, steps, budget, finished, check_simulatable)
 
 
 def select_simulatable(candidates: Sequence[ResolvedMethod]) -> list[ResolvedMethod]:
@@ -173,6 +177,7 @@ def _compare_methods(
     steps: ConsensusSteps,
     budget: Budget,
     finished: FinishedRuns,
+    check: Callable[[PreparedRun], None],
     data: Data | None = None,
 ) -> Comparison:
     results: dict[str, list[SeedResult]] = {method.label: [] for method in chosen.methods}
@@ -184,7 +189,7 @@ def _compare_methods(
         )[0]
 
     for turn, seed in enumerate(experiment.seeds):
-        prepared = prepare_all(experiment, chosen.methods, seed, steps, data)
+        prepared = prepare_all(experiment, chosen.methods, seed, steps, data, check)
         order = list(enumerate(prepared))
         for index, method in order[turn % len(order) :] + order[: turn % len(order)]:
             name = f"{method_folder_name(index, method.label)}/seed-{seed}"

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 
 import torch
 from torch import Tensor
@@ -18,6 +18,7 @@ from decentral.experiment.local_training.schedule_file import read_schedule_file
 from decentral.experiment.local_training.setup import build_local_optimizer, set_up_local_training
 from decentral.experiment.participation import adapt_method, add_participation, build_server_graph
 from decentral.experiment.private_setup import select_diagnostics, set_up_privacy
+from decentral.experiment.refusal_search import RefusalSearch
 from decentral.experiment.results.comparison import Evaluation, SeedResult
 from decentral.experiment.results.summary import summarize_run
 from decentral.experiment.separate_models import check_models, has_averaged_model
@@ -194,11 +195,8 @@ def prepare(
         MissingEnvironmentError: a package is missing.
     """
     if method.nodes is not None:
-        experiment = keep_first_nodes(experiment, method.nodes)
         shared = shared if shared and len(shared.shards) == method.nodes else None
-    method = read_schedule_file(method, experiment.folder)
-    local = build_local_optimizer(method, experiment)
-    plan = _plan_method(experiment, method, local, seed)
+    experiment, method, local, plan = _plan_without_data(experiment, method, seed)
     algorithm, topology = plan.algorithm, plan.topology
     schedule = TrainingSchedule(
         experiment.rounds, experiment.evaluate_every, experiment.duration_s, experiment.evaluate_every_s
@@ -254,6 +252,17 @@ def _check_stragglers_and_parameters(prepared: PreparedRun) -> None:
         prepared.algorithm.init(prepared.meta_vector(0), prepared.build_peer(0))
 
 
+def _plan_without_data(
+    experiment: Experiment, method: ResolvedMethod, seed: int
+) -> tuple[Experiment, ResolvedMethod, TorchOptimizerFactory, NodePlan]:
+    """Return the experiment on the method's nodes, the method with its schedule read, its optimizer and its plan."""
+    if method.nodes is not None:
+        experiment = keep_first_nodes(experiment, method.nodes)
+    method = read_schedule_file(method, experiment.folder)
+    local = build_local_optimizer(method, experiment)
+    return experiment, method, local, _plan_method(experiment, method, local, seed)
+
+
 def _plan_method(experiment: Experiment, method: ResolvedMethod, local: TorchOptimizerFactory, seed: int) -> NodePlan:
     """Build a method's algorithm and graph, with the experiment's server and participation."""
     keys, section = _name_keys(method), method.topology
@@ -273,7 +282,9 @@ def _plan_method(experiment: Experiment, method: ResolvedMethod, local: TorchOpt
 
     load = None if method.algorithm.centralized or (algorithm and algorithm.has_server) else load_graph
     nodes, transport = experiment.nodes, experiment.transport
-    return plan_node(algorithm, nodes, transport, keys, load, seed=seed, finish_graph=finish_graph)
+    return plan_node(
+        algorithm, nodes, transport, keys, load, seed=seed, rounds=experiment.rounds, finish_graph=finish_graph
+    )
 
 
 def _name_keys(method: ResolvedMethod) -> MethodKeys:
@@ -286,11 +297,36 @@ def prepare_all(
     seed: int,
     steps: ConsensusSteps | None = None,
     data: Data | None = None,
+    check: Callable[[PreparedRun], object] = lambda _: None,
 ) -> list[PreparedRun]:
-    """Prepare all methods at one seed, with one task."""
+    """Prepare all methods at one seed, with one task.
+
+    Args:
+        check: raises ConfigError if the command cannot run a prepared method.
+
+    Raises:
+        RefusedMethodsError: with the errors of all methods that are refused.
+    """
     steps = steps or ConsensusSteps()
-    first = prepare(experiment, candidates[0], seed, None, steps, data)
-    return [first, *(prepare(experiment, method, seed, first.task, steps) for method in candidates[1:])]
+
+    def prepare_checked(method: ResolvedMethod, task: Task | None) -> PreparedRun:
+        run = prepare(experiment, method, seed, task, steps, data)
+        check(run)
+        return run
+
+    runs: list[PreparedRun] = []
+    for index, method in enumerate(candidates):
+        task = runs[0].task if runs else None
+        try:
+            runs.append(prepare_checked(method, task))
+        except ConfigError as error:
+            search = RefusalSearch(
+                plan=partial(_plan_without_data, experiment, seed=seed),
+                build_task=partial(build_task, experiment, seed, data=data),
+                prepare=prepare_checked,
+            )
+            raise search.complete(error, candidates[index:], task) from error
+    return runs
 
 
 def prepare_main_method(

@@ -88,8 +88,7 @@ def compare_experiment(
             check_tuning(experiment)  # before the run folder exists
         steps = load_consensus_steps(None, log=log_consensus_step)
         methods = select_simulatable(resolve_methods(experiment))
-        for prepared in prepare_all(experiment, methods, experiment.seeds[0], steps):
-            check_simulatable(prepared)
+        prepare_all(experiment, methods, experiment.seeds[0], steps, check=check_simulatable)
         folder = open_comparison_folder(out, experiment.name, continues)
         with lock_run_folder(folder):
             write_consensus_steps(steps, folder)

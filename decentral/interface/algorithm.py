@@ -115,6 +115,10 @@ class Algorithm(Traits, ABC):
         """Return a notice of the optimizer's settings that the method, which is called `name`, changes; or nothing."""
         return ""
 
+    def describe_starvation(self, name: str, rounds: int) -> str:  # noqa: ARG002
+        """Return a notice if the method's own decay of the learning rate leaves too little of it in so many rounds."""
+        return ""
+
     def adapt_topology(self, graph: Topology) -> tuple[Topology, str]:
         """Return the topology as this method uses it, and a warning for the user; empty if the topology is unchanged.
 

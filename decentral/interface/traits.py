@@ -20,6 +20,8 @@ class Traits:
 
     centralized: ClassVar[bool] = False
     """Whether all nodes communicate in every round, so that there is no topology."""
+    links_all_nodes: ClassVar[bool] = False
+    """Whether the method replaces its graph by the complete one."""
 
     mixing: ClassVar[MatrixKind] = "doubly-stochastic"
     """Kind of mixing matrix that the method requires; a stricter kind is accepted too."""

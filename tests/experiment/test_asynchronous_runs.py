@@ -168,17 +168,9 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     "a trace of nothing": ({"clock": {"varies": {"name": "trace", "file": "x.csv"}}}, "x.csv cannot be read"),
     "seconds of no time": ({"duration_s": None}, "found no duration_s"),
     "a changing graph": ({"topology": {"name": "ring", "schedule": "matchings"}}, "changes from turn to turn"),
-    "weights for pairs": (
-        {"topology": {"name": "ring", "weights": "uniform"}, "algorithm": "ad-psgd"},
-        "ad-psgd uses no mixing weights: leave weights out",
-    ),
     "a directed graph for pairs": (
         {"topology": "directed_exponential", "algorithm": "ad-psgd", "nodes": 8, "clock": {"gradient_s": 1.0}},
         "needs one that is symmetric",
-    ),
-    "weights beside those by influence": (
-        {"topology": {"name": "ring", "weights": "uniform"}, "algorithm": {"name": "swift", "weights": "ccs"}},
-        "swift uses no mixing weights: leave weights out",
     ),
     "influence for too few": (
         {"algorithm": {"name": "swift", "weights": "ccs", "influence": [1, 2]}},

@@ -120,7 +120,6 @@ def test_where_nodes_hold_different_data_what_favors_fast_ones_is_warned_of(tmp_
 BAD: dict[str, tuple[dict[str, Any], str]] = {
     "ring": ({"topology": "ring"}, "found ring with 5 nodes and 5 links; node 0 serves all others: use topology: star"),
     "momentum": ({"optimizer": {"lr": 0.1, "momentum": 0.9}}, "async-sgd takes the local step itself"),
-    "weights": ({"topology": {"name": "star", "weights": "metropolis"}}, "async-sgd uses no mixing weights"),
 }
 
 

@@ -158,7 +158,6 @@ def test_a_wrapped_loop_is_the_simulator_and_takes_no_attack(algorithm: dict[str
         ({"attack": FLIP}, {"data": "quadratics", "model": "linear", "partition": None}, "without classes"),
         ({"attack": NOISE}, {"diagnostics": ["edges"]}, "leave edges out"),
         ({}, {"transport": {"survive": True}}, "leave survive out"),
-        ({}, {"topology": {"name": "complete", "scaling": "lazy"}}, "uses no mixing weights"),
     ]
 )
 def test_what_does_not_go_together_is_refused(case: tuple[dict[str, Any], dict[str, Any], str]) -> None:

@@ -83,16 +83,6 @@ def ready(folder: Path, **more: Any) -> PreparedRun:
             ("topology",),
         ),
         (
-            {"algorithm": "relay-sgd", "topology": {"name": "tree", "scaling": "lazy"}},
-            "found lazy; relay-sgd uses no mixing weights: leave scaling out",
-            ("topology", "scaling"),
-        ),
-        (
-            {"algorithm": "relay-sgd", "topology": {"name": "tree", "weights": "metropolis"}},
-            "found metropolis; relay-sgd uses no mixing weights: leave weights out",
-            ("topology", "weights"),
-        ),
-        (
             {"algorithm": {"name": "d2", "lazy": "never"}},
             "ring has the eigenvalue -0.3333, and D2 needs all above -1/3",
             ("topology",),

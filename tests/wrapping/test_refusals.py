@@ -85,10 +85,6 @@ def test_models_and_optimizers_that_do_not_fit(
         ({"topology": nx.path_graph(3)}, "the given graph"),
         ({"topology": {"name": nx.path_graph(1), "hub": 2}}, "found the option 'hub'; a graph that is given takes"),
         ({"topology": {"name": "ring", "weights": "heavy"}}, "topology.weights: unknown value 'heavy'"),
-        (
-            {"algorithm": "relay-sgd", "topology": {"name": "tree", "weights": "uniform"}},
-            "topology.weights: found uniform; RelaySGD uses no mixing weights",
-        ),
         ({"compression": "top_k"}, "algorithm.compression.name: unknown name 'top_k'; did you mean 'top-k'?"),
         (
             {"compression": "top-k"},

@@ -12,7 +12,7 @@ Reference: Douillard et al. 2025 (arXiv:2501.18512), Algorithm 2, whose gamma an
 """
 
 from dataclasses import dataclass, replace
-from typing import Annotated, Any
+from typing import Annotated, Any, ClassVar
 
 import networkx as nx
 from pydantic import Field
@@ -25,6 +25,8 @@ from decentral.topology.topology import Topology
 @dataclass(frozen=True, kw_only=True)
 class StreamingDiLoCo(StreamingMethod):
     """Centralized baseline: Streaming DiLoCo (Douillard et al. 2025), an all-reduce in fragments behind the steps."""
+
+    links_all_nodes: ClassVar[bool] = True
 
     groups: Internal[str] = "cliques"
     outer_lr: Annotated[float, Field(gt=0)] = 0.4

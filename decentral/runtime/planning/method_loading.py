@@ -15,7 +15,7 @@ from decentral.interface.guarantees import EVERYTHING, Guarantee, Part, check_pa
 from decentral.interface.optimizer import OptimizerFactory
 from decentral.runtime.launch.transport_choice import check_surviving_transport
 from decentral.runtime.planning.method_source_checks import check_declarations, find_undeclared_options
-from decentral.topology.schedule import weakest_kind
+from decentral.topology.mixing_kind import check_mixing_kind
 from decentral.topology.topology import Topology
 
 UNEVEN_RATIO = 1.1
@@ -82,21 +82,18 @@ def check_optimizer(algorithm: Algorithm, name: str, at: KeyPath) -> str:
 
 
 def check_mixing_weights(algorithm: Algorithm | None, section: config.Topology, name: str) -> None:
-    """Raise ConfigError if a topology's section sets weights that the method would ignore; `name` is the method's."""
+    """Issue a notice if a topology's section sets weights that the method ignores; `name` is the method's.
+
+    It is no error, since compared methods share one topology.
+    """
     if algorithm is None or algorithm.uses_weights:
         return
+    reason = f"{name}, which uses no mixing weights"
+    if algorithm.passes_tokens:
+        reason = f"{name} with kernel: {cast(Any, algorithm).kernel}; only weighted uses it"
     for key, value in {"weights": section.weights, "scaling": section.scaling}.items():
-        if value in (None, "none"):
-            continue
-        if algorithm.passes_tokens:  # release 0.1 ignored them
-            walk = f"{name} with kernel: {cast(Any, algorithm).kernel}"
-            warnings.warn(
-                f"topology.{key} changes nothing for {walk}; only weighted uses it",
-                Notice,
-                stacklevel=find_stack_level(),
-            )
-            continue
-        raise ConfigError(f"found {value}; {name} uses no mixing weights: leave {key} out", (*section.path, key))
+        if value not in (None, "none"):
+            warnings.warn(f"topology.{key} changes nothing for {reason}", Notice, stacklevel=find_stack_level())
 
 
 def check_survival(algorithm: Algorithm | None, transport: config.Transport, nodes: int, name: str) -> None:
@@ -196,13 +193,8 @@ def build_node_topology(algorithm: Algorithm | None, graph: Topology, at: KeyPat
     Raises:
         ConfigError: the algorithm does not work with such mixing matrices.
     """
-    needed, found = algorithm.mixing if algorithm else "doubly-stochastic", graph.schedule.kind
-    if weakest_kind(needed, found) != needed:
-        raise ConfigError(
-            f"the mixing matrix of {graph.name} is {found}, and {type(algorithm).__name__} needs one that is {needed}: "
-            "else the mean of all models drifts; use undirected links, nodes that send and receive equally, or sgp",
-            at,
-        )
+    with locate_at(at):
+        check_mixing_kind(graph, algorithm.mixing if algorithm else "doubly-stochastic", type(algorithm).__name__)
     if algorithm is None:
         return graph
     match result := _call_hook(algorithm.adapt_topology, graph, at):

@@ -21,15 +21,8 @@ from decentral.interface.peer import Layout, Peer
 from decentral.runtime.batch_agreement import is_size
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
-from decentral.runtime.planning.method_loading import (
-    bind_to_graph,
-    build_node_topology,
-    check_healing_topology,
-    check_optimizer,
-    check_survival,
-    check_surviving_topology,
-    count_vertices,
-)
+from decentral.runtime.planning.graph_fit import fit_graph
+from decentral.runtime.planning.method_loading import bind_to_graph, check_optimizer, check_survival, count_vertices
 from decentral.runtime.planning.method_trial import try_method
 from decentral.runtime.timeline import Timeline
 from decentral.runtime.transport.devices import MAX_NCCL_LINKS, NCCL_LINK_BYTES
@@ -40,6 +33,8 @@ from decentral.topology.topology import Topology
 
 PUSH_OVERHEAD_BYTES = 1 << 12
 """Bytes of a push besides the model: its header, and weights."""
+ASSUMED_ROUNDS = 1000
+"""Length by which notices judge a user's own loop, whose real length `wrap` does not know."""
 
 
 @dataclass(frozen=True)
@@ -194,6 +189,7 @@ def plan_node(
     load_graph: Callable[[int], Topology] | None,
     *,
     seed: int = 0,
+    rounds: int = ASSUMED_ROUNDS,
     finish_graph: Callable[[Topology | None], Topology | None] = lambda graph: graph,
     warns: bool = True,
 ) -> NodePlan:
@@ -203,6 +199,7 @@ def plan_node(
         algorithm: with its local optimizer; None for a loop without one, such as DDP's.
         load_graph: returns the user's graph on a number of vertices; None if the method does not use it.
         seed: random seed of the algorithm.
+        rounds: length of the run.
         finish_graph: adds to the graph of nodes what the user's graph does not say: a server, or who is present.
         warns: tell the user of what the method changes, such as the graph's mixing matrix.
 
@@ -224,14 +221,12 @@ def plan_node(
     given_graph = graph = None
     if load_graph is not None:
         given_graph = load_graph(count_vertices(algorithm, nodes, keys.algorithm))
-        graph = build_node_topology(algorithm, given_graph, keys.topology, warns=warns)
+        graph = fit_graph(algorithm, given_graph, transport, keys.topology, warns=warns)
     original = None if graph is given_graph else given_graph
-    if transport.survive:
-        check_surviving_topology(algorithm, graph, keys.topology)
-    if transport.survive and transport.heal:
-        check_healing_topology(graph, keys.topology)
     graph = finish_graph(graph)
     algorithm = bind_to_graph(algorithm, graph, keys.algorithm)
+    if warns and algorithm is not None and (starvation := algorithm.describe_starvation(keys.name, rounds)):
+        warnings.warn(starvation, Notice, stacklevel=find_stack_level())
     return NodePlan(algorithm, graph, nodes, keys, seed, transport.survive, original)
 
 
