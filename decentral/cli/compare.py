@@ -66,7 +66,7 @@ def compare(
 
     By default these are the script's own method, torch's DDP and gossip.
     """
-    from decentral.experiment.results.run_folder import create_run_folder
+    from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
     from decentral.experiment.scripts.comparing import Plan, ScriptComparer
     from decentral.experiment.scripts.target import Target
     from decentral.experiment.scripts.variants import check_environment, parse_rates, parse_variants
@@ -93,7 +93,8 @@ def compare(
     folder = create_run_folder(out, "compare")
     comparer = ScriptComparer(plan, folder, print_stderr)
     try:
-        comparer.run()
+        with lock_run_folder(folder):
+            comparer.run()
     except KeyboardInterrupt:
         if not comparer.has_runs:
             raise

@@ -5,7 +5,7 @@ import shlex
 import signal
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -157,7 +157,7 @@ def run_on_ranks(
     from decentral.config.resolved_methods import resolve_methods
     from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
     from decentral.experiment.preparation import check_transport_support, prepare_all
-    from decentral.experiment.results.run_folder import open_comparison_folder
+    from decentral.experiment.results.run_folder import lock_run_folder, open_comparison_folder
     from decentral.experiment.run import experiment_digest
     from decentral.experiment.stragglers import check_cpu_limits
 
@@ -171,17 +171,19 @@ def run_on_ranks(
         if this is None:
             with check_before_launch(nproc, experiment, lab):
                 steps = load_consensus_steps(None, log=log_consensus_step)
-                for prepared in prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], steps):
-                    check_transport_support(prepared, experiment.transport)
-                    check_cpu_limits(experiment.stragglers)
+                check = partial(check_transport_support, transport=transport)
+                prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], steps, check=check)
+                check_cpu_limits(experiment.stragglers)
             folder = open_comparison_folder(out, experiment.name, continues)
-            write_consensus_steps(steps, folder)
-            launch_job(invocation, experiment, folder, lab)
+            with lock_run_folder(folder):
+                write_consensus_steps(steps, folder)
+                launch_job(invocation, experiment, folder, lab)
         else:
             check_nproc(nproc, experiment.nodes)
             world = join_world(this, experiment, experiment_digest(experiment))
             folder = agree_on_run_folder(world, out, experiment.name, continues)
-            work(world, folder)
+            with lock_run_folder(folder) if reports_results(this) else nullcontext():
+                work(world, folder)
             _leave_store(world)
     return folder if reports_results(this) else None
 

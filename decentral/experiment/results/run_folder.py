@@ -5,6 +5,7 @@ import fcntl
 import json
 import os
 import platform
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
@@ -12,8 +13,7 @@ from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from itertools import count
 from pathlib import Path
-from re import sub
-from typing import Any
+from typing import Any, TextIO
 
 import networkx as nx
 from torch import nn
@@ -43,6 +43,12 @@ AVERAGED_MODEL_FILE = "average.safetensors"
 """File of the run's last averaged model; if it is missing, the mean of the nodes' models is the same."""
 EXPERIMENT_FILE = "experiment.json"
 """Experiment file of a run whose settings come from Python; it may exist before the run."""
+_HARMLESS_FILES = ("started.json", "consensus_steps.json", EXPERIMENT_FILE, LEDGER_FILE)
+"""Files that a command leaves if it ends before training, and that mislead no later run in the same folder."""
+_DESCRIPTION_FILE = re.compile(r"(config|versions|topology|data|encoding|job|chaos)\.json|plan\.yaml")
+"""Names of the other files that it may leave."""
+_WORK_FOLDER = re.compile(r"rounds|tune|\d\d-.+")
+"""Names of the folders that it may leave; the last are those of `method_folder_name`."""
 
 
 def name_run_folder(name: str) -> Path:
@@ -53,13 +59,18 @@ def name_run_folder(name: str) -> Path:
 def create_run_folder(out: Path | None, name: str) -> Path:
     """Create the folder of a new run: `out`, or `runs/<name>-<time>`.
 
+    `out` may be the folder of a command that has ended without any result, as when its file was refused. No rank can be
+    relied on to tidy up then, since launchers kill all when the first one ends. So commands hold `lock_run_folder`.
+
     Raises:
-        ConfigError: the folder exists and is not empty, or cannot be created.
+        ConfigError: the folder has other content, another command runs in it, or it cannot be created.
     """
     folder = out or name_run_folder(name)
     try:
         if folder.exists() and not folder.is_dir():
             raise ConfigError(f"{folder} is a file; give a folder with --out")
+        if _is_begun_without_results(folder) and _take_over(folder):
+            return folder
         if folder.exists() and any(path.name not in (EXPERIMENT_FILE, LEDGER_FILE) for path in folder.iterdir()):
             raise ConfigError(f"{folder} exists and is not empty; give another folder with --out, or move it away")
         folder.mkdir(parents=True, exist_ok=True)
@@ -70,6 +81,37 @@ def create_run_folder(out: Path | None, name: str) -> Path:
     except OSError as error:
         raise ConfigError(f"{folder}: cannot be created ({error.strerror}); give another with --out") from error
     return folder
+
+
+def _is_begun_without_results(folder: Path) -> bool:
+    """Whether a command has begun in a folder, and that has nothing but what commands write before they evaluate."""
+    if not (folder / "started.json").exists():
+        return False
+    for path in folder.iterdir():
+        pattern = _WORK_FOLDER if path.is_dir() else _DESCRIPTION_FILE
+        if path.name not in _HARMLESS_FILES and not pattern.fullmatch(path.name):
+            return False
+    return not any(folder.rglob("metrics.jsonl"))
+
+
+def _take_over(folder: Path) -> bool:
+    """Claim the folder of a command that has ended without results; what could mislead the new run is moved aside.
+
+    Returns:
+        False if the file system has no locks, so that the command may still run.
+
+    Raises:
+        ConfigError: the command still runs.
+    """
+    with _open_claim(folder) as claim:
+        if not _lock(claim.fileno()):
+            return False
+        if any(path.name not in _HARMLESS_FILES for path in folder.iterdir()):
+            kept = move_run_aside(folder, staying=_HARMLESS_FILES)
+            print_stderr(f"the last command in {folder} has ended without results; what it left is now in {kept}")
+        claim.truncate()  # in place, since the lock belongs to this file
+        claim.write(format_start())
+    return True
 
 
 def open_comparison_folder(out: Path | None, name: str, continues: bool) -> Path:
@@ -120,20 +162,25 @@ def adopt_run_folder(folder: Path, start: str, *, resumes: bool) -> None:
         os.close(descriptor)
 
 
-def move_run_aside(folder: Path) -> Path:
-    """Move all that a run has written to a new folder beside its own, RUN.attempt-N, and return that."""
+def move_run_aside(folder: Path, staying: Sequence[str] = (EXPERIMENT_FILE, LEDGER_FILE)) -> Path:
+    """Move what a run has written to a new folder beside its own, RUN.attempt-N, and return that.
+
+    Args:
+        staying: names of files that are not moved. What an attempt has spent of privacy stays spent.
+    """
+    folder = folder if folder.name else folder.resolve()  # `--out .`
     names = (folder.with_name(f"{folder.name}.attempt-{number}") for number in count(1))
     kept = next(name for name in names if not name.exists())
     kept.mkdir()
     for path in list(folder.iterdir()):
-        if path.name not in (EXPERIMENT_FILE, LEDGER_FILE):  # what an attempt has spent of privacy stays spent
+        if path.name not in staying:
             path.rename(kept / path.name)
     return kept
 
 
 def method_folder_name(index: int, label: str) -> str:
     """Return the name of a method's folder in a comparison, such as `00-dsgd-ring` for the first, dsgd ring."""
-    return f"{index:02d}-{sub('[^A-Za-z0-9=.]+', '-', label).strip('.-')}"[:255]  # the limit of file systems
+    return f"{index:02d}-{re.sub('[^A-Za-z0-9=.]+', '-', label).strip('.-')}"[:255]  # the limit of file systems
 
 
 _NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP)
@@ -148,21 +195,30 @@ def lock_run_folder(folder: Path) -> Iterator[None]:
     """
     if not (folder / "started.json").exists():
         check_begun(folder)
+    with _open_claim(folder) as claim:
+        _lock(claim.fileno())
+        yield
+
+
+@contextmanager
+def _open_claim(folder: Path) -> Iterator[TextIO]:
+    """Open the file that holds a run folder's lock; a failure to lock it within the context is a ConfigError."""
     try:
         with (folder / "started.json").open("r+") as claim:
-            _lock(claim.fileno())
-            yield
+            yield claim
     except BlockingIOError as error:
         raise ConfigError(f"another command runs in {folder}; wait for its end, or stop it") from error
 
 
-def _lock(descriptor: int) -> None:
-    """Lock an open file for this process, if its file system has locks: Lustre and some NFS mounts have none."""
+def _lock(descriptor: int) -> bool:
+    """Lock an open file for this process; return False if its file system has no locks, as some Lustre and NFS."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         if error.errno not in _NO_LOCKS:
             raise
+        return False
+    return True
 
 
 def write_json(path: Path, document: Any) -> None:
