@@ -147,6 +147,13 @@ def test_ranks_train_as_under_ddp() -> None:
     assert done.stdout.count("all equal") == 2
 
 
+@pytest.mark.processes
+def test_a_layer_that_is_frozen_later_trains_as_under_ddp() -> None:
+    done = start_ranks(RANKS.with_name("freezing_on_ranks.py"))
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.count("all equal") == 2
+
+
 UNEQUAL = """\
 import decentral
 import torch

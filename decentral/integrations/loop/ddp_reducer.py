@@ -4,12 +4,14 @@ DDP prepares for a backward pass in its own forward pass. Here that is the forwa
 and does nothing, so the model itself stays as it is, with its names and all of its functions.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from time import monotonic
-from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.gradient_watch import GradientWatch
@@ -38,6 +40,8 @@ class DDPReducer:
     A step may need the gradients of several forward and backward passes. Each is averaged in the first step, and then
     only their sum in the last pass, as with DDP's `no_sync`. Which pass is the last is a guess from the step before. So
     gradients that are not averaged yet are watched, and averaged as soon as the loop uses them, as by clipping.
+
+    DDP awaits a gradient of every parameter that it began with, so those that are unused or frozen by now send zeros.
 
     Args:
         number: of the model among those that the job has wrapped.
@@ -83,8 +87,13 @@ class DDPReducer:
         self._steps, self._watch = 0, GradientWatch(self._average_before_use)
         self._zeroed: set[int] = set()  # ids of parameters that were given zeros in place of no gradient
         self._others_are_done = False  # with the passes of this step
-        register: Any = Tensor.register_post_accumulate_grad_hook
-        self._handles = [register(each, self._on_gradient) for each in self._parameters]
+        self._has_error_feedback = communication.has_error_feedback
+        self._average_count = 0  # of the averages that have been prepared; the same on all ranks
+        # On the nodes that DDP hooks too. A parameter's own hooks miss a pass if it was frozen after the forward pass.
+        self._handles = [
+            get_gradient_edge(parameter).node.register_prehook(partial(self._on_gradient, parameter))
+            for parameter in self._parameters
+        ]
 
     def see_forward(self, *, may_be_last: bool) -> None:
         """Prepare for the next backward pass, if it is the last before the step."""
@@ -95,7 +104,7 @@ class DDPReducer:
             )
         if not self._has_seen_forward:
             if self._is_prepared and self._arrived:  # DDP still awaits the parameters that the last pass did not use
-                self.finish()
+                self._average()
             self._has_seen_forward = True
             self._passes += 1
         if may_be_last and not self._is_prepared and (self._always or self._passes >= self._expected_passes):
@@ -103,6 +112,7 @@ class DDPReducer:
 
     def _prepare(self) -> None:
         self._arrived.clear()
+        self._average_count += 1
         self._is_prepared, self._is_averaged = True, False
         if self._has_buffers:  # which DDP copies from node 0 now
             self._begin()
@@ -116,10 +126,12 @@ class DDPReducer:
             self.has_begun = True
             self._on_begin()
 
-    def _on_gradient(self, parameter: Tensor) -> None:
+    def _on_gradient(self, parameter: Tensor, _gradients: object) -> None:
         self.waits_since = monotonic()
         self._arrived.add(id(parameter))
-        if not self._is_finishing:
+        if not parameter.requires_grad:
+            self._note_missing([parameter])
+        elif not self._is_finishing:
             self._zeroed.discard(id(parameter))
         if not self._is_in_backward:
             self._is_in_backward = True
@@ -149,7 +161,7 @@ class DDPReducer:
         is_early = not self._is_prepared  # otherwise all ranks average after this pass, whether they use it or not
         if is_early:
             self._store.add(key, 1)
-        self.finish()
+        self._average()
         self._others_are_done = is_early and self._store.add(key, 0) < self._nodes
 
     def _end_wait(self) -> None:
@@ -164,20 +176,49 @@ class DDPReducer:
 
         Parameters without a gradient on any node have none afterwards.
         """
-        self._watch.stop()
-        if not self._is_averaged:
-            if not self._is_prepared:
-                self._prepare()
-            missing = [each for each in self._parameters if id(each) not in self._arrived]
-            self._zeroed.update(id(each) for each in missing if each.grad is None)
-            self._is_finishing = True
-            with torch.inference_mode(False), torch.enable_grad():
-                torch.stack([(each * 0).sum() for each in missing]).sum().backward()  # type: ignore[no-untyped-call]
-            self._is_finishing = False
+        self._average()
+        # Not earlier: a loop that has seen a gradient, as GradScaler's, expects it to stay while it works on it.
         for parameter in self._parameters:
-            if id(parameter) in self._zeroed and parameter.grad is not None and not parameter.grad.any():
+            if id(parameter) in self._zeroed and not _has_nonzero_gradient(parameter):
                 parameter.grad = None
         self._zeroed.clear()
+
+    def _average(self) -> None:
+        """Complete the average of the gradients, with zeros for the parameters that the last pass left out."""
+        self._watch.stop()
+        if self._is_averaged:
+            return
+        if not self._is_prepared:
+            self._prepare()
+        missing = [parameter for parameter in self._parameters if id(parameter) not in self._arrived]
+        self._note_missing(missing)
+        self._is_finishing = True
+        with self._keep_frozen_still() if self._has_error_feedback else nullcontext():
+            _backpropagate_zeros(missing)
+        self._is_finishing = False
+
+    def _note_missing(self, parameters: Sequence[Tensor]) -> None:
+        """Remember which of the parameters that a pass left out may have no gradient from an earlier pass either."""
+        is_filled = self._node.every > 1  # then the node keeps zeros in place of no gradient
+        self._zeroed.update(id(parameter) for parameter in parameters if is_filled or parameter.grad is None)
+
+    @contextmanager
+    def _keep_frozen_still(self) -> Iterator[None]:
+        """Clear what error feedback gives frozen parameters within the context, if all ranks have frozen the same."""
+        frozen = {
+            index: parameter
+            for index, parameter in enumerate(self._parameters)
+            if not parameter.requires_grad and not _has_nonzero_gradient(parameter)
+        }
+        key = f"frozen/{self._average_count}/{hash(tuple(frozen))}"
+        if frozen:
+            self._store.add(key, 1)
+        yield
+        # Reading the gradients waits for the average, also on a GPU. All ranks have counted themselves before that.
+        moved = [parameter for parameter in frozen.values() if _has_nonzero_gradient(parameter)]
+        if moved and self._store.add(key, 0) == self._nodes:
+            for gradient in fill_gradients(moved):
+                gradient.zero_()
 
     def end_step(self) -> None:
         """Forget the passes of the step that has just been taken."""
@@ -197,3 +238,21 @@ class DDPReducer:
             handle.remove()
         if self._averager is not None:
             self._averager.close()
+
+
+def _has_nonzero_gradient(parameter: Tensor) -> bool:
+    return parameter.grad is not None and bool(parameter.grad.any())
+
+
+def _backpropagate_zeros(parameters: Sequence[Tensor]) -> None:
+    """Run a backward pass that adds zeros to the gradients of the parameters, also of frozen ones."""
+    frozen = [parameter for parameter in parameters if not parameter.requires_grad]
+    with torch.inference_mode(False), torch.enable_grad():
+        for parameter in frozen:
+            parameter.requires_grad_(True)
+        try:
+            zeros = torch.stack([(parameter * 0).sum() for parameter in parameters])
+            zeros.sum().backward()  # type: ignore[no-untyped-call]
+        finally:
+            for parameter in frozen:
+                parameter.requires_grad_(False)

@@ -23,6 +23,10 @@ from decentral.runtime.transport.gloo import GLOO_AT_ADDRESS
 WARM_UP = 2
 """First steps of PowerSGD that send whole gradients: torch needs two for error feedback."""
 MIN_COMPRESSION_RATE = 2
+_NORM_EPSILON = 1e-20
+"""Keeps PowerSGD from dividing by zero for a parameter without gradient; other norms lose it in their rounding."""
+_FACTOR_NOISE = 1e-15
+"""Is added to PowerSGD's factors, and lost in their rounding unless they are zero."""
 _MPS_FALLBACK = "PYTORCH_ENABLE_MPS_FALLBACK"
 _NEEDS_TORCH_GROUP = ("low-rank",)
 _BACKENDS = {"gloo": GlooGroup.name, GLOO_AT_ADDRESS: GlooGroup.name, "nccl": nccl.NAME}
@@ -37,6 +41,7 @@ class DDPCommunication:
         layout, dtype: of the trained parameters.
 
     Attributes:
+        has_error_feedback: whether an average may contain parts of earlier steps' gradients.
         straggler: delays each bucket.
         averager: averages gradients in place of torch's process group, if the compression allows it.
         transport: what carries the gradients, once DDP is built.
@@ -44,6 +49,7 @@ class DDPCommunication:
 
     def __init__(self, options: Any, layout: Layout, dtype: torch.dtype, nodes: int) -> None:
         self.every: int = options.every
+        self.has_error_feedback: bool = options.compression == "low-rank"
         self._options, self._nodes = options, nodes
         self._warm_up_bytes = self._step_bytes = sum(prod(block.shape) for block in layout) * dtype.itemsize
         if options.compression in _SENT_DTYPES:
@@ -75,7 +81,10 @@ class DDPCommunication:
     def _choose_hook(self, averager: GradientAverager | None) -> tuple[Any, Any]:
         """Return a hook and its state; None for DDP's default."""
         if self._options.compression == "low-rank":
-            return powerSGD_hook, PowerSGDState(averager, self._options.rank, WARM_UP, MIN_COMPRESSION_RATE)
+            state = PowerSGDState(
+                averager, self._options.rank, WARM_UP, MIN_COMPRESSION_RATE, orthogonalization_epsilon=_NORM_EPSILON
+            )
+            return _average_in_low_rank, state
         if averager is not None:
             return averager.build_hook(_SENT_DTYPES.get(self._options.compression)), None
         if self._options.compression == "bf16":
@@ -109,6 +118,15 @@ def _average_in_bf16(_: Any, bucket: GradBucket) -> torch.futures.Future[Tensor]
     sent = gradients.to(torch.bfloat16).div_(dist.get_world_size())
     done = dist.all_reduce(sent, async_op=True).get_future()
     return done.then(lambda reduced: gradients.copy_(reduced.value()[0]))  # type: ignore[no-any-return]
+
+
+def _average_in_low_rank(state: PowerSGDState, bucket: GradBucket) -> torch.futures.Future[Tensor]:
+    """Run torch's PowerSGD, in which the factor of a frozen or unused parameter becomes zero, and would stay so."""
+    factors = state.q_memory_dict.get(bucket.index())
+    if factors is not None:
+        noise = torch.randn(factors.shape, generator=torch.Generator().manual_seed(0), device="cpu")
+        factors.add_(noise.to(factors), alpha=_FACTOR_NOISE)
+    return powerSGD_hook(state, bucket)
 
 
 def _delay(hook: Any, state: Any, straggler: Straggler) -> Any:
