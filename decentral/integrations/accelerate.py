@@ -1,5 +1,6 @@
 """Gossip for loops that use Hugging Face's accelerate."""
 
+import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -9,18 +10,20 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, Notice, find_stack_level
 from decentral.integrations.loop import api
 from decentral.integrations.trainers.accelerate_state import read_own_batches, run_within
 from decentral.integrations.trainers.merged_model import copy_merged_state, read_metrics, use_merged
 from decentral.integrations.trainers.node_state import load_node_state, read_node_state, write_node_state
+from decentral.integrations.trainers.shuffles import share_generator
 
 
 def wrap_accelerator(accelerator: Any, **arguments: Any) -> None:
     """Make `accelerator.prepare` use `decentral.wrap` in place of DDP; call this before it, on every rank.
 
     `save_model`, `get_state_dict` and `save_state` then have the merged model, and need all ranks. `save_state` and
-    `load_state` also have each node's own state, and `log` adds `decentral.stats`.
+    `load_state` also have each node's own state, and `log` adds `decentral.stats`. Ranks agree on a loader's shuffles
+    when they prepare it, and not at the start of each epoch.
 
     Args:
         accelerator: before it has prepared a model.
@@ -59,6 +62,9 @@ class _Gossip:
         self._accelerator, self._arguments, self._folder = accelerator, arguments, Path()
         accelerator.prepare = partial(self._prepare, accelerator.prepare)
         accelerator.prepare_model = partial(accelerator.prepare_model, evaluation_mode=True)  # which makes no DDP
+        accelerator.prepare_data_loader = partial(self._prepare_loader, accelerator.prepare_data_loader)
+        for loader in accelerator._dataloaders:
+            share_generator(loader)
         accelerator.get_state_dict = lambda model, unwrap=True: copy_merged_state(model)  # noqa: ARG005
         accelerator.log = partial(self._log, accelerator.log)
         accelerator.register_save_state_pre_hook(self._write_nodes)
@@ -72,13 +78,25 @@ class _Gossip:
             *(self._wrap(each, models) if isinstance(each, Optimizer) else each for each in given), **options
         )
 
+    def _prepare_loader(self, prepare: Any, *positional: Any, **named: Any) -> Any:
+        return share_generator(prepare(*positional, **named))
+
     def _wrap(self, optimizer: Optimizer, models: list[nn.Module]) -> Optimizer:
         first = optimizer.param_groups[0]["params"][0]
         if (model := next((each for each in models if first in {*each.parameters()}), None)) is None:
             raise ConfigError("found an optimizer whose model is not prepared; give accelerator.prepare both together")
         if self._accelerator.device_placement:
             model.to(self._accelerator.device)
-        return api.wrap(model, optimizer, **self._arguments)[1]
+        wrapped_optimizer = api.wrap(model, optimizer, **self._arguments)[1]
+        shared_kinds = [str(kind) for kind in self._accelerator.rng_types if kind != "generator"]
+        if shared_kinds and any(wrapped.rounds.has_own_pace for wrapped in api.list_wrapped(model)):
+            warnings.warn(
+                f"found rng_types with {', '.join(shared_kinds)}, for which all ranks meet at the start of each epoch, "
+                "and wait for ever if they have different numbers of epochs; leave `rng_types` out",
+                Notice,
+                stacklevel=find_stack_level(),
+            )
+        return wrapped_optimizer
 
     def _list_models(self) -> list[tuple[nn.Module, str]]:
         """Return the wrapped models, and the folders of their nodes' files within a checkpoint."""

@@ -27,6 +27,8 @@ from decentral.integrations.trainers.node_state import (
     read_node_state,
     write_node_state,
 )
+from decentral.integrations.trainers.shuffles import seed_sampler
+from decentral.integrations.trainers.trl_trainers import check_independent_steps
 
 _MOST_PASSES = 10**6
 
@@ -42,7 +44,7 @@ def wrap_trainer(trainer: Any, **arguments: Any) -> None:
         arguments: of `decentral.wrap`, such as algorithm and topology.
 
     Raises:
-        ConfigError: the Trainer has settings with which its ranks depend on each other in every step.
+        ConfigError: the Trainer's ranks depend on each other in every step, by its settings or as in trl's GRPOTrainer.
 
     Example:
         >>> from transformers import Trainer, TrainingArguments
@@ -50,6 +52,8 @@ def wrap_trainer(trainer: Any, **arguments: Any) -> None:
         >>> wrap_trainer(trainer, algorithm="streaming", topology="auto")
     """
     api.ensure_init()
+    if api.size() > 1:
+        check_independent_steps(trainer)
     if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
         raise ConfigError(
             "found a Trainer with DeepSpeed or FSDP, which divide one model over all ranks; leave that out"
@@ -89,6 +93,7 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         for name, context in contexts.items():
             run_within(trainer, name, context)
         trainer.train = partial(self._train, trainer.train)
+        trainer._get_train_sampler = partial(self._build_sampler, trainer._get_train_sampler)
         trainer.training_step = partial(self._compute_gradients, trainer.training_step)
         trainer.set_initial_training_values = partial(self._count_epochs, trainer.set_initial_training_values)
 
@@ -109,6 +114,12 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
             if self._job_steps is not None:
                 self._job_steps.close()
                 callbacks[callbacks.index(self._job_steps)], self._job_steps = DefaultFlowCallback(), None
+
+    def _build_sampler(self, build: Any, *positional: Any, **named: Any) -> Any:
+        sampler = build(*positional, **named)
+        settings = self._trainer.args
+        seed_sampler(sampler, settings.seed if settings.data_seed is None else settings.data_seed)
+        return sampler
 
     def _compute_gradients(self, compute: Any, *positional: Any, **named: Any) -> Any:
         if self._job_steps is None or not self._job_steps.is_idle:

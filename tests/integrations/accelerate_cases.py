@@ -1,5 +1,7 @@
 """Loops with accelerate on two ranks; `test_trainers` starts them."""
 
+from itertools import chain, repeat
+from time import sleep
 from typing import Any
 
 import pytest
@@ -12,7 +14,7 @@ from torch.utils.data import DataLoader
 
 import decentral
 from decentral.integrations.accelerate import wrap_accelerator
-from tests.integrations.ranks import flatten, is_same_on_ranks, run_cases
+from tests.integrations.ranks import check_shares, flatten, forbid_collectives, is_same_on_ranks, run_cases
 
 INPUTS = torch.randn(48, 8, generator=torch.Generator().manual_seed(0))
 
@@ -95,11 +97,46 @@ def takes_a_model_that_it_has_not_prepared() -> None:
         decentral.wrap(*prepared)
 
 
+def shuffles_without_meeting() -> None:
+    """Each epoch began with a broadcast, in which the fast rank stood for ever once the slow one had ended."""
+    torch.manual_seed(decentral.rank())
+    accelerator = Accelerator(cpu=True)
+    early_loader = accelerator.prepare(DataLoader(torch.arange(24), batch_size=4, shuffle=True))
+    wrap_accelerator(accelerator, algorithm="streaming")
+    model = nn.Linear(8, 2)
+    loader = DataLoader(torch.arange(24), batch_size=4, shuffle=True)
+    model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.01), loader)
+    for shuffled in (early_loader, loader):
+        with forbid_collectives():
+            list(shuffled) if decentral.rank() else next(iter(shuffled))  # one rank leaves an epoch early
+            epochs = [torch.cat(list(shuffled)).tolist() for _ in range(3)]
+        check_shares(epochs, 24)
+    batches = chain.from_iterable(repeat(loader))
+    with forbid_collectives():
+        for _ in optimizer.optimizer.steps(12):
+            optimizer.zero_grad()
+            accelerator.backward(model(INPUTS[next(batches)]).square().mean())
+            optimizer.step()
+            sleep(0.05 * decentral.rank())
+    assert is_same_on_ranks(flatten(decentral.unwrap(model)))
+
+
+def warns_of_generators_that_ranks_share() -> None:
+    accelerator = Accelerator(cpu=True, rng_types=["torch"])
+    wrap_accelerator(accelerator, algorithm="streaming")
+    model = nn.Linear(8, 2)
+    with pytest.warns(UserWarning, match="found rng_types with torch"):
+        accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.01))
+    decentral.unwrap(model)
+
+
 if __name__ == "__main__":
     run_cases(
         (
             saves_the_merged_model_and_resumes_exactly,
             stops_early_on_the_word_of_one_rank,
             takes_a_model_that_it_has_not_prepared,
+            shuffles_without_meeting,
+            warns_of_generators_that_ranks_share,
         )
     )

@@ -1,6 +1,7 @@
 """The Trainer of Lightning on two ranks; `test_trainers` starts them."""
 
 import logging
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from torch.utils.data import DataLoader
 
 import decentral
 from decentral.integrations.lightning import GossipStrategy
-from tests.integrations.ranks import flatten, is_same_on_ranks, run_cases
+from tests.integrations.ranks import check_shares, flatten, forbid_collectives, is_same_on_ranks, run_cases
 
 INPUTS = torch.randn(48, 8, generator=torch.Generator().manual_seed(0))
 QUIET = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "enable_checkpointing": False}
@@ -117,6 +118,32 @@ def takes_two_optimizers() -> None:
     assert torch.equal(flatten(one), flatten(two))
 
 
+class Listing(Regression):
+    """Lists the numbers of its samples, and forbids collectives from its first step to its last."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.epochs: list[list[int]] = [[], [], []]
+        self.forbidding = ExitStack()
+
+    def training_step(self, numbers: Tensor, batch_number: int) -> Tensor:
+        if self.global_step == 0:
+            self.forbidding.enter_context(forbid_collectives())
+        self.epochs[self.current_epoch] += numbers.tolist()
+        if self.global_step == self.trainer.max_steps - 1:
+            self.forbidding.close()
+        return super().training_step(INPUTS[numbers], batch_number)
+
+
+def shuffles_without_meeting() -> None:
+    model = Listing()
+    torch.manual_seed(decentral.rank())
+    strategy = GossipStrategy(algorithm="streaming")
+    trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy=strategy, max_steps=9, **QUIET)
+    trainer.fit(model, DataLoader(torch.arange(24), batch_size=4, shuffle=True))
+    check_shares(model.epochs, 24)
+
+
 if __name__ == "__main__":
     logging.getLogger("lightning").setLevel(logging.ERROR)
     run_cases(
@@ -126,5 +153,6 @@ if __name__ == "__main__":
             stops_early,
             clips_under_mixed_precision,
             takes_two_optimizers,
+            shuffles_without_meeting,
         )
     )

@@ -4,9 +4,11 @@ import os
 import subprocess
 import sys
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import mkdtemp
+from unittest.mock import Mock, patch
 
 import torch
 import torch.distributed as dist
@@ -46,3 +48,25 @@ def is_same_on_ranks(tensor: Tensor) -> bool:
     both = [torch.empty_like(tensor), torch.empty_like(tensor)]
     dist.all_gather(both, tensor)
     return torch.equal(*both)
+
+
+@contextmanager
+def forbid_collectives() -> Iterator[None]:
+    """Make the collectives of torch's default group fail within the context."""
+    names = ("all_gather", "all_reduce", "barrier", "broadcast", "broadcast_object_list")
+    with patch.multiple(dist, **{name: Mock(side_effect=AssertionError(f"{name} was called")) for name in names}):
+        yield
+
+
+def check_shares(epochs: Sequence[Sequence[int]], samples: int) -> None:
+    """Assert that the ranks have divided the samples in each epoch, and each time in another way.
+
+    Args:
+        epochs: for each, the numbers of this rank's samples.
+    """
+    by_rank: list[Sequence[Sequence[int]]] = [[], []]
+    dist.all_gather_object(by_rank, epochs)
+    assert len(epochs) > 1
+    for first_share, second_share in zip(*by_rank, strict=True):
+        assert sorted([*first_share, *second_share]) == list(range(samples))
+    assert len({frozenset(share) for share in epochs}) == len(epochs)

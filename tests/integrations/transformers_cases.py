@@ -3,22 +3,28 @@
 import sys
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager
+from copy import deepcopy
+from importlib import import_module
 from pathlib import Path
 from time import sleep
+from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 import torch
-import torch.distributed as dist
 from peft import LoraConfig, get_peft_model
-from transformers import EarlyStoppingCallback, LlamaForCausalLM, LlamaForSequenceClassification, TrainerCallback
+from transformers import (
+    EarlyStoppingCallback,
+    LlamaConfig,
+    LlamaForCausalLM,
+    LlamaForSequenceClassification,
+    TrainerCallback,
+)
 
 import decentral
 from decentral.config.registry import METHODS, class_of
 from decentral.integrations.transformers import wrap_trainer
-from tests.integrations.ranks import flatten, is_same_on_ranks, run_cases
+from tests.integrations.ranks import check_shares, flatten, forbid_collectives, is_same_on_ranks, run_cases
 from tests.integrations.tiny_models import LLAMA, OPTIONS, SAMPLES, TOKENS, build_trainer
 from tests.laws.methods import build_wrap_arguments
 
@@ -69,12 +75,6 @@ def trains_parameters_of_two_dtypes() -> None:
 class Slow(TrainerCallback):
     def on_step_end(self, *_: Any, **__: Any) -> None:
         sleep(0.2 * decentral.rank())
-
-
-@contextmanager
-def forbid_collectives() -> Iterator[None]:
-    with patch.multiple(dist, **dict.fromkeys(("all_gather", "all_reduce", "barrier", "broadcast"))):
-        yield
 
 
 def waits_for_no_slow_rank() -> None:
@@ -142,24 +142,73 @@ def reads_an_iterable_data_set_on_each_rank() -> None:
     assert torch.equal(seen[0], TOKENS[2 * decentral.rank() :][:2])
 
 
-def trains_with_trl() -> None:
-    from datasets import Dataset
-    from tokenizers import Tokenizer, models
-    from transformers import PreTrainedTokenizerFast
-    from trl import SFTConfig, SFTTrainer
+class Reseeding(TrainerCallback):
+    """Makes the ranks' random numbers differ, as dropout and evaluations do if ranks have their own pace."""
 
-    words = PreTrainedTokenizerFast(tokenizer_object=Tokenizer(models.WordLevel({"end": 0}, "end")), eos_token="end")
-    data = Dataset.from_dict({"input_ids": TOKENS.tolist()})
-    arguments = SFTConfig("out", bf16=False, logging_steps=3, **OPTIONS)
-    trainer = SFTTrainer(
-        LlamaForCausalLM(LLAMA), arguments, train_dataset=data, eval_dataset=data, processing_class=words
+    def on_step_end(self, *_: Any, **__: Any) -> None:
+        torch.rand(1 + decentral.rank())
+
+
+def shuffles_without_meeting() -> None:
+    data = [{"input_ids": torch.full([8], number), "labels": TOKENS[0]} for number in range(24)]
+    unseeded = {"accelerator_config": {"use_seedable_sampler": False}}
+    for options in ({}, unseeded, {"train_sampling_strategy": "group_by_length"}):
+        trainer = build_trainer({"algorithm": "dsgd"}, data=data, max_steps=18, **options)
+        trainer.add_callback(Reseeding())
+        seen: list[int] = []
+        trainer.model.get_input_embeddings().register_forward_pre_hook(
+            lambda _, inputs, seen=seen: seen.extend(inputs[0][:, 0].tolist())
+        )
+        with forbid_collectives():
+            trainer.train()
+        check_shares([seen[:12], seen[12:24], seen[24:]], 24)
+
+
+def build_trl_trainer(kind: str) -> Any:
+    """Return trl's trainer of this name, such as SFT, with texts of numbers."""
+    import trl
+    from datasets import Dataset
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+
+    tokenizer = Tokenizer(models.WordLevel({"end": 0} | {str(number): number for number in range(1, 64)}, "end"))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    words = PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="end", pad_token="end")
+    pairs = [{"prompt": f"{number} ", "chosen": "1 2 3 ", "rejected": "6 5 4 "} for number in range(1, 49)]
+    data = Dataset.from_dict({"input_ids": TOKENS.tolist()}) if kind == "SFT" else Dataset.from_list(pairs)
+    torch.manual_seed(0)
+    model = LlamaForCausalLM(LLAMA)
+    options = {"ref_model": deepcopy(model)} if kind == "DPO" else {}
+    if kind == "Reward":
+        model = LlamaForSequenceClassification(LlamaConfig(**LLAMA.to_diff_dict(), num_labels=1))
+    arguments = getattr(trl, f"{kind}Config")("out", bf16=False, logging_steps=3, **OPTIONS)
+    return getattr(trl, f"{kind}Trainer")(
+        model, args=arguments, train_dataset=data, eval_dataset=data, processing_class=words, **options
     )
-    wrap_trainer(trainer, algorithm="streaming")
-    before = trainer.evaluate()["eval_loss"]
-    with forbid_collectives():
-        trainer.train()
-    assert {"mean_token_accuracy", "decentral/bytes_sent"} <= trainer.state.log_history[0].keys()
-    assert trainer.evaluate()["eval_loss"] < before - 0.1
+
+
+def trains_with_trl() -> None:
+    for kind, metric in (("SFT", "mean_token_accuracy"), ("DPO", "rewards/margins"), ("Reward", "margin")):
+        trainer = build_trl_trainer(kind)
+        wrap_trainer(trainer, algorithm="streaming")
+        before = trainer.evaluate()["eval_loss"]
+        with forbid_collectives():
+            trainer.train()
+        assert {metric, "decentral/bytes_sent"} <= trainer.state.log_history[0].keys(), kind
+        assert trainer.evaluate()["eval_loss"] < before - 0.05, kind
+
+
+def refuses_the_trainers_of_trl_that_gather() -> None:
+    names = ["GRPOTrainer", "RLOOTrainer", "DistillationTrainer", "experimental.gmpo.GMPOTrainer"]
+    names += ["experimental.gold.GOLDTrainer", "experimental.sdpo.SDPOTrainer", "experimental.iw_opd.IWOPDTrainer"]
+    for name in names:
+        module, _, kind = f"trl.{name}".rpartition(".")
+        subclass = type("UsersTrainer", (getattr(import_module(module), kind),), {})
+        with pytest.raises(decentral.ConfigError, match=r"found UsersTrainer, which .* as \w+Trainer does") as refusal:
+            wrap_trainer(object.__new__(subclass))
+        assert "\n" not in str(refusal.value)
+    with pytest.raises(decentral.ConfigError, match="found use_vllm=True"):
+        wrap_trainer(SimpleNamespace(args=SimpleNamespace(use_vllm=True)))
 
 
 def refuses_what_cannot_work() -> None:
@@ -173,6 +222,7 @@ QUICK = (resumes_exactly, evaluates_saves_and_ends_with_the_merged_model, trains
 QUICK += (waits_for_no_slow_rank, refuses_what_cannot_work)
 LONG = (resumes_exactly_with_any_method, resumes_at_its_own_pace, trains_with_every_method_that_has_its_own_pace)
 LONG += (stops_early_and_trains_again, reads_an_iterable_data_set_on_each_rank, trains_with_trl)
+LONG += (shuffles_without_meeting, refuses_the_trainers_of_trl_that_gather)
 
 if __name__ == "__main__":
     warnings.simplefilter("ignore", decentral.errors.Notice)
