@@ -123,6 +123,10 @@ class _Gossip:
 
     @contextmanager
     def _load_nodes(self, *_: Any, **__: Any) -> Iterator[None]:
+        for model, _name in self._list_models():
+            for wrapped in api.list_wrapped(model):
+                wrapped.optimizer.loop.check_outside("accelerator.load_state")
+                wrapped.rounds.drain()  # or messages in flight would change the loaded weights
         yield
         for model, name in self._list_models():
             load_node_state(model, read_node_state(self._folder / name), self._folder)

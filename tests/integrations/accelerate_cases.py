@@ -1,6 +1,7 @@
 """Loops with accelerate on two ranks; `test_trainers` starts them."""
 
-from itertools import chain, repeat
+from itertools import chain, product, repeat
+from pathlib import Path
 from time import sleep
 from typing import Any
 
@@ -14,7 +15,14 @@ from torch.utils.data import DataLoader
 
 import decentral
 from decentral.integrations.accelerate import wrap_accelerator
-from tests.integrations.ranks import check_shares, flatten, forbid_collectives, is_same_on_ranks, run_cases
+from tests.integrations.ranks import (
+    METHODS_WITH_MEMORY,
+    check_shares,
+    flatten,
+    forbid_collectives,
+    is_same_on_ranks,
+    run_cases,
+)
 
 INPUTS = torch.randn(48, 8, generator=torch.Generator().manual_seed(0))
 
@@ -30,12 +38,12 @@ class Recorder(GeneralTracker):
 
 
 class Loop:
-    def __init__(self, algorithm: Any) -> None:
+    def __init__(self, algorithm: Any, **arguments: Any) -> None:
         torch.manual_seed(0)
         self.recorder, model = Recorder(), nn.Linear(8, 2)
         self.accelerator = Accelerator(cpu=True, mixed_precision="bf16", gradient_accumulation_steps=2)
         self.accelerator.trackers = [self.recorder]
-        wrap_accelerator(self.accelerator, algorithm=algorithm)
+        wrap_accelerator(self.accelerator, algorithm=algorithm, **arguments)
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
         parts = (
             optimizer,
@@ -72,6 +80,26 @@ def saves_the_merged_model_and_resumes_exactly() -> None:
     resumed.train_epoch()
     assert torch.equal(flatten(straight.model), flatten(resumed.model))
     assert [each["decentral/steps"] for each in straight.recorder.logs] == ([] if decentral.rank() else [3, 6])
+
+
+def keeps_the_best_model() -> None:
+    """With the nodes' files each gets its own model back, whose merge is the checkpoint's; without them, that merge."""
+    for number, (wrapping, has_node_files) in enumerate(product(METHODS_WITH_MEMORY, (True, False))):
+        loop = Loop(**wrapping)
+        folder = Path(f"best{number}")
+        loop.train_epoch()
+        loop.accelerator.save_state(folder)
+        for _ in range(3):
+            loop.train_epoch()
+        if not has_node_files:
+            (folder / f"decentral_node_{decentral.rank()}.state").unlink()
+        loop.accelerator.wait_for_everyone()
+        loop.accelerator.load_state(folder)
+        best = load_file(folder / "model.safetensors")
+        merged = loop.accelerator.get_state_dict(loop.model)
+        for weights in (merged, decentral.unwrap(loop.model).state_dict()):
+            error = max((weights[name] - best[name]).abs().max() for name in best)
+            assert error < 1e-4, (wrapping, has_node_files, error)  # a merge of streaming has 16 bits
 
 
 def stops_early_on_the_word_of_one_rank() -> None:
@@ -134,6 +162,7 @@ if __name__ == "__main__":
     run_cases(
         (
             saves_the_merged_model_and_resumes_exactly,
+            keeps_the_best_model,
             stops_early_on_the_word_of_one_rank,
             takes_a_model_that_it_has_not_prepared,
             shuffles_without_meeting,

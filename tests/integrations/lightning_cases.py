@@ -2,6 +2,7 @@
 
 import logging
 from contextlib import ExitStack
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,14 @@ from torch.utils.data import DataLoader
 
 import decentral
 from decentral.integrations.lightning import GossipStrategy
-from tests.integrations.ranks import check_shares, flatten, forbid_collectives, is_same_on_ranks, run_cases
+from tests.integrations.ranks import (
+    METHODS_WITH_MEMORY,
+    check_shares,
+    flatten,
+    forbid_collectives,
+    is_same_on_ranks,
+    run_cases,
+)
 
 INPUTS = torch.randn(48, 8, generator=torch.Generator().manual_seed(0))
 QUIET = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "enable_checkpointing": False}
@@ -69,6 +77,26 @@ def saves_the_merged_model_and_logs() -> None:
     torch.testing.assert_close(saved["state_dict"], model.state_dict())
     assert sorted(path.suffix for path in Path("kept").iterdir()) == [".ckpt", ".node0", ".node1"]
     assert "decentral/bytes_sent" in next(Path("logs").rglob("metrics.csv")).read_text()
+
+
+def keeps_the_best_model() -> None:
+    """The highest loss counts as the best, so the best checkpoint is far from the last weights."""
+    for number, (wrapping, by_trainer) in enumerate(product(METHODS_WITH_MEMORY, (True, False))):
+        model = Regression()
+        keeper = ModelCheckpoint(f"kept{number}", monitor="loss", mode="max")
+        options = QUIET | {"callbacks": [keeper], "enable_checkpointing": True, "max_epochs": 3}
+        strategy = GossipStrategy(buffers="average", **wrapping)
+        trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy=strategy, **options)
+        held_out = DataLoader(INPUTS, batch_size=12)
+        trainer.fit(model, DataLoader(INPUTS, batch_size=4), held_out)
+        best = torch.load(keeper.best_model_path)
+        assert best["epoch"] == 0
+        if not by_trainer:
+            model.load_state_dict(best["state_dict"])
+        (metrics,) = trainer.validate(model, held_out, ckpt_path="best" if by_trainer else None, verbose=False)
+        assert metrics["loss"] == keeper.best_model_score, wrapping
+        torch.testing.assert_close(model.state_dict(), best["state_dict"], rtol=0, atol=0)
+        torch.testing.assert_close(decentral.unwrap(model).state_dict(), best["state_dict"], rtol=0, atol=0)
 
 
 def stops_early() -> None:
@@ -138,7 +166,7 @@ class Listing(Regression):
 def shuffles_without_meeting() -> None:
     model = Listing()
     torch.manual_seed(decentral.rank())
-    strategy = GossipStrategy(algorithm="streaming")
+    strategy = GossipStrategy(algorithm="streaming", buffers="average")
     trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy=strategy, max_steps=9, **QUIET)
     trainer.fit(model, DataLoader(torch.arange(24), batch_size=4, shuffle=True))
     check_shares(model.epochs, 24)
@@ -150,6 +178,7 @@ if __name__ == "__main__":
         (
             resumes_exactly_and_fits_again,
             saves_the_merged_model_and_logs,
+            keeps_the_best_model,
             stops_early,
             clips_under_mixed_precision,
             takes_two_optimizers,

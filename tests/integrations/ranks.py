@@ -18,6 +18,12 @@ import decentral
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[2])}
+METHODS_WITH_MEMORY = (
+    {"algorithm": "streaming", "topology": "auto"},
+    {"algorithm": {"name": "diloco", "every": 5}},
+    {"algorithm": {"name": "delayed-dsgd", "delay": 2}},
+)
+"""Arguments of `wrap` for methods that remember earlier weights, or have messages in flight."""
 
 
 def start(module: str, folder: Path, *cases: str) -> str:

@@ -24,7 +24,14 @@ from transformers import (
 import decentral
 from decentral.config.registry import METHODS, class_of
 from decentral.integrations.transformers import wrap_trainer
-from tests.integrations.ranks import check_shares, flatten, forbid_collectives, is_same_on_ranks, run_cases
+from tests.integrations.ranks import (
+    METHODS_WITH_MEMORY,
+    check_shares,
+    flatten,
+    forbid_collectives,
+    is_same_on_ranks,
+    run_cases,
+)
 from tests.integrations.tiny_models import LLAMA, OPTIONS, SAMPLES, TOKENS, build_trainer
 from tests.laws.methods import build_wrap_arguments
 
@@ -61,6 +68,20 @@ def evaluates_saves_and_ends_with_the_merged_model() -> None:
     if decentral.rank() == 0:  # alone
         trainer.save_model("final")
         assert torch.equal(flatten(LlamaForCausalLM.from_pretrained("final")), flatten(trainer.model))
+
+
+def keeps_the_best_model() -> None:
+    """The highest loss counts as the best, so the best checkpoint is far from the last weights."""
+    options = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
+    for number, wrapping in enumerate(METHODS_WITH_MEMORY):
+        trainer = build_trainer(wrapping, output_dir=f"out{number}", **EVERY_FOUR, **options)
+        trainer.train()
+        assert trainer.state.best_model_checkpoint.endswith("checkpoint-4")
+        torch.distributed.barrier()
+        best = flatten(LlamaForCausalLM.from_pretrained(trainer.state.best_model_checkpoint))
+        assert torch.equal(flatten(trainer.model), best), wrapping
+        assert trainer.evaluate()["eval_loss"] == trainer.state.best_metric
+        assert torch.equal(flatten(decentral.unwrap(trainer.model)), best), wrapping
 
 
 def trains_parameters_of_two_dtypes() -> None:
@@ -222,7 +243,7 @@ QUICK = (resumes_exactly, evaluates_saves_and_ends_with_the_merged_model, trains
 QUICK += (waits_for_no_slow_rank, refuses_what_cannot_work)
 LONG = (resumes_exactly_with_any_method, resumes_at_its_own_pace, trains_with_every_method_that_has_its_own_pace)
 LONG += (stops_early_and_trains_again, reads_an_iterable_data_set_on_each_rank, trains_with_trl)
-LONG += (shuffles_without_meeting, refuses_the_trainers_of_trl_that_gather)
+LONG += (shuffles_without_meeting, refuses_the_trainers_of_trl_that_gather, keeps_the_best_model)
 
 if __name__ == "__main__":
     warnings.simplefilter("ignore", decentral.errors.Notice)

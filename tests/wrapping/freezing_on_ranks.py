@@ -27,7 +27,7 @@ class Loop:
     scales: bool = False
     set_to_none: bool = True
     freezes_after_forward: bool = False
-    is_frozen: Callable[[int, int], bool] = lambda step, _pass: step in FROZEN_STEPS  # noqa: E731
+    is_frozen: Callable[[int, int], bool] = lambda step, _pass: step in FROZEN_STEPS
 
 
 LOOPS = {
@@ -64,11 +64,6 @@ def train(loop: Loop, model: nn.Module, layer: nn.Module, optimizer: Any, steps:
                 layer.requires_grad_(not is_frozen)
             loss = model(torch.randn(8, 16)).square().mean()
             layer.requires_grad_(not is_frozen)
-            if is_torch and loop.freezes_after_forward:  # which would give the frozen layer a gradient of zeros
-                scaler.scale(loss).backward()  # type: ignore[no-untyped-call]
-                if is_frozen:
-                    layer.zero_grad()
-                continue
             scaler.scale(loss / loop.every if is_torch else loss).backward()  # type: ignore[no-untyped-call]
             if not is_torch and number < loop.every - 1:
                 optimizer.step()
