@@ -123,12 +123,19 @@ def test_groups_that_cannot_work_are_refused(groups: list[list[int]], message: s
         build_streams(shipped("ring", 4), groups, 16)
 
 
+DECOUPLED = {"decoupled_weight_decay": True}
+INNER_ADAM = {"lr": 0.04, "betas": (0.0, 0.999)}
+
+
 @pytest.mark.parametrize(
     ("kind", "given", "options", "inner", "momentum"),
     [
         ("SGD", {"momentum": 0.9, "nesterov": True}, {}, {"lr": 0.12}, 0.88),
         ("SGD", {}, {"outer_momentum": 0.5}, {"lr": 0.05}, 0.5),
-        ("AdamW", {"betas": (0.9, 0.95)}, {}, {"lr": 0.04, "betas": (0.0, 0.95)}, 0.8),
+        ("AdamW", {"betas": (0.9, 0.95)}, {}, {"lr": 0.04, "betas": (0.0, 0.95), "weight_decay": 0.005}, 0.8),
+        ("Adam", DECOUPLED | {"weight_decay": 0.5}, {}, DECOUPLED | INNER_ADAM | {"weight_decay": 0.25}, 0.8),
+        ("Adam", {"weight_decay": 0.5}, {}, INNER_ADAM | {"weight_decay": 0.5}, 0.8),
+        ("SGD", {"momentum": 0.9, "weight_decay": 0.5}, {}, {"lr": 0.12, "weight_decay": 0.5}, 0.88),
         ("SGD", {"momentum": 0.9}, {"keep_optimizer": True}, None, 0),
         ("Adam", {}, {"keep_optimizer": True, "outer_momentum": 0.3}, None, 0.3),
         ("RMSprop", {}, {}, None, 0),

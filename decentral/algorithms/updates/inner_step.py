@@ -5,6 +5,9 @@ Outer momentum makes each step count 1 / (1 - mu) times. So that a rate that sui
     SGD with momentum beta     lr (1 - mu) / (1 - beta)       the same way for each gradient, in the end
     Adam and AdamW             lr (1 - mu) n^(1/3)            a node's gradient is noisier than the mean of n, so Adam
                                                               takes shorter steps along it; the power is fitted
+
+Decoupled weight decay has no noise, so it is divided by n^(1/3), and weights shrink as under all-reduce. Decay that is
+added to the gradient, as by SGD and by default by Adam, is a part of the loss. It stays, or the minimum would move.
 """
 
 from collections.abc import Mapping
@@ -29,7 +32,11 @@ def has_known_momentum(optimizer: Optimizer) -> bool:
 def compute_inner_settings(group: Mapping[str, Any], outer_momentum: float, nodes: int) -> dict[str, Any]:
     """Return the settings that replace those of a parameter group during a step."""
     if "betas" in group:
-        return {"lr": group["lr"] * ((1 - outer_momentum) * nodes ** (1 / 3)), "betas": (0.0, group["betas"][1])}
+        noise_factor = nodes ** (1 / 3)
+        settings = {"lr": group["lr"] * ((1 - outer_momentum) * noise_factor), "betas": (0.0, group["betas"][1])}
+        if group["decoupled_weight_decay"]:
+            settings["weight_decay"] = group["weight_decay"] / noise_factor
+        return settings
     reach = (1 - group["dampening"]) / (1 - group["momentum"]) if 0 < group["momentum"] < 1 else 1
     return {"lr": group["lr"] * ((1 - outer_momentum) * reach), "momentum": 0}
 
