@@ -92,7 +92,7 @@ TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--np
 @pytest.mark.parametrize("launcher", [command(2), TORCHRUN], ids=["mpirun", "torchrun"])
 @pytest.mark.parametrize(
     "words",
-    ["speedup", "speedup --tune -s tune={lr:[0.1]}", "train", "train -s transport.survive=true"],
+    ["speedup", "speedup --tune -s tune.lr=[0.1,0.2]", "train", "train -s transport.survive=true"],
     ids=["speedup", "tune", "train", "survive"],
 )
 def test_a_command_is_refused_under_a_launcher(
@@ -100,7 +100,7 @@ def test_a_command_is_refused_under_a_launcher(
 ) -> None:
     """Rank 0 had begun the folder when the ranks refused the file, so the corrected command was refused too."""
     walk = "algorithm=mcgd" if words.startswith("train") else "compare=[{algorithm: mcgd}]"
-    arguments = [word.replace(":[", ": [") for word in words.split()]
+    arguments = words.split()
     arguments += [small.name, "-s", "nodes=2", "-s", walk, "--out", "run"]
     refused = subprocess.run(
         [*launcher, "-m", "decentral", *arguments], env=environment(), capture_output=True, text=True, timeout=110
