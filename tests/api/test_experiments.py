@@ -216,3 +216,11 @@ def test_an_interrupt_ends_all_processes_of_a_script(tmp_path: Path) -> None:
     assert process.communicate(timeout=60)[0] == "interrupted\n"
     assert process.returncode == 0
     assert decentral.RunResult(tmp_path / "run").curves["round"][0] == 0
+
+
+def test_a_refused_folder_keeps_the_settings_of_its_run() -> None:
+    decentral.simulate(SMALL, out="run")
+    settings = Path("run/experiment.json").read_text()
+    with pytest.raises(decentral.ConfigError, match="is not empty"):
+        decentral.simulate(SMALL, out="run", rounds=4)
+    assert Path("run/experiment.json").read_text() == settings

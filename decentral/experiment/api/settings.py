@@ -106,9 +106,14 @@ def write_experiment(loaded: LoadedExperiment, folder: Path) -> Iterator[tuple[P
         return
     file, is_new = folder / EXPERIMENT_FILE, not folder.exists()
     folder.mkdir(parents=True, exist_ok=True)
+    earlier_content = file.read_bytes() if file.exists() else None
     write_json(file, document.tree | {"name": loaded.experiment.name, "root": str(loaded.experiment.folder)})
     try:
         yield file, []
+    except ConfigError:  # such as for the folder of another run, which keeps its own settings
+        if earlier_content is not None:
+            file.write_bytes(earlier_content)
+        raise
     finally:
         if is_new and [*folder.iterdir()] == [file]:
             file.unlink()
