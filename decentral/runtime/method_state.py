@@ -1,6 +1,7 @@
 """The fields of a State other than model and local optimizer, as tensors by name and a tree (`state_serialization`)."""
 
 from collections.abc import Mapping
+from copy import deepcopy
 from dataclasses import fields, is_dataclass
 from typing import Any
 
@@ -23,11 +24,26 @@ def save_fields(state: State) -> dict[str, Any]:
     return pack_fields(get_own_fields(state), state)
 
 
+def copy_fields(state: State) -> State:
+    """Return a State with copies of the fields, which shares the model and the local optimizer."""
+    return deepcopy(state, {id(state.x): state.x, id(state.local): state.local})
+
+
+def pack_copied_fields(copy: State) -> dict[str, Any]:
+    """Return what `save_fields` would for a result of `copy_fields`, without a second copy of its tensors."""
+    return _pack(get_own_fields(copy), copy)
+
+
 def pack_fields(values: dict[str, Any], state: State) -> dict[str, Any]:
     """Return what `save_fields` would, if a State had these values."""
+    packed = _pack(values, state)
+    packed["algorithm"] = {name: tensor.clone() for name, tensor in packed["algorithm"].items()}
+    return packed
+
+
+def _pack(values: dict[str, Any], state: State) -> dict[str, Any]:
     tree, tensors = pack(values, _ROOT, state.x.device)
-    copies = {name.removeprefix(f"{_ROOT}."): tensor.clone() for name, tensor in tensors.items()}
-    return {"algorithm": copies, "tree": tree}
+    return {"algorithm": {name.removeprefix(f"{_ROOT}."): tensor for name, tensor in tensors.items()}, "tree": tree}
 
 
 def load_fields(state: State, saved: Mapping[str, Any]) -> set[str]:

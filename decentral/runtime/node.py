@@ -23,7 +23,7 @@ from decentral.runtime.drivers.driver import Driver, FinishedStep, GradientFunct
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.handover import Handover, Stateful
-from decentral.runtime.method_state import load_fields, save_fields
+from decentral.runtime.method_state import copy_fields, load_fields, pack_copied_fields, save_fields
 from decentral.runtime.step_checks import check_step
 from decentral.runtime.stored_vectors import page_out, store_copy
 
@@ -282,9 +282,21 @@ class Node:
         self.algorithm.come_back(self.state, self.peer)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return a copy of the rounds and of the algorithm's state, without the model and the local optimizer."""
+        """Return a copy of the rounds and of the algorithm's state, without the model and the local optimizer.
+
+        Within a segment, it is the state of a node that has lost its links, and with them all that was in flight.
+        """
         self.driver.finish_exchanges()
-        return {"round": self.round, "origin": self.origin, **save_fields(self.state)}
+        saved = pack_copied_fields(self._copy_without_links()) if self.is_in_segment else save_fields(self.state)
+        return {"round": self.round, "origin": self.origin, **saved}
+
+    def _copy_without_links(self) -> State:
+        with self._rank.hold_responder():
+            state = copy_fields(self.state)
+        for neighbor in self._rank.linked_nodes:
+            self.algorithm.forget(state, neighbor)
+        self.algorithm.come_back(state, self.peer)
+        return state
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> set[str]:
         """Load what `state_dict` has returned; return the names of the state's fields that it has.

@@ -157,6 +157,70 @@ def check_compression() -> None:
         assert is_alike(model)
 
 
+def skip_passes(ranks: tuple[int, ...], *, after_backward: bool, clips: bool) -> nn.Module:
+    """Train a model whose third and fifth pass some ranks skip; after the backward pass it has spoiled gradients."""
+    model = Branches()
+    _, optimizer = decentral.wrap(model, torch.optim.AdamW(model.parameters()), algorithm="ddp")
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    for step in optimizer.steps(6):
+        is_bad = step in (2, 4) and decentral.rank() in ranks
+        optimizer.zero_grad()
+        loss = model(torch.randn(8, 16) + decentral.rank()).square().mean()
+        if is_bad and not after_backward:
+            continue
+        (loss * (torch.nan if is_bad else 1.0)).backward()
+        if is_bad:
+            continue
+        if clips:
+            nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        optimizer.step()
+        scheduler.step()
+    return model
+
+
+def check_skipped_passes() -> None:
+    assert is_alike(skip_passes((0,), after_backward=False, clips=False))
+    assert is_alike(skip_passes((1,), after_backward=False, clips=False))
+    assert is_alike(skip_passes((0, 1), after_backward=False, clips=True))
+    assert is_alike(skip_passes((0, 1), after_backward=True, clips=True))
+
+
+def check_refused_skips() -> None:
+    """Rank 0 skips the last step alone, in ways that would leave it another model than rank 1."""
+    for after_backward, reason in ((False, "clips or scales"), (True, "skip before backward")):
+        model = make()
+        _, optimizer = decentral.wrap(model, SGD(model.parameters(), lr=0.1), algorithm="ddp")
+        with nullcontext() if decentral.rank() else pytest.raises(ConfigError, match=reason):
+            for step in optimizer.steps(2):
+                if step == 0 or decentral.rank():
+                    train(model, optimizer, steps=1)
+                elif after_backward:
+                    model(torch.ones(16)).sum().backward()
+        dist.barrier()
+
+
+def check_recovery_of_error_feedback() -> None:
+    model = make()
+    good_weights = make().state_dict()
+    _, optimizer = decentral.wrap(model, SGD(model.parameters(), lr=0.1), algorithm="ddp", compression="low-rank")
+    train(model, optimizer)
+    next(model.parameters()).data.fill_(torch.nan)
+    train(model, optimizer)
+    model.load_state_dict(good_weights)
+    train(model, optimizer)
+    assert is_alike(model)  # which numbers that are not finite are not
+
+
+def check_thawing() -> None:
+    model = make()
+    model[0].requires_grad_(False)
+    _, optimizer = decentral.wrap(model, SGD(model.parameters(), lr=0.1), algorithm="ddp")
+    train(model, optimizer, steps=5)
+    model[0].requires_grad_(True)
+    with pytest.raises(ConfigError, match="unfrozen after"):
+        train(model, optimizer, steps=1)
+
+
 decentral.init()
 compare_with_ddp()
 compare_uneven_accumulation()
@@ -167,4 +231,8 @@ check_gradients_that_one_rank_reads()
 check_join()
 check_join_without_a_step()
 check_compression()
+check_skipped_passes()
+check_refused_skips()
+check_recovery_of_error_feedback()
+check_thawing()
 print("all equal", flush=True)  # noqa: T201

@@ -251,3 +251,16 @@ def test_a_state_of_other_weights_starts_anew(session: Session) -> None:
     load(loop, NEAR_BEST)
     with pytest.warns(UserWarning, match="state of other weights"):
         assert torch.equal(loop.train(range(7)), Loop.start(session, DILOCO, NEAR_BEST).train(range(7)))
+
+
+def test_a_load_within_a_loop_of_tokens_gets_a_warning() -> None:
+    def work(session: Session) -> None:
+        loop = Loop.start(session, {"algorithm": "mcgd"})
+        optimizer: Any = loop.optimizer
+        for step in optimizer.steps(3):
+            loop.train([step])
+            if step == 1:
+                load(loop, NEAR_BEST)
+
+    with pytest.warns(UserWarning, match="load them between two loops"):
+        in_sessions(work)

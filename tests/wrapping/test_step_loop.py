@@ -63,7 +63,7 @@ def test_fast_ranks_spend_the_budget_while_one_stands_still(name: str) -> None:
     assert (averages[0] - 1).abs().mean() < 1  # nearer than the start; how much is up to timing
 
 
-@pytest.mark.parametrize("ending", ["average", "state_dict", "finish_steps", "shutdown"])
+@pytest.mark.parametrize("ending", ["average", "finish_steps", "shutdown"])
 def test_nothing_stays_in_flight(ending: str) -> None:
     """Without gradients, pairs keep the sum of all models only if each reply has arrived."""
 
@@ -73,8 +73,6 @@ def test_nothing_stays_in_flight(ending: str) -> None:
         if ending == "average":
             with loop.wrapped.use_average(20.0):
                 assert torch.allclose(loop.weights, torch.ones(()))
-        elif ending == "state_dict":
-            assert loop.wrapped.state_dict()["round"] == 3 + 4 * session.world.rank
         elif ending == "finish_steps":
             join([loop.wrapped], session.counts)
         return loop
@@ -192,7 +190,7 @@ def test_mistakes_get_one_line(session: Session) -> None:
         with pytest.raises(ConfigError, match="call it between two loops"):
             loop.wrapped.state_dict()
         loop.train([step])
-    with pytest.raises(ConfigError, match=r"ended without optimizer.step\(\)"):
+    with pytest.warns(Notice, match=r"without optimizer.step\(\)"):
         list(optimizer.steps(1))
     with pytest.raises(ConfigError, match="as the shared state `data`"):
         optimizer.register_state(data=[1])

@@ -177,6 +177,9 @@ class Gossip(Algorithm):
     def resume(self, state: GossipState, peer: Peer) -> None:
         self.parts[1].resume(state.mixer, peer)
 
+    def come_back(self, state: GossipState, peer: Peer) -> None:  # noqa: ARG002
+        self.parts[1].come_back(state.mixer)
+
     def follow_jump(self, state: GossipState) -> None:
         self.parts[1].follow_jump(state.mixer)
 

@@ -77,6 +77,9 @@ class AsynchronousGroups(Mixer):
     def resume(self, state: Any, peer: Peer) -> None:
         self.inner.resume(state, peer)
 
+    def come_back(self, state: Any) -> None:
+        self.inner.come_back(state)
+
     def follow_jump(self, state: Any) -> None:
         self.inner.follow_jump(state)
 

@@ -73,6 +73,9 @@ class Mixer(ABC):
     def resume(self, state: Any, peer: Peer) -> None:  # noqa: B027
         pass
 
+    def come_back(self, state: Any) -> None:  # noqa: B027
+        pass
+
     def follow_jump(self, state: Any) -> None:  # noqa: B027
         pass
 

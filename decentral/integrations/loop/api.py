@@ -296,7 +296,8 @@ def agree_on_batch_size(optimizer: Optimizer, size: int) -> int:
 def state_dict(optimizer: Optimizer) -> dict[str, Any]:
     """Return the algorithm's state that is neither in `model.state_dict()` nor in `optimizer.state_dict()`.
 
-    Every rank must save all three of its own to resume a run exactly.
+    To resume a run, every rank saves all three of its own. A rank may call this function alone: it waits for no other,
+    and leaves out messages that are in flight.
 
     Raises:
         ConfigError: the optimizer is not wrapped, or a round is under way: from a forward pass in training to `step()`.
@@ -308,7 +309,7 @@ def state_dict(optimizer: Optimizer) -> dict[str, Any]:
 
 
 def load_state_dict(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
-    """Load what `state_dict` returned on this rank.
+    """Load what `state_dict` returned on this rank; every rank loads its own, at the same place of the script.
 
     Raises:
         ConfigError: the state is of another rank, number of ranks or method, or a round is under way.

@@ -52,6 +52,7 @@ class DDPReducer:
     Attributes:
         waits_since: `monotonic()` at the latest gradient, until the backward pass ends; the node counts that wait.
         has_begun: True if this node has begun to communicate for the next step.
+        has_edited_average: True once the loop has changed averaged gradients before a step, as clipping does.
     """
 
     def __init__(
@@ -87,6 +88,8 @@ class DDPReducer:
         self._steps, self._watch = 0, GradientWatch(self._average_before_use)
         self._zeroed: set[int] = set()  # ids of parameters that were given zeros in place of no gradient
         self._others_are_done = False  # with the passes of this step
+        self.has_edited_average = False
+        self._averaged_version = 0  # of a gradient, when it was averaged
         self._has_error_feedback = communication.has_error_feedback
         self._average_count = 0  # of the averages that have been prepared; the same on all ranks
         # On the nodes that DDP hooks too. A parameter's own hooks miss a pass if it was frozen after the forward pass.
@@ -151,6 +154,7 @@ class DDPReducer:
             self._is_averaged = False
         if self._is_averaged:
             self._watch.stop()
+            self._averaged_version = self._read_gradient_version()
         elif self._passes and not self._is_finishing:
             # Clipping lists the gradients before it uses one, and must not miss those that only other nodes have.
             self._zeroed.update(id(parameter) for parameter in self._parameters if parameter.grad is None)
@@ -176,12 +180,31 @@ class DDPReducer:
 
         Parameters without a gradient on any node have none afterwards.
         """
+        if self._is_averaged and self._read_gradient_version() != self._averaged_version:
+            self.has_edited_average = True
         self._average()
         # Not earlier: a loop that has seen a gradient, as GradScaler's, expects it to stay while it works on it.
         for parameter in self._parameters:
             if id(parameter) in self._zeroed and not _has_nonzero_gradient(parameter):
                 parameter.grad = None
         self._zeroed.clear()
+        self._averaged_version = self._read_gradient_version()
+
+    def _read_gradient_version(self) -> int:
+        """Return how often the gradient of the last parameter has been written; -1 if it has none."""
+        gradient = self._parameters[-1].grad
+        return -1 if gradient is None else gradient._version
+
+    @property
+    def has_sent_gradients(self) -> bool:
+        """True if a backward pass of this step has gone to the other nodes."""
+        return self._is_averaged or (self._is_prepared and bool(self._arrived))
+
+    def clear_gradients(self) -> None:
+        """Drop gradients that no other node has got, so that this node adds nothing to the average."""
+        self._watch.stop()
+        for parameter in self._parameters:
+            parameter.grad = None
 
     def _average(self) -> None:
         """Complete the average of the gradients, with zeros for the parameters that the last pass left out."""

@@ -40,6 +40,12 @@ class FlatModel:
         self.module, self._optimizer = module, optimizer
         self.parameters = list(trained.values())
         self._ids = {id(parameter) for parameter in self.parameters}
+        self._frozen = [
+            parameter
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+            if id(parameter) not in self._ids
+        ]
         self.left_out = {
             id(each): (name, each) for name, each in module.named_parameters() if id(each) not in self._ids
         }
@@ -86,6 +92,12 @@ class FlatModel:
             self.point_at(self.x)
 
     @property
+    def held_vector(self) -> Tensor:
+        """The vector `(d,)` that the parameters hold now: `x`, or the point at which a method wants a gradient."""
+        assert self._views.vector is not None
+        return self._views.vector
+
+    @property
     def owners(self) -> list[nn.Module]:
         """The modules that have a trained parameter of their own, and the whole module."""
         return list(dict.fromkeys([self.module, *(owner for owner, _, _ in self._owned_parameters)]))
@@ -97,6 +109,11 @@ class FlatModel:
     def point_at(self, vector: Tensor) -> None:
         """Make the parameters hold the values of `vector: (d,)`. Call it again once the vector has changed."""
         self._views.point_at(vector)
+
+    @torch.no_grad()
+    def write_weights(self, weights: Tensor) -> None:
+        """Copy `weights: (d,)` to `x`, and make the parameters hold that."""
+        self.point_at(self.x.copy_(weights))
 
     def read_parameters(self) -> None:
         """Bring the vector up to date after a change of the parameters, if these have memory of their own."""
@@ -171,6 +188,11 @@ class FlatModel:
                 parameter.grad = own_gradient
         if not blocks:
             self.read_step()
+
+    @property
+    def has_thawed_parameter(self) -> bool:
+        """Whether a parameter of the optimizer that was frozen at the time of `wrap` is so no more."""
+        return any(parameter.requires_grad for parameter in self._frozen)
 
     def check_unchanged(self) -> None:
         """Raise ConfigError if a parameter has left the vector for good, or a trained parameter is not in it."""

@@ -29,6 +29,7 @@ def join(models: Sequence[WrappedModel], counts: StepCounts) -> None:
     """
     for model in models:
         model.optimizer.loop.check_outside("decentral.finish_steps")
+        model.optimizer.loop.finish_left_loop()
         model.rounds.start_segment()  # also a rank without any step serves the others
         model.rounds.drain()
     models = [model for model in models if not model.rounds.is_asynchronous]
@@ -85,8 +86,7 @@ class _Meeting:
 
     def enter(self) -> None:
         """Publish this node's number of rounds, and then that it has joined."""
-        if not self._rounds.withdraw():
-            self._rounds.finish_without_gradient()
+        self._rounds.abandon_round()
         self._own = self._rounds.round
         raise_number(self._store, "rounds", self._own)
         raise_number(self._store, "fewer than", _MANY - self._own)

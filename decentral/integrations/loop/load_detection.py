@@ -53,11 +53,16 @@ class LoadDetector:
     def reset(self) -> None:
         """Begin anew after a round."""
         self._follows_load, self._has_loaded = self._has_loaded, False
+        self.forget_loads()
+
+    def forget_loads(self) -> None:
+        """Take the present weights for those that the algorithm's state belongs to."""
         self._after_round = self._probe()
         self._before_loads: list[int] = []  # checksums
         self._loaded_modules: set[nn.Module | None] = set()  # by the latest load
         self.saved_checksums: Collection[int] | None = None
         self.has_news = self.has_state = False
+        self._has_outdated_state = False
 
     def see_load(self, module: nn.Module | None = None) -> None:
         """Note that a module is about to be loaded; None if tensors are written without `load_state_dict`."""
@@ -71,6 +76,16 @@ class LoadDetector:
         """Note that the algorithm's state was loaded; it is that of weights with one of these checksums, or of any."""
         self.saved_checksums, self.has_news, self.has_state = checksums, True, True
 
+    def see_outdated_state(self) -> None:
+        """Note that the algorithm has worked on loaded weights, so that its state fits no weights that follow."""
+        self._has_outdated_state = True
+
+    def has_loaded_weights(self) -> bool:
+        """Return whether the model has weights that were loaded since the last round, without the algorithm's state."""
+        if self.has_state:
+            return not self._fits_saved_state()
+        return self._has_outdated_state or (bool(self._before_loads) and self._compare() is not Load.NOTHING)
+
     def list_checksums(self) -> list[int]:
         """Return the checksums of the weights that the algorithm's state belongs to; none if others were loaded."""
         if self.classify() is Load.OTHER:
@@ -80,8 +95,9 @@ class LoadDetector:
     def classify(self) -> Load:
         """Return what was loaded since the last round."""
         if self.has_state:
-            is_same = self.saved_checksums is None or self._read_checksum() in self.saved_checksums
-            return Load.SAME if is_same else Load.OTHER
+            return Load.SAME if self._fits_saved_state() else Load.OTHER
+        if self._has_outdated_state:
+            return Load.OTHER
         load = self._compare() if self._before_loads else Load.NOTHING
         self._has_loaded = load is not Load.NOTHING
         if self._follows_load and load is Load.OTHER and not self._has_warned:
@@ -93,6 +109,9 @@ class LoadDetector:
             )
         return Load.NOTHING if self._follows_load else load
 
+    def _fits_saved_state(self) -> bool:
+        return self.saved_checksums is None or self._read_checksum() in self.saved_checksums
+
     def _compare(self) -> Load:
         now, after_round = self._read_checksum(), self._compute_checksum(self._after_round)
         if {now, *self._before_loads} == {after_round}:
@@ -101,7 +120,7 @@ class LoadDetector:
         return Load.NOTHING if now == after_round or is_put_back else Load.OTHER
 
     def _probe(self) -> Tensor:
-        return self._model.x.index_select(0, self._positions)
+        return self._model.held_vector.index_select(0, self._positions)
 
     def _read_checksum(self) -> int:
         self._model.read_parameters()

@@ -85,6 +85,7 @@ class ModelAverage:
     @torch.no_grad()
     def keep(self) -> None:
         """Make the node's own model what the module has now, which is the held average or weights loaded since."""
+        self.driver.finish_exchanges()  # of a round that has begun, and may be sending the node's own model
         self.model.take_parameters()
         self._own_buffers.clear()
         self._leave()
@@ -99,6 +100,7 @@ class ModelAverage:
         matching = fit_matching(matching, self.model) or self.matching
         self.optimizer.loop.check_outside("decentral.evaluate_averaged")
         try:
+            self.optimizer.loop.finish_left_loop()
             self.rounds.drain()
             is_alone = self.optimizer.loop.is_behind
             average, buffers, means = self._read_own_model() if is_alone else self._compute_average(matching)

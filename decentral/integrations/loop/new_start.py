@@ -6,22 +6,27 @@ Much of a State is valid only together with those of the neighbors, so ranks agr
 
     all ranks take part    all States begin anew; from one model, if the algorithm needs that
     only some do           these renew what their States hold of their own models, and keep the rest
+
+An asynchronous method first ends its segment if all ranks take part, so that no message of the earlier weights is left.
+Until that next step, loaded weights are what the node contributes to an average, and what it ends with.
 """
 
 import warnings
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from time import monotonic
 
 import torch
 from torch import Tensor
 
-from decentral.errors import ConfigError, Notice, find_stack_level
+from decentral.errors import ConfigError, ExcludedNodeError, Notice, find_stack_level
 from decentral.integrations.loop.first_gradient import fingerprint
 from decentral.integrations.loop.flat_model import FlatModel
 from decentral.integrations.loop.load_detection import Load, LoadDetector
 from decentral.integrations.loop.round_progress import RoundObserver, RoundProgress
-from decentral.integrations.loop.start_agreement import Vote, gather_votes
+from decentral.integrations.loop.start_agreement import AsynchronousBallots, Vote, gather_votes
 from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.world import World
 
@@ -42,6 +47,7 @@ class NewStart(RoundObserver):
     number: int
     compute_mean: Callable[[Tensor, float], Tensor]
     loads: LoadDetector = field(init=False)
+    _ballots: AsynchronousBallots = field(init=False)
     _is_first: bool = True  # the State has seen no step
     _fingerprint: tuple[float, float] | None = None  # of the weights when last seen, before the first step
     _load: Load = Load.NOTHING
@@ -52,7 +58,19 @@ class NewStart(RoundObserver):
 
     def __post_init__(self) -> None:
         self.loads = LoadDetector(self.model)
+        self._ballots = AsynchronousBallots(self.world, self.counts, self.number)
         self._fingerprint = fingerprint(self.model.x)
+
+    def has_loaded_weights(self) -> bool:
+        if self.rounds.is_suspended:
+            return False
+        if not self._is_first:
+            return self.loads.has_loaded_weights()
+        self.model.read_parameters()
+        return self.loads.has_news or fingerprint(self.model.x) != self._fingerprint
+
+    def before_mixing_loaded_weights(self) -> None:
+        self.loads.see_outdated_state()
 
     def see_state(self, checksums: Collection[int] | None, loaded_fields: Collection[str] | None) -> None:
         """Note that the algorithm's state was loaded.
@@ -87,6 +105,25 @@ class NewStart(RoundObserver):
         if self._is_stale and (self._is_first or self.world.size == 1):  # no other node has anything of this State
             self.rounds.restart()
             self._is_stale = False
+        if self._is_first or self._load is Load.NOTHING:
+            return
+        if self.rounds.works_on_request:
+            self._ignore_load_within_loop()
+        elif self.rounds.is_asynchronous:  # before the round sends anything of the loaded weights
+            self._settle()
+
+    def _ignore_load_within_loop(self) -> None:
+        if not self.rounds.is_in_loop:
+            return
+        if self._is_stale:
+            warnings.warn(
+                f"node {self.world.rank} has loaded weights within `optimizer.steps`, where the next token or job "
+                "replaces them; load them between two loops",
+                stacklevel=find_stack_level(),
+            )
+        self._load = Load.NOTHING
+        self._weights = None
+        self._is_stale = False
 
     def before_gradient(self) -> None:
         if self._is_first:
@@ -100,20 +137,55 @@ class NewStart(RoundObserver):
         self._look()
         if not self._is_first and self._load is Load.NOTHING:
             return False
-        self._is_first, self._load = False, Load.NOTHING
-        if self.rounds.is_asynchronous and not self._is_stale:  # a copy of the model would be the peak of the memory
-            self._weights = None
-            return False
+        has_loaded_weights = self._load is not Load.NOTHING and not self.loads.has_state
+        self._is_first = False
+        self._load = Load.NOTHING
+        if self.rounds.is_asynchronous:
+            return self._settle_without_rounds(has_loaded_weights)
         is_changed = self._weights is not None
         weights = self.model.x.clone() if self._weights is None else self._weights
         vote = Vote(self.world.rank, is_changed, self._is_stale, self._can_withdraw, repr(fingerprint(weights)))
         self._weights, self._is_stale = None, False
-        if not self.rounds.is_asynchronous:  # whose nodes wait for nobody, and need no common start
-            with self.rounds.wait_since(monotonic()), self.rounds.commit():
-                votes = gather_votes(self.world, self.counts, self.number, self.rounds.step_count, vote)
-            if votes is not None:
-                return self._restart_together(votes, weights)
+        with self.rounds.wait_since(monotonic()), self.rounds.commit():
+            votes = gather_votes(self.world, self.counts, self.number, self.rounds.step_count, vote)
+        if votes is not None:
+            return self._restart_together(votes, weights)
         return vote.is_stale and self._restart_alone(weights)
+
+    def _settle_without_rounds(self, has_loaded_weights: bool) -> bool:
+        """Do what `_settle` does, for an asynchronous method, whose nodes need no common start."""
+        weights = self._weights
+        is_stale = self._is_stale
+        self._weights = None
+        self._is_stale = False
+        if not is_stale and (not has_loaded_weights or self.world.size == 1):
+            return False
+        if weights is None:
+            weights = self.model.held_vector.clone()
+        self.loads.forget_loads()
+        restart = partial(self._restart_without_rounds, weights, is_stale)
+        return self._run_between_rounds(restart, not self.rounds.is_running or self.rounds.can_withdraw)
+
+    def _restart_without_rounds(self, weights: Tensor, is_stale: bool) -> None:
+        """Restart an asynchronous method on all nodes if all have loaded weights; otherwise renew this node's state."""
+        if is_stale:  # streams go on while this node waits, and must not take the load for progress
+            self.model.write_weights(weights)
+            self.rounds.renew_own_model()
+        step = None if self.rounds.is_in_loop else self.rounds.step_count
+        stale_nodes = self._ballots.count_stale_nodes(is_stale, step)
+        if stale_nodes:
+            with suppress(ExcludedNodeError):  # the node comes back with a neighbor's model
+                self.rounds.drain()
+            self.model.write_weights(weights)
+            self.rounds.restart()
+        elif is_stale and stale_nodes is None:
+            warnings.warn(
+                f"node {self.world.rank} has loaded weights while other nodes train on, so the method does not start "
+                "anew, and their models mix with the loaded one; for a new start, load on every rank at the same place "
+                "of the script",
+                Notice,
+                stacklevel=find_stack_level(),
+            )
 
     def after_round(self) -> None:
         if self._after_round is not None:
@@ -127,13 +199,13 @@ class NewStart(RoundObserver):
             self.model.check_unchanged()  # which copies in the values of `parameter.data = ...`
             self.model.read_parameters()
             if self.loads.has_news or fingerprint(self.model.x) != self._fingerprint:
-                self._weights, self._is_stale = self.model.x.clone(), True
+                self._weights, self._is_stale = self.model.held_vector.clone(), True
         elif self.loads.has_news:
             self._load = self.loads.classify()
             self._is_stale = self._load is Load.OTHER
             if self._is_stale:
                 self.model.load_unrounded(None)  # a number of 16 bits that is as before has the remainder of before
-            self._weights = self.model.x.clone() if self._is_stale else None
+            self._weights = self.model.held_vector.clone() if self._is_stale else None
             if self._is_stale and self.loads.saved_checksums and self.rounds.has_memory:
                 warnings.warn(
                     f"node {self.world.rank} has loaded the algorithm's state of other weights than its model has, so "
@@ -151,7 +223,7 @@ class NewStart(RoundObserver):
             return False
 
         def restart() -> None:
-            self._set_weights(self._unite(changed, weights) if unites else weights)
+            self.model.write_weights(self._unite(changed, weights) if unites else weights)
             self.rounds.restart()
 
         can_withdraw = all(vote.can_withdraw for vote in votes)
@@ -184,7 +256,7 @@ class NewStart(RoundObserver):
             return False
 
         def renew() -> None:
-            self._set_weights(weights)
+            self.model.write_weights(weights)
             self.rounds.renew_own_model()
 
         return self._run_between_rounds(renew, self._can_withdraw)
@@ -204,7 +276,3 @@ class NewStart(RoundObserver):
         if was_running:
             self.rounds.begin()
         return False
-
-    @torch.no_grad()
-    def _set_weights(self, weights: Tensor) -> None:
-        self.model.point_at(self.model.x.copy_(weights))

@@ -66,9 +66,11 @@ class GossipOptimizer(Optimizer):
     ) -> Iterator[int]:
         """Yield the job's step whenever this node owes a gradient, until the job has spent a budget.
 
-        Each pass must call `step()` once. With most methods this is `range(steps)`. With token methods a node has a
-        pass for each visit. With asynchronous ones the step is that of the mean node: a fast rank has more passes,
-        and all ranks end together, with no message in flight.
+        With most methods this is `range(steps)`. With token methods a node has a pass for each visit. With
+        asynchronous ones the step is that of the mean node: a fast rank has more passes, and all ranks end together.
+
+        Each pass calls `step()` once. A pass that does not, as after a bad minibatch, is a step in which this node
+        communicates, but has no gradient of its own.
 
         Calls follow each other: the second `steps(100)` yields 100 to 199. Steps that are done are skipped, after
         `decentral.load_state_dict` and in a script that comes back, so that a script can always run from its top.
@@ -79,7 +81,7 @@ class GossipOptimizer(Optimizer):
             scheduler: is kept at the job's step, whether the loop steps it or not.
 
         Raises:
-            ConfigError: not exactly one budget is given, or a pass does not call `step()`.
+            ConfigError: not exactly one budget is given.
 
         Example:
             >>> for step in optimizer.steps(1000, scheduler=scheduler):

@@ -1,19 +1,20 @@
 """Rounds of an ordinary PyTorch loop: each node takes its optimizer's step, with torch's DDP or without messages."""
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from decentral.errors import find_stack_level
+from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.ddp_reducer import DDPReducer
 from decentral.integrations.loop.first_gradient import NO_GRADIENT
 from decentral.integrations.loop.flat_model import FlatModel
 from decentral.integrations.loop.recomputation import is_in_backward
 from decentral.integrations.loop.round_progress import RoundProgress
+from decentral.integrations.loop.start_agreement import have_all_come
 from decentral.integrations.loop.user_optimizer import Closure, UserOptimizer
 from decentral.interface.absence import NO_LOSS
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
@@ -37,6 +38,9 @@ class PlainRounds(RoundProgress):
         super().__init__(node, model, local)
         self._counts = counts
         self._reducer: DDPReducer | None = None
+        self._communication: DDPCommunication | None = None
+        self._have_all_skipped: Callable[[int], bool] = lambda _: True
+        self._has_stepped_for_others = False  # with their gradients, in a pass that this node has skipped
         self.transports: frozenset[str] = frozenset()
 
     def connect(self, options: Any, world: World, watch: TransferWatch, number: int) -> None:
@@ -53,6 +57,8 @@ class PlainRounds(RoundProgress):
             on_begin=self._publish,
             on_wait=lambda: watch.add_computation(self.round, "DDP", model.x.nbytes, str(communication.transport)),
         )
+        self._communication = communication
+        self._have_all_skipped = lambda step: have_all_come(world, self._counts, number, f"skip/{step}", step)
         self.transports = frozenset({str(communication.transport)})
         self.has_one_model = self.needs_one_start = self.needs_equal_models = self.sends_gradients = True
         self.accumulates = self.node.every > 1
@@ -60,6 +66,14 @@ class PlainRounds(RoundProgress):
     def _publish(self) -> None:
         if self._counts.is_asked:
             self._counts.publish()
+
+    @property
+    def has_memory(self) -> bool:
+        return self._communication is not None and self._communication.has_error_feedback
+
+    def restart(self, keep: Collection[str] | None = None) -> None:  # noqa: ARG002
+        if self._communication is not None:
+            self._communication.forget_errors()
 
     @property
     def keeps_gradients(self) -> bool:
@@ -81,7 +95,7 @@ class PlainRounds(RoundProgress):
         if self.is_suspended or not self.is_running:
             self.check_can_begin()
             # The other methods check this in each round. DDP does not, and is to be as fast as without this package.
-            if self.round & (self.round - 1) == 0:
+            if self.round & (self.round - 1) == 0 or self._model.has_thawed_parameter:
                 self._model.check_unchanged()
             self.observer.before_round()
             self.node.begin()
@@ -109,6 +123,7 @@ class PlainRounds(RoundProgress):
         self.node.check_kept_gradients()
         if self.node.takes_step and self._reducer is not None:
             self._reducer.finish()  # before the observer waits for other ranks, whose backward pass may wait for this
+            self._check_skipped_passes()
         skip |= self.observer.before_step()
         self.step_count += 1
         self._end_round(partial(self._step_optimizer, loss, closure, skip))
@@ -123,6 +138,41 @@ class PlainRounds(RoundProgress):
         self.node.answer(BackwardPass(NO_LOSS, step_optimizer))
         self.observer.after_round()
         self.log_round()
+
+    def skip_gradient(self) -> None:
+        """Keep all nodes' models equal: step with the others' mean gradient, or leave the step out on all nodes."""
+        self.begin_late()
+        reducer = self._reducer
+        if reducer is None or not self.node.takes_step:
+            self.finish_without_gradient()
+        elif reducer.has_sent_gradients:
+            reducer.finish()
+            self._check_that_all_skip()
+            self.answer_gradient(None, None, skip=True)
+        else:
+            if not self.keeps_gradients:
+                reducer.clear_gradients()
+            reducer.finish()
+            gradients = [parameter.grad for parameter in self._model.parameters if parameter.grad is not None]
+            self._has_stepped_for_others |= any(gradient.any() for gradient in gradients)
+            self.answer_gradient(None, None, skip=False)
+
+    def _check_that_all_skip(self) -> None:
+        if not self._have_all_skipped(self.step_count):
+            self.end("a step was skipped on some ranks only")
+            raise ConfigError(
+                f"found a pass of node {self.node.peer.node} that ended without optimizer.step() after its backward "
+                "pass, whose gradient the other ranks of ddp have stepped with; skip before backward(), or on all ranks"
+            )
+
+    def _check_skipped_passes(self) -> None:
+        if self._has_stepped_for_others and self._reducer is not None and self._reducer.has_edited_average:
+            self.end("a step was skipped on some ranks only")
+            raise ConfigError(
+                f"found a pass that only some ranks of ddp skipped, node {self.node.peer.node} among them, in a loop "
+                "that clips or scales the averaged gradient, so models would differ; draw another minibatch in that "
+                "pass, or skip it on all ranks"
+            )
 
     def finish_without_gradient(self) -> None:
         """Take the step of the others: under DDP all have one model, and this node's gradient counts as zero."""

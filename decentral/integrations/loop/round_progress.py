@@ -39,6 +39,13 @@ class RoundObserver:
     def after_round(self) -> None:
         """Act when a round has ended."""
 
+    def has_loaded_weights(self) -> bool:
+        """Return whether the model has weights that were loaded since the last round."""
+        return False
+
+    def before_mixing_loaded_weights(self) -> None:
+        """Act before an asynchronous method mixes, outside of a step, weights that were just loaded."""
+
 
 def _forward(name: str) -> Any:
     """Return a property that stands for an attribute of the node."""
@@ -142,8 +149,16 @@ class RoundProgress(ABC):
         if self.is_asynchronous and not self.node.is_in_segment:
             self.node.start_segment()
 
+    def abandon_round(self) -> None:
+        """Withdraw a round that has begun; if it has sent anything, finish it without a gradient."""
+        if not self.withdraw():
+            self.finish_without_gradient()
+
+    def pause(self) -> None:  # noqa: B027  only asynchronous methods have segments
+        """End a round of a segment that goes on, without other ranks. Weights that were just loaded stay."""
+
     def drain(self) -> None:  # noqa: B027  only asynchronous methods have segments
-        """End a segment that is under way; all ranks call it together."""
+        """End a segment that is under way; all ranks call it together. Weights that were just loaded stay."""
 
     @abstractmethod
     def begin_late(self, action: str = "step") -> None:
@@ -184,13 +199,24 @@ class RoundProgress(ABC):
             skip: True if the gradients overflowed under GradScaler: the node communicates, but ignores its gradient.
         """
 
+    def skip_gradient(self) -> None:
+        """Answer the round's next request for a gradient with none, since the loop has skipped its minibatch."""
+        self.begin()
+        self.answer_gradient(None, None, skip=True)
+
     @abstractmethod
     def finish_without_gradient(self) -> None:
         """Run the begun round to its end as one in which this node communicates, but has no gradient of its own."""
 
     def averaging_weight(self) -> tuple[Tensor, float | None]:
         """Return the node's summand of the averaged model `(d,)` and its weight; None if all nodes weigh the same."""
-        return self.node.algorithm.weighted_model(complete_state(self.node), self.node.peer) or (self._model.x, None)
+        weighted = self.node.algorithm.weighted_model(complete_state(self.node), self.node.peer)
+        if weighted is None:
+            return self._model.x, None
+        summand, weight = weighted
+        if self.observer.has_loaded_weights():  # which the method's own models, such as tokens, do not have yet
+            summand = self._model.x * weight
+        return summand, weight
 
     def end(self, why: str) -> None:
         """Refuse all further rounds, for the reason `why`."""

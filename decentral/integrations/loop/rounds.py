@@ -6,7 +6,8 @@ Between rounds, the model is the state's x and no message is under way: evaluate
 """
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -18,7 +19,7 @@ from decentral.integrations.loop.closures import repeat_closure
 from decentral.integrations.loop.first_gradient import FirstGradientCheck
 from decentral.integrations.loop.flat_model import FlatModel
 from decentral.integrations.loop.needed_samples import refuse_samples
-from decentral.integrations.loop.round_progress import RoundProgress
+from decentral.integrations.loop.round_progress import RoundObserver, RoundProgress
 from decentral.integrations.loop.rounded_messages import RoundedMessages
 from decentral.integrations.loop.user_optimizer import Closure, GradientAnswer, UserOptimizer
 from decentral.interface.algorithm import Algorithm, State
@@ -97,11 +98,40 @@ class RoundRunner(RoundProgress):
         self.observer.after_return()
         return True
 
+    def pause(self) -> None:
+        if self.is_running:
+            with self._keep_loaded_weights():
+                self.abandon_round()
+
     def drain(self) -> None:
-        if not self.node.is_in_segment or self.has_failed:
+        if self.has_failed:
             return
-        if not self.withdraw():
-            self.finish_without_gradient()
+        with self._keep_loaded_weights():
+            if self.node.is_in_segment:
+                self._end_segment()
+
+    @contextmanager
+    def _keep_loaded_weights(self) -> Iterator[None]:
+        """Undo what the method does within the context to weights that were loaded since the last round."""
+        observer = self.observer
+        is_at_stake = self.node.is_in_segment or self._model.held_vector is not self._model.x
+        if not (is_at_stake and observer.has_loaded_weights()):
+            yield
+            return
+        loaded_weights = self._model.held_vector.clone()
+        if self.node.is_in_segment:
+            observer.before_mixing_loaded_weights()
+            self.algorithm.follow_jump(self.state)
+        self.observer = RoundObserver()  # the new start is left to the next step, if there is one
+        try:
+            yield
+        finally:
+            self.observer = observer
+            self.node.driver.finish_exchanges()  # of a round that has begun, and may be sending x
+            self._model.write_weights(loaded_weights)
+
+    def _end_segment(self) -> None:
+        self.abandon_round()
         self._model.read_parameters()
         try:
             self._run(self.node.drain, ExcludedNodeError, LostMeetingError)

@@ -1,4 +1,4 @@
-"""How ranks that have loaded weights before a step find out whether all have, without a message in other steps."""
+"""How ranks that have loaded weights, or skip a step, find out whether all do, without a message in other steps."""
 
 import json
 from time import monotonic
@@ -9,6 +9,11 @@ from decentral.runtime.launch.step_counts import LOOK_S, StepCounts, poll
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.liveness import Liveness
 from decentral.runtime.transport.timed_store import is_copy
+
+STANDSTILL_S = 4.0
+"""Seconds without a step of any other rank, after which a node of an asynchronous method expects no further vote."""
+STEPS_TO_VOTE = 3
+"""Steps that each other node of an asynchronous method may take, on average, until it has loaded its weights too."""
 
 
 class Vote(NamedTuple):
@@ -31,14 +36,32 @@ def gather_votes(world: World, counts: StepCounts, number: int, step: int, vote:
     Raises:
         LostNeighborError: a rank failed, or did not reach the step in time.
     """
+    store = world.run_store(number, f"start/{step}")
+    store.append("votes", json.dumps(vote) + "\n")  # type: ignore[attr-defined]
+    if not have_all_come(world, counts, number, f"start/{step}", step):
+        return None
+    return sorted(Vote(*json.loads(line)) for line in store.get("votes").splitlines())
+
+
+def have_all_come(world: World, counts: StepCounts, number: int, place: str, step: int) -> bool:
+    """Wait until all ranks have come to a place within a step; return False if one has taken the step without that.
+
+    Args:
+        number: of the model among those that the job has wrapped.
+        place: a name that no other place or step has.
+        step: number of steps that this process has taken with the model.
+
+    Raises:
+        LostNeighborError: a rank failed, or did not reach the step in time.
+    """
     liveness = Liveness(world.store)
 
     def has_lost_ranks() -> bool:  # those that came back count their steps otherwise
         ranks = range(world.size) if world.transport.survive else ()
         return any(map(liveness.read_version, ranks)) or is_copy(world.store)
 
-    store, began = world.run_store(number, f"start/{step}"), monotonic()
-    store.append("votes", json.dumps(vote) + "\n")  # type: ignore[attr-defined]
+    store = world.run_store(number, place)
+    began = monotonic()
     if store.add("ranks", 1) == world.size:
         store.compare_set("voters", "", "all")
 
@@ -52,11 +75,77 @@ def gather_votes(world: World, counts: StepCounts, number: int, step: int, vote:
                     store.compare_set("voters", "", "some")  # unless the last one has voted meanwhile
                 elif monotonic() - began > world.transport.timeout_s:
                     raise LostNeighborError(
-                        f"node {world.rank} waited {world.transport.timeout_s:g} s for the others to reach its step, "
-                        "the first one with its present weights; every rank must take the same steps"
+                        f"node {world.rank} waited {world.transport.timeout_s:g} s for the others to reach its step; "
+                        "every rank must take the same steps"
                     )
                 elif (failure := counts.find_failure()) is not None:
                     raise LostNeighborError(f"node {world.rank} ends, since {failure}")
-    if store.get("voters") != b"all":
-        return None
-    return sorted(Vote(*json.loads(line)) for line in store.get("votes").splitlines())
+    return store.get("voters") == b"all"
+
+
+class AsynchronousBallots:
+    """Finds out whether all nodes of an asynchronous method have loaded weights, although their steps differ.
+
+    A node votes in the open ballot, and waits for the others. It closes the ballot without them if they train on, or
+    if they stand still, as in a collective of the script that waits for this node.
+
+    Args:
+        number: of the model among those that the job has wrapped.
+    """
+
+    def __init__(self, world: World, counts: StepCounts, number: int) -> None:
+        self._world = world
+        self._counts = counts
+        self._number = number
+        self._store = world.run_store(number, "ballots")
+        self._ballot = 0  # all earlier ballots are closed
+
+    def count_stale_nodes(self, is_stale: bool, step: int | None) -> int | None:
+        """Vote, and return how many nodes have a state of other weights; None unless all living nodes have voted.
+
+        Args:
+            is_stale: whether this node's state is that of other weights than it has loaded.
+            step: number of steps that this process has taken; None where the ranks' numbers cannot be compared.
+        """
+        if is_copy(self._world.store):  # which only some of the ranks use
+            return None
+        while self._is_closed():
+            self._ballot += 1
+        self._store.add(f"{self._ballot}/stale", int(is_stale))
+        if self._store.add(f"{self._ballot}/ranks", 1) >= self._count_living_nodes():
+            self._close("all")
+        if not poll(self._is_closed, LOOK_S):
+            self._wait_for_votes(step)
+        if self._close("some") != "all":
+            return None
+        return self._store.add(f"{self._ballot}/stale", 0)
+
+    def _is_closed(self) -> bool:
+        return self._store.check([f"{self._ballot}/voters"])
+
+    def _close(self, voters: str) -> str:
+        """Close the ballot, unless a node has done so; return whether "all" or only "some" have voted."""
+        return self._store.compare_set(f"{self._ballot}/voters", "", voters).decode()
+
+    def _count_living_nodes(self) -> int:
+        if not self._world.transport.survive:
+            return self._world.size
+        liveness = Liveness(self._world.store)
+        return sum(not liveness.is_dead(rank) for rank in range(self._world.size))
+
+    def _wait_for_votes(self, step: int | None) -> None:
+        """Return once the ballot is closed, or no further vote is to be expected."""
+        first_steps = self._counts.read_watched_steps(self._number)
+        steps = first_steps
+        stepped_at = monotonic()
+        with self._counts.ask():
+            while not poll(self._is_closed, LOOK_S):
+                new_steps = self._counts.read_watched_steps(self._number)
+                if new_steps > steps:
+                    steps = new_steps
+                    stepped_at = monotonic()
+                is_passed = step is None or self._counts.read_steps(self._number) > step
+                if is_passed and steps - first_steps > STEPS_TO_VOTE * self._world.size:
+                    return
+                if monotonic() - stepped_at > STANDSTILL_S:
+                    return

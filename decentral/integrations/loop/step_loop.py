@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, Notice, find_stack_level
+from decentral.integrations.loop.loop_end import LoopEnd
 from decentral.integrations.loop.round_progress import RoundProgress
 from decentral.integrations.loop.schedulers import FollowedScheduler, find_schedulers
 from decentral.runtime.drivers.rank import RankDriver
@@ -55,7 +56,9 @@ class StepLoop:
         self._total: StepTotal | None = None
         self._schedulers: list[FollowedScheduler] = []
         self._kept: dict[str, Any] = {}  # shared state, while the script catches up with the job
+        self._end: LoopEnd | None = None  # of the last loop, until the ranks have agreed on its step
         self._has_warned = False
+        self._has_skipped_pass = False
         self._is_skipping = not world.returns  # until the first loop that is not done already
         self._max_in_node = build_max_over_ranks(world.node_ranks)
         rounds.shared["steps"] = self
@@ -107,6 +110,18 @@ class StepLoop:
                 "call it between two loops, such as one for each epoch"
             )
 
+    def finish_left_loop(self) -> None:
+        """If a rank has left the last loop early, wait for all ranks, and bring them to the same step of the job."""
+        if self._end is None:
+            return
+        self._rounds.drain()
+        step = self._end.read_common_step()
+        self._end = None
+        self._budget.end = step if self._budget.seconds is not None else min(step, self._budget.end)
+        self._finished_steps = step
+        self._step_count = self._rounds.step_count  # the round of the pass that was left is no step of the job
+        self._follow()
+
     def check_arguments(self, steps: object, seconds: object, scheduler: object) -> None:
         """Raise ConfigError unless the arguments of `steps` are one budget, and a scheduler or None."""
         is_count = isinstance(steps, Integral) and int(steps) >= 0 and seconds is None
@@ -127,20 +142,28 @@ class StepLoop:
         rounds.check_can_begin()
         if rounds.is_in_loop:
             raise ConfigError("found a loop of `optimizer.steps` within another one; end the first before")
+        with suppress(ExcludedNodeError):  # the node comes back before its first step
+            self.finish_left_loop()
         self._calls += 1
         if self._calls < self._budget.call:
             return
         self._open(steps, seconds, scheduler, optimizers)
-        rounds.is_in_loop, is_complete = True, False
+        rounds.is_in_loop = True
         try:
             while self._has_step():
                 if rounds.begin_once():
                     yield from self._pass()
                 else:
                     self._count_step()
-            is_complete = True
-        finally:
-            self._close(is_complete)
+        except GeneratorExit:  # by a `break`, or an exception of the script
+            self._leave()
+            raise
+        except BaseException:
+            self._close(is_complete=False)
+            raise
+        self._close(is_complete=True)
+        if not rounds.node.is_in_segment:
+            self.finish_left_loop()
 
     def _open(
         self, steps: int | None, seconds: float | None, scheduler: LRScheduler | None, optimizers: list[Optimizer]
@@ -164,18 +187,15 @@ class StepLoop:
             rounds.observer.before_loop()
 
     def _find_schedulers(self, given: LRScheduler | None, optimizers: list[Optimizer], step: int) -> None:
-        rounds = self._rounds
         if given is not None:
             self._schedulers = [FollowedScheduler(given, step, True)]
-        elif rounds.has_own_pace or self._world.transport.survive:
-            self._schedulers = [FollowedScheduler(each, step, None) for each in find_schedulers(optimizers)]
-            if self._schedulers and rounds.works_on_request and not self._has_warned:
-                self._warn(
-                    "with this method a node may have no pass in a step, so its scheduler may lag; if that is stepped "
-                    "in each pass, give it to the loop: optimizer.steps(n, scheduler=scheduler)"
-                )
-        else:
-            self._schedulers = []
+            return
+        self._schedulers = [FollowedScheduler(scheduler, step, None) for scheduler in find_schedulers(optimizers)]
+        if self._schedulers and self._rounds.works_on_request and not self._has_warned:
+            self._warn(
+                "with this method a node may have no pass in a step, so its scheduler may lag; if that is stepped "
+                "in each pass, give it to the loop: optimizer.steps(n, scheduler=scheduler)"
+            )
 
     def _warn(self, text: str) -> None:
         self._has_warned = True
@@ -232,11 +252,14 @@ class StepLoop:
         total, self._total = self._total, None
         total.close(self._world.transport.patience_s)
         self._agree_on_total(total)
-        self._rounds.drain()
-        if budget.seconds is not None:
-            total.update()
-            self._agree_on_total(total)
+        if self._announce_end(self.job_step, has_spent_budget=True) or self._rounds.works_on_request:
+            self._rounds.drain()  # a hub always does: its other nodes cannot end while they await a job
         return False
+
+    def _announce_end(self, step: int, *, has_spent_budget: bool) -> bool:
+        """Tell the others of this rank's end of the loop; return whether all ranks end the segment now."""
+        self._end = LoopEnd(self._world, self._run_index, self._calls, step)
+        return self._end.announce(has_spent_budget=has_spent_budget)
 
     def _agree_on_skip(self) -> bool:
         """Return whether the loop is done already. The first rank to ask decides, since saved steps may differ."""
@@ -258,14 +281,24 @@ class StepLoop:
         answered, round = rounds.answer_total, rounds.round
         yield self._follow(is_pass=True)
         if rounds.answer_total == answered:
-            raise ConfigError(
-                "a pass of `optimizer.steps` ended without optimizer.step(), so the node still owes its gradient; "
-                "step in each pass, and accumulate gradients in a loop within it"
-            )
-        for scheduler in self._schedulers:
-            scheduler.see_pass()
+            self._skip_pass()
+        else:
+            for scheduler in self._schedulers:
+                scheduler.see_pass()
         if rounds.round > round:
             self._count_step()
+
+    def _skip_pass(self) -> None:
+        """Take the step of a pass that has ended without `optimizer.step()`, without a gradient of this node."""
+        if not self._has_skipped_pass:
+            self._has_skipped_pass = True
+            warnings.warn(
+                f"node {self._world.rank} has ended a pass of `optimizer.steps` without optimizer.step(), so it takes "
+                "part in that step without a gradient; to accumulate gradients, loop within one pass",
+                Notice,
+                stacklevel=find_stack_level(),
+            )
+        self._rounds.skip_gradient()
 
     def _count_step(self) -> None:
         if self._total is not None:
@@ -280,7 +313,19 @@ class StepLoop:
             scheduler.follow(step)
         return step
 
-    def _close(self, is_complete: bool) -> None:
+    def _leave(self) -> None:
+        """End a loop that the script has left before the job has spent the budget."""
+        if self._total is None or self._rounds.has_failed:
+            self._close(is_complete=False)
+            return
+        planned_end = self._budget.end
+        self._close(is_complete=False)
+        self._budget.end = planned_end  # other ranks may reach it
+        if self._announce_end(self.job_step, has_spent_budget=False):
+            with suppress(ExcludedNodeError):  # the node comes back before its next step
+                self.finish_left_loop()
+
+    def _close(self, *, is_complete: bool) -> None:
         rounds, budget, step = self._rounds, self._budget, self.job_step
         if self._total is not None:
             self._total.close(self._world.transport.patience_s)
@@ -313,6 +358,7 @@ class StepLoop:
         if budget.call < self._calls:
             return
         self._budget, self._began = budget, monotonic() - state_dict["spent_s"]
+        self._end = None
         is_timed = budget.seconds is not None and not self._rounds.is_asynchronous
         self._rounds.admit_until(budget.end if is_timed else NO_END)
         if self._total is not None:

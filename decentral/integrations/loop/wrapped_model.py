@@ -24,6 +24,8 @@ from decentral.integrations.loop.distributed_checkpoint import (
 )
 from decentral.integrations.loop.flat_model import FlatModel
 from decentral.integrations.loop.inner_optimizers import find_base_optimizer
+from decentral.integrations.loop.load_detection import LoadDetector
+from decentral.integrations.loop.load_within_round import LoadWithinRound
 from decentral.integrations.loop.model_average import Buffers, ModelAverage
 from decentral.integrations.loop.module_hooks import ModuleHooks, NoSync
 from decentral.integrations.loop.new_start import NewStart
@@ -78,11 +80,16 @@ class WrappedModel:
         self.average = ModelAverage(*parts, self.buffers, self.run_number, self.counts, self.matching)
         self._has_begun, self._no_sync = False, NoSync.give_to(self.model.module)
         self._new_start: NewStart | None = None
-        if rounds.has_memory or rounds.needs_one_start:
+        self._loads: LoadDetector | None = None
+        if rounds.has_memory or rounds.needs_one_start or rounds.is_asynchronous:
             self._new_start = NewStart(
                 self.world, self.model, rounds, self.counts, self.run_number, self.average.compute_mean
             )
             rounds.observer = self._new_start
+            self._loads = self._new_start.loads
+        elif not rounds.is_plain:
+            rounds.observer = LoadWithinRound(self.model, rounds)
+            self._loads = rounds.observer.loads
         self.saver = StateSaver(self.world, self.model, rounds, self.plan, self._new_start)
         self._handles = [
             *(ModuleHooks(owner, self._on_forward, self._on_save, self.see_load) for owner in self.model.owners),
@@ -149,8 +156,8 @@ class WrappedModel:
 
     def see_load(self, module: nn.Module | None) -> None:
         """Note that weights are about to be loaded into a module, or into any; not while the model is the average."""
-        if self._new_start is not None and not self.rounds.is_suspended:
-            self._new_start.loads.see_load(module)
+        if self._loads is not None and not self.rounds.is_suspended:
+            self._loads.see_load(module)
 
     def _on_optimizer_read(self, *_: Any) -> None:
         self._was_optimizer_read = True
@@ -198,13 +205,18 @@ class WrappedModel:
 
     def state_dict(self) -> dict[str, Any]:
         """See `decentral.state_dict`."""
-        self._drain("decentral.state_dict")
+        if self.rounds.node.is_in_segment and self.rounds.node.algorithm.survives:  # so it needs no other rank
+            self.optimizer.loop.check_outside("decentral.state_dict")
+            self.rounds.pause()
+        else:
+            self._drain("decentral.state_dict")
         job_step = {"job_step": self.optimizer.loop.job_step} if self.rounds.is_asynchronous else {}
         return self.saver.save() | job_step
 
     def _drain(self, action: str) -> None:
         self.optimizer.loop.check_outside(action)
         with suppress(ExcludedNodeError):  # the node comes back before its next step
+            self.optimizer.loop.finish_left_loop()
             self.rounds.drain()
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:

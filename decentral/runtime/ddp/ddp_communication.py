@@ -56,6 +56,7 @@ class DDPCommunication:
             self._warm_up_bytes = self._step_bytes = self._warm_up_bytes * 2 // dtype.itemsize
         elif options.compression == "low-rank":
             self._step_bytes = sum(self._count_low_rank(block.shape) for block in layout) * dtype.itemsize
+        self._low_rank_state: PowerSGDState | None = None
         self.straggler: Straggler | None = None
         self.averager: GradientAverager | None = None
         self.transport: str | None = None
@@ -81,10 +82,10 @@ class DDPCommunication:
     def _choose_hook(self, averager: GradientAverager | None) -> tuple[Any, Any]:
         """Return a hook and its state; None for DDP's default."""
         if self._options.compression == "low-rank":
-            state = PowerSGDState(
+            self._low_rank_state = PowerSGDState(
                 averager, self._options.rank, WARM_UP, MIN_COMPRESSION_RATE, orthogonalization_epsilon=_NORM_EPSILON
             )
-            return _average_in_low_rank, state
+            return _average_in_low_rank, self._low_rank_state
         if averager is not None:
             return averager.build_hook(_SENT_DTYPES.get(self._options.compression)), None
         if self._options.compression == "bf16":
@@ -92,6 +93,13 @@ class DDPCommunication:
         if self._options.compression == "fp16":
             return fp16_compress_hook, None
         return None, None
+
+    def forget_errors(self) -> None:
+        """Drop what PowerSGD keeps of earlier gradients; all ranks call it between the same two steps."""
+        if self._low_rank_state is not None:
+            self._low_rank_state.error_dict.clear()
+            self._low_rank_state.p_memory_dict.clear()
+            self._low_rank_state.q_memory_dict.clear()
 
     def count_bytes(self, rounds: int) -> int:
         """Return the bytes that each node sends in so many rounds, with a ring all-reduce."""

@@ -1,7 +1,7 @@
 """The rank driver hosts one node in one real process, and performs its effects over links to its neighbors."""
 
 from collections.abc import Callable, Mapping
-from contextlib import closing, suppress
+from contextlib import AbstractContextManager, closing, suppress
 from math import isfinite
 from time import perf_counter
 from typing import Any
@@ -124,6 +124,10 @@ class RankDriver(Driver):
         self._collectives.run("end", 0, detector.check)
         receiver.end_run()
         self._collectives.gather(torch.zeros(1), kind="end")  # no node sends again before all have discarded pushes
+
+    def hold_responder(self) -> AbstractContextManager[None]:
+        """Return a context within which no other thread changes the node's state."""
+        return self._responses.hold()
 
     def take_losses(self, node: int) -> list[int]:  # noqa: ARG002
         return self.membership.take_losses() if self.membership else []

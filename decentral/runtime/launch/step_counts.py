@@ -69,6 +69,7 @@ class StepCounts:
         self._thread: Thread | None = None
         self._reported: float | None = None  # when the last reported wait began
         self._watches: dict[int, TransferWatch] = {}  # by the model's number
+        self._published_steps: dict[int, int] = {}  # by the model's number
 
     def follow(self, number: int, watch: TransferWatch, neighbors: Sequence[int]) -> None:
         """Count a model's unfinished transfers on a GPU as waits of its rounds."""
@@ -127,6 +128,13 @@ class StepCounts:
             for number, rounds in self._list_rounds().items():
                 raise_number(self._store, f"begun/{number}", rounds.committed)
                 raise_number(self._store, f"steps/{number}", rounds.step_count)
+                if self._published_steps.get(number) != rounds.step_count:
+                    self._published_steps[number] = rounds.step_count
+                    self._store.add(f"watched steps/{number}", 1)
+
+    def read_watched_steps(self, number: int) -> int:
+        """Return how many steps of a model all ranks together have taken while one of them was within `ask`."""
+        return self._store.add(f"watched steps/{number}", 0)
 
     def read_steps(self, number: int) -> int:
         """Return the largest `step_count` of a model that a rank has published; call it within `ask`."""

@@ -10,8 +10,8 @@ agrees with what the responder was told.
 """
 
 from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from math import inf
 from threading import TIMEOUT_MAX, Condition, Event, Lock
 from time import monotonic, sleep
@@ -122,6 +122,12 @@ class Responses:
                 if connection.fault is not None:
                     self._channel.handle_fault(connection, operation)
             self._ended = {*filter(self._channel.is_current, self._ended)}
+
+    @contextmanager
+    def hold(self) -> Iterator[None]:
+        """Let messages wait within the context."""
+        with self._turn, self._changed:
+            yield
 
     def stop(self) -> None:
         """Keep all messages from the responder until the next `respond`."""

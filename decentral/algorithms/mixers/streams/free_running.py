@@ -142,6 +142,9 @@ class Streams(PacingOptions, StreamMixer):
         for neighbor in state.pace.neighbors.values():
             neighbor.is_done, neighbor.round_trip_s = False, inf
 
+    def come_back(self, state: StreamsState) -> None:
+        state.drop_exchanges()
+
     def follow_jump(self, state: StreamsState) -> None:
         state.is_replaced = True  # for the responder, which may be at work in another thread
 

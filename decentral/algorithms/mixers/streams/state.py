@@ -10,6 +10,7 @@ from decentral.algorithms.mixers.streams.adaptation import Adaptation
 from decentral.algorithms.mixers.streams.messages import Head, Numbers
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.pace import Pace
+from decentral.algorithms.mixers.streams.pass_watch import PassWatch
 
 
 @dataclass(slots=True)
@@ -82,8 +83,20 @@ class StreamsState(Arrivals):
     averages_at_step: int = 0  # the same at the end of the last step
     catches_up: bool = False  # whether the changes since then bring it far, after a pause
     is_replaced: bool = False  # whether the model is, and the responder has yet to follow
+    pass_watch: PassWatch = field(default_factory=PassWatch)
 
     is_volatile: ClassVar[bool] = True  # another thread changes it
+
+    def drop_exchanges(self) -> None:
+        """Give up all exchanges in flight, and forget what is known of the neighbors, which may have gone on since."""
+        self.holds.clear()
+        self.overdue.clear()
+        self.waiting.clear()
+        self.partners.clear()
+        for stream in self.streams.values():
+            stream.polls = 0
+        for number, neighbor in [*self.pace.neighbors.items()]:
+            self.pace.meet(number, neighbor.heard_s)
 
     def rewind(self, now_s: float) -> None:
         """Move all times back by as much as the clock has gone back: a loaded state may come from an earlier run."""

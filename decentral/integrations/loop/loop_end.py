@@ -1,0 +1,41 @@
+"""How the ranks of an asynchronous method end one loop of `optimizer.steps`, if some of them leave it early.
+
+A rank that leaves cannot wait for the others there: Python closes the loop in the same way for a `break` and for an
+exception. Nor may the others wait for it, since it may be waiting for them in a collective of the script. So the first
+rank to reach an end decides for all:
+
+    it has spent the budget    all end the segment now, since no rank has more than one pass left
+    it leaves early            all put that off until they next meet, and then go on from the largest of their steps
+"""
+
+from contextlib import suppress
+
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.timed_store import raise_number, read_number
+
+
+class LoopEnd:
+    """The end of one loop. If the store is gone, each rank goes by what it knows itself.
+
+    Args:
+        run_index: number of the model among those that the job has wrapped.
+        call: number of the loop among those of the model.
+        step: the job's step at which this rank ends the loop.
+    """
+
+    def __init__(self, world: World, run_index: int, call: int, step: int) -> None:
+        self._store = world.run_store(run_index, f"loop end/{call}")
+        self._step = step
+
+    def announce(self, *, has_spent_budget: bool) -> bool:
+        """Tell the others that this rank ends the loop; return whether all end the segment now."""
+        with suppress(RuntimeError):
+            raise_number(self._store, "step", self._step)
+            return self._store.compare_set("has spent budget", "", str(has_spent_budget)) == b"True"
+        return has_spent_budget
+
+    def read_common_step(self) -> int:
+        """Return the job's step at which all ranks go on; call it after the end of the segment."""
+        with suppress(RuntimeError):
+            return max(self._step, read_number(self._store, "step"))
+        return self._step

@@ -1,0 +1,137 @@
+"""Weights that all ranks load hold until the next step, and are a new start for every method.
+
+After early stopping, `streaming` took the load for progress and went beyond it, and tokens ignored it. Asynchronous
+methods also kept messages and references of the earlier weights, so that a run that had diverged did not recover.
+"""
+
+from collections.abc import Callable
+from math import nan
+from threading import Barrier, Event
+from time import monotonic, sleep
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+from decentral.errors import Notice
+from decentral.integrations.loop import start_agreement
+from decentral.integrations.loop.session import Session
+from decentral.runtime.launch import step_counts
+from tests.laws.wrapped_cases import CASES, NODES, has_own_loop, is_asynchronous, run_on_ranks, take_steps
+from tests.wrapping.every_method import Loop
+
+GOOD = torch.linspace(0.9, 1.1, 48).view(4, 12)
+"""Weights near the best ones, which are all 1."""
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:.*(exchanged nothing|steps SGD without|no paper)", "error:.*has loaded weights"
+)
+
+
+def load(loop: Loop, weights: Tensor) -> None:
+    loop.model.load_state_dict({"0.weight": weights})
+
+
+def train_in_own_loop(loop: Loop, steps: int) -> None:
+    loop.train(range(steps))
+
+
+def train_until_break(loop: Loop, steps: int) -> None:
+    """Leave a loop of `optimizer.steps` at the top of a pass, whose round has then begun."""
+    optimizer: Any = loop.optimizer
+    for number, _ in enumerate(optimizer.steps(1000)):
+        if number == steps:
+            break
+        loop.train([number])
+
+
+def list_loops(name: str) -> list[Callable[[Loop, int], object]]:
+    """Return the ways to train; where a node computes on request, a rank may have no pass in which to leave."""
+    return [take_steps, train_in_own_loop, train_until_break] if has_own_loop(name) else [take_steps]
+
+
+def check_that_weights_hold(loop: Loop) -> None:
+    """Use the model in every way that leaves it wrapped."""
+    if loop.wrapped.rounds.is_asynchronous or loop.wrapped.rounds.withdraw():  # otherwise saving is refused
+        loop.wrapped.state_dict()
+    assert torch.equal(loop.weights, GOOD)
+    with loop.wrapped.use_average(20.0):
+        torch.testing.assert_close(loop.weights, GOOD)
+    assert torch.equal(loop.weights, GOOD)
+
+
+def check_that_training_recovers(loop: Loop, name: str) -> None:
+    """Any trace of the weights that have diverged is far larger than what a few steps can change."""
+    (train_in_own_loop if has_own_loop(name) else take_steps)(loop, 5)
+    with loop.wrapped.use_average(20.0):
+        assert (loop.weights - GOOD).abs().max() < 0.1
+    assert (loop.weights - GOOD).abs().max() < 0.1
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_loaded_weights_hold_and_are_a_new_start(name: str) -> None:
+    have_diverged = Barrier(NODES)
+
+    def diverge_and_go_back(loop: Loop, train: Callable[[Loop, int], object]) -> None:
+        load(loop, GOOD * 1e4)
+        train(loop, 3)
+        if train is train_until_break:  # after which ranks differ in their steps, and need a common place
+            have_diverged.wait(60)
+        load(loop, GOOD)
+
+    def work(session: Session) -> None:
+        loop = Loop.start(session, CASES[name], lr=1e-3)
+        for train in list_loops(name):
+            diverge_and_go_back(loop, train)
+            check_that_weights_hold(loop)
+            check_that_training_recovers(loop, name)
+            diverge_and_go_back(loop, train)
+            check_that_training_recovers(loop, name)
+        diverge_and_go_back(loop, train)
+        session.unwrap(loop.model, average=False)  # as `decentral.shutdown` ends a model
+        assert torch.equal(loop.weights, GOOD)
+
+    run_on_ranks(work)
+
+
+ASYNCHRONOUS_GOSSIP = [name for name in CASES if is_asynchronous(name) and has_own_loop(name)]
+
+
+@pytest.mark.parametrize("name", ASYNCHRONOUS_GOSSIP)
+def test_nothing_stays_of_weights_that_were_not_finite(name: str) -> None:
+    """The ranks come to their loads at different times, while the others still send what has diverged."""
+
+    def work(session: Session) -> None:
+        loop = Loop.start(session, CASES[name], lr=1e-3)
+        loop.train(range(2))
+        next(loop.model.parameters()).data.fill_(nan)
+        loop.train(range(4), after_step=lambda: sleep(0.01 * session.world.rank))
+        load(loop, GOOD)
+        check_that_training_recovers(loop, name)
+
+    run_on_ranks(work)
+
+
+@pytest.mark.parametrize("others", ["train on", "wait for it"])
+def test_one_rank_of_an_asynchronous_method_may_load_alone(others: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(start_agreement, "STANDSTILL_S", 0.1 if others == "wait for it" else 100.0)
+    monkeypatch.setattr(start_agreement, "LOOK_S", 0.01)
+    monkeypatch.setattr(step_counts, "LOOK_S", 0.01)
+    has_gone_on = Event()
+
+    def work(session: Session) -> None:
+        loop = Loop.start(session, CASES["streaming"], lr=0.0)
+        loop.train(range(2))
+        if session.world.rank == 0:
+            load(loop, GOOD)
+            loop.train([2])
+            assert loop.weights.min() > 0.1  # the others have zeros
+            has_gone_on.set()
+        deadline = monotonic() + 30
+        while not has_gone_on.wait(0.005):
+            assert monotonic() < deadline, "rank 0 waits for the others"
+            loop.train([2] if others == "train on" else [])
+
+    with pytest.warns(Notice, match="node 0 has loaded weights while other nodes train on"):
+        run_on_ranks(work)

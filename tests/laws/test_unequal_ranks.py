@@ -1,0 +1,124 @@
+"""No rank hangs or drifts apart if one of them saves alone, leaves `optimizer.steps` early, or skips a minibatch.
+
+A barrier of threads stands for a collective of the script, in which ranks wait without serving their neighbors.
+"""
+
+from threading import Barrier, Event
+from typing import Any
+
+import pytest
+import torch
+from torch.optim.lr_scheduler import CosineAnnealingLR
+
+from decentral.integrations.loop.session import Session
+from tests.laws.wrapped_cases import CASES, NODES, has_own_loop, is_asynchronous, run_on_ranks
+from tests.wrapping.every_method import Loop
+from tests.wrapping.test_saved_state import write_and_read
+
+ASYNCHRONOUS = [name for name in CASES if is_asynchronous(name)]
+ASYNCHRONOUS_GOSSIP = [name for name in ASYNCHRONOUS if has_own_loop(name)]
+"""Without methods with a hub, whose loops always end with nothing in flight. Other methods have common rounds."""
+WAIT_S = 30.0
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:.*(exchanged nothing|steps SGD without|no paper)", "error:.*of other weights"
+)
+
+
+@pytest.mark.parametrize("name", ASYNCHRONOUS_GOSSIP)
+def test_a_rank_saves_alone_and_the_job_resumes_from_such_states(name: str) -> None:
+    """Each rank saves while the later ones have yet to train, so that its messages are in flight."""
+    has_saved = [Event() for _ in range(NODES)]
+
+    def work(session: Session) -> torch.Tensor:
+        rank = session.world.rank
+        loop = Loop.start(session, {**CASES[name], "synchronize": False}, weights=float(rank), lr=0.0)
+        assert rank == 0 or has_saved[rank - 1].wait(WAIT_S), "a rank waits for the others in state_dict"
+        loop.train(range(3))
+        weights, state = write_and_read([loop.model.state_dict(), loop.wrapped.state_dict()])
+        assert torch.equal(weights["0.weight"], loop.weights)
+        has_saved[rank].set()
+        session.unwrap(loop.model)
+
+        resumed = Loop.start(session, CASES[name], lr=0.0)
+        resumed.model.load_state_dict(weights)
+        resumed.wrapped.load_state_dict(state)
+        optimizer: Any = resumed.optimizer
+        optimizer.loop.skip_to(0)
+        for _ in range(12):  # the end of each loop lets all exchanges finish
+            for step in optimizer.steps(3):
+                resumed.train([step])
+        return resumed.weights
+
+    models = torch.stack(run_on_ranks(work))
+    assert (models - models.mean(0)).abs().max() < 0.2  # they began 1 apart
+
+
+@pytest.mark.parametrize("name", ASYNCHRONOUS)
+def test_all_ranks_go_on_from_one_step_after_one_has_left_a_loop(name: str) -> None:
+    """The last rank has two minibatches for each epoch of 10 steps."""
+    collective = Barrier(NODES)
+
+    def work(session: Session) -> list[tuple[int, float]]:
+        loop = Loop.start(session, CASES[name])
+        optimizer: Any = loop.optimizer
+        scheduler = CosineAnnealingLR(optimizer, 40)
+        batches = range(2 if session.world.rank == NODES - 1 else 1000)
+        ends = []
+        for epoch in range(4):
+            for _, batch in zip(optimizer.steps(10, scheduler=scheduler), batches, strict=False):
+                loop.train([batch])
+            if has_own_loop(name):  # a hub waits until a node that has left serves again
+                collective.wait(WAIT_S)
+            if epoch == 0:
+                continue  # the next loop begins at once
+            if epoch == 1:
+                session.join([loop.model])
+            with loop.wrapped.use_average(20.0):
+                ends.append((optimizer.loop.job_step, optimizer.param_groups[0]["lr"]))
+        return ends
+
+    for ends in run_on_ranks(work):
+        assert ends == [(20, pytest.approx(0.01)), (30, pytest.approx(0.002929, abs=1e-6)), (40, pytest.approx(0))]
+
+
+@pytest.mark.parametrize("budget", [{"steps": 1000}, {"seconds": 1000.0}])
+def test_ranks_that_all_leave_a_loop_go_on_from_the_latest_step(budget: dict[str, Any]) -> None:
+    def work(session: Session) -> tuple[int, int]:
+        loop = Loop.start(session, CASES["streaming"])
+        optimizer: Any = loop.optimizer
+        for number, last_step in enumerate(optimizer.steps(**budget)):
+            if number == 2 + 6 * session.world.rank:
+                break
+            loop.train([last_step])
+        for step in optimizer.steps(5):
+            loop.train([step])
+        return last_step, optimizer.loop.job_step
+
+    last_steps, ends = zip(*run_on_ranks(work), strict=True)
+    (end,) = set(ends)
+    assert max(last_steps) + 5 <= end <= 8 + 5  # the mean rank has taken 8 steps
+
+
+@pytest.mark.filterwarnings("ignore:.*without optimizer.step", "error:.*is at learning rate")
+@pytest.mark.parametrize("name", CASES)
+def test_a_loop_may_skip_a_bad_minibatch(name: str) -> None:
+    """The last rank finds each second gradient not finite, and then steps neither the optimizer nor the scheduler."""
+
+    def work(session: Session) -> tuple[torch.Tensor, float]:
+        loop = Loop.start(session, CASES[name])
+        optimizer: Any = loop.optimizer
+        scheduler = CosineAnnealingLR(optimizer, 24)
+        named = scheduler if not has_own_loop(name) else None  # there a rank may have no pass at all
+        for number, step in enumerate(optimizer.steps(12, scheduler=named)):
+            if session.world.rank == NODES - 1 and number % 2:
+                (loop.model(torch.ones(12)).sum() * torch.nan).backward()
+                continue
+            loop.train([step])
+            scheduler.step()
+        with loop.wrapped.use_average(20.0):
+            return loop.weights, optimizer.param_groups[0]["lr"]
+
+    for average, rate in run_on_ranks(work):
+        assert (average - 1).square().mean() < 1  # finite, and nearer to the best weights than at the start
+        assert rate == pytest.approx(0.01)
