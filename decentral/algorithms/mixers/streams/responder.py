@@ -51,6 +51,7 @@ class StreamResponder:
         node.apply_pending_()
         if self.has_stepped:
             pace.count_step(now_s)
+            self._watch_passes()
             node.state.averages_at_step = node.state.averages
             for number in pace.begin_probes(now_s):
                 node.send(number, Head(Act.PROBE))
@@ -85,6 +86,11 @@ class StreamResponder:
                     self._handle(message.sender, request)
         self._go_on()
         return node.take_outgoing()
+
+    def _watch_passes(self) -> None:
+        state = self.node.state
+        state.pass_watch.count_step(state.averages - state.averages_at_step, is_held_back=self.is_held_back)
+        state.pass_watch.warn_of_long_pass(self.node.peer.node, len(self.node.parts), self.budget)
 
     def _handle(self, sender: int, head: Head, packed: Tensor | None = None) -> None:
         node, pace = self.node, self.node.state.pace
