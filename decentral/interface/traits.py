@@ -146,6 +146,11 @@ class Traits:
         return True
 
     @property
+    def never_waits(self) -> bool:
+        """Whether the nodes of an asynchronous method go on stepping while one of them does something else."""
+        return False
+
+    @property
     def takes_common_steps(self) -> bool:
         """Whether nodes average gradients, and keep the same model only by taking the same step."""
         return self.centralized and not self.has_server

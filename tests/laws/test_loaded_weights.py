@@ -133,5 +133,5 @@ def test_one_rank_of_an_asynchronous_method_may_load_alone(others: str, monkeypa
             assert monotonic() < deadline, "rank 0 waits for the others"
             loop.train([2] if others == "train on" else [])
 
-    with pytest.warns(Notice, match="node 0 has loaded weights while other nodes train on"):
+    with pytest.warns(Notice, match="node 0 has loaded weights without the other nodes"):
         run_on_ranks(work)

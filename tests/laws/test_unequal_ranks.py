@@ -4,12 +4,15 @@ A barrier of threads stands for a collective of the script, in which ranks wait 
 """
 
 from threading import Barrier, Event
+from time import monotonic
 from typing import Any
 
 import pytest
 import torch
 from torch.optim.lr_scheduler import CosineAnnealingLR
 
+from decentral.errors import ConfigError
+from decentral.integrations.loop import wrapped_model
 from decentral.integrations.loop.session import Session
 from tests.laws.wrapped_cases import CASES, NODES, has_own_loop, is_asynchronous, run_on_ranks
 from tests.wrapping.every_method import Loop
@@ -122,3 +125,93 @@ def test_a_loop_may_skip_a_bad_minibatch(name: str) -> None:
     for average, rate in run_on_ranks(work):
         assert (average - 1).square().mean() < 1  # finite, and nearer to the best weights than at the start
         assert rate == pytest.approx(0.01)
+
+
+def test_ranks_that_wait_for_each_other_save_together(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The last rank needs answers of the others, which have ended their steps; a line says what those wait for."""
+    monkeypatch.setattr(wrapped_model, "NOTICE_S", 0.01)
+    collective = Barrier(NODES)
+
+    def work(session: Session) -> None:
+        loop = Loop.start(session, {"algorithm": {"name": "ad-psgd", "max_delay": 1}})
+        loop.train(range(3))
+        deadline = monotonic() + WAIT_S
+        while session.world.rank == NODES - 1 and "all ranks must call it together" not in caplog.text:
+            assert monotonic() < deadline
+            loop.train([3])
+        loop.wrapped.state_dict()
+        collective.wait(WAIT_S)
+
+    run_on_ranks(work)
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+def test_a_rank_that_joins_after_a_loop_steps_at_the_rates_of_the_others(is_named: bool) -> None:
+    def work(session: Session) -> torch.Tensor:
+        loop = Loop.start(session, CASES["allreduce"])
+        optimizer: Any = loop.optimizer
+        scheduler = CosineAnnealingLR(optimizer, 16)
+        batches = range(3 if session.world.rank == NODES - 1 else 1000)
+        for _ in range(2):
+            for _, batch in zip(optimizer.steps(8, scheduler=scheduler if is_named else None), batches, strict=False):
+                loop.train([batch])
+                scheduler.step()
+            session.join([loop.model])
+        assert scheduler.last_epoch == 16
+        return loop.weights
+
+    first, *others = run_on_ranks(work)
+    assert all(torch.equal(first, weights) for weights in others)
+
+
+@pytest.mark.filterwarnings("ignore:.*without optimizer.step")
+def test_a_skip_leaves_a_scheduler_of_several_passes_alone() -> None:
+    def work(session: Session) -> int:
+        loop = Loop.start(session, CASES["dsgd"])
+        optimizer: Any = loop.optimizer
+        scheduler = CosineAnnealingLR(optimizer, 16)
+        scheduler.inner = CosineAnnealingLR(optimizer, 16)  # as schedulers with a warm-up have it
+        for step in optimizer.steps(8):
+            if step == session.world.rank == 1:
+                continue
+            loop.train([step])
+            if step % 4 == 0:
+                scheduler.step()
+        return scheduler.last_epoch
+
+    assert run_on_ranks(work) == [2] * NODES
+
+
+def test_a_state_that_is_loaded_after_a_break_keeps_its_scheduler() -> None:
+    def work(session: Session) -> int:
+        loop = Loop.start(session, CASES["streaming"])
+        optimizer: Any = loop.optimizer
+        scheduler = CosineAnnealingLR(optimizer, 100)
+        for step in optimizer.steps(4, scheduler=scheduler):
+            loop.train([step])
+        parts = [loop.model, optimizer, scheduler, loop.wrapped]
+        states = write_and_read([part.state_dict() for part in parts])
+        for step, _ in zip(optimizer.steps(50, scheduler=scheduler), range(5), strict=False):
+            loop.train([step])
+        for part, state in zip(parts, states, strict=True):
+            part.load_state_dict(state)
+        return scheduler.last_epoch
+
+    assert run_on_ranks(work) == [4] * NODES
+
+
+def test_a_skip_beside_a_second_optimizer_is_refused() -> None:
+    def train(first: Loop, second: Loop) -> None:
+        optimizer: Any = first.optimizer
+        for step in optimizer.steps(2):
+            if step == 0:
+                first.train([step])
+                second.train([step])
+
+    def work(session: Session) -> None:
+        with pytest.raises(ConfigError, match="steps a second wrapped optimizer"):
+            train(Loop.start(session, CASES["dsgd"]), Loop.start(session, CASES["dsgd"]))
+
+    run_on_ranks(work)

@@ -209,6 +209,13 @@ def check_recovery_of_error_feedback() -> None:
     model.load_state_dict(good_weights)
     train(model, optimizer)
     assert is_alike(model)  # which numbers that are not finite are not
+    for step in optimizer.steps(3):
+        if step % 3 == 0:
+            (model(torch.ones(16)).sum() * torch.nan).backward()
+            optimizer.zero_grad()
+        else:
+            train(model, optimizer, steps=1)
+    assert is_alike(model)
 
 
 def check_thawing() -> None:

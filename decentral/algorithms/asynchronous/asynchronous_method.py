@@ -74,6 +74,11 @@ class StalenessLimits:
         """`max_slowdown`; infinite if there is none, or if nodes wait for slow ones."""
         return inf if self.max_slowdown is None or self.max_delay is not None else self.max_slowdown
 
+    @property
+    def never_waits(self) -> bool:
+        """Whether a node goes on stepping without news of its neighbors."""
+        return self.max_delay is None
+
     def compute_discount(self, slowdown: float) -> float:
         """Return the factor on what a node sends that was `slowdown` times slower than the others."""
         return 1 / slowdown if slowdown > self.slowdown_limit else 1.0

@@ -247,7 +247,7 @@ class ConsensusControl(Wrapper):
 
 def count_steps(target: float, bound: float, rho: float) -> int:
     """Return the least k with `rho^k bound <= target`; 0 if the bound is not finite. A target of 0 counts as tiny."""
-    if not math.isfinite(bound) or bound <= target:
+    if not math.isfinite(bound) or math.isnan(target) or bound <= target:
         return 0
     if rho <= TINY:
         return 1

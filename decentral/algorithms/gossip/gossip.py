@@ -126,6 +126,10 @@ class Gossip(Algorithm):
         return {**super().list_limits(), **of_mixer, **rule.limits, **mixer.limits}
 
     @property
+    def never_waits(self) -> bool:
+        return self.parts[1].never_waits
+
+    @property
     def reads_gradient(self) -> bool:
         has_own_step = (type(self).step, type(self).compute_gradient) != (Gossip.step, Gossip.compute_gradient)
         return has_own_step or self.parts[0].reads_gradient

@@ -60,6 +60,7 @@ class HubMethod(AsynchronousMethod):
     has_idle_hub: ClassVar[bool] = True
     mixing: ClassVar[MatrixKind] = "symmetric"
     works_on_request: ClassVar[bool] = True
+    never_waits: ClassVar[bool] = False
     uses_weights: ClassVar[bool] = False
     staleness_counts: ClassVar[str] = "updates of the hub's model since it handed out the job"
     keeps_start_models: ClassVar[bool] = False

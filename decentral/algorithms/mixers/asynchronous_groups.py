@@ -31,6 +31,10 @@ class AsynchronousGroups(Mixer):
         object.__setattr__(self, "guarantees", self.inner.guarantees & ~lacks)
         object.__setattr__(self, "limits", dict.fromkeys(lacks, "has max_delay, with which groups could deadlock"))
 
+    @property
+    def never_waits(self) -> bool:
+        return self.inner.never_waits  # for other groups; the members of one have the same number of steps
+
     def init(self, x: Tensor, peer: Peer) -> Any:
         return self.inner.init(x, peer)
 

@@ -39,6 +39,10 @@ class Mixer(ABC):
     has_memory: ClassVar[bool] = True
     """Whether the state carries something from one round to the next."""
 
+    @property
+    def never_waits(self) -> bool:
+        return False
+
     def init(self, x: Tensor, peer: Peer) -> Any:  # noqa: ARG002
         """Return the mixer's state: None, or a dataclass of tensors and numbers."""
         return None

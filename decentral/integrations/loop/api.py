@@ -297,7 +297,8 @@ def state_dict(optimizer: Optimizer) -> dict[str, Any]:
     """Return the algorithm's state that is neither in `model.state_dict()` nor in `optimizer.state_dict()`.
 
     To resume a run, every rank saves all three of its own. A rank may call this function alone: it waits for no other,
-    and leaves out messages that are in flight.
+    and leaves out messages that are in flight. Only with `max_delay` or a hub must all ranks call it together, unless
+    they have just completed a loop of `optimizer.steps`.
 
     Raises:
         ConfigError: the optimizer is not wrapped, or a round is under way: from a forward pass in training to `step()`.

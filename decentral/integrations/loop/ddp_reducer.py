@@ -89,7 +89,7 @@ class DDPReducer:
         self._zeroed: set[int] = set()  # ids of parameters that were given zeros in place of no gradient
         self._others_are_done = False  # with the passes of this step
         self.has_edited_average = False
-        self._averaged_version = 0  # of a gradient, when it was averaged
+        self._averaged_version = 0  # of the gradients, when they were averaged
         self._has_error_feedback = communication.has_error_feedback
         self._average_count = 0  # of the averages that have been prepared; the same on all ranks
         # On the nodes that DDP hooks too. A parameter's own hooks miss a pass if it was frozen after the forward pass.
@@ -191,9 +191,9 @@ class DDPReducer:
         self._averaged_version = self._read_gradient_version()
 
     def _read_gradient_version(self) -> int:
-        """Return how often the gradient of the last parameter has been written; -1 if it has none."""
-        gradient = self._parameters[-1].grad
-        return -1 if gradient is None else gradient._version
+        """Return how often the gradients have been written, other than through their `data`."""
+        gradients = [parameter.grad for parameter in self._parameters]
+        return sum(gradient._version for gradient in gradients if gradient is not None)
 
     @property
     def has_sent_gradients(self) -> bool:

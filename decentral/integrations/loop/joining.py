@@ -126,8 +126,10 @@ class _Meeting:
         self._model.copy_from(int(self._store.get("source")))
 
     def take_part(self) -> None:
+        self._model.optimizer.loop.follow_others()
         self._rounds.begin()
         self._rounds.finish_without_gradient()
+        self._model.optimizer.loop.follow_others()
         self.active_at = monotonic()
 
 

@@ -180,9 +180,9 @@ class NewStart(RoundObserver):
             self.rounds.restart()
         elif is_stale and stale_nodes is None:
             warnings.warn(
-                f"node {self.world.rank} has loaded weights while other nodes train on, so the method does not start "
-                "anew, and their models mix with the loaded one; for a new start, load on every rank at the same place "
-                "of the script",
+                f"node {self.world.rank} has loaded weights without the other nodes, so the method does not start "
+                "anew, and their models mix with the loaded one; for a new start, load on every rank, between two "
+                "loops of `optimizer.steps` or after decentral.finish_steps",
                 Notice,
                 stacklevel=find_stack_level(),
             )

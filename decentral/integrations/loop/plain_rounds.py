@@ -23,6 +23,11 @@ from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.transfer_watch import TransferWatch
 
+LONE_SKIP = (
+    "only some ranks of ddp have skipped a pass, and step with the others' gradient; their models stay equal only if "
+    "the part of the pass that they skip changes neither gradients nor learning rates"
+)
+
 
 class PlainRounds(RoundProgress):
     """The rounds of a `DDPNode` whose requests the user's loop answers; it trains alone until `connect` is called.
@@ -149,12 +154,16 @@ class PlainRounds(RoundProgress):
             reducer.finish()
             self._check_that_all_skip()
             self.answer_gradient(None, None, skip=True)
+            self.restart()  # or error feedback would add the bad gradient to later ones
         else:
             if not self.keeps_gradients:
                 reducer.clear_gradients()
             reducer.finish()
             gradients = [parameter.grad for parameter in self._model.parameters if parameter.grad is not None]
-            self._has_stepped_for_others |= any(gradient.any() for gradient in gradients)
+            if not self._has_stepped_for_others and any(gradient.any() for gradient in gradients):
+                self._has_stepped_for_others = True
+                self._check_skipped_passes()
+                warnings.warn(LONE_SKIP, stacklevel=find_stack_level())
             self.answer_gradient(None, None, skip=False)
 
     def _check_that_all_skip(self) -> None:

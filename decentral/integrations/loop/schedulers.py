@@ -3,10 +3,12 @@
 import gc
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
-from typing import Any
+from typing import Any, TypeVar
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+T = TypeVar("T")
 
 
 def find_schedulers(optimizers: Sequence[Optimizer]) -> list[LRScheduler]:
@@ -30,6 +32,42 @@ def _list_subclasses(base: type) -> list[type]:
     return [base, *(each for child in children for each in _list_subclasses(child))]
 
 
+def count_steps(scheduler: Any) -> int:
+    """Return how often a scheduler has been stepped."""
+    while not hasattr(scheduler, "last_epoch"):  # a ChainedScheduler
+        scheduler = scheduler._schedulers[0]
+    return int(scheduler.last_epoch)
+
+
+class CatchingUpScheduler:
+    """A scheduler of a method with rounds, which is stepped for the steps in which the script has not done so.
+
+    That happens only once the loop has stepped it in two passes, and in each that had an optimizer's step.
+
+    Args:
+        step: the job's, for which the scheduler has set the present rates.
+    """
+
+    def __init__(self, scheduler: LRScheduler, step: int) -> None:
+        self._scheduler = scheduler
+        self._count = count_steps(scheduler)
+        self._offset = self._count - step
+        self._passes = 0
+        self._is_stepped_in_each_pass = not isinstance(scheduler, ReduceLROnPlateau)
+
+    def see_pass(self) -> None:
+        """Note the end of a pass in which the loop has stepped the optimizer."""
+        self._is_stepped_in_each_pass &= count_steps(self._scheduler) > self._count
+        self._passes += 1
+
+    def follow(self, step: int) -> None:
+        """Set the rates of a step of the job, if the scheduler is behind it."""
+        if self._is_stepped_in_each_pass and self._passes >= 2:
+            for _ in range(step + self._offset - count_steps(self._scheduler)):
+                self._scheduler.step()
+        self._count = count_steps(self._scheduler)
+
+
 class FollowedScheduler:
     """A scheduler that is stepped on, or set back, until it is at the job's step.
 
@@ -47,14 +85,16 @@ class FollowedScheduler:
         self._remember()
 
     def _count(self) -> int:
-        scheduler: Any = self.scheduler
-        while not hasattr(scheduler, "last_epoch"):  # a ChainedScheduler
-            scheduler = scheduler._schedulers[0]
-        return int(scheduler.last_epoch)
+        return count_steps(self.scheduler)
+
+    def _copy(self, state: T) -> T:
+        """Return a copy of the scheduler's state, which may hold another scheduler, and so the optimizer."""
+        optimizer = self.scheduler.optimizer
+        return deepcopy(state, {id(optimizer): optimizer})
 
     def _remember(self) -> None:
         groups = [{key: value for key, value in group.items() if key != "params"} for group in self._groups]
-        self._left_at, self._saved = self._count(), deepcopy((self.scheduler.state_dict(), groups))
+        self._left_at, self._saved = self._count(), self._copy((self.scheduler.state_dict(), groups))
         self._is_loaded = False
 
     @property
@@ -73,7 +113,7 @@ class FollowedScheduler:
         if not self._is_followed:
             return
         if self._count() > step + self._offset:
-            state, groups = deepcopy(self._saved)
+            state, groups = self._copy(self._saved)
             self.scheduler.load_state_dict(state)
             for group, settings in zip(self._groups, groups, strict=True):
                 group.update(settings)
@@ -90,3 +130,47 @@ class FollowedScheduler:
         self.scheduler.load_state_dict(state_dict["scheduler"])
         self._offset, self._is_followed = state_dict["offset"], state_dict["is_followed"]
         self._is_loaded = True  # not remembered yet: the optimizer may get the rates of this state later
+
+
+class LoopSchedulers:
+    """The schedulers of one loop of `optimizer.steps`.
+
+    Args:
+        named: the one that the script has given to the loop; None to look for those of the optimizers.
+        step: the job's, at the beginning of the loop.
+        may_jump: whether the job's step may repeat or jump from one pass of this node to the next.
+    """
+
+    def __init__(
+        self, named: LRScheduler | None, optimizers: Sequence[Optimizer], step: int, *, may_jump: bool
+    ) -> None:
+        unnamed = find_schedulers(optimizers) if named is None and optimizers else []
+        self.has_unnamed = bool(unnamed)
+        self._followed = [] if named is None else [FollowedScheduler(named, step, True)]
+        self._catching_up: list[CatchingUpScheduler] = []
+        if may_jump:
+            self._followed += [FollowedScheduler(scheduler, step, None) for scheduler in unnamed]
+        else:
+            self._catching_up = [CatchingUpScheduler(scheduler, step) for scheduler in unnamed]
+
+    def see_pass(self) -> None:
+        """Note the end of a pass in which the loop has stepped the optimizer."""
+        for scheduler in self._list_all():
+            scheduler.see_pass()
+
+    def follow(self, step: int) -> None:
+        """Set the rates of a step of the job."""
+        for scheduler in self._list_all():
+            scheduler.follow(step)
+
+    def _list_all(self) -> list[FollowedScheduler | CatchingUpScheduler]:
+        return [*self._followed, *self._catching_up]
+
+    def list_states(self) -> list[dict[str, Any]]:
+        """Return the schedulers' states, for a node that comes back."""
+        return [scheduler.state_dict() for scheduler in self._followed]
+
+    def load_states(self, states: Sequence[Mapping[str, Any]]) -> None:
+        """Load what `list_states` has returned at a neighbor."""
+        for scheduler, state in zip(self._followed, states, strict=False):
+            scheduler.load_state_dict(state)

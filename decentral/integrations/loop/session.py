@@ -122,7 +122,8 @@ class Session:
             if rounds.log is not None:
                 sender = rounds if isinstance(rounds, PlainRounds) else driver
                 rounds.log.describe(plan.description, lambda: sender.transports)
-            outer = GossipOptimizer(optimizer, rounds, local, StepLoop(world, driver, rounds, epoch))
+            loop = StepLoop(world, driver, rounds, epoch, self._list_rounds)
+            outer = GossipOptimizer(optimizer, rounds, local, loop)
             if world.transport.survive:
                 check_shareable("optimizer", optimizer, flat.x)
                 check_shareable("model", untrained := UntrainedTensors(flat), flat.x)

@@ -8,7 +8,7 @@ Ranks that share a node's model must have the same passes. So they go by the lar
 
 import logging
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import asdict, dataclass
@@ -23,7 +23,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, Notice, find_stack_level
 from decentral.integrations.loop.loop_end import LoopEnd
 from decentral.integrations.loop.round_progress import RoundProgress
-from decentral.integrations.loop.schedulers import FollowedScheduler, find_schedulers
+from decentral.integrations.loop.schedulers import LoopSchedulers
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.node_group import build_max_over_ranks
@@ -45,16 +45,31 @@ class Budget:
 
 
 class StepLoop:
-    """The loops of one wrapped optimizer; `run_index` is the number of its model in the job."""
+    """The loops of one wrapped optimizer.
 
-    def __init__(self, world: World, driver: RankDriver, rounds: RoundProgress, run_index: int) -> None:
+    Args:
+        run_index: number of its model in the job.
+        list_rounds: returns the rounds of all wrapped optimizers of this rank, by that number.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        driver: RankDriver,
+        rounds: RoundProgress,
+        run_index: int,
+        list_rounds: Callable[[], Mapping[int, RoundProgress]],
+    ) -> None:
+        self._list_rounds = list_rounds
+        self._answers_before: dict[int, int] = {}  # by model, its gradients before this loop
         self._world, self._driver, self._rounds, self._run_index = world, driver, rounds, run_index
         self._nodes = len(world.transport.list_starting_nodes(world.size))
         self._budget, self._calls, self._began = Budget(), 0, monotonic()
         self._step_count = 0  # the rounds' at the end of the last call
         self._finished_steps = 0  # the job's at that time, for an asynchronous method
         self._total: StepTotal | None = None
-        self._schedulers: list[FollowedScheduler] = []
+        self._schedulers = LoopSchedulers(None, [], 0, may_jump=False)
+        self._has_left_loop = False  # the last one, before its end
         self._kept: dict[str, Any] = {}  # shared state, while the script catches up with the job
         self._end: LoopEnd | None = None  # of the last loop, until the ranks have agreed on its step
         self._has_warned = False
@@ -107,10 +122,11 @@ class StepLoop:
         if self._rounds.is_in_loop and self._rounds.has_own_pace:
             raise ConfigError(
                 f"found {action} within `optimizer.steps`, whose passes differ from rank to rank with this method; "
-                "call it between two loops, such as one for each epoch"
+                "call it between two loops, such as one for each epoch; after a `break`, delete a variable that holds "
+                "the loop, such as a progress bar"
             )
 
-    def finish_left_loop(self) -> None:
+    def finish_left_loop(self, *, moves_schedulers: bool = True) -> None:
         """If a rank has left the last loop early, wait for all ranks, and bring them to the same step of the job."""
         if self._end is None:
             return
@@ -120,7 +136,13 @@ class StepLoop:
         self._budget.end = step if self._budget.seconds is not None else min(step, self._budget.end)
         self._finished_steps = step
         self._step_count = self._rounds.step_count  # the round of the pass that was left is no step of the job
-        self._follow()
+        if moves_schedulers:
+            self._follow()
+
+    def follow_others(self) -> None:
+        """Bring the schedulers of a loop that this rank has left to the step in which it joins the others."""
+        if self._has_left_loop:
+            self._follow()
 
     def check_arguments(self, steps: object, seconds: object, scheduler: object) -> None:
         """Raise ConfigError unless the arguments of `steps` are one budget, and a scheduler or None."""
@@ -179,6 +201,7 @@ class StepLoop:
                     f"has {step} done, so it is skipped; a resumed script must begin with its first epoch again"
                 )
         self._find_schedulers(scheduler, optimizers, step)
+        self._answers_before = {number: other.answer_total for number, other in self._list_rounds().items()}
         began = self._began
         for name, state in self._kept.items():  # such as a scheduler that the script has stepped meanwhile
             rounds.shared[name].load_state_dict(state)
@@ -186,12 +209,10 @@ class StepLoop:
         if not self._driver.is_left_out:
             rounds.observer.before_loop()
 
-    def _find_schedulers(self, given: LRScheduler | None, optimizers: list[Optimizer], step: int) -> None:
-        if given is not None:
-            self._schedulers = [FollowedScheduler(given, step, True)]
-            return
-        self._schedulers = [FollowedScheduler(scheduler, step, None) for scheduler in find_schedulers(optimizers)]
-        if self._schedulers and self._rounds.works_on_request and not self._has_warned:
+    def _find_schedulers(self, named: LRScheduler | None, optimizers: list[Optimizer], step: int) -> None:
+        may_jump = self._rounds.has_own_pace or self._world.transport.survive
+        self._schedulers = LoopSchedulers(named, optimizers, step, may_jump=may_jump)
+        if self._schedulers.has_unnamed and self._rounds.works_on_request and not self._has_warned:
             self._warn(
                 "with this method a node may have no pass in a step, so its scheduler may lag; if that is stepped "
                 "in each pass, give it to the loop: optimizer.steps(n, scheduler=scheduler)"
@@ -283,13 +304,19 @@ class StepLoop:
         if rounds.answer_total == answered:
             self._skip_pass()
         else:
-            for scheduler in self._schedulers:
-                scheduler.see_pass()
+            self._schedulers.see_pass()
         if rounds.round > round:
             self._count_step()
 
     def _skip_pass(self) -> None:
         """Take the step of a pass that has ended without `optimizer.step()`, without a gradient of this node."""
+        for number, other in self._list_rounds().items():
+            is_stepped_too = number != self._run_index and other.answer_total > self._answers_before.get(number, 0)
+            if is_stepped_too and not other.is_asynchronous and self._world.size > 1:
+                raise ConfigError(
+                    "found a pass of `optimizer.steps` without optimizer.step() in a loop that steps a second wrapped "
+                    "optimizer, for whose step other ranks would wait; draw another minibatch within the pass"
+                )
         if not self._has_skipped_pass:
             self._has_skipped_pass = True
             warnings.warn(
@@ -309,8 +336,7 @@ class StepLoop:
         step = self.job_step
         if is_pass and self._budget.seconds is None:  # other nodes may have spent the rest since the step began
             step = min(step, self._budget.end - 1)
-        for scheduler in self._schedulers:
-            scheduler.follow(step)
+        self._schedulers.follow(step)
         return step
 
     def _leave(self) -> None:
@@ -336,6 +362,7 @@ class StepLoop:
         if self._calls == budget.call and (budget.seconds is not None or not is_complete):
             budget.end = step
         self._total, self._finished_steps, self._step_count = None, step, rounds.step_count
+        self._has_left_loop = not is_complete
         rounds.is_in_loop = False
         rounds.admit_until(NO_END)
 
@@ -345,7 +372,7 @@ class StepLoop:
         return {
             "budget": asdict(self._budget) | {"total": total},
             "spent_s": monotonic() - self._began,
-            "schedulers": [scheduler.state_dict() for scheduler in self._schedulers],
+            "schedulers": self._schedulers.list_states(),
         }
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
@@ -364,5 +391,4 @@ class StepLoop:
         if self._total is not None:
             self._total.close(0.0)
             self._total = None
-        for scheduler, state in zip(self._schedulers, state_dict["schedulers"], strict=False):
-            scheduler.load_state_dict(state)
+        self._schedulers.load_states(state_dict["schedulers"])

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from threading import Timer
 from typing import Any
 
 import torch
@@ -44,6 +45,9 @@ from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.world import World
 from decentral.runtime.statistics import Statistics, build_statistics, read_statistics
 from decentral.runtime.transport.devices import is_capturing_graph
+
+NOTICE_S = 5.0
+"""Seconds that saving or loading may wait for other ranks before a line says so."""
 
 
 @dataclass(eq=False)
@@ -205,23 +209,33 @@ class WrappedModel:
 
     def state_dict(self) -> dict[str, Any]:
         """See `decentral.state_dict`."""
-        if self.rounds.node.is_in_segment and self.rounds.node.algorithm.survives:  # so it needs no other rank
+        node = self.rounds.node
+        if node.is_in_segment and node.algorithm.never_waits and node.algorithm.survives:  # so it needs no other rank
             self.optimizer.loop.check_outside("decentral.state_dict")
             self.rounds.pause()
         else:
             self._drain("decentral.state_dict")
+            self.optimizer.loop.finish_left_loop()
         job_step = {"job_step": self.optimizer.loop.job_step} if self.rounds.is_asynchronous else {}
         return self.saver.save() | job_step
 
     def _drain(self, action: str) -> None:
+        """End a segment that is under way; say so if the other ranks do not come soon."""
         self.optimizer.loop.check_outside(action)
-        with suppress(ExcludedNodeError):  # the node comes back before its next step
-            self.optimizer.loop.finish_left_loop()
-            self.rounds.drain()
+        line = f"node {self.world.rank} waits in {action} for the others; here all ranks must call it together"
+        notice = Timer(NOTICE_S, log_event, (logging.WARNING, "long_wait", line), {"node": self.world.rank})
+        if self.rounds.node.is_in_segment:
+            notice.start()
+        try:
+            with suppress(ExcludedNodeError):  # the node comes back before its next step
+                self.rounds.drain()
+        finally:
+            notice.cancel()
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """See `decentral.load_state_dict`."""
         self._drain("decentral.load_state_dict")
+        self.optimizer.loop.finish_left_loop(moves_schedulers=False)  # the script loads their states too
         self.saver.load(saved)
         self.optimizer.loop.job_step = saved.get("job_step", self.rounds.round)
         self.counts.forget_rounds(self.run_number)

@@ -71,6 +71,7 @@ class Streams(PacingOptions, StreamMixer):
 
     guarantees: ClassVar[Guarantee] = Guarantee.SURVIVAL | Guarantee.KEPT_MEAN
     is_asynchronous: ClassVar[bool] = True
+    never_waits: ClassVar[bool] = True
     staleness_counts: ClassVar[str] = "a node's own steps while a fragment is in flight"
 
     def init(self, x: Tensor, peer: Peer) -> StreamsState:  # noqa: ARG002
