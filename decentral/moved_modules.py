@@ -31,6 +31,10 @@ MOVED = {
 }
 """By today's package, the modules and packages that have moved into it and kept their last name."""
 
+MOVED_DOWN: dict[str, str] = {
+}
+"""By subpackage, the modules that have moved into it from the package above it."""
+
 RENAMED = {
     "own_script": "experiment.scripts",
     "wrapping": "integrations.loop",
@@ -45,6 +49,11 @@ OLD_NAMES = {
 """Names that only an old path has, and those of today."""
 
 _PATHS = {old: f"{new}.{old.rpartition('.')[2]}" for new, olds in MOVED.items() for old in olds.split()} | RENAMED
+_PATHS |= {
+    f"{subpackage.rpartition('.')[0]}.{name}": f"{subpackage}.{name}"
+    for subpackage, names in MOVED_DOWN.items()
+    for name in names.split()
+}
 
 
 def find_new_path(path: str) -> str | None:
@@ -52,7 +61,8 @@ def find_new_path(path: str) -> str | None:
     package, *parts = path.split(".")
     for length in range(len(parts), 0, -1):
         if package == "decentral" and (new := _PATHS.get(".".join(parts[:length]))):
-            return ".".join([package, new, *parts[length:]])
+            new_path = ".".join([package, new, *parts[length:]])
+            return find_new_path(new_path) or new_path  # it may have moved again
     return None
 
 

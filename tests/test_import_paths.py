@@ -11,12 +11,13 @@ from unittest.mock import patch
 import pytest
 
 import decentral
-from decentral.moved_modules import MOVED, RENAMED, find_new_path
+from decentral.moved_modules import MOVED, MOVED_DOWN, RENAMED, find_new_path
 
 DOCUMENTED = """errors interface interface.peer interface.local_problem data.dataset data.sampler nn optim
 optim.schedules optim.batch_sizes optim.batch_scaling integrations.lightning integrations.transformers
 algorithms.gossip.masked_dsgd config.reference"""
 OLD_PATHS = [*(old for olds in MOVED.values() for old in olds.split()), *RENAMED]
+OLD_PATHS += [f"{new.rpartition('.')[0]}.{name}" for new, names in MOVED_DOWN.items() for name in names.split()]
 
 
 def test_documented_paths_are_real() -> None:
