@@ -32,6 +32,16 @@ MOVED = {
 """By today's package, the modules and packages that have moved into it and kept their last name."""
 
 MOVED_DOWN: dict[str, str] = {
+    "runtime.transport.media": "active_waiting gloo gloo_waits interfaces memory_files mpi mpi_context mpi_windows "
+    "nccl process_group_links shared_memory shared_slots",
+    "runtime.transport.messaging": "channel exchanges latest_value_inbox latest_value_outbox messages "
+    "processor_budget pushes responses slot small_vectors",
+    "runtime.transport.groups": "barrier collectives gather graph_group shared_memory_group spanning_tree "
+    "surviving_group tree_messages",
+    "runtime.transport.survival": "activity bridges control_links courier edges liveness losses membership notices "
+    "partitions readmission relinking round_agreement surviving_neighbors",
+    "runtime.transport.store": "checkpoint_coordinator clock_offset signed_store store_mailbox timed_store",
+    "runtime.transport.gpu": "devices pinned_memory streams transfer_watch",
 }
 """By subpackage, the modules that have moved into it from the package above it."""
 

@@ -38,7 +38,7 @@ def compress(
     import torch
 
     from decentral.experiment.benchmarks.compression import SUBJECTS, bench_compress, list_subjects
-    from decentral.runtime.transport.devices import resolve_device
+    from decentral.runtime.transport.gpu.devices import resolve_device
 
     torch_device = resolve_device(device)
     if torch_device.type == "cuda" and dtype != "float32":

@@ -113,7 +113,7 @@ def describe_cost(prepared: "PreparedRun", transport: "Transport") -> dict[str, 
     from decentral.config.resolved_methods import describe_local_training
     from decentral.experiment.participation import describe_participation
     from decentral.experiment.prediction.plan import bytes_per_round, memory_bytes
-    from decentral.runtime.transport.devices import NCCL_LINK_BYTES
+    from decentral.runtime.transport.gpu.devices import NCCL_LINK_BYTES
     from decentral.topology.analysis.summary import analyze_topology
 
     links = prepared.plan.count_nccl_links(transport, prepared.task.device_name)

@@ -72,8 +72,8 @@ from decentral.runtime.simulator import (
     SurvivingRoundSimulator,
 )
 from decentral.runtime.timeline import Timeline
-from decentral.runtime.transport.bridges import compute_bridge_weights
-from decentral.runtime.transport.tree_messages import TreeMessages
+from decentral.runtime.transport.groups.tree_messages import TreeMessages
+from decentral.runtime.transport.survival.bridges import compute_bridge_weights
 
 
 def simulate(

@@ -16,7 +16,7 @@ from torch import Tensor
 from decentral.interface.peer import Layout
 from decentral.runtime.drivers.driver import Driver, all_reduce_bytes
 from decentral.runtime.pieces import split_large
-from decentral.runtime.transport.devices import synchronize
+from decentral.runtime.transport.gpu.devices import synchronize
 
 BLOCK = 256
 _AT_ONCE = BLOCK << 12  # numbers, which bounds the memory of intermediate results

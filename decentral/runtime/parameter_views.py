@@ -7,7 +7,7 @@ from torch import Tensor, nn
 
 from decentral.interface.moved_views import MovedViews
 from decentral.interface.peer import Block, Layout
-from decentral.runtime.transport.devices import needs_alignment
+from decentral.runtime.transport.gpu.devices import needs_alignment
 
 ALIGNMENT = 16
 """Bytes. Accelerators read a matrix four numbers at a time only if its address is a multiple."""

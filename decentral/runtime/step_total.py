@@ -5,7 +5,7 @@ from threading import Event, Thread
 
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import read_secret
-from decentral.runtime.transport.timed_store import OPTIONAL, is_copy
+from decentral.runtime.transport.store.timed_store import OPTIONAL, is_copy
 
 PAUSE_S = 2e-3
 """Seconds between two updates at least."""

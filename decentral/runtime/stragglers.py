@@ -12,7 +12,7 @@ from torch import Tensor
 
 from decentral.runtime.drivers.driver import GradientFunction
 from decentral.runtime.simulator.outages import Slowdowns, compute_end_s
-from decentral.runtime.transport.devices import synchronize
+from decentral.runtime.transport.gpu.devices import synchronize
 
 
 class Straggler:

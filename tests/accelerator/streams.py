@@ -24,10 +24,10 @@ from torch.utils._pytree import tree_leaves
 from decentral.compression.compressor import Compressor
 from decentral.interface.peer import LossAndGradient
 from decentral.runtime.drivers.driver import GradientFunction
-from decentral.runtime.transport.collectives import GlooGroup
-from decentral.runtime.transport.gloo import create_gloo_group
-from decentral.runtime.transport.process_group_links import Backend
-from decentral.runtime.transport.streams import CommStream
+from decentral.runtime.transport.gpu.streams import CommStream
+from decentral.runtime.transport.groups.collectives import GlooGroup
+from decentral.runtime.transport.media.gloo import create_gloo_group
+from decentral.runtime.transport.media.process_group_links import Backend
 
 Clock = dict[str, int]
 """By stream, the number of its last access that was waited for."""

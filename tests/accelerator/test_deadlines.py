@@ -26,11 +26,13 @@ from decentral.errors import LostNeighborError
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch import world as world_module
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport import gather, process_group_links, transfer_watch
 from decentral.runtime.transport.frames import RunInfo
-from decentral.runtime.transport.process_group_links import Backend
-from decentral.runtime.transport.streams import BlockingStream
-from decentral.runtime.transport.transfer_watch import Transfer, TransferWatch
+from decentral.runtime.transport.gpu import transfer_watch
+from decentral.runtime.transport.gpu.streams import BlockingStream
+from decentral.runtime.transport.gpu.transfer_watch import Transfer, TransferWatch
+from decentral.runtime.transport.groups import gather
+from decentral.runtime.transport.media import process_group_links
+from decentral.runtime.transport.media.process_group_links import Backend
 from tests.contract.ranks import on_ranks
 
 PATIENCE_S = 60.0

@@ -18,7 +18,7 @@ from decentral.integrations.loop.step_log import Measurement, StepLog
 from decentral.interface.double_precision import find_widest_dtype
 from decentral.optim.sample_gradients import differentiate_samples
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.devices import seed_generators
+from decentral.runtime.transport.gpu.devices import seed_generators
 
 
 class WithoutDoubles(TorchDispatchMode):

@@ -11,7 +11,7 @@ import torch
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Gather
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.streams import CommStream
+from decentral.runtime.transport.gpu.streams import CommStream
 from decentral.topology.topology import Topology
 from tests.accelerator.streams import WatchedGPU, build_backend, on_watched_gpu, pretend_gpu, use_stream, watch_gradient
 from tests.contract.problems import LAYOUTS, Quadratics

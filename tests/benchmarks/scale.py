@@ -35,7 +35,7 @@ from decentral.runtime.launch.stores import LOOPBACK
 from decentral.runtime.simulator import Scenario, SimulatedLink, VirtualTime
 from decentral.runtime.simulator.cluster import Cluster, SimulatedEdge
 from decentral.runtime.simulator.event_queue import Phase
-from tests.transport.test_round_agreement import count_notices as count_proposals
+from tests.transport.survival.test_round_agreement import count_notices as count_proposals
 
 QUIET_S, STEPS, ROUNDS, VIRTUAL_S = 4.0, 20, 100_000, 20.0
 _BYTES_ACKED = slice(120, 128)  # of Linux's tcp_info

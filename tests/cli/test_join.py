@@ -17,7 +17,7 @@ from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.roster import Roster
 from decentral.runtime.launch.stores import LOOPBACK
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
-from decentral.runtime.transport.liveness import announce_linked
+from decentral.runtime.transport.survival.liveness import announce_linked
 from tests.cli.conftest import Command
 
 

@@ -10,9 +10,9 @@ from torch.distributed import HashStore, Store
 
 from decentral.config import Transport
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.gloo import create_gloo_device, create_gloo_group
-from decentral.runtime.transport.process_group_links import Backend
-from decentral.runtime.transport.streams import BlockingStream
+from decentral.runtime.transport.gpu.streams import BlockingStream
+from decentral.runtime.transport.media.gloo import create_gloo_device, create_gloo_group
+from decentral.runtime.transport.media.process_group_links import Backend
 
 T = TypeVar("T")
 

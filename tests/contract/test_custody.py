@@ -39,7 +39,7 @@ from tests.contract.runs import same
 from tests.contract.stepped_rank import build_rank
 from tests.contract.survivors import Left, begun, gradient, played_in_turn, played_on, settle_all, static, surviving
 from tests.drivers.test_rank import surviving as surviving_rank
-from tests.transport.test_surviving_messages import die
+from tests.transport.survival.test_surviving_messages import die
 
 RING = static(nx.Graph([*nx.cycle_graph(6).edges, (0, 3)]))
 KARATE = static(nx.karate_club_graph())

@@ -17,7 +17,7 @@ from decentral.interface.peer import Message, Payload, Poll, Push, Receive, Send
 from decentral.runtime.drivers.driver import AsynchronousRun, Step
 from decentral.runtime.drivers.rank import RankDriver
 from tests.drivers.test_rank import LOSS, PATIENCE_S
-from tests.transport.test_pushes import on_drivers
+from tests.transport.messaging.test_pushes import on_drivers
 
 pytestmark = [pytest.mark.timeout(60), pytest.mark.parametrize("wire", ["gloo", "shared-memory"])]
 

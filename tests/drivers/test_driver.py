@@ -13,9 +13,9 @@ from decentral.interface.peer import Effect, LossAndGradient, Now, Peer, Poll, P
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.transport.collectives import GlooGroup
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import RunInfo
+from decentral.runtime.transport.groups.collectives import GlooGroup
 from decentral.topology.mixing import Row
 from tests.contract.stepped_rank import SteppedRank
 

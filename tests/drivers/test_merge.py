@@ -13,8 +13,8 @@ from decentral.interface.peer import Block
 from decentral.runtime.launch.world import World
 from decentral.runtime.merge import BLOCK, merge_models
 from tests.contract.ranks import on_ranks
-from tests.transport.test_graph_group import link
-from tests.transport.test_membership import end, fall_silent
+from tests.transport.groups.test_graph_group import link
+from tests.transport.survival.test_membership import end, fall_silent
 
 LAYOUT = Block("tiny", (3,), 0), Block("large", (9, 111), 3), Block("same", (301,), 1002), Block("zero", (8,), 1303)
 NODES = 4

@@ -19,7 +19,7 @@ from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.frames import RunInfo
-from decentral.runtime.transport.small_vectors import SMALL_BYTES
+from decentral.runtime.transport.messaging.small_vectors import SMALL_BYTES
 from decentral.topology.topology import Topology
 from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.stepped_rank import SteppedRank, build_rank

@@ -14,8 +14,8 @@ from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.results.run_folder import read_metrics
 from decentral.runtime.drivers.driver import GradientFunction
-from decentral.runtime.transport.checkpoint_coordinator import CheckpointRequest
-from decentral.runtime.transport.graph_group import GraphGroup, SkippedOperationError
+from decentral.runtime.transport.groups.graph_group import GraphGroup, SkippedOperationError
+from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointRequest
 from tests.experiment.test_resume import NODES, Place
 
 pytestmark = pytest.mark.timeout(90)

@@ -19,7 +19,7 @@ from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.segments import SegmentPolicy
 from decentral.interface.peer import LossAndGradient, Payload, Peer
 from decentral.runtime.simulator import Scenario
-from decentral.runtime.transport.bridges import compute_bridge_weights
+from decentral.runtime.transport.survival.bridges import compute_bridge_weights
 from tests.contract.problems import DIMENSION
 from tests.fault_schedules.faulty_network import FaultyNetwork
 from tests.fault_schedules.invariants import (

@@ -15,7 +15,7 @@ from decentral.algorithms.tokens.fault_tolerant_round import FaultTolerantRound
 from decentral.config.registry import METHODS, class_of
 from decentral.runtime.simulator import cluster
 from decentral.runtime.simulator.network import LinkEnd, Network
-from decentral.runtime.transport.membership import Membership
+from decentral.runtime.transport.survival.membership import Membership
 from decentral.topology.mixing import Row
 from tests.fault_schedules.__main__ import COMMAND, check_seed, main, parse_runs
 from tests.fault_schedules.methods import choose_method, list_methods

@@ -12,8 +12,8 @@ from decentral.config import Transport
 from decentral.errors import ConfigError
 from decentral.runtime.launch import admission, stores, transport_choice
 from decentral.runtime.launch.detection import LaunchedRank
-from decentral.runtime.transport import nccl
-from decentral.runtime.transport.interfaces import Route
+from decentral.runtime.transport.media import nccl
+from decentral.runtime.transport.media.interfaces import Route
 from tests.cli.test_processes import start
 
 pytestmark = pytest.mark.timeout(90)

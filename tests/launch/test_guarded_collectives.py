@@ -17,8 +17,8 @@ from decentral.runtime.launch.default_group import DefaultGroup
 from decentral.runtime.launch.guarded_collectives import BrokenCollectiveError
 from decentral.runtime.launch.stores import LOOPBACK, StoreAddress, host_store
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.gloo import create_gloo_group
-from decentral.runtime.transport.liveness import Liveness
+from decentral.runtime.transport.media.gloo import create_gloo_group
+from decentral.runtime.transport.survival.liveness import Liveness
 
 pytestmark = pytest.mark.timeout(60)
 CALLS: dict[str, Callable[[], object]] = {

@@ -18,7 +18,7 @@ from decentral.runtime.launch.independent_ranks import Supervisor
 from decentral.runtime.launch.job_store import JobStore
 from decentral.runtime.launch.stores import LOOPBACK
 from decentral.runtime.launch.torchrun import JobOutcome
-from decentral.runtime.transport.liveness import Liveness, announce_linked
+from decentral.runtime.transport.survival.liveness import Liveness, announce_linked
 
 pytestmark = pytest.mark.timeout(60)
 

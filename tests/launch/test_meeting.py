@@ -15,9 +15,9 @@ from decentral.runtime.launch import link_address, meeting
 from decentral.runtime.launch.detection import LaunchedRank
 from decentral.runtime.launch.link_address import LinkAddress, choose_link_address
 from decentral.runtime.launch.meeting import Meeting
-from decentral.runtime.transport import interfaces
-from decentral.runtime.transport.gloo import loopback_interface
-from decentral.runtime.transport.interfaces import Route, find_route, list_addresses
+from decentral.runtime.transport.media import interfaces
+from decentral.runtime.transport.media.gloo import loopback_interface
+from decentral.runtime.transport.media.interfaces import Route, find_route, list_addresses
 from tests.launch.conftest import netlab
 
 TORCHRUN = ("run", "--hosts", "3", "--debian", "--", "torchrun", "--nnodes", "3", "--nproc-per-node", "1")

@@ -13,7 +13,7 @@ import torch
 from decentral.errors import MissingEnvironmentError
 from decentral.runtime.launch.doctor import shared_memory_finding
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport import memory_files
+from decentral.runtime.transport.media import memory_files
 from decentral.topology.topology import Topology
 from tests.cli.test_returning_processes import TRAIN, Jobs
 from tests.cli.test_returning_processes import jobs as jobs

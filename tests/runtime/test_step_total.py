@@ -10,8 +10,8 @@ from decentral.config import Transport
 from decentral.runtime.launch.stores import LOOPBACK, StoreAddress, host_store
 from decentral.runtime.launch.world import World
 from decentral.runtime.step_total import StepTotal
-from decentral.runtime.transport.signed_store import SignedStore
-from decentral.runtime.transport.timed_store import CopiedStore, TimedStore
+from decentral.runtime.transport.store.signed_store import SignedStore
+from decentral.runtime.transport.store.timed_store import CopiedStore, TimedStore
 
 pytestmark = pytest.mark.timeout(60)
 NEAR, VACANT, FAR = range(3)

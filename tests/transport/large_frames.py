@@ -14,7 +14,7 @@ from decentral.integrations.loop.session import Session
 from decentral.interface.peer import AllReduce, Exchange, Gather
 from decentral.runtime.launch.detection import detect_launcher
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport import mpi, mpi_context
+from decentral.runtime.transport.media import mpi, mpi_context
 from tests.drivers.test_rank import LOSS, advance, rank_driver
 from tests.transport.messages import both_ways
 

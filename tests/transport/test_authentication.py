@@ -8,7 +8,7 @@ import pytest
 from decentral.errors import ConfigError, DecentralError
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport import connect
-from decentral.runtime.transport.shared_memory import LocalListener
+from decentral.runtime.transport.media.shared_memory import LocalListener
 from tests.contract.problems import graph
 from tests.contract.ranks import on_ranks
 

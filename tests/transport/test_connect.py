@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport import shared_memory
+from decentral.runtime.transport.media import shared_memory
 from decentral.topology.topology import Topology
 from tests.contract.problems import LAYOUTS, Quadratics
 from tests.contract.ranks import on_ranks

@@ -15,9 +15,9 @@ from decentral.errors import LostNeighborError, MissingEnvironmentError
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.connect import Connector, Links
 from decentral.runtime.transport.frames import HEADER_BYTES
-from decentral.runtime.transport.gloo import create_gloo_device, describe_error, loopback_interface
 from decentral.runtime.transport.links import BrokenLinkError, FramePool
-from decentral.runtime.transport.shared_memory import SharedFramePool, SharedLink
+from decentral.runtime.transport.media.gloo import create_gloo_device, describe_error, loopback_interface
+from decentral.runtime.transport.media.shared_memory import SharedFramePool, SharedLink
 from tests.contract.ranks import WIRES, on_ranks
 
 pytestmark = pytest.mark.timeout(90)

@@ -11,7 +11,7 @@ from decentral.integrations.loop.distributed_checkpoint import CHECKPOINTED
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.step_guard import _HOOK
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport import small_vectors
+from decentral.runtime.transport.messaging import small_vectors
 
 
 @pytest.fixture(autouse=True)

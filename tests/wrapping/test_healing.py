@@ -12,7 +12,7 @@ from decentral.algorithms import TOKEN_METHODS
 from decentral.errors import ConfigError
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.liveness import Liveness
+from decentral.runtime.transport.survival.liveness import Liveness
 from tests.contract.ranks import on_ranks
 from tests.laws.methods import build_wrap_arguments
 from tests.wrapping.test_survival import SURVIVING

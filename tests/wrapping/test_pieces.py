@@ -10,7 +10,7 @@ from torch import Tensor
 from decentral.integrations.loop.session import Session
 from decentral.runtime import pieces
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.transport.exchanges import Exchanges
+from decentral.runtime.transport.messaging.exchanges import Exchanges
 from tests.wrapping.every_method import CASES, Loop, in_sessions
 from tests.wrapping.features import normalized
 

@@ -18,7 +18,7 @@ from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.run import simulate
 from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
-from decentral.runtime.transport import small_vectors
+from decentral.runtime.transport.messaging import small_vectors
 from tests.laws.methods import IN_REAL_SECONDS, NODES, build_settings, prepare_run
 from tests.wrapping.every_method import in_sessions
 from tests.wrapping.test_saved_state import write_and_read

@@ -38,7 +38,7 @@ from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
-from decentral.runtime.transport.devices import synchronize
+from decentral.runtime.transport.gpu.devices import synchronize
 from decentral.topology.topology import Topology
 
 WARMUP = 1

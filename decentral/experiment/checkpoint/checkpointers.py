@@ -11,8 +11,8 @@ from decentral.experiment.checkpoint.store import METRICS_FILE, CheckpointStore,
 from decentral.experiment.training.segments import SnapshotFunction
 from decentral.experiment.training.snapshot import Snapshot
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
-from decentral.runtime.transport.tree_messages import TreeMessages
+from decentral.runtime.transport.groups.tree_messages import TreeMessages
+from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointCoordinator, CheckpointRequest
 
 Entries = dict[str, ManifestEntry]
 

@@ -9,7 +9,7 @@ from decentral.experiment.checkpoint.survivors import SurvivorCheckpointer
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.tree_messages import TreeMessages
+from decentral.runtime.transport.groups.tree_messages import TreeMessages
 from decentral.topology.topology import Topology
 
 

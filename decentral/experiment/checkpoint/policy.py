@@ -12,7 +12,7 @@ from decentral.experiment.checkpoint.store import Manifest
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.training.snapshot import Snapshot
 from decentral.runtime.launch.process_settings import handle_signals
-from decentral.runtime.transport.checkpoint_coordinator import CheckpointRequest
+from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointRequest
 
 _SIGNALS = {signal.SIGUSR1: CheckpointRequest.SAVE, signal.SIGTERM: CheckpointRequest.STOP}
 

@@ -13,7 +13,7 @@ from decentral.experiment.training.snapshot import Snapshot
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 from decentral.runtime.pooling import pool
-from decentral.runtime.transport.checkpoint_coordinator import CheckpointRequest
+from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointRequest
 
 SIGNALS_APART_S = 1.0
 """Seconds within which a launcher's SIGTERM reaches all ranks; a checkpoint for a later one would lack the others."""

@@ -35,7 +35,7 @@ from decentral.runtime.launch.tls import check_tls
 from decentral.runtime.launch.transport_choice import check_transport_device, read_emulated_links
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
-from decentral.runtime.transport.devices import describe_unused_accelerator, resolve_device, select_device
+from decentral.runtime.transport.gpu.devices import describe_unused_accelerator, resolve_device, select_device
 
 if TYPE_CHECKING:
     from decentral.config.loading import LoadedExperiment

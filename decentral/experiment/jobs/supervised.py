@@ -46,7 +46,7 @@ from decentral.runtime.launch.tls import check_tls
 from decentral.runtime.launch.transport_choice import check_surviving_transport
 from decentral.runtime.planning.method_loading import can_return
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
-from decentral.runtime.transport.liveness import Liveness, are_all_linked, was_linked
+from decentral.runtime.transport.survival.liveness import Liveness, are_all_linked, was_linked
 
 
 def supervise_launched_rank(

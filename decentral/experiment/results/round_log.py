@@ -9,7 +9,7 @@ from time import time
 import numpy as np
 from numpy.typing import NDArray
 
-from decentral.runtime.transport.edges import LinkRecord
+from decentral.runtime.transport.survival.edges import LinkRecord
 
 FOLDER_VARIABLE = "DECENTRAL_ROUND_LOG"
 """Folder in which ranks log their rounds; they do not if it is not set."""

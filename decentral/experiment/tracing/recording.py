@@ -8,7 +8,7 @@ from pathlib import Path
 from decentral.experiment.tracing.files import write_rank_trace
 from decentral.runtime.launch.world import World
 from decentral.runtime.timeline import DEFAULT_ROUNDS, Timeline
-from decentral.runtime.transport.clock_offset import measure_clock_offset
+from decentral.runtime.transport.store.clock_offset import measure_clock_offset
 
 
 @dataclass(frozen=True)

@@ -25,8 +25,8 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
 from decentral.runtime.timeline import Timeline
 from decentral.runtime.transport.authentication import authenticate_group
-from decentral.runtime.transport.gloo import describe_connection_error
 from decentral.runtime.transport.links import BrokenLinkError
+from decentral.runtime.transport.media.gloo import describe_connection_error
 
 _UNUSED_PARAMETERS = "Expected to have finished reduction"
 

@@ -16,7 +16,7 @@ from decentral.interface.fused import warm_up
 from decentral.runtime.drivers.driver import Driver, Simulator
 from decentral.runtime.node import Node
 from decentral.runtime.simulator.surviving_rounds import SurvivingRoundSimulator
-from decentral.runtime.transport.devices import synchronize
+from decentral.runtime.transport.gpu.devices import synchronize
 
 EvaluateFunction = Callable[..., None]
 """Called for evaluations as measure(rounds completed, training seconds, models by node, losses by node), not on the

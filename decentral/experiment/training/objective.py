@@ -18,7 +18,7 @@ from decentral.interface.peer import Block, Computation, Layout, LossAndGradient
 from decentral.interface.sample_weights import MAX_PASS_SIZE
 from decentral.runtime.kept_buffers import copy_buffers, restore_buffers
 from decentral.runtime.parameter_views import ParameterViews
-from decentral.runtime.transport.devices import seed_generators
+from decentral.runtime.transport.gpu.devices import seed_generators
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
 
 

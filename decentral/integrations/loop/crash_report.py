@@ -19,8 +19,8 @@ from decentral.runtime.launch.roster import Roster
 from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.torchrun import JobOutcome, write_error_file
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.gloo import describe_connection_error
-from decentral.runtime.transport.liveness import Liveness
+from decentral.runtime.transport.media.gloo import describe_connection_error
+from decentral.runtime.transport.survival.liveness import Liveness
 
 LINGER_S = 5.0
 """Seconds that a rank waits with its end after it lost another, so that the launcher sees that one end first."""

@@ -18,7 +18,7 @@ from decentral.integrations.loop.step_loop import StepLoop
 from decentral.integrations.loop.user_optimizer import UserOptimizer
 from decentral.interface.double_precision import find_widest_dtype
 from decentral.runtime.handover import Stateful
-from decentral.runtime.transport.devices import is_capturing_graph
+from decentral.runtime.transport.gpu.devices import is_capturing_graph
 
 
 class GossipOptimizer(Optimizer):

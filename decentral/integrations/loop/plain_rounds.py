@@ -21,7 +21,7 @@ from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
 from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.transfer_watch import TransferWatch
+from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
 
 LONE_SKIP = (
     "only some ranks of ddp have skipped a pass, and step with the others' gradient; their models stay equal only if "

@@ -14,7 +14,7 @@ from decentral.integrations.loop.round_progress import RoundProgress
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.devices import count_devices, gpu_uuid
+from decentral.runtime.transport.gpu.devices import count_devices, gpu_uuid
 
 PROGRESS = (
     ("step", "take the same number of steps on every node"),

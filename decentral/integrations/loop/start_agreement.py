@@ -7,8 +7,8 @@ from typing import NamedTuple
 from decentral.errors import LostNeighborError
 from decentral.runtime.launch.step_counts import LOOK_S, StepCounts, poll
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.liveness import Liveness
-from decentral.runtime.transport.timed_store import is_copy
+from decentral.runtime.transport.store.timed_store import is_copy
+from decentral.runtime.transport.survival.liveness import Liveness
 
 STANDSTILL_S = 4.0
 """Seconds without a step of any other rank, after which a node of an asynchronous method expects no further vote."""

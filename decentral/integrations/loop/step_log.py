@@ -24,7 +24,7 @@ import torch
 from decentral.integrations.loop.printed_values import watch_output
 from decentral.runtime.launch.process_settings import count_cores
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.devices import CPU, synchronize
+from decentral.runtime.transport.gpu.devices import CPU, synchronize
 
 T = TypeVar("T")
 

@@ -44,7 +44,7 @@ from decentral.runtime.events import log_event
 from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.world import World
 from decentral.runtime.statistics import Statistics, build_statistics, read_statistics
-from decentral.runtime.transport.devices import is_capturing_graph
+from decentral.runtime.transport.gpu.devices import is_capturing_graph
 
 NOTICE_S = 5.0
 """Seconds that saving or loading may wait for other ranks before a line says so."""

@@ -16,9 +16,9 @@ from decentral.errors import ConfigError
 from decentral.interface.peer import Layout
 from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
 from decentral.runtime.stragglers import Straggler
-from decentral.runtime.transport import nccl
-from decentral.runtime.transport.collectives import GlooGroup
-from decentral.runtime.transport.gloo import GLOO_AT_ADDRESS
+from decentral.runtime.transport.groups.collectives import GlooGroup
+from decentral.runtime.transport.media import nccl
+from decentral.runtime.transport.media.gloo import GLOO_AT_ADDRESS
 
 WARM_UP = 2
 """First steps of PowerSGD that send whole gradients: torch needs two for error feedback."""

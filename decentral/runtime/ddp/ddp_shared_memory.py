@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.distributed import GradBucket  # type: ignore[attr-defined]
 
 from decentral.runtime.emulation.paced_groups import PacedGroup
-from decentral.runtime.transport.collectives import ProcessGroup
+from decentral.runtime.transport.groups.collectives import ProcessGroup
 from decentral.runtime.transport.links import BrokenLinkError
 
 

@@ -15,11 +15,11 @@ import torch
 from torch import Tensor
 
 from decentral.interface.peer import Arrival, Message, Poll, Receive
-from decentral.runtime.transport.channel import Channel
 from decentral.runtime.transport.links import BrokenLinkError
-from decentral.runtime.transport.messages import NodeMessages
-from decentral.runtime.transport.pushes import Pushes
-from decentral.runtime.transport.responses import Responses
+from decentral.runtime.transport.messaging.channel import Channel
+from decentral.runtime.transport.messaging.messages import NodeMessages
+from decentral.runtime.transport.messaging.pushes import Pushes
+from decentral.runtime.transport.messaging.responses import Responses
 
 MAX_SLOWDOWN = 100
 """How many times longer than this node another one may take for its steps before it counts as lost."""

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from decentral.interface.peer import AllReduce, Effect, Gradient, Payload
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
-from decentral.runtime.transport.liveness import Return
+from decentral.runtime.transport.survival.liveness import Return
 
 Step = Coroutine[Any, Any, Tensor]
 """A running step of a node; its result is the minibatch loss `()`."""

@@ -32,18 +32,18 @@ from decentral.interface.peer import (
 from decentral.runtime.drivers.asynchronous import MAX_SLOWDOWN, MessageReceiver, TerminationDetector, TimeOverError
 from decentral.runtime.drivers.driver import Driver, FinishedStep, Step, advance_step, mixed_communication_error
 from decentral.runtime.drivers.rank_collectives import BuildGroup, RankCollectives
-from decentral.runtime.transport.channel import Channel
-from decentral.runtime.transport.collectives import WorldGroup
 from decentral.runtime.transport.connect import Links
-from decentral.runtime.transport.exchanges import Exchanges
 from decentral.runtime.transport.frames import RunInfo
-from decentral.runtime.transport.liveness import Return
-from decentral.runtime.transport.messages import NodeMessages
+from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
+from decentral.runtime.transport.groups.collectives import WorldGroup
+from decentral.runtime.transport.messaging.channel import Channel
+from decentral.runtime.transport.messaging.exchanges import Exchanges
+from decentral.runtime.transport.messaging.messages import NodeMessages
+from decentral.runtime.transport.messaging.pushes import Pushes
+from decentral.runtime.transport.messaging.responses import Responses
 from decentral.runtime.transport.neighbors import Neighbors
-from decentral.runtime.transport.pushes import Pushes
-from decentral.runtime.transport.responses import Responses
-from decentral.runtime.transport.surviving_neighbors import SurvivingNeighbors
-from decentral.runtime.transport.transfer_watch import TransferWatch
+from decentral.runtime.transport.survival.liveness import Return
+from decentral.runtime.transport.survival.surviving_neighbors import SurvivingNeighbors
 
 
 class RankDriver(Driver):

@@ -13,14 +13,14 @@ from torch import Tensor
 from decentral.errors import ExcludedNodeError, LostMeetingError, LostNeighborError
 from decentral.interface.peer import AllReduce, Payload
 from decentral.runtime.drivers.driver import all_reduce_bytes, gather_bytes, resolve_members
-from decentral.runtime.transport.collectives import ProcessGroup, WorldGroup
 from decentral.runtime.transport.frames import RunInfo
-from decentral.runtime.transport.gather import Gathers
-from decentral.runtime.transport.graph_group import SkippedOperationError
+from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
+from decentral.runtime.transport.groups.collectives import ProcessGroup, WorldGroup
+from decentral.runtime.transport.groups.gather import Gathers
+from decentral.runtime.transport.groups.graph_group import SkippedOperationError
+from decentral.runtime.transport.groups.surviving_group import ExcludedRankError
 from decentral.runtime.transport.links import BrokenLinkError
-from decentral.runtime.transport.process_group_links import StreamGroup
-from decentral.runtime.transport.surviving_group import ExcludedRankError
-from decentral.runtime.transport.transfer_watch import TransferWatch
+from decentral.runtime.transport.media.process_group_links import StreamGroup
 
 T = TypeVar("T")
 

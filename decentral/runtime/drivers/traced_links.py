@@ -9,7 +9,7 @@ from decentral.runtime.timeline import Span, Timeline
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import HEADER_BYTES, Header
 from decentral.runtime.transport.links import Finish, Link, Wait
-from decentral.runtime.transport.mpi_windows import Window
+from decentral.runtime.transport.media.mpi_windows import Window
 
 
 def trace_links(links: Links, timeline: Timeline) -> Links:

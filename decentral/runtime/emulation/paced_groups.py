@@ -13,7 +13,7 @@ from torch import Tensor
 
 from decentral.runtime.emulation.paced_links import PacedLink, Pacer
 from decentral.runtime.simulator.all_reduces import compute_ring_s, compute_spread_s
-from decentral.runtime.transport.collectives import GlooGroup, WorldGroup
+from decentral.runtime.transport.groups.collectives import GlooGroup, WorldGroup
 from decentral.runtime.transport.links import NO_ANSWER, BrokenLinkError
 
 

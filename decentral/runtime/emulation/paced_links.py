@@ -18,8 +18,8 @@ from torch import Tensor
 
 from decentral.config.networks import LinkTable
 from decentral.runtime.simulator.lines import SimulatedLine
-from decentral.runtime.transport.gloo import GlooLink
 from decentral.runtime.transport.links import CLOSED, FOR_EVER_S, NO_ANSWER, BrokenLinkError, Finish, Link, Wait
+from decentral.runtime.transport.media.gloo import GlooLink
 
 T = TypeVar("T")
 

@@ -13,8 +13,8 @@ import torch
 import torch.distributed as dist
 
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.gloo import GLOO_AT_ADDRESS, create_gloo_device, create_gloo_group
-from decentral.runtime.transport.interfaces import list_interface_addresses
+from decentral.runtime.transport.media.gloo import GLOO_AT_ADDRESS, create_gloo_device, create_gloo_group
+from decentral.runtime.transport.media.interfaces import list_interface_addresses
 
 
 def choose_backends() -> str:

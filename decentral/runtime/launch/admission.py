@@ -13,8 +13,8 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import ConfigError, LostNeighborError
 from decentral.runtime.transport.authentication import SECRET_VARIABLE, read_secret
-from decentral.runtime.transport.signed_store import SignedStore, select_part
-from decentral.runtime.transport.timed_store import wait_for_keys
+from decentral.runtime.transport.store.signed_store import SignedStore, select_part
+from decentral.runtime.transport.store.timed_store import wait_for_keys
 
 _PART = "decentral/part"
 _HAS_SECRET, _REFUSALS = "decentral/has secret", "decentral/refusals"  # not signed; they only choose words for the user

@@ -17,7 +17,7 @@ from decentral.runtime.launch.mpi_library import is_in_python_environment, list_
 from decentral.runtime.launch.process_settings import count_cores
 from decentral.runtime.launch.rank_count import describe_separate_jobs, rank_variables
 from decentral.runtime.launch.subprocess_probe import ProbeResult, run_command, run_probe
-from decentral.runtime.transport.memory_files import find_sharing_obstacle
+from decentral.runtime.transport.media.memory_files import find_sharing_obstacle
 
 Verdict = Literal["ok", "missing", "broken"]
 MPI_EXTRA = "pip install 'decentral[mpi]'"

@@ -9,8 +9,8 @@ from typing import NoReturn
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import DecentralError, LostNeighborError
-from decentral.runtime.transport.liveness import Liveness
-from decentral.runtime.transport.transfer_watch import Explain
+from decentral.runtime.transport.gpu.transfer_watch import Explain
+from decentral.runtime.transport.survival.liveness import Liveness
 
 STORE_PATIENCE_S = 2.0
 """Seconds that a rank that has to end waits for the store, whose host may be the node that does not answer."""

@@ -20,9 +20,9 @@ from torch.distributed import distributed_c10d
 from decentral.errors import LostNeighborError
 from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.gloo import abort_gloo_group, describe_connection_error
-from decentral.runtime.transport.liveness import Liveness
-from decentral.runtime.transport.timed_store import resolve_future
+from decentral.runtime.transport.media.gloo import abort_gloo_group, describe_connection_error
+from decentral.runtime.transport.store.timed_store import resolve_future
+from decentral.runtime.transport.survival.liveness import Liveness
 
 Result = TypeVar("Result")
 BEAT_S = 0.25

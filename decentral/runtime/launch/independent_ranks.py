@@ -30,9 +30,9 @@ from decentral.runtime.launch.process_settings import collect_signals, use_envir
 from decentral.runtime.launch.roster import RENEW_EVERY_S, SILENT_S, Roster
 from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.torchrun import JobOutcome, explain_failures, forward_signal
-from decentral.runtime.transport.liveness import Liveness, are_all_linked, was_linked
-from decentral.runtime.transport.relinking import stop_calls
-from decentral.runtime.transport.timed_store import is_copy
+from decentral.runtime.transport.store.timed_store import is_copy
+from decentral.runtime.transport.survival.liveness import Liveness, are_all_linked, was_linked
+from decentral.runtime.transport.survival.relinking import stop_calls
 
 LOOK_EVERY_S = 0.05
 END_S = 30

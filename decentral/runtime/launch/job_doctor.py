@@ -22,8 +22,8 @@ from decentral.runtime.launch.doctor import Finding
 from decentral.runtime.launch.link_probes import ANSWER_S, Probe, choose_pairs, connect_both_ways
 from decentral.runtime.launch.process_settings import count_cores
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.clock_offset import measure_clock_offset
-from decentral.runtime.transport.gloo import describe_error
+from decentral.runtime.transport.media.gloo import describe_error
+from decentral.runtime.transport.store.clock_offset import measure_clock_offset
 from decentral.topology.edge_coloring import split_into_matchings
 
 MAX_CLOCK_DIFFERENCE_S = 1.0

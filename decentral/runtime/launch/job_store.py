@@ -27,8 +27,8 @@ from decentral.runtime.launch.stores import (
     locate_store,
 )
 from decentral.runtime.launch.transport_choice import init_mpi
-from decentral.runtime.transport.interfaces import find_route
-from decentral.runtime.transport.timed_store import CopiedStore, TimedStore, call_within
+from decentral.runtime.transport.media.interfaces import find_route
+from decentral.runtime.transport.store.timed_store import CopiedStore, TimedStore, call_within
 
 _ADDRESS_KEY = "decentral/job store"
 _OWN_VARIABLE, _ORIGINAL_VARIABLE = "DECENTRAL_OWN_STORE", "DECENTRAL_ORIGINAL_STORE"

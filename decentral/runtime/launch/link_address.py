@@ -10,8 +10,8 @@ from decentral.errors import LostNeighborError, MissingEnvironmentError
 from decentral.runtime.launch.detection import LaunchedRank
 from decentral.runtime.launch.meeting import Meeting, describe_interfaces, get_named_interface
 from decentral.runtime.launch.stores import ANSWER_S
-from decentral.runtime.transport.gloo import loopback_interface
-from decentral.runtime.transport.interfaces import (
+from decentral.runtime.transport.media.gloo import loopback_interface
+from decentral.runtime.transport.media.interfaces import (
     Route,
     find_interface,
     find_reachable,
@@ -20,7 +20,7 @@ from decentral.runtime.transport.interfaces import (
     list_outward_addresses,
     resolve_host,
 )
-from decentral.runtime.transport.liveness import was_linked
+from decentral.runtime.transport.survival.liveness import was_linked
 
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
 NCCL_FAMILY_VARIABLE = "NCCL_SOCKET_FAMILY"

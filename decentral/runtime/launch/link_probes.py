@@ -17,7 +17,7 @@ from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 from decentral.errors import LostNeighborError
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import authenticate_group
-from decentral.runtime.transport.gloo import create_gloo_group, describe_error
+from decentral.runtime.transport.media.gloo import create_gloo_group, describe_error
 from decentral.topology.auto.planner import Links
 from decentral.topology.edge_coloring import split_into_matchings
 

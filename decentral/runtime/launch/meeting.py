@@ -21,15 +21,15 @@ from decentral.runtime.launch.stores import (
     locate_store,
     select_only_address,
 )
-from decentral.runtime.transport.gloo import INTERFACE_VARIABLE
-from decentral.runtime.transport.interfaces import (
+from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE
+from decentral.runtime.transport.media.interfaces import (
     find_reachable,
     list_addresses,
     list_outward_addresses,
 )
-from decentral.runtime.transport.mpi_context import MPIContext
-from decentral.runtime.transport.signed_store import select_part
-from decentral.runtime.transport.timed_store import call_within
+from decentral.runtime.transport.media.mpi_context import MPIContext
+from decentral.runtime.transport.store.signed_store import select_part
+from decentral.runtime.transport.store.timed_store import call_within
 
 _MAX_ADDRESSES = 16
 MOST_CLIENTS = 16

@@ -3,7 +3,7 @@
 import torch
 
 from decentral.runtime.launch.detection import detect_launcher, is_rank
-from decentral.runtime.transport.devices import count_devices, resolve_device
+from decentral.runtime.transport.gpu.devices import count_devices, resolve_device
 
 
 def resolve_own_device(device: str) -> torch.device:

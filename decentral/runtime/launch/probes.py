@@ -35,7 +35,7 @@ def gloo_probe() -> Facts:
     import torch
     from torch.distributed import HashStore  # type: ignore[attr-defined]
 
-    from decentral.runtime.transport.gloo import create_gloo_device, create_gloo_group
+    from decentral.runtime.transport.media.gloo import create_gloo_device, create_gloo_group
 
     store, device = HashStore(), create_gloo_device(None, one_machine=True)
 

@@ -9,15 +9,19 @@ from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 from decentral.config import Transport
 from decentral.runtime.emulation.paced_groups import PacedGroup
 from decentral.runtime.emulation.paced_links import Pacer
-from decentral.runtime.transport import nccl
 from decentral.runtime.transport.authentication import authenticate_group
-from decentral.runtime.transport.collectives import GlooGroup, ProcessGroup, SelectedGroup, WorldGroup
 from decentral.runtime.transport.connect import MAIN_MEMORY, describe_memory, separate_hosts_error
-from decentral.runtime.transport.gloo import create_gloo_group
-from decentral.runtime.transport.mpi import MPIGroup
-from decentral.runtime.transport.mpi_context import MPIContext
-from decentral.runtime.transport.process_group_links import Backend, StreamGroup
-from decentral.runtime.transport.shared_memory_group import SeparateHostsError, SharedMemoryGroup, connect_host_group
+from decentral.runtime.transport.groups.collectives import GlooGroup, ProcessGroup, SelectedGroup, WorldGroup
+from decentral.runtime.transport.groups.shared_memory_group import (
+    SeparateHostsError,
+    SharedMemoryGroup,
+    connect_host_group,
+)
+from decentral.runtime.transport.media import nccl
+from decentral.runtime.transport.media.gloo import create_gloo_group
+from decentral.runtime.transport.media.mpi import MPIGroup
+from decentral.runtime.transport.media.mpi_context import MPIContext
+from decentral.runtime.transport.media.process_group_links import Backend, StreamGroup
 
 
 @dataclass(frozen=True)

@@ -23,7 +23,7 @@ from decentral.runtime.launch.rank_count import describe_separate_jobs
 from decentral.runtime.launch.roster import Roster
 from decentral.runtime.launch.torchrun import JobOutcome
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
-from decentral.runtime.transport.gloo import INTERFACE_VARIABLE, create_gloo_device
+from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE, create_gloo_device
 
 _LAUNCHERS = ("torchrun", "torch.distributed.run", "mpirun", "mpiexec", "srun")
 _SCRIPT_DIGEST = 0  # that with which `decentral.init` admits its ranks

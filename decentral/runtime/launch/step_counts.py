@@ -18,8 +18,8 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import LostNeighborError
 from decentral.runtime.events import log_event
-from decentral.runtime.transport.timed_store import raise_number, read_number
-from decentral.runtime.transport.transfer_watch import TransferWatch
+from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
+from decentral.runtime.transport.store.timed_store import raise_number, read_number
 
 LOOK_S = 0.25
 """Seconds that a round may wait before this rank looks for questions, and between two looks."""

@@ -9,13 +9,13 @@ from typing import NamedTuple
 
 from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
 
-from decentral.runtime.transport.interfaces import (
+from decentral.runtime.transport.media.interfaces import (
     find_route,
     list_interface_addresses,
     list_outward_addresses,
     resolve_host,
 )
-from decentral.runtime.transport.timed_store import call_within
+from decentral.runtime.transport.store.timed_store import call_within
 
 LOOPBACK = "127.0.0.1"
 ANSWER_S = 5.0

@@ -12,18 +12,18 @@ from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 from decentral.config import Transport
 from decentral.runtime.launch.first_fault import read_first_fault, write_first_fault
 from decentral.runtime.launch.job_store import RankStores
-from decentral.runtime.transport.activity import RESPONSE_S
-from decentral.runtime.transport.bridges import compute_bridge_weights
 from decentral.runtime.transport.connect import Connector, Links
-from decentral.runtime.transport.control_links import RankEdge
 from decentral.runtime.transport.frames import RunInfo
-from decentral.runtime.transport.liveness import Liveness, Recorder, announce_linked
-from decentral.runtime.transport.membership import Membership
-from decentral.runtime.transport.notices import Rumor
-from decentral.runtime.transport.readmission import Readmission
-from decentral.runtime.transport.relinking import Relinker
-from decentral.runtime.transport.surviving_group import SurvivingGroup
-from decentral.runtime.transport.surviving_neighbors import SurvivingNeighbors
+from decentral.runtime.transport.groups.surviving_group import SurvivingGroup
+from decentral.runtime.transport.survival.activity import RESPONSE_S
+from decentral.runtime.transport.survival.bridges import compute_bridge_weights
+from decentral.runtime.transport.survival.control_links import RankEdge
+from decentral.runtime.transport.survival.liveness import Liveness, Recorder, announce_linked
+from decentral.runtime.transport.survival.membership import Membership
+from decentral.runtime.transport.survival.notices import Rumor
+from decentral.runtime.transport.survival.readmission import Readmission
+from decentral.runtime.transport.survival.relinking import Relinker
+from decentral.runtime.transport.survival.surviving_neighbors import SurvivingNeighbors
 from decentral.topology.topology import Topology
 
 

@@ -5,7 +5,7 @@ import os
 import torch
 
 from decentral.errors import MissingEnvironmentError
-from decentral.runtime.transport.gloo import create_gloo_device
+from decentral.runtime.transport.media.gloo import create_gloo_device
 
 VARIABLE, TLS = "GLOO_DEVICE_TRANSPORT", "TCP_TLS"
 _UNSUPPORTED = "unsupported gloo device"

@@ -9,9 +9,9 @@ from decentral.config.networks import LinkTable
 from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.runtime.launch.detection import LaunchedRank
 from decentral.runtime.launch.mpi_library import select_mpi_library
-from decentral.runtime.transport import nccl
-from decentral.runtime.transport.mpi_context import MPIContext, select_interfaces
-from decentral.runtime.transport.process_group_links import Backend
+from decentral.runtime.transport.media import nccl
+from decentral.runtime.transport.media.mpi_context import MPIContext, select_interfaces
+from decentral.runtime.transport.media.process_group_links import Backend
 
 
 def check_surviving_transport(transport: Transport) -> None:

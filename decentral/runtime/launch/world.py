@@ -43,31 +43,31 @@ from decentral.runtime.launch.transport_choice import (
     read_emulated_links,
 )
 from decentral.runtime.timeline import Timeline
-from decentral.runtime.transport.collectives import WorldGroup
 from decentral.runtime.transport.connect import (
     Connector,
     Links,
     MakeLink,
 )
-from decentral.runtime.transport.devices import CPU, describe_device
 from decentral.runtime.transport.frames import RunInfo
-from decentral.runtime.transport.gloo import (
+from decentral.runtime.transport.gpu.devices import CPU, describe_device
+from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
+from decentral.runtime.transport.groups.collectives import WorldGroup
+from decentral.runtime.transport.groups.graph_group import GraphGroup
+from decentral.runtime.transport.groups.spanning_tree import choose_parents
+from decentral.runtime.transport.groups.surviving_group import SteppingGroup
+from decentral.runtime.transport.groups.tree_messages import TreeMessages
+from decentral.runtime.transport.links import Link
+from decentral.runtime.transport.media.gloo import (
     INTERFACE_VARIABLE,
     create_gloo_device,
     loopback_interface,
 )
-from decentral.runtime.transport.graph_group import GraphGroup
-from decentral.runtime.transport.links import Link
-from decentral.runtime.transport.liveness import Liveness, announce_linked, was_linked
-from decentral.runtime.transport.mpi import MPILink
-from decentral.runtime.transport.mpi_context import MPIContext
-from decentral.runtime.transport.notices import Rumor
-from decentral.runtime.transport.process_group_links import Backend
-from decentral.runtime.transport.signed_store import select_part
-from decentral.runtime.transport.spanning_tree import choose_parents
-from decentral.runtime.transport.surviving_group import SteppingGroup
-from decentral.runtime.transport.transfer_watch import TransferWatch
-from decentral.runtime.transport.tree_messages import TreeMessages
+from decentral.runtime.transport.media.mpi import MPILink
+from decentral.runtime.transport.media.mpi_context import MPIContext
+from decentral.runtime.transport.media.process_group_links import Backend
+from decentral.runtime.transport.store.signed_store import select_part
+from decentral.runtime.transport.survival.liveness import Liveness, announce_linked, was_linked
+from decentral.runtime.transport.survival.notices import Rumor
 from decentral.topology.edge_coloring import split_into_matchings
 from decentral.topology.topology import Topology
 

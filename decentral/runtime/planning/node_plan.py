@@ -25,8 +25,8 @@ from decentral.runtime.planning.graph_fit import fit_graph
 from decentral.runtime.planning.method_loading import bind_to_graph, check_optimizer, check_survival, count_vertices
 from decentral.runtime.planning.method_trial import try_method
 from decentral.runtime.timeline import Timeline
-from decentral.runtime.transport.devices import MAX_NCCL_LINKS, NCCL_LINK_BYTES
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
+from decentral.runtime.transport.gpu.devices import MAX_NCCL_LINKS, NCCL_LINK_BYTES
 from decentral.topology.mixing import Row
 from decentral.topology.schedule import CACHED_MATRICES
 from decentral.topology.topology import Topology

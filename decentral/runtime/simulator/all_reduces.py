@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from itertools import permutations
 from math import inf
 
-from decentral.runtime.transport.spanning_tree import TREE_PIECES
+from decentral.runtime.transport.groups.spanning_tree import TREE_PIECES
 
 TimeFunction = Callable[[int, int, float], float]
 """Computes the seconds that a message of so many bytes takes between two nodes, or over one node's line."""

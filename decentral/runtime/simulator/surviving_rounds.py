@@ -33,8 +33,8 @@ from decentral.runtime.simulator.durations import VirtualTime
 from decentral.runtime.simulator.event_queue import Event, Phase
 from decentral.runtime.simulator.packets import Packet
 from decentral.runtime.simulator.watchdog import describe_waiting
-from decentral.runtime.transport.edges import Edge
 from decentral.runtime.transport.payload_checks import check_alike
+from decentral.runtime.transport.survival.edges import Edge
 
 PENDING = object()
 """In place of the answer to an effect that has to wait for a neighbor."""

@@ -14,19 +14,19 @@ from typing import Any, NamedTuple
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.errors import DecentralError, LostNeighborError, MissingEnvironmentError
-from decentral.runtime.transport import shared_memory
 from decentral.runtime.transport.authentication import authenticate, read_secret
-from decentral.runtime.transport.gloo import GlooLink, GuardedGlooLink, describe_error
 from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
-from decentral.runtime.transport.process_group_links import Backend, ProcessGroupLink, StreamFramePool
-from decentral.runtime.transport.shared_memory import (
+from decentral.runtime.transport.media import shared_memory
+from decentral.runtime.transport.media.gloo import GlooLink, GuardedGlooLink, describe_error
+from decentral.runtime.transport.media.process_group_links import Backend, ProcessGroupLink, StreamFramePool
+from decentral.runtime.transport.media.shared_memory import (
     NO_DOMAIN,
     LocalListener,
     SharedFramePool,
     SharedLink,
     connect_locally,
 )
-from decentral.runtime.transport.timed_store import call_within
+from decentral.runtime.transport.store.timed_store import call_within
 
 _CONNECTING_AT_ONCE, _GRACE_S = 8, 2.0
 MAIN_MEMORY = "main memory"

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from torch import Tensor
 
 from decentral.interface.peer import Payload
-from decentral.runtime.transport.devices import allocate_frame
 from decentral.runtime.transport.frames import HEADER_BYTES, Header, check_header, payload_views, write_frame
-from decentral.runtime.transport.mpi_windows import Window
-from decentral.runtime.transport.transfer_watch import Transfer
+from decentral.runtime.transport.gpu.devices import allocate_frame
+from decentral.runtime.transport.gpu.transfer_watch import Transfer
+from decentral.runtime.transport.media.mpi_windows import Window
 
 NO_ANSWER = "no answer"
 CLOSED = "connection closed"

@@ -12,7 +12,7 @@ from decentral.interface.peer import Payload
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.links import NO_ANSWER, Finish, Link
-from decentral.runtime.transport.notices import ExchangeId
+from decentral.runtime.transport.survival.notices import ExchangeId
 
 
 class Operation(NamedTuple):

@@ -1,0 +1,1 @@
+"""What transfers need if the model is on an accelerator: streams, page-locked memory and deadlines."""

@@ -1,0 +1,135 @@
+"""Keeps the deadlines of transfers that a GPU performs after the host has gone on.
+
+A thread that waits for the GPU, as in `loss.item()`, also waits for the transfers before it, and cannot be interrupted.
+So another thread looks at the oldest unfinished transfer. Aborting that one would let the training thread go on with
+numbers that never arrived; the process ends instead.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from threading import Event, Thread
+from time import monotonic, sleep
+from typing import NamedTuple
+
+from rich.filesize import decimal
+
+from decentral.errors import LostNeighborError
+from decentral.runtime.transport.frames import RunInfo
+from decentral.runtime.transport.gpu.devices import allow_calls_during_capture
+from decentral.runtime.transport.gpu.streams import CommStream, StreamEvent
+
+LOOK_S = 0.1
+"""Seconds between two looks."""
+GRACE_S = 1.0
+"""Seconds beyond a deadline in which the training thread may begin to wait for the transfer itself."""
+CLOSING_S = 10.0
+"""Seconds in which a training thread that has given up waiting may report that, and close its links."""
+_NAP_S = 1e-4
+
+Explain = Callable[[LostNeighborError], LostNeighborError]
+"""Returns the error with what other ranks have stored of its cause."""
+EndProcess = Callable[[LostNeighborError, Explain], None]
+
+
+@dataclass(slots=True)
+class Transfer:
+    """A transfer on a stream.
+
+    Attributes:
+        done: the event behind it.
+        handled_until: the `monotonic()` until which the training thread keeps the deadline itself.
+    """
+
+    done: StreamEvent
+    handled_until: float = 0.0
+
+    def wait(self, timeout_s: float) -> bool:
+        """Wait on the host; return whether the transfer is done within `timeout_s` seconds."""
+        deadline = monotonic() + timeout_s
+        self.handled_until = deadline + CLOSING_S
+        while not self.done.query():
+            if monotonic() > deadline:
+                return False
+            sleep(_NAP_S)
+        self.handled_until = 0.0
+        return True
+
+
+class _Watched(NamedTuple):
+    transfer: Transfer
+    began: float
+    whom: str
+    round: int
+    kind: str
+    nbytes: int
+    transport: str
+
+
+class TransferWatch:
+    """The unfinished transfers of one node in one run, in the order of their stream.
+
+    Args:
+        stream: on which they run; None if the node has none.
+        end_process: called by the watching thread if a transfer is overdue.
+
+    Attributes:
+        waits_since: `monotonic()` since when the oldest unfinished transfer has been the oldest; None without one.
+        explain: is given to `end_process`.
+    """
+
+    def __init__(self, run: RunInfo, stream: CommStream | None = None, end_process: EndProcess | None = None) -> None:
+        self._run, self._stream, self._end_process = run, stream, end_process
+        self.waits_since: float | None = None
+        self.explain: Explain = lambda error: error
+        self._watched: deque[_Watched] = deque()
+        self._last_done = 0.0
+        self._is_closed = Event()
+        self._thread: Thread | None = None
+
+    def add(self, transfer: Transfer, whom: str, round: int, kind: str, nbytes: int, transport: str) -> None:
+        """Watch a transfer that has just begun; the other arguments describe it, such as `node 1` and `Post`."""
+        self._watched.append(_Watched(transfer, monotonic(), whom, round, kind, nbytes, transport))
+        if self._thread is None:
+            self._thread = Thread(target=self._watch, name="decentral transfers", daemon=True)
+            self._thread.start()
+
+    def add_computation(self, round: int, kind: str, nbytes: int, transport: str) -> None:
+        """Watch all that the computation has begun, for the collectives of torch that it waits for."""
+        if self._stream is not None:
+            with self._stream.activate():
+                self.add(Transfer(self._stream.record_event()), "all nodes", round, kind, nbytes, transport)
+
+    def _watch(self) -> None:
+        allow_calls_during_capture()
+        with suppress(RuntimeError):  # the GPU has failed, which the training thread learns from its next call
+            while not self._is_closed.wait(LOOK_S):
+                if (error := self._look()) is not None and self._end_process is not None:
+                    self._end_process(error, self.explain)
+                    return
+
+    def _look(self) -> LostNeighborError | None:
+        """Forget finished transfers; return an error if the oldest of the others is overdue."""
+        while self._watched and self._watched[0].transfer.done.query():
+            self._watched.popleft()
+            self._last_done = monotonic()
+        if not self._watched:
+            self.waits_since = None
+            return None
+        oldest, now = self._watched[0], monotonic()
+        self.waits_since = since = max(oldest.began, self._last_done)
+        handled_until = max(watched.transfer.handled_until for watched in self._watched.copy())
+        if now < max(since + self._run.allowed_s(oldest.nbytes) + GRACE_S, handled_until):
+            return None
+        return LostNeighborError(
+            f"node {self._run.node} waited {now - since:.1f} s for {oldest.whom} in round {oldest.round} "
+            f"({oldest.kind}, {decimal(oldest.nbytes)}, {oldest.transport})"
+        )
+
+    def close(self) -> None:
+        """Stop watching."""
+        self._is_closed.set()
+        if self._thread is not None:
+            self._thread.join(CLOSING_S)
+        self.waits_since = None

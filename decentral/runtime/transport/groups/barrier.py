@@ -1,0 +1,123 @@
+"""Barrier of ranks on one host, which count their arrivals in shared memory.
+
+A rank that arrives last wakes the others by an empty notification on a Unix socket. The others sleep after a short
+while, which leaves the cores to ranks that compute. The kernel closes the sockets of a process that ends, which wakes
+them too.
+"""
+
+import select
+import socket
+from collections.abc import Mapping
+from contextlib import suppress
+from threading import Lock
+from time import monotonic
+
+import numpy as np
+from torch import Tensor
+
+from decentral.runtime.transport.links import CLOSED, NO_ANSWER, BrokenLinkError
+from decentral.runtime.transport.media.active_waiting import wait_actively
+
+ROW_BYTES = 64
+"""Bytes that the barrier needs for each rank: a line of the processor's cache."""
+_LONGEST_SLEEP_S = 1.0
+_WAKE = b"\1"
+
+
+class Barrier:
+    """Barrier of some ranks.
+
+    Args:
+        rank: number of this rank.
+        connections: connected SEQPACKET Unix socket to each other rank.
+        memory: `(ranks * ROW_BYTES,)` uint8, zeros at first, which all ranks share.
+    """
+
+    def __init__(self, rank: int, connections: Mapping[int, socket.socket], memory: Tensor) -> None:
+        rows = memory.numpy().view(np.int64).reshape(len(connections) + 1, -1)
+        self._arrived, self._asleep, self._sizes = rows[:, 0], rows[:, 1], (rows[:, 2], rows[:, 3])
+        self._rank, self._number, self._fence = rank, 0, Lock()
+        self._connections = connections
+        self._by_file = {connection.fileno(): connection for connection in connections.values()}
+        self._poll = select.poll()
+        for file, connection in self._by_file.items():
+            connection.setblocking(False)
+            self._poll.register(file, select.POLLIN)
+
+    def wait(self, nbytes: int, deadline: float) -> None:
+        """Wait until all ranks have arrived; what they wrote before may then be read.
+
+        Args:
+            nbytes: bytes of the vector that the ranks work on, the same on all of them.
+            deadline: by `time.monotonic`.
+
+        Raises:
+            BrokenLinkError: a rank is gone, did not arrive in time, or works on a vector of another size.
+        """
+        self._number += 1
+        sizes = self._sizes[self._number % 2]  # a rank that is one barrier ahead writes the other ones
+        sizes[self._rank] = nbytes
+        self._order_memory()
+        self._arrived[self._rank] = self._number
+        self._order_memory()
+        if self._have_all_arrived():
+            self._wake_others()
+        elif not wait_actively(self._have_all_arrived):
+            self._sleep(deadline)
+        self._order_memory()
+        if (sizes != nbytes).any():
+            found = ", ".join(map(str, sizes.tolist()))
+            raise BrokenLinkError(f"ranks have vectors of {found} bytes; required: the same size on all ranks")
+
+    def _have_all_arrived(self) -> bool:
+        return bool(self._arrived.min() >= self._number)
+
+    def _order_memory(self) -> None:
+        """Let no write or read pass this line; on some processors, others would see them in another order."""
+        for _ in range(2):
+            with self._fence:
+                pass
+
+    def _wake_others(self) -> None:
+        for other, is_asleep in enumerate(self._asleep.tolist()):
+            if is_asleep:
+                with suppress(OSError):  # it has ended since, or has notifications left that will wake it
+                    self._connections[other].send(_WAKE)
+
+    def _sleep(self, deadline: float) -> None:
+        """Wait for a notification of the rank that arrives last."""
+        while not self._have_all_arrived():
+            self._asleep[self._rank] = 1
+            self._order_memory()
+            if not self._have_all_arrived():
+                self._wait_for_notification(deadline)
+            self._asleep[self._rank] = 0
+
+    def _wait_for_notification(self, deadline: float) -> None:
+        left_s = deadline - monotonic()
+        if left_s <= 0:
+            raise BrokenLinkError(NO_ANSWER)
+        woken = self._poll.poll(1e3 * min(left_s, _LONGEST_SLEEP_S))
+        ended = [file for file, _ in woken if not self._read_notification(self._by_file[file])]
+        if ended and not self._have_all_arrived():
+            raise BrokenLinkError(CLOSED)
+
+    @staticmethod
+    def _read_notification(connection: socket.socket) -> bool:
+        """Read what woke this rank; return False if the other rank has ended."""
+        while True:
+            try:
+                return bool(connection.recv(len(_WAKE)))
+            except ConnectionResetError:
+                continue  # raised once if the other rank ended before it read all
+            except BlockingIOError:
+                return True
+            except OSError:  # closed by another thread of this rank
+                return False
+
+    def close(self) -> None:
+        """Close the connections, which ends the waits of the other ranks, and of another thread of this one."""
+        for connection in self._connections.values():
+            with suppress(OSError):  # the other rank may be gone
+                connection.shutdown(socket.SHUT_RDWR)
+            connection.close()

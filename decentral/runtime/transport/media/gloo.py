@@ -1,0 +1,317 @@
+"""Links over TCP by gloo: a two-rank process group for each edge.
+
+A timeout in gloo closes every connection of its group; in a group of two that is this edge alone (measured with torch
+2.13). Receives are posted before sends, and those of exchanges a round ahead: this is 1.7 times faster on a slow link,
+where gloo's receive-ready notice would otherwise queue behind outgoing data. A direction is posted ahead only after its
+first message, so an unused one takes no memory.
+"""
+
+import os
+import re
+import socket
+import weakref
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, suppress
+from datetime import timedelta
+from functools import partial
+from time import monotonic
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed import ProcessGroupGloo, Store  # type: ignore[attr-defined]
+
+from decentral.errors import MissingEnvironmentError
+from decentral.runtime.transport.frame_bound import FrameBound
+from decentral.runtime.transport.links import (
+    CLOSED,
+    FOR_EVER_S,
+    NO_ANSWER,
+    BrokenLinkError,
+    Finish,
+    FramePool,
+    Link,
+    Wait,
+    WrongSizeError,
+)
+from decentral.runtime.transport.media.gloo_waits import INSTANT, ConnectionWatch
+
+_UNUSED_TAG, _ASIDE_TAG = 2**31 - 1, 2**31 - 2
+INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
+GLOO_AT_ADDRESS = "gloo_at_address"
+"""Backend of torch's own groups where gloo must listen at another address than its interface's first."""
+
+
+class GlooLink(Link):
+    """One edge as a two-rank gloo group.
+
+    Args:
+        store: store in which the two ends find each other, under a prefix for this edge and epoch.
+        end: 0 at the lower-numbered node, 1 at the other.
+        device: gloo device to listen on.
+        timeout_s: seconds to connect.
+        largest: bytes of the receives that are posted ahead, until a frame needs more; 0 to post none ahead.
+        pinned: whether the node copies received frames to a GPU.
+    """
+
+    name = "gloo"
+
+    def __init__(
+        self, store: Store, end: int, device: Any, timeout_s: float, largest: int = 0, pinned: bool = False
+    ) -> None:
+        self._other = 1 - end
+        self._group: Any = create_gloo_group(store, end, 2, device, timeout_s)
+        self._watch = ConnectionWatch(partial(_receive_nothing, self._group, self._other))
+        # Also at exit: a thread that wakes in gloo while Python ends would abort the process.
+        self._stop_watching = weakref.finalize(self, self._watch.stop)
+        self._incoming, self._outgoing, self._posts_ahead = FrameBound(largest), FrameBound(largest), largest > 0
+        self._ahead: deque[tuple[Tensor, Any]] = deque()  # receives posted before their exchange
+        self._outgrown: list[tuple[Tensor, Any]] = []  # posted for smaller frames; gloo cannot cancel them
+        self._buffers = FramePool(pinned)
+        self._in_use: dict[int, Tensor] = {}  # buffers of the frames in use, by address
+        self._posted: deque[tuple[Tensor, Any]] = deque()  # receives of messages
+        self._depth, self._message_bound = 1, 0  # how many of them; their bytes, if the link is deepened
+
+    def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  gloo has threads of its own
+        if self._incoming.fit(incoming):
+            self._outgrown += self._ahead
+            self._ahead.clear()
+        transfers, buffer = [], None
+        with LinkErrors():
+            if incoming:
+                buffer, receive = (
+                    self._ahead.popleft() if self._ahead else self._receive(incoming, self._incoming.nbytes)
+                )
+                transfers.append(receive)
+            if outgoing is not None:
+                self._outgoing.fit(outgoing.numel())
+                tag = _choose_tag(self._outgoing.nbytes or outgoing.numel())
+                transfers.append(self._group.send([outgoing], self._other, tag))
+        return partial(self._finish, transfers, buffer, incoming)
+
+    def _receive(self, size: int, bound: int = 0) -> tuple[Tensor, Any]:
+        # A message longer than its buffer would end the process, so the tag is the buffer's size.
+        buffer = self._buffers.acquire(max(size, bound))
+        return buffer, self._group.recv([buffer], self._other, _choose_tag(bound or size))
+
+    def deepen(self, size: int, depth: int) -> None:
+        # A send never waits for its receive, so the receives need only cover the usual traffic of a round trip.
+        self._depth, self._message_bound = depth - depth // 3, size
+
+    def send(self, frame: Tensor) -> Wait:
+        group = self._get_group()
+        with LinkErrors():
+            return partial(self._wait, group.send([frame], self._other, _choose_tag(self._message_bound)))
+
+    def receive(self, size: int) -> Tensor:
+        self._posts_ahead = False  # reader threads post each receive themselves
+        posted = self._posted
+        group = self._get_group()
+        with LinkErrors():
+            while len(posted) < self._depth:
+                buffer = self._buffers.acquire(size)
+                posted.append((buffer, group.recv([buffer], self._other, _choose_tag(self._message_bound))))
+        buffer, receive = posted.popleft()
+        self._wait(receive, FOR_EVER_S)
+        self._in_use[buffer.data_ptr()] = buffer
+        return buffer
+
+    def send_aside(self, numbers: Tensor) -> Wait:
+        """Begin to send numbers that are no frame; the neighbor calls `receive_aside` for as many."""
+        group = self._get_group()
+        with LinkErrors():
+            return partial(self._wait, group.send([numbers], self._other, _ASIDE_TAG))
+
+    def receive_aside(self, numbers: Tensor) -> Wait:
+        """Begin to receive the next of those."""
+        group = self._get_group()
+        with LinkErrors():
+            return partial(self._wait, group.recv([numbers], self._other, _ASIDE_TAG))
+
+    def _get_group(self) -> Any:
+        if (group := self._group) is None:
+            raise BrokenLinkError(CLOSED)
+        return group
+
+    def _wait(self, transfer: Any, timeout_s: float) -> None:
+        with LinkErrors():
+            self._watch.wait(transfer, timeout_s)
+
+    def _finish(self, transfers: Sequence[Any], buffer: Tensor | None, size: int, timeout_s: float) -> Tensor | None:
+        deadline = monotonic() + timeout_s
+        for transfer in transfers:
+            self._wait(transfer, max(deadline - monotonic(), 0.001))
+        if buffer is None:
+            return None
+        self._in_use[buffer.data_ptr()] = buffer
+        return buffer[:size]
+
+    def release(self, frame: Tensor) -> None:
+        self._buffers.release(self._in_use.pop(frame.data_ptr()))
+        if self._posts_ahead and self._group is not None:
+            with suppress(RuntimeError):  # the neighbor is gone; the next transfer raises
+                self._ahead.append(self._receive(0, self._incoming.nbytes))
+
+    def close(self) -> None:
+        self._group = None
+        self._stop_watching()
+        self._ahead.clear()  # a posted receive keeps the connection open
+        self._outgrown.clear()
+        self._posted = deque()  # a new one, since a reader may be at the old one
+
+
+class GuardedGlooLink(GlooLink):
+    """A link of a run that survives failures: no frame can end the receiving process, and closing ends all waits.
+
+    Each frame follows its size, and has that size as its tag. So it can only meet a buffer into which it fits. On a
+    deepened link, whose receives are posted ahead, the tag is the bound that the sender keeps, to the same effect.
+    """
+
+    def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002
+        self._posts_ahead = False  # receives cannot be posted ahead
+        announced, transfers, buffer = None, [], None
+        group = self._get_group()
+        with LinkErrors():
+            if incoming:
+                announced, buffer = self._receive_size(group), self._buffers.acquire(incoming)
+                transfers.append(group.recv([buffer], self._other, _choose_tag(incoming)))
+            if outgoing is not None:
+                transfers += self._send_with_size(group, outgoing)
+
+        def finish(timeout_s: float) -> Tensor | None:
+            deadline = monotonic() + timeout_s
+            if announced is not None and (size := announced(timeout_s)) != incoming:
+                raise WrongSizeError(size, incoming)
+            return self._finish(transfers, buffer, incoming, deadline - monotonic())
+
+        return finish
+
+    def send(self, frame: Tensor) -> Wait:
+        if self._message_bound:
+            return super().send(frame)
+        group = self._get_group()
+        with LinkErrors():
+            transfers = self._send_with_size(group, frame)
+
+        def wait(timeout_s: float) -> None:
+            self._finish(transfers, None, 0, timeout_s)
+
+        return wait
+
+    def receive(self, size: int) -> Tensor:
+        if self._message_bound:
+            return super().receive(size)
+        self._posts_ahead = False
+        group = self._get_group()
+        with LinkErrors():
+            if not 0 < (found := self._receive_size(group)(FOR_EVER_S)) <= size:
+                raise WrongSizeError(found, size)
+            buffer = self._buffers.acquire(found)
+            self._finish([group.recv([buffer], self._other, _choose_tag(found))], buffer, found, FOR_EVER_S)
+        return buffer
+
+    def _send_with_size(self, group: Any, frame: Tensor) -> list[Any]:
+        size = frame.numel()
+        return [group.send([torch.tensor([size])], self._other, 0), group.send([frame], self._other, _choose_tag(size))]
+
+    def _receive_size(self, group: Any) -> Callable[[float], int]:
+        size = torch.zeros(1, dtype=torch.int64)
+        transfer = group.recv([size], self._other, 0)
+
+        def wait(timeout_s: float) -> int:
+            self._wait(transfer, max(timeout_s, 0.001))
+            return int(size)
+
+        return wait
+
+    def close(self) -> None:
+        group, self._group = self._group, None
+        if group is not None:
+            abort_gloo_group(group)
+            self._stop_watching()
+        self._posted = deque()
+
+
+def _choose_tag(size: int) -> int:
+    return 1 + size % (_ASIDE_TAG - 1) if size else 0
+
+
+def abort_gloo_group(group: Any) -> None:
+    """Close the connections of a group, which gloo does only after a timeout."""
+    for rank in {*range(group.size())} - {group.rank()}:
+        with suppress(RuntimeError):
+            _receive_nothing(group, rank).wait(INSTANT)
+
+
+def _receive_nothing(group: Any, rank: int) -> Any:
+    return group.recv([torch.zeros(1, device="cpu")], rank, _UNUSED_TAG)
+
+
+def create_gloo_group(store: Store, rank: int, size: int, device: Any, timeout_s: float) -> Any:
+    """Create a gloo process group outside torch's global registry."""
+    options = ProcessGroupGloo._Options()  # type: ignore[attr-defined]
+    options._timeout = timedelta(seconds=timeout_s)
+    options._devices = [device]
+    return ProcessGroupGloo(store, rank, size, options)
+
+
+def create_gloo_device(interface: str | None, one_machine: bool, address: str = "") -> Any:
+    """Create the device that gloo listens on: `interface`, loopback on one machine, or where the host's name leads.
+
+    Args:
+        address: one of the interface's addresses; by default its first.
+
+    Raises:
+        MissingEnvironmentError: no such interface.
+    """
+    if address:
+        return ProcessGroupGloo.create_device(hostname=address)
+    interface = interface or os.environ.get(INTERFACE_VARIABLE, "").split(",")[0] or None
+    if interface is not None:
+        known = [name for _, name in socket.if_nameindex()]
+        if interface not in known:
+            raise MissingEnvironmentError(f"no network interface {interface!r}; this machine has {', '.join(known)}")
+        return ProcessGroupGloo.create_device(interface=interface)
+    if one_machine:
+        return ProcessGroupGloo.create_device(hostname="127.0.0.1")
+    return ProcessGroupGloo.create_default_device()
+
+
+def loopback_interface() -> str | None:
+    """Return the name of this machine's loopback interface, or None."""
+    return next((name for _, name in socket.if_nameindex() if name.startswith("lo")), None)
+
+
+class LinkErrors(AbstractContextManager[None]):
+    """Context in which torch's errors are raised as those of a link, in a few words."""
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, RuntimeError):
+            raise BrokenLinkError(describe_error(error)) from error
+
+
+def describe_error(error: Exception) -> str:
+    """Describe an error of gloo in a few words."""
+    return describe_connection_error(error) or str(error).splitlines()[0][:120]
+
+
+def describe_connection_error(error: Exception) -> str | None:
+    """Describe in a few words how a connection failed; return None for other errors."""
+    if wrapped := re.search(f"{BrokenLinkError.__name__}: (.+)", str(error)):  # torch keeps the text of a hook's error
+        return wrapped[1]
+    return next((description for pattern, description in _SIGNS.items() if pattern in str(error)), None)
+
+
+_SIGNS = {
+    "Timed out waiting": NO_ANSWER,
+    "Application timeout": NO_ANSWER,
+    "timed out": NO_ANSWER,
+    "Timeout": NO_ANSWER,
+    "Wait timeout": NO_ANSWER,
+    "wait timeout": NO_ANSWER,
+    "Connection closed by peer": CLOSED,
+    "Connection reset by peer": CLOSED,
+    "Connection refused": "connection refused",
+    "Broken pipe": CLOSED,
+}

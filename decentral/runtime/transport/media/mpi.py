@@ -1,0 +1,241 @@
+"""Links and collectives by MPI: persistent requests over NumPy views of the frames' memory, which are reused."""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from decentral.runtime.transport.frame_bound import FrameBound
+from decentral.runtime.transport.groups.collectives import WorldGroup
+from decentral.runtime.transport.links import BrokenLinkError, Finish, Link, Wait
+from decentral.runtime.transport.media.mpi_context import MOST_COUNT, MPIContext, describe_bytes, load_mpi
+from decentral.runtime.transport.media.mpi_windows import Window
+
+_UNSENT: list["MPILink"] = []
+"""Closed links whose memory must be kept."""
+_TAG_STRIDE = 1 << 12
+"""Distance between the tags of one run, which has one for each size of its receives."""
+
+
+class _Receive(NamedTuple):
+    buffer: Tensor
+    request: Any
+    tag: int
+
+
+class _CloseNotices:
+    """Tells each end of a link when the other has closed it, and after which exchange.
+
+    MPI has no connection that closes, and a rank that has ended waits in MPI_Finalize for all others. Messages and
+    pushes have close frames of their own.
+    """
+
+    def __init__(self, comm: Any, neighbor: int, tag: int) -> None:
+        # Never freed: the neighbor's notice may arrive in MPI_Finalize, when Python's memory is gone.
+        self._own, self._neighbors = (memoryview(load_mpi().Alloc_mem(8)).cast("q") for _ in range(2))
+        self._send = partial(comm.Isend, self._own, neighbor, tag)
+        self._arrival = comm.Irecv(self._neighbors, neighbor, tag)
+        self._is_closed = False
+
+    def is_dropped(self, exchange: int) -> bool:
+        """Return True if an end has closed the link, and the neighbor has not finished this exchange or a later one."""
+        return self._is_closed or (bool(self._arrival.Test()) and self._neighbors[0] < exchange)
+
+    def close(self, last_finished: int) -> None:
+        """Send this end's notice, once."""
+        if not self._is_closed:
+            self._is_closed, self._own[0] = True, last_finished
+            for request in filter(None, (self._send(), self._arrival)):
+                request.Free()  # MPI completes it all the same
+
+
+class MPILink(Link):
+    """One edge by MPI's point-to-point messages.
+
+    Args:
+        neighbor: number of the neighbor, which is its rank.
+        tag: tag of this run's messages.
+        largest: bytes of the receives that are posted ahead, until a frame needs more; 0 to post none ahead.
+        window: window for pushes; None to send them as messages.
+    """
+
+    name = "MPI"
+    needs_polling = True
+
+    def __init__(
+        self, mpi_context: MPIContext, neighbor: int, tag: int, largest: int = 0, window: Window | None = None
+    ) -> None:
+        self._window = window
+        self._context, self._neighbor, self._tag = mpi_context, neighbor, tag
+        self._incoming, self._outgoing = FrameBound(largest), FrameBound(largest)
+        self._is_bounded = largest > 0
+        self._size_tags = (mpi_context.largest_tag // _TAG_STRIDE - 2) | 1  # odd, since frames are aligned
+        self._sends: dict[tuple[int, int], Any] = {}  # by the frame's address and tag
+        self._puts: dict[int, Any] = {}  # by the frame's address
+        self._receives: dict[int, _Receive] = {}  # by the buffer's address
+        self._free: dict[tuple[int, int], list[int]] = {}  # by size and tag, buffers that nothing is received into
+        self._ahead: deque[int] = deque()  # buffers posted before their exchange began
+        self._active: set[int] = set()  # buffers that MPI may write to
+        self._posted: deque[int] = deque()  # buffers that wait for messages
+        self._depth = 1  # how many of them
+        self._last_started = self._last_finished = 0  # exchanges, counted from 1
+        self._notices = _CloseNotices(mpi_context.close_comm, neighbor, tag)
+
+    def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
+        requests, address = [], None
+        if self._incoming.fit(incoming):
+            self._ahead.clear()  # they stay active until the link is closed
+        with self._context.translate_errors():
+            if incoming:
+                address = self._ahead.popleft() if self._ahead else self._receive_frame(incoming)
+                requests.append(self._receives[address].request)
+            if outgoing is not None:
+                self._outgoing.fit(outgoing.numel())
+                requests.append(self._send(outgoing, self._choose_tag(self._outgoing, outgoing.numel())))
+        if overlapped:
+            self._context.overlap(+1)
+        self._last_started += 1
+        return partial(self._finish, self._last_started, requests, address, incoming, overlapped)
+
+    def deepen(self, size: int, depth: int) -> None:  # noqa: ARG002
+        self._depth = depth
+
+    def send(self, frame: Tensor) -> Wait:
+        with self._context.translate_errors():
+            request = self._send(frame, self._tag)
+        self._context.overlap(+1)
+        return partial(self._wait_until_sent, request)
+
+    def _wait_until_sent(self, request: Any, timeout_s: float) -> None:
+        self._context.overlap(-1)
+        self._context.wait([request], timeout_s)
+
+    @property
+    def supports_pushes(self) -> bool:
+        return self._context.is_thread_safe()
+
+    def window(self, size: int) -> Window | None:
+        return self._window if self._window is not None and size <= self._window.largest else None
+
+    def start_send(self, frame: Tensor) -> None:
+        address = frame.data_ptr()
+        with self._context.translate_errors():
+            if address not in self._puts:
+                # Synchronous, so that frames for a neighbor that accepts none do not pile up in MPI's own memory.
+                self._puts[address] = self._context.comm.Ssend_init(describe_bytes(frame), self._neighbor, self._tag)
+            self._puts[address].Start()
+
+    def is_sent(self, frame: Tensor) -> bool:
+        with self._context.translate_errors():
+            return bool(self._puts[frame.data_ptr()].Test())
+
+    def poll(self, size: int) -> Tensor | None:
+        self._incoming = FrameBound(0)  # messages are received one by one
+        with self._context.translate_errors():
+            while len(self._posted) < self._depth:
+                self._posted.append(self._receive(size, self._tag))
+            buffer, request, _ = self._receives[self._posted[0]]
+            if not request.Test():
+                return None
+        self._active.discard(self._posted.popleft())
+        return buffer
+
+    def _choose_tag(self, bound: FrameBound, size: int) -> int:
+        # Open MPI writes a long message beyond the end of a short buffer, so frames of other sizes have other tags.
+        return self._tag + (bound.growths if self._is_bounded else 1 + size % self._size_tags) * _TAG_STRIDE
+
+    def _send(self, frame: Tensor, tag: int) -> Any:
+        key = frame.data_ptr(), tag
+        if key not in self._sends:
+            self._sends[key] = self._context.comm.Send_init(describe_bytes(frame), self._neighbor, tag)
+        self._sends[key].Start()
+        return self._sends[key]
+
+    def _receive_frame(self, size: int) -> int:
+        return self._receive(max(size, self._incoming.nbytes), self._choose_tag(self._incoming, size))
+
+    def _receive(self, size: int, tag: int) -> int:
+        free = self._free.setdefault((size, tag), [])
+        if not free:
+            buffer = torch.zeros(size, dtype=torch.uint8)
+            request = self._context.comm.Recv_init(describe_bytes(buffer), self._neighbor, tag)
+            self._receives[buffer.data_ptr()] = _Receive(buffer, request, tag)
+            free.append(buffer.data_ptr())
+        address = free.pop()
+        self._receives[address].request.Start()
+        self._active.add(address)
+        return address
+
+    def _finish(
+        self, exchange: int, requests: Sequence[Any], address: int | None, size: int, overlapped: bool, timeout_s: float
+    ) -> Tensor | None:
+        if overlapped:
+            self._context.overlap(-1)
+        self._context.wait(requests, timeout_s, partial(self._notices.is_dropped, exchange))
+        self._last_finished = max(self._last_finished, exchange)
+        if address is None:
+            return None
+        self._active.discard(address)
+        return self._receives[address].buffer[:size]
+
+    def release(self, frame: Tensor) -> None:
+        address = frame.data_ptr()
+        buffer, _, tag = self._receives[address]
+        self._free[buffer.numel(), tag].append(address)
+        if self._incoming.nbytes:
+            self._ahead.append(self._receive_frame(self._incoming.nbytes))
+
+    def close(self) -> None:
+        with suppress(BrokenLinkError), self._context.translate_errors():  # the neighbor may be gone
+            for address in self._active:
+                request = self._receives[address].request
+                request.Cancel()
+                request.Wait()
+            if not all(request.Test() for request in (*self._sends.values(), *self._puts.values())):
+                _UNSENT.append(self)  # MPI may still read these frames, if a neighbor ended before it received them
+            self._notices.close(self._last_finished)
+        self._receives.clear()
+        self._active.clear()  # a link may be closed twice
+
+
+class MPIGroup(WorldGroup):
+    """All ranks, or some, by MPI's nonblocking collectives.
+
+    Args:
+        ranks: ascending ranks, all of which create this group at about the same time; None for all.
+    """
+
+    name = "MPI"
+
+    def __init__(self, mpi_context: MPIContext, ranks: Sequence[int] | None = None) -> None:
+        self._context = mpi_context
+        self._own = None if ranks is None else mpi_context.create_communicator(ranks)
+        self._comm = self._own or mpi_context.comm
+
+    def all_reduce(self, x: Tensor, timeout_s: float) -> None:
+        for part in torch.split(x.view(-1), MOST_COUNT) if x.numel() > MOST_COUNT else (x,):
+            self._perform(partial(self._comm.Iallreduce, load_mpi().IN_PLACE, part.numpy()), timeout_s)
+
+    def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
+        rows = own.new_empty((self._comm.size, *own.shape)) if out is None else out
+        self._perform(partial(self._comm.Iallgather, describe_bytes(own), describe_bytes(rows, len(rows))), timeout_s)
+        return rows
+
+    def broadcast(self, x: Tensor, timeout_s: float) -> None:
+        self._perform(partial(self._comm.Ibcast, describe_bytes(x)), timeout_s)
+
+    def _perform(self, begin: Callable[[], Any], timeout_s: float) -> None:
+        with self._context.translate_errors():
+            request = begin()
+        self._context.wait([request], timeout_s)
+
+    def close(self) -> None:
+        """Free the communicator, if the group has its own."""
+        if self._own is not None:
+            with suppress(BrokenLinkError), self._context.translate_errors():
+                self._own.Free()
+            self._own = None

@@ -1,0 +1,49 @@
+"""NCCL, for links between GPUs that no two ranks share.
+
+Not every build of torch has NCCL, so nothing of it is imported before a function here is called.
+"""
+
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed import Store  # type: ignore[attr-defined]
+
+from decentral.runtime.launch.process_settings import use_environment
+from decentral.runtime.transport.gpu.devices import gpu_uuid
+from decentral.runtime.transport.gpu.streams import CommStream
+from decentral.runtime.transport.media.process_group_links import Backend
+
+NAME = "NCCL"
+WATCHDOG_FACTOR = 4
+"""Timeout of torch's own watchdog, as a multiple of ours."""
+MAX_BLOCKS = 8
+"""Thread blocks of one transfer, which take the GPU's processors from the computation while they wait."""
+
+
+def is_available(device: torch.device) -> bool:
+    """Return True if torch has NCCL and this process computes on a GPU."""
+    return device.type == "cuda" and dist.is_nccl_available()
+
+
+def build_backend(device: torch.device, timeout_s: float) -> Backend:
+    """Return the backend for process group links on this process's GPU."""
+
+    def make(store: Store, rank: int, size: int, connect_s: float) -> Any:
+        return create_nccl_group(store, rank, size, device, max(connect_s, WATCHDOG_FACTOR * timeout_s))
+
+    return Backend(NAME, make, CommStream(device), gpu_uuid(device))
+
+
+def create_nccl_group(store: Store, rank: int, size: int, device: torch.device, timeout_s: float) -> Any:
+    """Create an NCCL process group outside torch's global registry, and its communicator."""
+    backend = dist.ProcessGroupNCCL
+    options = backend.Options(is_high_priority_stream=True)
+    options._timeout = timedelta(seconds=timeout_s)
+    options.config.max_ctas = MAX_BLOCKS
+    # Else torch's watchdog ends the process by SIGABRT after an error, and the message is lost.
+    with use_environment({"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}):  # read when the group is created
+        group = backend(store, rank, size, options)
+    group.eager_connect_single_device(device)
+    return group

@@ -1,0 +1,393 @@
+"""Links between neighbors on one host: a frame is written once, and every neighbor reads it in place.
+
+A node keeps its outgoing frames in slots, each an anonymous shared memory file of its own (memfd). Only a notification
+of a few bytes passes over an edge, on a Unix socket: it names the filled slot, and the first one for a slot brings its
+file descriptor. An end that sends no frame in an exchange sends an empty notification, so that neither gets more than
+one exchange ahead of the other, whose memory then stays bounded. The kernel wakes the waiting end, closes the socket of
+a process that ends, and frees memory that no process uses: nothing is left behind, even if a process is killed.
+"""
+
+import os
+import secrets
+import socket
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from select import POLLIN, poll
+from struct import Struct
+from threading import Lock
+from time import monotonic
+from uuid import uuid4
+
+from torch import Tensor
+
+from decentral.errors import ConfigError
+from decentral.interface.peer import Payload
+from decentral.runtime.transport.frames import HEADER_BYTES, Header, check_header, copy_payload, padded_size
+from decentral.runtime.transport.links import (
+    CLOSED,
+    NO_ANSWER,
+    BrokenLinkError,
+    Finish,
+    FramePool,
+    Link,
+    WrongSizeError,
+)
+from decentral.runtime.transport.media.active_waiting import wait_actively
+from decentral.runtime.transport.media.memory_files import find_sharing_obstacle
+from decentral.runtime.transport.media.shared_slots import REMOVED, MappedSlot, OwnSlot
+
+_NOTIFICATION = Struct("<IIQ")  # slot, the reader's flag, bytes of the frame
+_EMPTY_NOTIFICATION = _NOTIFICATION.pack(0, 0, 0)
+_NOTIFICATION_SPACE = 1024  # of a socket's buffer, at most; a send waits if that is full
+_FILE = Struct("i")
+_FILE_SPACE = socket.CMSG_LEN(_FILE.size)
+_NO_WAIT = int(socket.MSG_DONTWAIT)
+_LONGEST_POLL_S = 2e6  # milliseconds must fit 31 bits
+_ACCEPT_SLICE_S = 0.1  # after which a listener asks whether it is still to wait
+_KEPT = 4
+"""Pushed frames that a neighbor may keep: one that it reads, one unread, and two in flight."""
+_HELLO = Struct("<16sI")  # the secret, the caller's node
+_CREDENTIALS = Struct("iII")  # process, user, group
+NO_DOMAIN = "-"
+"""What a process that cannot share memory tells the others, in place of its domain and its listener's address."""
+
+
+def memory_domain() -> str | None:
+    """Return a text that two processes share exactly if they can be linked by shared memory; None if this one cannot.
+
+    They need one kernel, one network namespace (for the sockets' names), and one user.
+    """
+    if find_sharing_obstacle() is not None:
+        return None
+    try:
+        with open("/proc/sys/kernel/random/boot_id") as boot:
+            return f"{boot.read().strip()}/{os.stat('/proc/self/ns/net').st_ino}/{os.getuid()}"
+    except OSError:
+        return None
+
+
+class SharedFramePool(FramePool):
+    """Outgoing frames of a node, in slots that its neighbors map; /proc/PID/maps shows their memory files by `name`."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._created, self._lock = 0, Lock()  # a returning neighbor is answered by another thread
+        self._readers: set[int] = set()
+        self._slots: list[OwnSlot] = []
+        self._by_address: dict[int, OwnSlot] = {}
+
+    def add_reader(self) -> int:
+        """Return the index of a new link's flag in the slots."""
+        with self._lock:
+            reader = next(index for index in range(REMOVED) if index not in self._readers)
+            self._readers.add(reader)
+            return reader
+
+    def acquire(self, size: int) -> Tensor:
+        return self.take_slot(size).frame
+
+    def acquire_payload(self, header: Header, like: Payload) -> Payload:
+        """Acquire a frame for a message with this header, and return the memory of its payload."""
+        return self.take_slot(header.frame_bytes).view_payload(header, like)
+
+    def take_slot(self, size: int) -> OwnSlot:
+        """Return a slot for a frame of `size` bytes, which nobody reads any more."""
+        with self._lock:
+            for slot in self._slots:
+                if slot.size == size and slot.is_free:
+                    slot.take()
+                    return slot
+            slot = OwnSlot(self._created, size, self._name)
+            self._created += 1
+            self._slots.append(slot)
+            self._by_address[slot.frame.data_ptr()] = slot
+            return slot
+
+    def write_frame(self, frame: Tensor, header: Header, payload: Payload) -> None:
+        if (slot := self._by_address.get(frame.data_ptr())) is None:  # the pool is closed
+            super().write_frame(frame, header, payload)
+            return
+        slot.write_header(header)
+        copy_payload(slot.view_payload(header, payload), payload)
+
+    def find_frame(self, x: Tensor) -> Tensor | None:
+        slot = self._by_address.get(x.data_ptr() - HEADER_BYTES)
+        return slot.frame if slot is not None and slot.size == HEADER_BYTES + padded_size(x.nbytes) else None
+
+    def release(self, frame: Tensor) -> None:
+        with self._lock:
+            if (slot := self._by_address.get(frame.data_ptr())) is None:  # the pool is closed
+                return
+            slot.taken = False
+            if slot.is_abandoned:
+                self._remove(slot)
+
+    def remove_reader(self, reader: int) -> None:
+        """Give up the frames that a closed link's neighbor has not released: it may be gone, or read them later."""
+        with self._lock:
+            self._readers.discard(reader)
+            for slot in [*self._slots]:
+                if reader in slot.readers and not slot.flags[reader]:
+                    slot.is_abandoned = True
+                    if not slot.taken:
+                        self._remove(slot)
+
+    def _remove(self, slot: OwnSlot) -> None:
+        for flag in (REMOVED, *(self._readers - {*slot.readers})):
+            slot.flags[flag] = 1
+        self._slots.remove(slot)
+        del self._by_address[slot.frame.data_ptr()]
+        os.close(slot.file)
+
+    def slot_of(self, frame: Tensor) -> OwnSlot:
+        """Return the slot that contains a frame of this pool."""
+        return self._by_address[frame.data_ptr()]
+
+    def count_unreleased(self, reader: int) -> int:
+        """Count the frames that a neighbor was sent and has not released."""
+        return sum(reader in slot.readers and not slot.flags[reader] for slot in self._slots)
+
+    def close(self) -> None:
+        for slot in self._slots:
+            os.close(slot.file)
+        self._slots.clear()
+        self._by_address.clear()
+
+
+class SharedLink(Link):
+    """One edge within a host.
+
+    Args:
+        connection: connected SEQPACKET Unix socket to the neighbor.
+        frame_pool: of this node.
+    """
+
+    name = "shared memory"
+
+    def __init__(self, connection: socket.socket, frame_pool: SharedFramePool) -> None:
+        self._connection, self.frame_pool, self._reader = connection, frame_pool, frame_pool.add_reader()
+        self._lock = Lock()  # a thread may send while another closes
+        self._known: set[int] = set()  # slots of this node whose descriptor the neighbor has
+        self._slots: dict[int, MappedSlot] = {}  # the neighbor's
+        self._unreleased: dict[int, tuple[MappedSlot, int]] = {}  # by a frame's address: its slot, and this end's flag
+        # A timeout of the socket's own would cost two more system calls for each frame, and one for each notification.
+        connection.settimeout(None)
+        self._poll = poll()
+        self._poll.register(connection, POLLIN)
+        self._has_notification = partial(self._poll.poll, 0)
+        self._arrived: dict[int, Tensor | None] = {}  # frames by exchange, not waited for yet
+        self._started, self._taken = 0, 0  # exchanges begun, and notifications received
+
+    def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002  transfers need no calls to progress
+        self.announce(None if outgoing is None else self.frame_pool.slot_of(outgoing))
+        self._started += 1
+        return partial(self._finish, self._started - 1, incoming)
+
+    def announce(self, slot: OwnSlot | None, flags: int = _NO_WAIT) -> None:
+        """Tell the neighbor of the frame in a slot, or that the node sends none in this exchange."""
+        try:
+            if slot is None:
+                self._connection.send(_EMPTY_NOTIFICATION, flags)
+                return
+            notification = _NOTIFICATION.pack(slot.number, self._reader, slot.size)
+            with self._lock:
+                if slot.number in self._known:
+                    self._connection.send(notification, flags)
+                else:
+                    socket.send_fds(self._connection, [notification], [slot.file])
+                    self._known.add(slot.number)
+                slot.readers.append(self._reader)
+        except OSError as error:
+            raise BrokenLinkError(describe_socket_error(error)) from error
+
+    def deepen(self, size: int, depth: int) -> None:  # noqa: ARG002
+        option, needed = (socket.SOL_SOCKET, socket.SO_SNDBUF), (depth + 1) * _NOTIFICATION_SPACE
+        with suppress(OSError):  # the link is closed
+            self._connection.setsockopt(*option, max(needed, self._connection.getsockopt(*option)))
+            if (space := self._connection.getsockopt(*option)) < needed:
+                raise ConfigError(
+                    f"found up to {depth} messages at once on a link of shared memory, which takes "
+                    f"{space // _NOTIFICATION_SPACE - 1}; use a smaller window, or transport: gloo"
+                )
+
+    def send(self, frame: Tensor) -> None:
+        self.announce(self.frame_pool.slot_of(frame), 0)
+
+    def has_room(self) -> bool:
+        return self.frame_pool.count_unreleased(self._reader) < _KEPT
+
+    def receive(self, size: int) -> Tensor:
+        frame = self._receive_frame(None)
+        if frame is None or frame.numel() > size:
+            raise WrongSizeError(0 if frame is None else frame.numel(), size)
+        return frame
+
+    def _finish(self, exchange: int, incoming: int, timeout_s: float) -> Tensor | None:
+        deadline = monotonic() + timeout_s
+        while exchange not in self._arrived:
+            self._arrived[self._taken] = self._receive_frame(deadline)
+            self._taken += 1
+        frame = self._arrived.pop(exchange)
+        if (found := 0 if frame is None else frame.numel()) != incoming:
+            raise WrongSizeError(found, incoming)
+        return frame
+
+    def _receive_frame(self, deadline: float | None) -> Tensor | None:
+        slot, reader = self.receive_slot(deadline)
+        if slot is None:
+            return None
+        self._unreleased[slot.address] = slot, reader
+        return slot.frame
+
+    def receive_slot(self, deadline: float | None) -> tuple[MappedSlot | None, int]:
+        """Wait for the next notification; return its slot, if it names one, and the flag that releases that.
+
+        Args:
+            deadline: by `time.monotonic`; None to sleep as long as it takes.
+        """
+        try:
+            notification, extras = self._receive_notification(deadline)
+        except OSError as error:
+            raise BrokenLinkError(describe_socket_error(error)) from error
+        if len(notification) < _NOTIFICATION.size:
+            raise BrokenLinkError(CLOSED)
+        number, reader, size = _NOTIFICATION.unpack(notification)
+        if not size:
+            return None, reader
+        if extras:
+            self._slots = {
+                key: slot for key, slot in self._slots.items() if not (slot.flags[REMOVED] and slot.flags[reader])
+            }
+            self._slots[number] = MappedSlot.receive(_FILE.unpack_from(extras[0][2])[0], size)
+        if (slot := self._slots.get(number)) is None:
+            raise BrokenLinkError("it named memory that it has not shared")
+        return slot, reader
+
+    def _receive_notification(self, deadline: float | None) -> tuple[bytes, list[tuple[int, int, bytes]]]:
+        """Return the next notification, and the ancillary data with its file descriptor, if one came with it."""
+        while True:
+            # The number of a closed socket is used again.
+            if deadline is not None and self._connection.fileno() >= 0 and not wait_actively(self._has_notification):
+                left_s = min(max(deadline - monotonic(), 1e-3), _LONGEST_POLL_S)
+                if not self._poll.poll(1e3 * left_s):
+                    raise TimeoutError
+            try:
+                return self._connection.recvmsg(_NOTIFICATION.size, _FILE_SPACE)[:2]
+            except ConnectionResetError:
+                continue  # raised once if the neighbor ended before it read all; its own frames are still there
+
+    def read(self, frame: Tensor, expected: Header, like: Payload) -> Payload:
+        if (unreleased := self._unreleased.get(frame.data_ptr())) is None:  # the link is closed
+            return super().read(frame, expected, like)
+        check_header(unreleased[0].read_header(), expected)
+        return unreleased[0].view_payload(expected, like)
+
+    def release(self, frame: Tensor) -> None:
+        if (unreleased := self._unreleased.pop(frame.data_ptr(), None)) is not None:  # unless the link is closed
+            slot, reader = unreleased
+            slot.flags[reader] = 1
+
+    def close(self) -> None:
+        with suppress(OSError):  # the neighbor may be gone; a reader thread that sleeps in the socket wakes
+            self._connection.shutdown(socket.SHUT_RDWR)
+        with self._lock:
+            if self._connection.fileno() >= 0:
+                self._connection.close()
+                self.frame_pool.remove_reader(self._reader)
+        self._slots = {}
+        self._unreleased.clear()
+        self._arrived.clear()
+
+
+def describe_socket_error(error: OSError) -> str:
+    """Describe in a few words how a connection within a host failed."""
+    if isinstance(error, TimeoutError | BlockingIOError):
+        return NO_ANSWER
+    if isinstance(error, BrokenPipeError | ConnectionError) or error.errno == 9:  # EBADF
+        return CLOSED
+    return error.strerror or str(error)
+
+
+class LocalListener:
+    """Accepts neighbors of this host, at a socket of the abstract namespace, which has no file."""
+
+    def __init__(self) -> None:
+        self._secret = secrets.token_bytes(16)
+        self._name = f"decentral-{uuid4().hex}"
+        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._listener.bind(f"\0{self._name}")
+        self._listener.listen(socket.SOMAXCONN)
+
+    @property
+    def address(self) -> str:
+        """Name of the socket, and the secret that a neighbor needs to connect."""
+        return f"{self._name}:{self._secret.hex()}"
+
+    @staticmethod
+    def connect(address: str, node: int) -> socket.socket:
+        """Connect to the listener at an address, as the neighbor `node`; raises OSError if there is none."""
+        name, _, secret = address.partition(":")
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        try:
+            connection.connect(f"\0{name}")
+            connection.send(_HELLO.pack(bytes.fromhex(secret), node))
+        except OSError:
+            connection.close()
+            raise
+        return connection
+
+    def accept(self, timeout_s: float, is_over: Callable[[], bool] = lambda: False) -> tuple[int, socket.socket]:
+        """Accept the next neighbor that knows the secret; return its number and the connection.
+
+        Raises:
+            TimeoutError: no neighbor connected in time, or before `is_over` returned True.
+        """
+        deadline = monotonic() + timeout_s
+        self._listener.settimeout(_ACCEPT_SLICE_S)
+        while True:
+            try:
+                connection, _ = self._listener.accept()
+            except TimeoutError:
+                pass
+            else:
+                connection.settimeout(max(deadline - monotonic(), 1e-3))
+                if (node := self._identify(connection)) is not None:
+                    return node, connection
+                connection.close()
+            if is_over() or monotonic() > deadline:
+                raise TimeoutError("timed out")
+
+    def _identify(self, connection: socket.socket) -> int | None:
+        """Return the number of the neighbor that calls, or None if it is another user or lacks the secret."""
+        _, user, _ = _CREDENTIALS.unpack(
+            connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        )
+        hello = connection.recv(_HELLO.size) if user == os.geteuid() else b""  # others can read the store too
+        if len(hello) != _HELLO.size:
+            return None
+        secret, node = _HELLO.unpack(hello)
+        return int(node) if secrets.compare_digest(secret, self._secret) else None
+
+    def close(self) -> None:
+        self._listener.close()
+
+
+def connect_locally(
+    connections: dict[int, socket.socket],
+    node: int,
+    addresses: Mapping[int, str],
+    listener: LocalListener,
+    deadline: float,
+) -> None:
+    """Add a connection to each node in `addresses`: of two nodes, the higher-numbered connects, the other accepts.
+
+    Raises:
+        OSError: one is missing from `connections`.
+    """
+    for other, address in addresses.items():
+        if other < node:
+            connections[other] = LocalListener.connect(address, node)
+    while addresses.keys() - connections.keys():
+        caller, connection = listener.accept(deadline - monotonic())
+        connections[caller] = connection

@@ -1,0 +1,104 @@
+"""Pushes that a node has received and not read: one slot for each neighbor, which keeps the newest.
+
+The threads that read the links fill the slots. The node's own thread empties them, and never waits for a lock that is
+held for longer than it takes to swap a pointer.
+"""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from queue import Empty, Queue
+from typing import NamedTuple
+
+import torch
+
+from decentral.interface.peer import Arrival, Payload
+from decentral.runtime.transport.messaging.channel import Connection
+from decentral.runtime.transport.messaging.slot import Slot
+
+
+class ReceivedPush(NamedTuple):
+    """A push of a neighbor, in memory that `release` gives back."""
+
+    connection: Connection
+    payload: Payload
+    step: int
+    at_s: float
+    release: Callable[[], None]
+
+
+class LatestValueInbox:
+    """Slots of one node, one for each neighbor; only pushes of a connection that `is_current` are taken."""
+
+    def __init__(self, is_current: Callable[[Connection], bool]) -> None:
+        self._slots: dict[int, Slot[ReceivedPush]] = {}
+        self._is_current = is_current
+        self._bell: Queue[None] = Queue()
+        self._in_use: dict[int, ReceivedPush] = {}
+        self._sums: dict[int, list[Payload]] = {}  # free buffers
+
+    def put(self, push: ReceivedPush, adds: bool) -> None:
+        """Store a push, or add it to an unread one; called only by the thread that reads the neighbor's link."""
+        neighbor = push.connection.neighbor
+        slot = self._slots.get(neighbor) or self._slots.setdefault(neighbor, Slot())
+        if adds:
+            earlier = slot.swap(None)
+            slot.swap(self._sum(neighbor, earlier, push) if earlier and earlier.connection is push.connection else push)
+        elif (earlier := slot.swap(push)) is not None:
+            earlier.release()
+        if adds or earlier is None:
+            self.wake()
+
+    def _sum(self, neighbor: int, earlier: ReceivedPush, push: ReceivedPush) -> ReceivedPush:
+        """Return the sum of two pushes in memory of its own: a frame may be the neighbor's memory."""
+        free = self._sums.setdefault(neighbor, [])
+        out = free.pop() if free else tuple(torch.empty_like(tensor) for tensor in push.payload)
+        for total, a, b in zip(out, earlier.payload, push.payload, strict=True):
+            torch.add(a, b, out=total)
+        earlier.release()
+        push.release()
+        return push._replace(payload=out, release=lambda: free.append(out))
+
+    def _list_slots(self) -> list[tuple[int, Slot[ReceivedPush]]]:
+        return sorted(self._slots.copy().items())  # of a copy, since the reader of a new link adds its own
+
+    def wake(self) -> None:
+        """Wake the node if it waits for a push."""
+        self._bell.put(None)
+
+    def wait(self, seconds: float) -> None:
+        """Wait until `wake` is called, or the time is over."""
+        with suppress(Empty):
+            self._bell.get(timeout=seconds)
+
+    def is_empty(self) -> bool:
+        """Return True if no push is unread."""
+        return all(slot.is_empty() for _, slot in self._list_slots())
+
+    def take(self, like: Payload) -> Mapping[int, Arrival]:
+        """Return all unread pushes, in ascending order of neighbors, and release the previous push of each of these."""
+        with suppress(Empty):
+            while True:
+                self._bell.get_nowait()
+        taken = {}
+        for neighbor, slot in self._list_slots():
+            if (push := slot.swap(None)) is None or not self._is_current(push.connection):
+                continue
+            if neighbor in self._in_use:
+                self._in_use[neighbor].release()
+            self._in_use[neighbor] = push
+            payload = tuple(part.to(tensor.device) for part, tensor in zip(push.payload, like, strict=True))
+            taken[neighbor] = Arrival(payload, push.step, push.at_s)
+        return taken
+
+    def discard_all(self) -> None:
+        """Release all unread pushes; those taken before stay valid."""
+        for _, slot in self._list_slots():
+            if (push := slot.swap(None)) is not None:
+                push.release()
+
+    def release_all(self) -> None:
+        """Release all pushes, whether taken or unread."""
+        for neighbor, slot in self._list_slots():
+            for push in (self._in_use.pop(neighbor, None), slot.swap(None)):
+                if push is not None:
+                    push.release()

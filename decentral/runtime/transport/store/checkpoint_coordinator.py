@@ -1,0 +1,225 @@
+"""Coordinates checkpoints: all nodes agree on one round, without a barrier and without a message per round.
+
+Each rank has a listener, a thread that talks to its neighbors in a spanning tree. A request goes up to node 0. Then:
+
+    1. a question goes down the tree, and each node begins no further round until step 3;
+    2. the highest round that any node has begun comes up;
+    3. the next one, T, goes down. The nodes go on, and each saves its checkpoint when it reaches T;
+    4. their reports come up, and what node 0 makes of them goes down.
+
+Listeners answer while their node computes or waits for a neighbor, so no node waits for another node's round; it may be
+held up between two rounds for the milliseconds of the exchange. Nodes may be any number of rounds apart, so this works
+for every graph and every algorithm. It needs no store, which ends with torchrun when that passes on a SIGTERM.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from enum import IntEnum
+from math import inf
+from threading import Condition, Thread
+from time import monotonic
+from typing import Any
+
+from decentral.errors import DecentralError, LostNeighborError
+from decentral.runtime.transport.groups.tree_messages import TreeMessages
+
+ANSWER_S, HOP_S = 5.0, 0.25
+"""Seconds that the listeners may take to answer, and how many more for each node that may be on the way."""
+
+
+class CheckpointRequest(IntEnum):
+    """Action between two rounds."""
+
+    NOTHING = 0
+    SAVE = 1
+    STOP = 2
+
+
+class CheckpointCoordinator:
+    """One rank's part in agreeing on a round, and in completing a checkpoint.
+
+    Args:
+        tree: of all nodes, with node 0 as its root.
+        timeout_s: seconds that the nodes may take to reach the agreed round.
+        complete_checkpoint: called on node 0's listener with a round and all reports, once all nodes have written
+            their files; completes the checkpoint and returns a text for the others.
+        on_complete: called with the round and that text on every other listener.
+    """
+
+    def __init__(
+        self,
+        tree: TreeMessages,
+        timeout_s: float,
+        complete_checkpoint: Callable[[int, Sequence[str]], str],
+        on_complete: Callable[[int, str], None],
+    ) -> None:
+        self._tree, self._timeout_s = tree, timeout_s
+        self._complete_checkpoint, self._on_complete = complete_checkpoint, on_complete
+        self._listener = Thread(target=self._listen, name="agreement", daemon=True)
+        self._changed = Condition()
+        self._round = self._whole = -1  # the last that this node has begun, and that of the last complete checkpoint
+        self._held, self._refused = False, 0
+        self._agreed: dict[int, CheckpointRequest] = {}
+        self._failure: Exception | None = None
+        # The rest is the listener's alone.
+        self._wanted = CheckpointRequest.NOTHING  # by this node or one below it, since the last decision
+        self._question, self._deadline_s = 0, inf
+        self._answers: list[int] = []
+        self._reports: defaultdict[int, list[list[str]]] = defaultdict(list)  # by round, of this node and each child
+
+    def start(self, round: int) -> None:
+        """Start listening; `round` is the first that this node will run."""
+        self._round = round - 1
+        self._listener.start()
+
+    def begin_round(self, round: int) -> CheckpointRequest:
+        """Begin a round, and return what was agreed for it.
+
+        Raises:
+            LostNeighborError: this node was held up, and no decision came in time.
+            OSError: a checkpoint could not be written.
+        """
+        with self._changed:
+            if not self._changed.wait_for(lambda: not self._held, self._timeout_s + ANSWER_S):
+                raise LostNeighborError(
+                    f"node {self._tree.node} waited in vain for node 0 to choose a round to checkpoint"
+                )
+            if isinstance(self._failure, OSError):
+                raise self._failure
+            self._round = round
+            return self._agreed.get(round, CheckpointRequest.NOTHING)
+
+    def get_request(self, round: int) -> CheckpointRequest:
+        """Return what this node knows to be agreed for a round that it has not begun."""
+        with self._changed:
+            return self._agreed.get(round, CheckpointRequest.NOTHING)
+
+    def request_checkpoint(self, request: CheckpointRequest, round: int) -> bool:
+        """Request a checkpoint of this or a later round, before `begin_round`; return True if one is agreed on."""
+        with self._changed:
+            refused = self._refused
+            self._tree.tell_self(["ask", request, round])
+            self._changed.wait_for(
+                lambda: self._is_agreed(request, round) or self._refused > refused or self._failure,
+                self._timeout_s + ANSWER_S,
+            )
+            return self._is_agreed(request, round)
+
+    def report_written(self, round: int, report: str) -> None:
+        """Report that this node's files of a round are on the disk."""
+        self._tree.tell_self(["written", round, [report]])
+
+    def wait_until_complete(self, round: int) -> None:
+        """Wait until the checkpoint of a round is complete.
+
+        Raises:
+            LostNeighborError: a node did not write its part in time.
+            OSError: a part could not be written.
+        """
+        with self._changed:
+            self._changed.wait_for(lambda: self._whole >= round or self._failure, 3 * self._timeout_s)
+            if self._whole >= round:
+                return
+        raise self._failure or LostNeighborError(
+            f"node {self._tree.node} waited {3 * self._timeout_s:g} s in vain for the checkpoint of round {round}"
+        )
+
+    def close(self, graceful: bool) -> None:
+        """Stop listening; if `graceful`, first finish what has begun."""
+        self._tree.tell_self(["end"])
+        if self._listener.is_alive():
+            self._listener.join(self._timeout_s if graceful else ANSWER_S)
+
+    def _listen(self) -> None:
+        while (message := self._tree.receive(self._deadline_s - monotonic())) != ["end"]:
+            try:
+                self._handle(message or ["decided", None, CheckpointRequest.NOTHING])
+            except (DecentralError, OSError) as error:
+                self._fail(error, self._tree.node)
+
+    def _handle(self, message: list[Any]) -> None:
+        match message:
+            case ["ask", request, round]:
+                self._ask(CheckpointRequest(request), round)
+            case ["where", question]:
+                self._hold(question)
+            case ["at", question, round] if question == self._question and self._held:
+                self._add_answer(round)
+            case ["decided", round, request]:
+                self._release(round, CheckpointRequest(request))
+            case ["written", round, reports]:
+                self._add_reports(round, reports)
+            case ["whole", round, text]:
+                self._on_complete(round, text)
+                self._mark_complete(round, text)
+            case ["lost", node]:
+                self._fail(LostNeighborError(f"node {self._tree.node} cannot checkpoint without node {node}"), node)
+
+    def _is_agreed(self, request: CheckpointRequest, round: int) -> bool:
+        """Return True if an agreed request covers this one: after a signal, all ranks request the same."""
+        return any(
+            agreed_round >= round and agreed_request >= request for agreed_round, agreed_request in self._agreed.items()
+        )
+
+    def _ask(self, request: CheckpointRequest, round: int) -> None:
+        """Pass on a request that asks for more than the last; the next decision serves all that have come by then."""
+        if request <= self._wanted or self._is_agreed(request, round) or self._failure:
+            return
+        self._wanted = request
+        if not self._tree.is_root:
+            self._tree.tell_parent(["ask", request, round])
+        elif not self._held:
+            self._deadline_s = monotonic() + min(ANSWER_S + HOP_S * self._tree.nodes, self._timeout_s)
+            self._hold(self._question + 1)
+
+    def _hold(self, question: int) -> None:
+        self._question, self._answers = question, []
+        with self._changed:
+            self._held = self._failure is None
+        self._tree.tell_children(["where", question])
+        self._add_answer(self._round)
+
+    def _add_answer(self, round: int) -> None:
+        self._answers.append(round)
+        if len(self._answers) <= len(self._tree.children) or not self._held:
+            return
+        if self._tree.is_root:
+            self._release(max(self._answers) + 1, self._wanted)
+        else:
+            self._tree.tell_parent(["at", self._question, max(self._answers)])
+
+    def _release(self, round: int | None, request: CheckpointRequest) -> None:
+        self._tree.tell_children(["decided", round, request])
+        self._wanted, self._deadline_s = CheckpointRequest.NOTHING, inf
+        with self._changed:
+            self._held = False
+            if round is None:
+                self._refused += 1
+            else:
+                self._agreed[round] = max(request, self._agreed.get(round, CheckpointRequest.NOTHING))
+            self._changed.notify_all()
+
+    def _add_reports(self, round: int, reports: list[str]) -> None:
+        self._reports[round].append(reports)
+        if len(self._reports[round]) <= len(self._tree.children):
+            return
+        reports = [report for of_branch in self._reports.pop(round) for report in of_branch]
+        if self._tree.is_root:
+            self._mark_complete(round, self._complete_checkpoint(round, reports))
+        else:
+            self._tree.tell_parent(["written", round, reports])
+
+    def _mark_complete(self, round: int, text: str) -> None:
+        self._tree.tell_children(["whole", round, text])
+        with self._changed:
+            self._whole = max(round, self._whole)
+            self._changed.notify_all()
+
+    def _fail(self, error: Exception, node: int) -> None:
+        """Record that no further checkpoint can be completed, because of a node, and tell the others once."""
+        if self._failure is None:
+            self._tree.tell_parent(["lost", node])
+            self._tree.tell_children(["lost", node])
+        with self._changed:
+            self._failure, self._held, self._deadline_s = self._failure or error, False, inf
+            self._changed.notify_all()

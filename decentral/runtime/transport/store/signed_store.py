@@ -1,0 +1,146 @@
+"""A store in which only what was written with the job's secret counts. torch's own takes anything from anybody.
+
+Each value carries a version and an HMAC (RFC 2104, SHA-256) of its key, version and content, and every write is a
+compare-and-set. A value that is forged, erased or older than one that this process has seen is replaced by that one;
+if there is none, the key counts as missing. So a stranger can read, make a process wait, and show it an earlier value
+that it has not seen replaced, but cannot make up a value.
+
+A write is repeated until no other one came between, so a far process can lose for as long as near ones go on writing.
+A key that is written again and again should have one writer.
+"""
+
+import hmac
+from collections.abc import Callable
+from datetime import timedelta
+from secrets import token_bytes
+from threading import local
+from time import monotonic
+from typing import NamedTuple
+
+from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
+
+from decentral.runtime.transport.store.timed_store import are_optional, wait_for_keys
+
+_MISSING = token_bytes(16)  # a compare-and-set that expects this reads a key without waiting for it
+_SIGNATURE, _VERSION, _NONCE = 32, 8, 8  # bytes; without a nonce two equal writes would both seem to succeed
+
+
+class _Entry(NamedTuple):
+    version: int
+    value: bytes | None
+    stored: bytes  # as it lies in the store
+
+
+class SignedStore(Store):
+    """The part of a store that belongs to a secret. It must outlive its PrefixStores, and may be used by any thread."""
+
+    def __init__(self, store: Store, secret: bytes) -> None:
+        super().__init__()
+        self._store, self._secret, self._own = store, secret, local()
+        self._prefix, self._known = self._sign(b"prefix").hex()[:16], dict[str, _Entry]()
+
+    def select(self, name: str) -> "SignedStore":
+        """Return a part whose values count in no other."""
+        return SignedStore(self._store, self._sign(b"part " + name.encode()))
+
+    def _sign(self, content: bytes) -> bytes:
+        return hmac.digest(self._secret, content, "sha256")
+
+    def _seal(self, key: str, body: bytes) -> bytes:
+        return self._sign(b"value %d %s" % (len(key.encode()), key.encode()) + body) + body
+
+    def _swap(self, key: str, expected: bytes, desired: bytes) -> bytes:
+        return bytes(self._store.compare_set(f"{self._prefix}/{key}", expected, desired))  # type: ignore[arg-type]
+
+    def _read(self, key: str) -> _Entry:
+        known = self._known.get(key)
+        return self._verify(key, self._swap(key, _MISSING, _MISSING), known)
+
+    def _verify(self, key: str, stored: bytes, known: _Entry | None) -> _Entry:
+        """Return the entry that counts, given the store's answer and what this process knew before it asked."""
+        found, body = _Entry(0, None, b"" if stored == _MISSING else stored), stored[_SIGNATURE:]
+        if hmac.compare_digest(stored, self._seal(key, body)):
+            found = _Entry(int.from_bytes(body[:_VERSION]), body[_VERSION + _NONCE :], stored)
+        if known is not None and known.version > found.version:
+            self._swap(key, found.stored, known.stored)
+            return known
+        if found.value is not None:
+            self._known[key] = found
+        return found
+
+    def _update(self, key: str, change: Callable[[bytes | None], bytes | None]) -> bytes | None:
+        """Replace a value, unless `change` returns None for it; return the value afterwards."""
+        old = self._read(key)
+        while (value := change(old.value)) is not None:
+            stored = self._seal(key, (old.version + 1).to_bytes(_VERSION) + token_bytes(_NONCE) + value)
+            known = self._known.get(key)
+            answer = self._swap(key, old.stored, stored)
+            if answer == stored:
+                self._known[key] = _Entry(old.version + 1, value, stored)
+                return value
+            # The answer is the winner's value, which saves a round trip. For an erased key it is the expected one.
+            old = self._read(key) if answer == old.stored else self._verify(key, answer, known)
+        return old.value
+
+    def set(self, key: str, value: str | bytes) -> None:
+        self._update(key, lambda _: _to_bytes(value))
+
+    def get(self, key: str) -> bytes:
+        while (value := self._read(key).value) is None:
+            self.wait([key])
+        return value
+
+    def multi_get(self, keys: list[str]) -> list[bytes]:
+        """Return the values of keys. Any number of `OPTIONAL` keys take three round trips, and are not waited for."""
+        if not are_optional(keys):
+            return [self.get(key) for key in keys]
+        known = [self._known.get(key) for key in keys]
+        full_keys = [f"{self._prefix}/{key}" for key in keys]
+        if not self._store.check(full_keys):
+            for full_key in full_keys:  # creates those that torch would wait for; an append awaits no answer
+                self._store.append(full_key, "")  # type: ignore[attr-defined]
+        answers = self._store.multi_get(full_keys)
+        return [entry.value or b"" for entry in map(self._verify, keys, answers, known)]
+
+    def add(self, key: str, value: int) -> int:
+        return int(self._update(key, lambda old: b"%d" % (int(old or 0) + value) if value else None) or 0)
+
+    def compare_set(self, key: str, expected_value: str | bytes, desired_value: str | bytes) -> bytes:
+        expected = _to_bytes(expected_value)
+        found = self._update(key, lambda old: _to_bytes(desired_value) if (old or b"") == expected else None)
+        return expected if found is None else found
+
+    def append(self, key: str, value: str | bytes) -> None:
+        self._update(key, lambda old: (old or b"") + _to_bytes(value))
+
+    def check(self, keys: list[str]) -> bool:
+        return all(key in self._known or self._read(key).value is not None for key in keys)
+
+    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
+        if self.check(keys):
+            return
+        timeout = timeout or self._store.timeout  # type: ignore[attr-defined]
+        deadline = monotonic() + timeout.total_seconds()
+        if not hasattr(self._own, "store"):  # a wait blocks all users of the same client
+            self._own.store = self._store.clone()  # type: ignore[attr-defined]
+        self._own.store.wait([f"{self._prefix}/{key}" for key in keys if key not in self._known], timeout)
+        if not wait_for_keys(self, keys, deadline - monotonic()):
+            raise RuntimeError(f"wait timeout: {', '.join(keys)}")
+
+    def delete_key(self, key: str) -> bool:
+        self._known.pop(key, None)
+        return self._store.delete_key(f"{self._prefix}/{key}")
+
+    deleteKey = delete_key  # noqa: N815  the name by which a PrefixStore calls it
+
+    def clone(self) -> Store:
+        return self
+
+
+def select_part(store: Store, name: str) -> Store:
+    """Return a part of a store, which needs no other reference to that."""
+    return store.select(name) if isinstance(store, SignedStore) else PrefixStore(name, store)
+
+
+def _to_bytes(value: str | bytes) -> bytes:
+    return value.encode() if isinstance(value, str) else value

@@ -1,0 +1,108 @@
+"""What a node is doing: whether it lags, and how long it goes on waiting for a neighbor.
+
+A timeout alone would not do: behind one node that stands still all others come to wait, and would give up on each other
+at the same time.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from math import inf
+
+from decentral.config import Transport
+from decentral.runtime.transport.survival.notices import NO_EXCHANGE, ExchangeId, Heartbeat
+
+RESPONSE_S = 2.0
+"""Seconds in which a process responds, if it runs."""
+
+
+def compute_silence_s(transport: Transport) -> float:
+    """Return the seconds without a sign of life after which a process is given up."""
+    return max(transport.patience_s, transport.patience_s / 2 + RESPONSE_S)
+
+
+@dataclass(slots=True)
+class _Wait:
+    neighbor: int
+    exchange: ExchangeId
+    began_s: float
+    allowed_s: float
+    sent_s: float = inf  # since when the neighbor is known to have begun the exchange
+
+
+class Activity:
+    """Steps, exchanges and waits of one node.
+
+    Args:
+        clock: returns seconds.
+
+    Attributes:
+        begun: the last exchange that the node has begun.
+        wait: the present one, or None.
+    """
+
+    def __init__(self, transport: Transport, clock: Callable[[], float]) -> None:
+        self._transport, self._clock, self._longest_gap_s = transport, clock, compute_silence_s(transport) / 4
+        self._read_s, self._frozen_s = clock(), 0.0
+        self._is_stepping, self._progressed_s = False, self._read_s
+        self._waited_s = 0.0  # since the last exchange began
+        self.begun = NO_EXCHANGE
+        self.wait: _Wait | None = None
+
+    def read_clock(self) -> float:
+        """Return the time without that in which this process stood still, which is no neighbor's fault."""
+        last_s, self._read_s = self._read_s, self._clock()
+        self._frozen_s += max(self._read_s - last_s - self._longest_gap_s, 0.0)
+        return self._read_s - self._frozen_s
+
+    def set_stepping(self, is_stepping: bool) -> None:
+        """Record the beginning or end of a step; evaluations and checkpoints between steps may take long."""
+        self._progressed_s, self._is_stepping = self.read_clock(), is_stepping
+
+    def begin_exchange(self, exchange: ExchangeId) -> None:
+        """Record that the node sends its part of an exchange."""
+        self.begun, self._waited_s = exchange, 0.0
+
+    def begin_wait(self, neighbor: int, exchange: ExchangeId, allowed_s: float) -> None:
+        """Record that the node waits for a neighbor, whose transfer may take `allowed_s`."""
+        self.wait = _Wait(neighbor, exchange, self.read_clock(), allowed_s)
+
+    def end_wait(self) -> None:
+        """Record that it waits no more."""
+        if self.wait is not None:
+            self._progressed_s = self.read_clock()
+            self._waited_s += self._progressed_s - self.wait.began_s
+            self.wait = None
+
+    @property
+    def busy_s(self) -> float:
+        """Seconds since the node last made progress, unless it waits for another one."""
+        return 0.0 if self.wait else self.read_clock() - self._progressed_s
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the node has computed for `timeout_s`."""
+        return self.busy_s >= self._transport.timeout_s
+
+    def lags(self, awaited: ExchangeId, waited_s: float) -> bool:
+        """Whether it is this node's fault that another one has waited so long, and that one is to wait no longer."""
+        if self._transport.late == "wait" or not self._is_stepping or not NO_EXCHANGE < self.begun < awaited:
+            return False
+        # The time that this node had to wait itself is the delay of another one.
+        return min(2 * self.busy_s, waited_s - self._waited_s) >= self._transport.patience_s
+
+    def build_heartbeat(self, neighbor: int) -> Heartbeat:
+        """Return what a neighbor is to know."""
+        if self.wait is None or self.wait.neighbor != neighbor:
+            return Heartbeat(self.begun, self.is_stuck)
+        return Heartbeat(self.begun, False, self.wait.exchange, self.read_clock() - self.wait.began_s)
+
+    def has_waited_too_long(self, neighbor: int, heartbeat: Heartbeat, nodes: int) -> bool:
+        """Whether the node waits for a neighbor with this last heartbeat, and is to give up."""
+        if (wait := self.wait) is None or wait.neighbor != neighbor:
+            return False
+        now_s = self.read_clock()
+        if wait.exchange <= heartbeat.begun:  # only from then on can the transfer be late
+            wait.sent_s = min(wait.sent_s, now_s)
+            return now_s >= wait.sent_s + wait.allowed_s
+        # The neighbor may wait for a chain of others, each of which may use up its own timeout.
+        return now_s >= wait.began_s + wait.allowed_s * (1 if heartbeat.is_stuck else nodes)

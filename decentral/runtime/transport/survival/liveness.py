@@ -1,0 +1,154 @@
+"""Record of the ranks that take part in a job, in a store, for supervisors; neither steps nor collectives need it.
+
+It has the latest rumor of each rank that has reached one of the store's users, and what supervisors have seen.
+"""
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from threading import Thread
+from typing import NamedTuple, TypeVar
+from uuid import uuid4
+
+from torch.distributed import Store  # type: ignore[attr-defined]
+
+from decentral.runtime.transport.store.timed_store import StoreCalls, raise_number, read_number
+from decentral.runtime.transport.survival.activity import RESPONSE_S
+from decentral.runtime.transport.survival.edges import Edge, LinkRecord, Listener
+from decentral.runtime.transport.survival.notices import Failure, Rumor
+
+T = TypeVar("T")
+
+
+class Return(NamedTuple):
+    """How a node comes back: the round that it goes on with, and the snapshot of a neighbor."""
+
+    round: int
+    snapshot: bytes | None  # None if the node has only skipped rounds, and keeps its own state
+    keeps_model: bool = False  # whether it has trained in another part of the graph, whose progress is to be mixed in
+
+
+class Liveness:
+    """Which ranks are dead, and where the others can be called.
+
+    Args:
+        store: of the job.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    def read_version(self, rank: int) -> int:
+        """Return how often a rank has gone or come back."""
+        return read_number(self._store, f"version/{rank}")
+
+    def read_address(self, rank: int) -> str:
+        """Return the address of the store in which a rank can be called; an empty text if it has none of its own."""
+        return self._store.get(key).decode() if self._store.check([key := f"address/{rank}"]) else ""
+
+    def record(self, rumor: Rumor) -> None:
+        """Record a rumor, unless a later one is known."""
+        if rumor.address and rumor.version >= self.read_version(rumor.node):
+            self._store.set(f"address/{rumor.node}", rumor.address)
+        raise_number(self._store, f"version/{rumor.node}", rumor.version)
+
+    def declare_dead(self, rank: int) -> None:
+        """Record that a rank has gone."""
+        self.record(Rumor(rank, self.read_version(rank) | 1))
+
+    def is_dead(self, rank: int) -> bool:
+        """Whether a rank has gone, and is not back."""
+        return self.read_version(rank) % 2 == 1
+
+
+class Recorder(Listener):
+    """Writes what one rank's membership learns to the record, in a thread, and tells the user.
+
+    Of the ranks with one record that decide the same, the first tells the user; while it does not answer, all do.
+
+    Args:
+        read_fault: returns the first error that is known to end the run, or None.
+        write_fault: records one, unless another is known.
+
+    Attributes:
+        log_link: called with the record of each link.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        notify: Callable[[str], None],
+        read_fault: Callable[[], tuple[int, str] | None],
+        write_fault: Callable[[int, str], None],
+    ) -> None:
+        self._store, self._liveness, self._calls = store, Liveness(store), StoreCalls(RESPONSE_S)
+        self.notify, self._read_fault, self._write_fault = notify, read_fault, write_fault
+        self.log_link: Callable[[LinkRecord], None] = lambda _: None
+        self._telling: list[Thread] = []
+        self._partition: int | None = None
+
+    def on_left_out(self, node: int, incarnation: int, line: str) -> None:
+        self._tell_if_first(f"left out/{node}/{incarnation}", line)
+
+    def on_rumor(self, rumor: Rumor) -> None:
+        self._calls.submit(lambda: self._liveness.record(rumor))
+
+    def on_failure(self, failure: Failure) -> None:
+        self._calls.submit(lambda: self._write_fault(*failure))
+
+    def on_partition(self, number: int, line: str) -> None:
+        if number != self._partition:
+            self._partition = number
+            self._tell_if_first(f"partition/{number}", line)
+
+    def on_bridge(self, node: int, edge: Edge) -> None:
+        if node < edge.neighbor:
+            self._tell_if_first(uuid4().hex, f"node {node} links with node {edge.neighbor}, around missing nodes")
+
+    def on_link_closed(self, record: LinkRecord) -> None:
+        self.log_link(record)
+
+    def _tell_if_first(self, key: str, line: str) -> None:
+        count, earlier = self._calls.submit(lambda: self._store.add(key, 1)), [*filter(Thread.is_alive, self._telling)]
+
+        def tell() -> None:
+            must_tell = _wait_for_answer(count) in (None, 1)
+            for thread in earlier:
+                thread.join()
+            if must_tell:
+                self.notify(line)
+
+        thread = Thread(target=tell, name="recorder", daemon=True)
+        thread.start()
+        self._telling = [*earlier, thread]
+
+    def find_failure(self) -> Failure | None:
+        """Return the first error that is known to end the run, once all before has been recorded."""
+        fault = _wait_for_answer(self._calls.submit(self._read_fault))
+        return None if fault is None else Failure(*fault)
+
+    def flush(self) -> None:
+        """Wait until the user has been told all."""
+        for thread in self._telling:
+            thread.join()
+
+
+def _wait_for_answer(answer: Future[T]) -> T | None:
+    with suppress(RuntimeError, TimeoutError):
+        return answer.result(RESPONSE_S)
+    return None
+
+
+def announce_linked(store: Store, rank: int) -> None:
+    """Report to the launcher that a rank has its links: from now on the others go on without it if it fails."""
+    store.set(f"linked/{rank}", "1")
+
+
+def was_linked(store: Store, rank: int) -> bool:
+    """Whether an earlier process of a rank had its links, so that this one comes back to a running job."""
+    return bool(store.check([f"linked/{rank}"]))
+
+
+def are_all_linked(store: Store, size: int) -> bool:
+    """Return True if all ranks have their links."""
+    return bool(store.check([f"linked/{rank}" for rank in range(size)]))

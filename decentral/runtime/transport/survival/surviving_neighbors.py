@@ -1,0 +1,183 @@
+"""The neighbors of a rank that goes on without some of them: threads and links feed a `Membership`, which decides."""
+
+from collections.abc import Callable, Mapping
+from threading import Event, Thread
+from time import monotonic
+
+import torch
+from torch import Tensor
+
+from decentral.config import Transport
+from decentral.interface.peer import Payload
+from decentral.runtime.transport.connect import Links
+from decentral.runtime.transport.frames import FrameError, RunInfo
+from decentral.runtime.transport.links import FOR_EVER_S, Finish, Link
+from decentral.runtime.transport.neighbors import Neighbors, Operation
+from decentral.runtime.transport.payload_checks import check_values
+from decentral.runtime.transport.survival.activity import RESPONSE_S
+from decentral.runtime.transport.survival.control_links import RankEdge
+from decentral.runtime.transport.survival.liveness import Recorder, Return
+from decentral.runtime.transport.survival.notices import ExchangeId
+from decentral.runtime.transport.survival.readmission import Readmission
+from decentral.runtime.transport.survival.round_agreement import RoundAgreement
+
+
+class SurvivingNeighbors(Neighbors):
+    """Neighbors of one rank in a run that survives failures.
+
+    Args:
+        readmission: has the node's membership, and the lock of all calls of it.
+
+    Attributes:
+        decode: returns the numbers of a payload of a round; raises ValueError if a compressed one is invalid.
+        bridges: weights of the links around missing neighbors, by the node at the other end.
+        recorder: tells the user and the job's store what has been decided.
+        agreement: on the round of a checkpoint.
+    """
+
+    def __init__(
+        self,
+        run: RunInfo,
+        links: Links,
+        transport: Transport,
+        readmission: Readmission,
+        recorder: Recorder,
+    ) -> None:
+        self._membership, self._lock, self._readmission = readmission.membership, readmission.lock, readmission
+        super().__init__(run, links)
+        self.lost, self.recorder = self._membership.lost, recorder
+        self.bridges = self._membership.bridges.weights
+        self.decode: Callable[[Payload, int], Payload] = lambda payload, _: payload
+        self.agreement = RoundAgreement(run.nodes, self._membership, self._lock)
+        self._membership.on_proposal = self.agreement.receive
+        self._max_magnitude, self._is_closing = transport.max_magnitude, Event()
+        self._ticking = Thread(target=self._tick, name="heartbeat", daemon=True)
+        self._ticking.start()
+
+    @property
+    def round(self) -> int:
+        return self._membership.round
+
+    @round.setter
+    def round(self, round: int) -> None:
+        self._membership.round = round
+
+    @property
+    def is_excluded(self) -> bool:
+        return self._membership.is_left_out
+
+    def _tick(self) -> None:
+        while True:
+            with self._lock:
+                self._membership.tick()
+            if self._is_closing.wait(self._membership.tick_s):
+                return
+
+    def set_stepping(self, is_stepping: bool) -> None:
+        """Record the beginning or end of a step; only in a step can the node lag."""
+        with self._lock:
+            self._membership.activity.set_stepping(is_stepping)
+
+    def lose(self, neighbor: int, reason: str, operation: Operation) -> None:
+        if neighbor not in self.lost:
+            _wait_for_notices(edge := self._membership.edges[neighbor])
+            if edge.has_failed:
+                self.recorder.find_failure()  # so that the error names the cause
+                super().lose(neighbor, reason, operation)
+            with self._lock:
+                self._membership.lose(neighbor, reason)
+
+    def announce(self, neighbor: int, link: Link, reason: str) -> None:
+        if (edge := self._membership.edges[neighbor]).link is link:
+            _wait_for_notices(edge)
+            with self._lock:
+                self._membership.give_up(edge, reason)
+
+    def refuse(self, faults: Mapping[int, str], others: int = 0) -> None:
+        with self._lock:
+            self._membership.refuse(faults, others)
+
+    def drop_all(self) -> None:
+        """Close all links, whose neighbors then go on without this node."""
+        with self._lock:
+            self._membership.drop_all()
+
+    def check_payload(self, payload: Payload, own: Payload) -> None:
+        try:
+            numbers = self.decode(payload, self.round)
+        except ValueError as error:
+            raise FrameError(str(error)) from error
+        # The node's own compressed message is no measure: it may be of another edge, or empty.
+        check_values(numbers, own if numbers is payload else (torch.ones(()),) * len(numbers), self._max_magnitude)
+
+    def begin_exchange(self, exchange: ExchangeId) -> None:
+        with self._lock:
+            self._membership.begin_exchange(exchange)
+
+    def wait(self, neighbor: int, finish: Finish, exchange: ExchangeId, period: tuple[float, float]) -> Tensor | None:
+        with self._lock:
+            self._membership.begin_wait(neighbor, exchange, period[1] - period[0])
+        is_complete = False
+        try:
+            frame, is_complete = finish(FOR_EVER_S), True  # the membership ends it, by closing the link
+        finally:
+            with self._lock:
+                self._membership.end_wait(is_complete)
+        return frame
+
+    def leave(self, reason: str) -> None:
+        """Let the others go on without this node, unless they do already."""
+        with self._lock:
+            self._membership.leave(reason)
+
+    def take_losses(self) -> list[int]:
+        """Return the neighbors lost since the last call."""
+        with self._lock:
+            return self._membership.pop_lost_neighbors()
+
+    def admit(self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes]) -> None:
+        """Help neighbors to come back, and take the links of those that take part from now on; called between steps.
+
+        Args:
+            round: the next one; in an asynchronous run, the number of the segment.
+            rounds: number of rounds of the run; None in an asynchronous run.
+        """
+        self._use(self._readmission.admit(round, rounds, take_snapshot))
+
+    def stop_admitting(self) -> None:
+        """Link with no further neighbor until the next `admit`."""
+        self._use(self._readmission.stop_admitting())
+
+    def _use(self, edges: list[RankEdge]) -> None:
+        for edge in edges:
+            self.links[edge.neighbor] = self.link_groups[0].links[edge.neighbor] = edge.link
+
+    def rejoin(self) -> Return:
+        """Come back to the run.
+
+        Raises:
+            ExcludedNodeError: the run is over, or no neighbor takes this node back.
+        """
+        self.stop_admitting()
+        self.drop_all()
+        return self._readmission.come_back()
+
+    def close(self) -> None:
+        self.stop_admitting()
+        failure = self.recorder.find_failure()
+        with self._lock:
+            if failure is not None:
+                for edge in self._membership.open_edges:
+                    edge.send(failure)
+            self._membership.drop_all()
+        self._is_closing.set()
+        self._ticking.join()
+        self.recorder.flush()
+        self._readmission.close(monotonic() + RESPONSE_S)
+        super().close()
+
+
+def _wait_for_notices(edge: RankEdge) -> None:
+    """Wait until the neighbor of a broken link has said why it closed it; it may have left this node out."""
+    if edge.is_open:
+        edge.has_ended.wait(RESPONSE_S)
