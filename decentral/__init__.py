@@ -70,4 +70,4 @@ moved_modules.install()
 
 # Here, since a script may call torch's `init_process_group` before `decentral.init`. See `launch.detection`.
 if "DECENTRAL_RETURNS" in environ and "DECENTRAL_SUPERVISED_SCRIPT" in environ:
-    import_module("decentral.runtime.launch.default_group").prepare_return()
+    import_module("decentral.runtime.launch.groups.default_group").prepare_return()

@@ -42,6 +42,13 @@ MOVED_DOWN: dict[str, str] = {
     "partitions readmission relinking round_agreement surviving_neighbors",
     "runtime.transport.store": "checkpoint_coordinator clock_offset signed_store store_mailbox timed_store",
     "runtime.transport.gpu": "devices pinned_memory streams transfer_watch",
+    "runtime.launch.launchers": "detection mpi_library rank_count slurm torchrun",
+    "runtime.launch.rendezvous": "admission job_secret link_address link_probes meeting store_keeper stores tls",
+    "runtime.launch.groups": "address_backend default_group guarded_collectives node_group process_groups "
+    "transport_choice",
+    "runtime.launch.supervision": "first_fault independent_ranks job_store roster script_job survival",
+    "runtime.launch.checks": "doctor job_doctor probes subprocess_probe",
+    "runtime.launch.scripts": "job_script own_files",
 }
 """By subpackage, the modules that have moved into it from the package above it."""
 

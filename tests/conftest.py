@@ -9,7 +9,7 @@ from collections.abc import Generator
 
 import pytest
 
-from decentral.runtime.launch.mpi_library import LIBRARY_VARIABLE
+from decentral.runtime.launch.launchers.mpi_library import LIBRARY_VARIABLE
 from tests.combinations import mark_long_cases
 
 LONG_TIMEOUT_S = 900

@@ -65,7 +65,7 @@ def _prepare_methods(experiment: "Experiment", steps: "ConsensusSteps") -> "list
     from decentral.experiment.preparation import check_transport_support, prepare_all
     from decentral.experiment.resume import is_checkpointed
     from decentral.experiment.sites import load_present_sites
-    from decentral.runtime.launch.transport_choice import check_transport_device
+    from decentral.runtime.launch.groups.transport_choice import check_transport_device
     from decentral.runtime.transport.gpu.devices import CPU
 
     if experiment.device == "cpu":  # this machine need not have the GPUs of the run

@@ -10,7 +10,7 @@ from typing import Any, TextIO
 from decentral.config.notices import print_stderr
 from decentral.config.refusals import RefusedMethodsError
 from decentral.errors import DecentralError, JobFailedError, PreemptedError
-from decentral.runtime.launch.detection import STARTED_BY, is_first_rank
+from decentral.runtime.launch.launchers.detection import STARTED_BY, is_first_rank
 
 
 class JsonOutput:
@@ -39,7 +39,7 @@ def print_json(document: Any) -> None:
 def report_error(error: DecentralError) -> int:
     """Print an error, with `--json` also as a document, and return its exit code."""
     if STARTED_BY in os.environ:
-        from decentral.runtime.launch.torchrun import write_error_file
+        from decentral.runtime.launch.launchers.torchrun import write_error_file
 
         write_error_file(str(error))
     if not is_reported_elsewhere(error):

@@ -16,9 +16,9 @@ def doctor(json: AsJson = False) -> None:
     Started by a launcher on several ranks, it also checks the job's hosts together: versions, clocks, limits and links.
     The exit code is 3 if something that every run needs is broken.
     """
-    from decentral.runtime.launch.detection import detect_launcher, is_rank
-    from decentral.runtime.launch.doctor import examine
-    from decentral.runtime.launch.job_doctor import examine_job
+    from decentral.runtime.launch.checks.doctor import examine
+    from decentral.runtime.launch.checks.job_doctor import examine_job
+    from decentral.runtime.launch.launchers.detection import detect_launcher, is_rank
 
     launched = detect_launcher() if is_rank() else None  # what is wrong with a launcher's variables is a finding
     job = examine_job(launched) if launched is not None and launched.size > 1 else []

@@ -18,7 +18,7 @@ from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
     from decentral.config import Experiment
-    from decentral.runtime.launch.job_script import Job, RenderedJob
+    from decentral.runtime.launch.scripts.job_script import Job, RenderedJob
 
 With = Annotated[
     str,
@@ -106,7 +106,7 @@ def launch(
     on from its newest checkpoint.
     """
     from decentral.config.loading import find_experiment, load_experiment
-    from decentral.runtime.launch.job_script import (
+    from decentral.runtime.launch.scripts.job_script import (
         CARRIES_FILE,
         LAUNCHERS,
         STARTS_MPI,
@@ -115,7 +115,7 @@ def launch(
         render,
         resolve_launcher,
     )
-    from decentral.runtime.launch.own_files import OwnFiles, collect_own_files
+    from decentral.runtime.launch.scripts.own_files import OwnFiles, collect_own_files
 
     launcher = resolve_launcher(with_)
     overrides = set_ or []
@@ -219,7 +219,7 @@ def _write_files(rendered: "RenderedJob", folder: Path, force: bool) -> None:
 
 
 def _make_secret(path: Path, launcher: str, job: "Job") -> None:
-    from decentral.runtime.launch.job_secret import write_secret
+    from decentral.runtime.launch.rendezvous.job_secret import write_secret
 
     if not path.exists():  # hosts may have copies of it
         write_secret(path, token_hex(32))

@@ -43,7 +43,7 @@ from decentral.cli import (
 from decentral.cli.console import JsonOutput, report_error
 from decentral.config.notices import print_stderr, print_warnings
 from decentral.errors import INTERRUPTED, explain_error
-from decentral.runtime.launch.detection import RETURNS, STARTED_BY, is_first_rank, is_rank
+from decentral.runtime.launch.launchers.detection import RETURNS, STARTED_BY, is_first_rank, is_rank
 from decentral.runtime.launch.process_settings import IS_COMMAND_LINE
 
 UsageError: Any = typer.BadParameter.__base__  # not imported from click, which newer versions of typer bundle

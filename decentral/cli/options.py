@@ -11,7 +11,7 @@ import typer
 
 from decentral.config.shipped import list_shipped_experiments
 from decentral.errors import ConfigError, Notice
-from decentral.runtime.launch.detection import STARTED_BY
+from decentral.runtime.launch.launchers.detection import STARTED_BY
 
 
 def _note_file(file: Path) -> Path:

@@ -34,7 +34,7 @@ def supervise(
     failure. The script calls `decentral.init({"survive": True})`. Options of this command come before the script.
     """
     with import_without_collection():
-        from decentral.runtime.launch.script_job import build_command, build_transport, supervise_script
+        from decentral.runtime.launch.supervision.script_job import build_command, build_transport, supervise_script
 
     command, transport = build_command(words, is_module=is_module), build_transport(interface, connect_timeout_s)
     # Not typer.Exit, to which `run` adds a line about an experiment's results.

@@ -17,7 +17,7 @@ import torch
 import decentral
 from decentral.config import Transport
 from decentral.experiment.report.console import print_table
-from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.stream_plans import agree_on_plan
 from decentral.topology.auto.planner import arrange_groups

@@ -29,9 +29,9 @@ from decentral.config import Transport
 from decentral.experiment.jobs.train import train_experiment
 from decentral.experiment.report.console import print_table
 from decentral.interface.fused import warm_up
-from decentral.runtime.launch.detection import STARTED_BY, SUPERVISED_SCRIPT
-from decentral.runtime.launch.job_store import JobStore
-from decentral.runtime.launch.stores import LOOPBACK
+from decentral.runtime.launch.launchers.detection import STARTED_BY, SUPERVISED_SCRIPT
+from decentral.runtime.launch.rendezvous.stores import LOOPBACK
+from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.simulator import Scenario, SimulatedLink, VirtualTime
 from decentral.runtime.simulator.cluster import Cluster, SimulatedEdge
 from decentral.runtime.simulator.event_queue import Phase

@@ -2,8 +2,8 @@
 
 import pytest
 
-from decentral.runtime.launch import doctor
-from decentral.runtime.launch.doctor import Finding
+from decentral.runtime.launch.checks import doctor
+from decentral.runtime.launch.checks.doctor import Finding
 from tests.cli.conftest import Command
 
 OK = Finding("torch", "ok", "2.13", required=True, facts={"version": "2.13"})

@@ -11,11 +11,11 @@ from decentral.config.loading import load_experiment
 from decentral.experiment.jobs.running_job import JOB_FILE, announce_job
 from decentral.experiment.results.run_folder import create_run_folder
 from decentral.experiment.run import experiment_digest
-from decentral.runtime.launch.admission import count_refusals, publish_experiment
-from decentral.runtime.launch.job_store import JobStore
 from decentral.runtime.launch.process_settings import use_environment
-from decentral.runtime.launch.roster import Roster
-from decentral.runtime.launch.stores import LOOPBACK
+from decentral.runtime.launch.rendezvous.admission import count_refusals, publish_experiment
+from decentral.runtime.launch.rendezvous.stores import LOOPBACK
+from decentral.runtime.launch.supervision.job_store import JobStore
+from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.survival.liveness import announce_linked
 from tests.cli.conftest import Command

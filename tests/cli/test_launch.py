@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import Command
-from tests.transport import rendering
+from tests.launch.scripts import rendering
 
 HERE = Path(sys.executable).parent
 SRUN = """#!/usr/bin/env python3

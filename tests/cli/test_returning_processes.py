@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from decentral.runtime.launch.doctor import AS_TWO_RANKS
+from decentral.runtime.launch.checks.doctor import AS_TWO_RANKS
 from tests.cli.test_processes import alive, children
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]

@@ -26,10 +26,10 @@ from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, PContext
 
 from decentral.cli.main import run
 from decentral.experiment.results.run_folder import create_run_folder
-from decentral.runtime.launch.detection import STARTED_BY
-from decentral.runtime.launch.independent_ranks import Supervisor
-from decentral.runtime.launch.job_store import JobStore
-from decentral.runtime.launch.stores import LOOPBACK
+from decentral.runtime.launch.launchers.detection import STARTED_BY
+from decentral.runtime.launch.rendezvous.stores import LOOPBACK
+from decentral.runtime.launch.supervision.independent_ranks import Supervisor
+from decentral.runtime.launch.supervision.job_store import JobStore
 from tests.cli.test_processes import start
 
 NODES, TOKENS, ROUNDS, VISITS = 8, 3, 12, 10

@@ -19,7 +19,7 @@ from decentral.algorithms.gossip.relay_sgd import RelaySGD
 from decentral.config import Transport
 from decentral.interface.algorithm import Algorithm
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
 from tests.contract import test_tokens

@@ -21,7 +21,7 @@ from decentral.data.encoding import UnitWarning
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.sites import load_own_site
 from decentral.experiment.training.task import build_task
-from decentral.runtime.launch.own_files import collect_own_files
+from decentral.runtime.launch.scripts.own_files import collect_own_files
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.data.test_sites import draw_rows, draw_sites, write_rows, write_sites

@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.long, pytest.mark.processes]
 STRANGER = """\
 import os, socket, sys
 from contextlib import suppress
-from decentral.runtime.launch.stores import find_running_store
+from decentral.runtime.launch.rendezvous.stores import find_running_store
 
 what, *addresses = sys.argv[1:]
 for host, port in (address.split(":") for address in addresses):

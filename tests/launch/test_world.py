@@ -9,7 +9,7 @@ import pytest
 
 from decentral.config import Transport
 from decentral.errors import ConfigError, DivergedError, LostNeighborError, MissingEnvironmentError
-from decentral.runtime.launch.detection import LaunchedRank
+from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 
@@ -114,7 +114,7 @@ def test_a_report_survives_a_store_that_is_gone(meeting: str) -> None:
 @pytest.mark.long
 def test_a_port_of_another_program_is_named_on_every_rank(meeting: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It accepts connections and says nothing, for which torch would wait for ever."""
-    monkeypatch.setattr("decentral.runtime.launch.meeting._PATIENCE_S", 0.5)
+    monkeypatch.setattr("decentral.runtime.launch.rendezvous.meeting._PATIENCE_S", 0.5)
     with socket.create_server(("127.0.0.1", int(meeting))):
         with pytest.raises(MissingEnvironmentError, match=f"another program on this host uses port {meeting}; set MAS"):
             join(0, 2, timeout_s=1.0)

@@ -14,7 +14,7 @@ from decentral.experiment.compare import Recording
 from decentral.experiment.main_method import run_main_method
 from decentral.experiment.resume import ResumePoint
 from decentral.nn import WeightMatching
-from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 from tests.accelerator import device
 from tests.experiment.test_resume import silent

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from decentral.errors import MissingEnvironmentError
-from decentral.runtime.launch.doctor import shared_memory_finding
+from decentral.runtime.launch.checks.doctor import shared_memory_finding
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media import memory_files
 from decentral.topology.topology import Topology

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from decentral.data import sample_loader
-from decentral.runtime.launch import torchrun
+from decentral.runtime.launch.launchers import torchrun
 from decentral.runtime.launch.process_settings import raise_file_limit
 
 

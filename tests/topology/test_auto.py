@@ -11,7 +11,7 @@ import pytest
 
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
-from decentral.runtime.launch.link_probes import choose_pairs
+from decentral.runtime.launch.rendezvous.link_probes import choose_pairs
 from decentral.topology import gallery
 from decentral.topology.auto.drift import HELD_SHARE, estimate_drift_s
 from decentral.topology.auto.plan import Plan

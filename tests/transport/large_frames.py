@@ -12,7 +12,7 @@ import torch
 from decentral.config import Transport
 from decentral.integrations.loop.session import Session
 from decentral.interface.peer import AllReduce, Exchange, Gather
-from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media import mpi, mpi_context
 from tests.drivers.test_rank import LOSS, advance, rank_driver

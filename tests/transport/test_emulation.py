@@ -15,7 +15,7 @@ from decentral.config.networks import PRESETS, LinkTable
 from decentral.errors import ConfigError
 from decentral.runtime.emulation import paced_links
 from decentral.runtime.emulation.paced_links import PAYLOAD_SHARE, Pacer
-from decentral.runtime.launch.transport_choice import read_emulated_links
+from decentral.runtime.launch.groups.transport_choice import read_emulated_links
 
 
 def read(network: Any, nodes: int = 3, folder: Path = Path(), one_machine: bool = True, **more: Any) -> LinkTable:

@@ -21,7 +21,7 @@ from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
 from decentral.integrations.loop.flat_model import FlatModel
 from decentral.integrations.loop.sharded_model import NormOverParts, check_shards
-from decentral.runtime.launch.node_group import build_sum_over_ranks
+from decentral.runtime.launch.groups.node_group import build_sum_over_ranks
 from tests.laws.methods import build_settings
 
 NODES = PARTS = 2

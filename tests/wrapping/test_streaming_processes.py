@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from tests import mpirun
-from tests.launch.slurm_lab import wait_until
+from tests.launch.launchers.slurm_lab import wait_until
 from tests.wrapping.test_supervised_script import LAUNCHERS, PATIENCE_S, TORCHRUN, run, start
 
 pytestmark = [pytest.mark.long, pytest.mark.processes]

@@ -15,8 +15,8 @@ from tests import mpirun
 from tests.cli.conftest import Command
 from tests.cli.conftest import decentral as decentral
 from tests.cli.test_supervise import restore_process as restore_process
-from tests.launch.slurm_lab import SlurmLab, wait_until
-from tests.launch.test_slurm import slurm as slurm
+from tests.launch.launchers.slurm_lab import SlurmLab, wait_until
+from tests.launch.launchers.test_slurm import slurm as slurm
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 PATIENCE_S = 300

@@ -17,7 +17,7 @@ from pydantic import BaseModel
 
 from decentral.config.notices import print_warnings
 from decentral.errors import INTERRUPTED, ConfigError, build_error, explain_error
-from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.process_settings import end_with_parent
 
 STOP_S = 15.0

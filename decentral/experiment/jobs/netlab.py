@@ -19,7 +19,7 @@ from decentral.runtime.launch.process_settings import collect_signals, end_with_
 
 if TYPE_CHECKING:
     from decentral.experiment.results.comparison import Network
-    from decentral.runtime.launch.torchrun import JobOutcome
+    from decentral.runtime.launch.launchers.torchrun import JobOutcome
 
 _FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _POLL_INTERVAL_S = 0.1  # as often as torchrun's launcher does
@@ -60,7 +60,7 @@ class NetworkLab:
 
     def start(self, arguments: Sequence[str], environment: Mapping[str, str]) -> "JobOutcome":
         """Run `python -m decentral ARGUMENTS` as one rank per host and wait for their end."""
-        from decentral.runtime.launch.torchrun import JobOutcome, RankOutcome, combine_outcomes
+        from decentral.runtime.launch.launchers.torchrun import JobOutcome, RankOutcome, combine_outcomes
 
         with TemporaryDirectory(prefix="decentral-") as folder:
             report, error_file = Path(folder) / "report.json", f"TORCHELASTIC_ERROR_FILE={folder}/{{host}}.json"
@@ -92,7 +92,7 @@ def build_lab(
     Raises:
         ConfigError: links are described without `--netlab`, or this process is already a rank.
     """
-    from decentral.runtime.launch.detection import detect_launcher
+    from decentral.runtime.launch.launchers.detection import detect_launcher
 
     link_options = {"--rate": rate, "--latency": latency, "--jitter": jitter, "--loss": loss}
     given = {option: value for option, value in link_options.items() if value is not None}

@@ -25,22 +25,28 @@ from decentral.errors import (
 )
 from decentral.experiment.jobs.netlab import NetworkLab, current_lab_options
 from decentral.runtime.events import log_consensus_step, log_links
-from decentral.runtime.launch.admission import publish_experiment
-from decentral.runtime.launch.detection import STARTED_BY, SUPERVISED_ALONE, LaunchedRank, advise_unset, detect_launcher
-from decentral.runtime.launch.meeting import choose_store_host
+from decentral.runtime.launch.groups.transport_choice import check_transport_device, read_emulated_links
+from decentral.runtime.launch.launchers.detection import (
+    STARTED_BY,
+    SUPERVISED_ALONE,
+    LaunchedRank,
+    advise_unset,
+    detect_launcher,
+)
+from decentral.runtime.launch.launchers.rank_count import REMEDY, describe_idle_hosts, describe_separate_jobs
 from decentral.runtime.launch.own_device import describe_shared_gpu, resolve_own_device
 from decentral.runtime.launch.process_settings import end_with_parent, use_environment
-from decentral.runtime.launch.rank_count import REMEDY, describe_idle_hosts, describe_separate_jobs
-from decentral.runtime.launch.tls import check_tls
-from decentral.runtime.launch.transport_choice import check_transport_device, read_emulated_links
+from decentral.runtime.launch.rendezvous.admission import publish_experiment
+from decentral.runtime.launch.rendezvous.meeting import choose_store_host
+from decentral.runtime.launch.rendezvous.tls import check_tls
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.gpu.devices import describe_unused_accelerator, resolve_device, select_device
 
 if TYPE_CHECKING:
     from decentral.config.loading import LoadedExperiment
-    from decentral.runtime.launch.independent_ranks import Disturb
-    from decentral.runtime.launch.torchrun import JobOutcome
+    from decentral.runtime.launch.launchers.torchrun import JobOutcome
+    from decentral.runtime.launch.supervision.independent_ranks import Disturb
 
 ONE_SIMULATOR_REMEDY = "all simulated nodes run in one process, so start one, or use `decentral train` for ranks"
 
@@ -215,7 +221,7 @@ def launch_job(
     Raises:
         JobFailedError: a rank failed.
     """
-    from decentral.runtime.launch.torchrun import start_ranks
+    from decentral.runtime.launch.launchers.torchrun import start_ranks
 
     made_secret = None if os.environ.get(SECRET_VARIABLE) else token_hex(32)
     variables = {**build_rank_variables(experiment), **(environment or {})}
@@ -239,8 +245,8 @@ def _supervise_all(
     """Run the ranks of a job that survives failures, and keep its store until those that join it have ended, too."""
     from decentral.experiment.jobs.running_job import advise_join, announce_job
     from decentral.experiment.run import experiment_digest
-    from decentral.runtime.launch.independent_ranks import Supervisor
-    from decentral.runtime.launch.job_store import JobStore
+    from decentral.runtime.launch.supervision.independent_ranks import Supervisor
+    from decentral.runtime.launch.supervision.job_store import JobStore
 
     transport = experiment.transport
     job = JobStore.keep(choose_store_host(transport, one_machine=True), transport.connect_timeout_s)

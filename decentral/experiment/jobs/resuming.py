@@ -20,7 +20,7 @@ from decentral.experiment.results.run_folder import (
     read_start,
 )
 from decentral.experiment.resume import ResumePoint, select_checkpoint
-from decentral.runtime.launch.detection import count_restarts
+from decentral.runtime.launch.launchers.detection import count_restarts
 from decentral.runtime.launch.world import World
 
 _ROUNDS_KEY = "checkpoints of"

@@ -13,8 +13,8 @@ from pydantic import BaseModel, Field, ValidationError
 from decentral.config import Experiment
 from decentral.errors import ConfigError
 from decentral.experiment.results.run_folder import read_start, write_json
-from decentral.runtime.launch.job_secret import keep_secret
-from decentral.runtime.launch.job_store import JobStore
+from decentral.runtime.launch.rendezvous.job_secret import keep_secret
+from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.planning.method_loading import can_return
 
 JOB_FILE = "job.json"

@@ -13,7 +13,7 @@ from decentral.experiment.progress import show_progress
 from decentral.experiment.simulation import configure_torch
 from decentral.experiment.tuning import check_tuning
 from decentral.experiment.unused_settings import warn_unused_settings
-from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 
 

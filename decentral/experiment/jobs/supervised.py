@@ -34,16 +34,22 @@ from decentral.experiment.resume import ResumePoint
 from decentral.experiment.run import experiment_digest
 from decentral.experiment.sites import load_present_sites
 from decentral.experiment.stream_plans import keep_plan
-from decentral.runtime.launch.admission import admit, check_experiment
-from decentral.runtime.launch.detection import BY_HAND, SUPERVISED_ALONE, TORCHRUN, LaunchedRank, count_restarts
-from decentral.runtime.launch.independent_ranks import Supervisor
-from decentral.runtime.launch.job_secret import MADE_VARIABLE, read_kept_secret
-from decentral.runtime.launch.job_store import JobStore, meet_supervisors
+from decentral.runtime.launch.groups.transport_choice import check_surviving_transport
+from decentral.runtime.launch.launchers.detection import (
+    BY_HAND,
+    SUPERVISED_ALONE,
+    TORCHRUN,
+    LaunchedRank,
+    count_restarts,
+)
 from decentral.runtime.launch.process_settings import end_with_parent, raise_file_limit, use_environment
-from decentral.runtime.launch.roster import RENEW_EVERY_S, Roster
-from decentral.runtime.launch.stores import ANSWER_S, LOOPBACK
-from decentral.runtime.launch.tls import check_tls
-from decentral.runtime.launch.transport_choice import check_surviving_transport
+from decentral.runtime.launch.rendezvous.admission import admit, check_experiment
+from decentral.runtime.launch.rendezvous.job_secret import MADE_VARIABLE, read_kept_secret
+from decentral.runtime.launch.rendezvous.stores import ANSWER_S, LOOPBACK
+from decentral.runtime.launch.rendezvous.tls import check_tls
+from decentral.runtime.launch.supervision.independent_ranks import Supervisor
+from decentral.runtime.launch.supervision.job_store import JobStore, meet_supervisors
+from decentral.runtime.launch.supervision.roster import RENEW_EVERY_S, Roster
 from decentral.runtime.planning.method_loading import can_return
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.survival.liveness import Liveness, are_all_linked, was_linked

@@ -26,7 +26,7 @@ from decentral.experiment.stragglers import check_cpu_limits
 from decentral.experiment.stream_plans import keep_plan
 from decentral.experiment.unused_settings import warn_unused_settings
 from decentral.runtime.events import log_consensus_step
-from decentral.runtime.launch.detection import BY_HAND, LaunchedRank, detect_launcher
+from decentral.runtime.launch.launchers.detection import BY_HAND, LaunchedRank, detect_launcher
 
 
 def train_experiment(

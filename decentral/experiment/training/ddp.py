@@ -20,7 +20,7 @@ from decentral.nn.sparse_training import SparseTraining
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
 from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
-from decentral.runtime.launch.address_backend import bind_backend
+from decentral.runtime.launch.groups.address_backend import bind_backend
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
 from decentral.runtime.timeline import Timeline

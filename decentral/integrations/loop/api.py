@@ -29,9 +29,9 @@ from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.interface.algorithm import Algorithm
 from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.events import log_event
-from decentral.runtime.launch.default_group import DefaultGroup, adopt_ranks
-from decentral.runtime.launch.detection import detect_launcher
-from decentral.runtime.launch.rank_count import describe_separate_jobs
+from decentral.runtime.launch.groups.default_group import DefaultGroup, adopt_ranks
+from decentral.runtime.launch.launchers.detection import detect_launcher
+from decentral.runtime.launch.launchers.rank_count import describe_separate_jobs
 from decentral.runtime.launch.world import World
 
 _RUN_NUMBERS = count()

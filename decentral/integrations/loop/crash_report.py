@@ -13,11 +13,11 @@ from types import TracebackType
 
 from decentral.errors import INTERRUPTED, DecentralError, DivergedError, LostNeighborError
 from decentral.runtime.events import log_event
-from decentral.runtime.launch.detection import BY_HAND, SUPERVISED_SCRIPT, detect_launcher
-from decentral.runtime.launch.guarded_collectives import BrokenCollectiveError
-from decentral.runtime.launch.roster import Roster
+from decentral.runtime.launch.groups.guarded_collectives import BrokenCollectiveError
+from decentral.runtime.launch.launchers.detection import BY_HAND, SUPERVISED_SCRIPT, detect_launcher
+from decentral.runtime.launch.launchers.torchrun import JobOutcome, write_error_file
 from decentral.runtime.launch.step_counts import StepCounts
-from decentral.runtime.launch.torchrun import JobOutcome, write_error_file
+from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media.gloo import describe_connection_error
 from decentral.runtime.transport.survival.liveness import Liveness

@@ -32,7 +32,7 @@ from decentral.interface.algorithm import Algorithm
 from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.ddp.ddp_node import DDPNode, PlainStep
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.launch.node_group import build_sum_over_ranks
+from decentral.runtime.launch.groups.node_group import build_sum_over_ranks
 from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node

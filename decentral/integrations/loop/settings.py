@@ -14,7 +14,7 @@ from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import OptimizerFactory
-from decentral.runtime.launch.detection import is_first_rank
+from decentral.runtime.launch.launchers.detection import is_first_rank
 from decentral.runtime.planning.method_loading import build_algorithm, build_user_algorithm, check_mixing_weights
 from decentral.topology import gallery
 from decentral.topology.auto.plan import Plan

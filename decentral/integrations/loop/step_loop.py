@@ -26,7 +26,7 @@ from decentral.integrations.loop.round_progress import RoundProgress
 from decentral.integrations.loop.schedulers import LoopSchedulers
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
-from decentral.runtime.launch.node_group import build_max_over_ranks
+from decentral.runtime.launch.groups.node_group import build_max_over_ranks
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import NO_END
 from decentral.runtime.step_total import StepTotal

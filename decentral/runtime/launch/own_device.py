@@ -2,7 +2,7 @@
 
 import torch
 
-from decentral.runtime.launch.detection import detect_launcher, is_rank
+from decentral.runtime.launch.launchers.detection import detect_launcher, is_rank
 from decentral.runtime.transport.gpu.devices import count_devices, resolve_device
 
 

@@ -20,28 +20,28 @@ from decentral.runtime.drivers.rank_collectives import BuildGroup
 from decentral.runtime.drivers.traced_links import trace_links
 from decentral.runtime.emulation.paced_links import Pacer
 from decentral.runtime.events import log_membership
-from decentral.runtime.launch.admission import admit
-from decentral.runtime.launch.detection import SUPERVISED_ALONE, TORCHRUN, LaunchedRank
-from decentral.runtime.launch.first_fault import end_rank, read_first_fault, report_fault
-from decentral.runtime.launch.job_store import RankStores, open_rank_stores
-from decentral.runtime.launch.link_address import choose_link_address, select_nccl_interface
-from decentral.runtime.launch.meeting import meet
-from decentral.runtime.launch.process_groups import GroupBuilder
+from decentral.runtime.launch.groups.process_groups import GroupBuilder
+from decentral.runtime.launch.groups.transport_choice import (
+    check_emulated_device,
+    choose_backend,
+    init_mpi,
+    read_emulated_links,
+)
+from decentral.runtime.launch.launchers.detection import SUPERVISED_ALONE, TORCHRUN, LaunchedRank
 from decentral.runtime.launch.process_settings import (
     end_with_parent,
     raise_file_limit,
     use_environment,
     warn_of_file_limit,
 )
-from decentral.runtime.launch.store_keeper import StoreKeeper
-from decentral.runtime.launch.survival import Survival, connect_again
-from decentral.runtime.launch.tls import check_tls
-from decentral.runtime.launch.transport_choice import (
-    check_emulated_device,
-    choose_backend,
-    init_mpi,
-    read_emulated_links,
-)
+from decentral.runtime.launch.rendezvous.admission import admit
+from decentral.runtime.launch.rendezvous.link_address import choose_link_address, select_nccl_interface
+from decentral.runtime.launch.rendezvous.meeting import meet
+from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
+from decentral.runtime.launch.rendezvous.tls import check_tls
+from decentral.runtime.launch.supervision.first_fault import end_rank, read_first_fault, report_fault
+from decentral.runtime.launch.supervision.job_store import RankStores, open_rank_stores
+from decentral.runtime.launch.supervision.survival import Survival, connect_again
 from decentral.runtime.timeline import Timeline
 from decentral.runtime.transport.connect import (
     Connector,

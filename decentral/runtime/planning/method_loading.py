@@ -13,7 +13,7 @@ from decentral.errors import ConfigError, Notice, find_stack_level, locate_at
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.guarantees import EVERYTHING, Guarantee, Part, check_parts
 from decentral.interface.optimizer import OptimizerFactory
-from decentral.runtime.launch.transport_choice import check_surviving_transport
+from decentral.runtime.launch.groups.transport_choice import check_surviving_transport
 from decentral.runtime.planning.method_source_checks import check_declarations, find_undeclared_options
 from decentral.topology.mixing_kind import check_mixing_kind
 from decentral.topology.topology import Topology

@@ -5,7 +5,7 @@ import logging
 
 from decentral.errors import ConfigError
 from decentral.runtime.events import log_event
-from decentral.runtime.launch.link_probes import probe_links
+from decentral.runtime.launch.rendezvous.link_probes import probe_links
 from decentral.runtime.launch.world import World
 from decentral.topology.auto.plan import Plan
 from decentral.topology.auto.planner import Links

@@ -5,7 +5,7 @@ import torch
 
 from decentral.config import Transport
 from decentral.errors import ConfigError, MissingEnvironmentError
-from decentral.runtime.launch.detection import LaunchedRank
+from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.own_device import describe_shared_gpu, resolve_own_device
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.devices import CPU, gpu_uuid, resolve_device

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from decentral.config import Transport
 from decentral.interface.peer import Poll, Push
-from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
 from tests.contract.stepped_rank import build_rank

@@ -19,7 +19,7 @@ import torch
 from decentral.config import Transport
 from decentral.interface.peer import Arrival, Payload, Poll, Push
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 from decentral.topology.topology import Topology
 from tests.contract.stepped_rank import build_rank

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from decentral.config import Transport
 from decentral.interface.effects import SENDER_DIED, Message, Outgoing, Payload, Respond
-from decentral.runtime.launch.detection import detect_launcher
+from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 from tests.drivers.test_rank import LOSS, PATIENCE_S, rank_driver
 

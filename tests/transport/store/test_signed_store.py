@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from torch.distributed import HashStore, PrefixStore
 
-from decentral.runtime.launch.stores import LOOPBACK, StoreAddress, host_store
+from decentral.runtime.launch.rendezvous.stores import LOOPBACK, StoreAddress, host_store
 from decentral.runtime.transport.store.signed_store import SignedStore
 from decentral.runtime.transport.store.timed_store import TimedStore
 

@@ -1,0 +1,1 @@
+"""`decentral doctor`: what a machine offers, and how the hosts of a job reach each other. Begin with `doctor.py`."""

@@ -1,0 +1,161 @@
+"""Check the hosts of a job together: who reaches whom, how fast, and with which versions, clocks and limits.
+
+All ranks take part, one of each host measures its links, and rank 0 gets the findings.
+"""
+
+import json
+import platform
+import resource
+import socket
+from collections.abc import Sequence
+from time import perf_counter, sleep, time_ns
+from typing import Any
+
+import networkx as nx
+import torch
+
+from decentral import __version__
+from decentral.config import Transport
+from decentral.errors import LostNeighborError
+from decentral.runtime.launch.checks.doctor import Finding
+from decentral.runtime.launch.launchers.detection import LaunchedRank
+from decentral.runtime.launch.process_settings import count_cores
+from decentral.runtime.launch.rendezvous.link_probes import ANSWER_S, Probe, choose_pairs, connect_both_ways
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.media.gloo import describe_error
+from decentral.runtime.transport.store.clock_offset import measure_clock_offset
+from decentral.topology.edge_coloring import split_into_matchings
+
+MAX_CLOCK_DIFFERENCE_S = 1.0
+FEW_FILES = 4096
+_MAX_BYTES, _MEASURED_S, _POLL_S = 1 << 26, 0.5, 0.02
+
+
+def examine_job(launched: LaunchedRank) -> list[Finding]:
+    """Return the findings about the hosts of this job on rank 0, and an empty list on the others.
+
+    Raises:
+        LostNeighborError: a rank did not answer in time.
+        MissingEnvironmentError: the ranks cannot meet.
+    """
+    world = World.join(launched, Transport(connect_timeout_s=60), launched.size, digest=0)
+    try:
+        ranks = _share(world, "rank", _describe_rank(world))
+        first_ranks = {rank["host"]: number for number, rank in reversed([*enumerate(ranks)])}
+        hosts = sorted(first_ranks, key=lambda host: first_ranks[host])
+        links = _share(world, "links", _measure_links(world, hosts, first_ranks))
+    except RuntimeError as error:
+        raise LostNeighborError(f"rank {world.rank} waited for the others until the timeout") from error
+    if world.rank > 0:
+        world.store.add("done", 1)
+        return []
+    found = [
+        _find_hosts(ranks, hosts),
+        _find_versions(ranks),
+        _find_clocks(ranks),
+        _find_limits(ranks),
+        *(Finding(**link) for links_of_rank in links for link in links_of_rank),
+    ]
+    end = perf_counter() + ANSWER_S
+    while world.store.add("done", 0) < world.size - 1 and perf_counter() < end:  # this rank may host the store
+        sleep(_POLL_S)
+    return found
+
+
+def _share(world: World, key: str, own: Any) -> list[Any]:
+    """Return what all ranks give, by rank."""
+    world.store.set(f"{key}/{world.rank}", json.dumps(own))
+    return [json.loads(world.store.get(f"{key}/{rank}")) for rank in range(world.size)]
+
+
+def _describe_rank(world: World) -> dict[str, Any]:
+    clock = measure_clock_offset(world.run_store(0, "clock"), world.rank, world.size, time_ns)
+    return {
+        "host": socket.gethostname(),
+        "interface": world.transport.interface,
+        "versions": {"decentral": __version__, "torch": torch.__version__, "python": platform.python_version()},
+        "clock_ahead_s": clock.ahead_ns / 1e9,
+        "open_files": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+        "cores": count_cores(),
+    }
+
+
+def _measure_links(world: World, hosts: Sequence[str], first_ranks: dict[str, int]) -> list[dict[str, Any]]:
+    """Measure this rank's links, if it is the first of its host, and return a finding for each to a later host."""
+    numbers = [first_ranks[host] for host in hosts]
+    if world.rank not in numbers:
+        return []
+    found = []
+    for matching in split_into_matchings(nx.Graph(choose_pairs(len(hosts)))):
+        for pair in matching:
+            ends = sorted(numbers[host] for host in pair)
+            if world.rank in ends:
+                names = "-".join(hosts[host] for host in sorted(pair))
+                finding = _measure_link(world, ends, names)
+                found += [finding] if world.rank == ends[0] else []
+    return found
+
+
+def _measure_link(world: World, ends: Sequence[int], names: str) -> dict[str, Any]:
+    """Measure round trips and rates of the link between two ranks, which both call this."""
+    own = ends.index(world.rank)
+    store = world.run_store(0, f"link/{ends[0]}/{ends[1]}")
+    if problems := connect_both_ways(world, store, own):
+        remedy = "open all TCP ports above 1023, or set GLOO_SOCKET_IFNAME on each host"
+        return _describe_broken_link(names, f"{'; '.join(problems)}; {remedy}")
+    try:
+        probe = Probe(world, store, own, _MAX_BYTES)
+        rate_bit_s, round_trip_s = probe.measure_rate(_MEASURED_S), probe.round_trip_s
+    except RuntimeError as error:
+        return _describe_broken_link(names, describe_error(error))
+    text = f"{names}: {rate_bit_s / 1e6:,.0f} Mbit/s, round trip {1e3 * round_trip_s:.2f} ms"
+    facts = {"hosts": names, "rate_bit_s": rate_bit_s, "round_trip_s": round_trip_s}
+    return {"topic": "link", "verdict": "ok", "text": text, "facts": facts}
+
+
+def _describe_broken_link(names: str, problem: str) -> dict[str, Any]:
+    text = f"{names}: {problem}"
+    return {"topic": "link", "verdict": "broken", "text": text, "required": True, "facts": {"hosts": names}}
+
+
+def _find_hosts(ranks: Sequence[dict[str, Any]], hosts: Sequence[str]) -> Finding:
+    def describe(host: str) -> str:
+        own = [rank for rank in ranks if rank["host"] == host]
+        over = f", over {own[0]['interface']}" if own[0]["interface"] else ""
+        return f"{host} ({len(own)} of {len(ranks)} ranks, {own[0]['cores']} cores{over})"
+
+    return Finding("hosts", "ok", ", ".join(map(describe, hosts)), facts={"ranks": list(ranks)})
+
+
+def _find_versions(ranks: Sequence[dict[str, Any]]) -> Finding:
+    different = [name for name in ranks[0]["versions"] if len({rank["versions"][name] for rank in ranks}) > 1]
+    if not different:
+        return Finding("versions", "ok", ", ".join(f"{name} {own}" for name, own in ranks[0]["versions"].items()))
+    told = "; ".join(f"{name}: {_list_versions(ranks, name)}" for name in different)
+    return Finding("versions", "missing", f"{told}; install the same on all hosts")
+
+
+def _list_versions(ranks: Sequence[dict[str, Any]], name: str) -> str:
+    """List the versions of a package, each with its hosts."""
+    hosts: dict[str, dict[str, None]] = {}
+    for rank in ranks:
+        hosts.setdefault(rank["versions"][name], {})[rank["host"]] = None
+    return ", ".join(f"{version} on {', '.join(own)}" for version, own in hosts.items())
+
+
+def _find_clocks(ranks: Sequence[dict[str, Any]]) -> Finding:
+    farthest = max(ranks, key=lambda rank: abs(rank["clock_ahead_s"]))
+    difference_s = abs(farthest["clock_ahead_s"])
+    if difference_s <= MAX_CLOCK_DIFFERENCE_S:
+        return Finding("clocks", "ok", f"all within {1e3 * difference_s:.0f} ms of {ranks[0]['host']}'s")
+    text = f"that of {farthest['host']} differs by {difference_s:.0f} s; times in logs disagree: synchronize it (NTP)"
+    return Finding("clocks", "missing", text)
+
+
+def _find_limits(ranks: Sequence[dict[str, Any]]) -> Finding:
+    lowest = min(ranks, key=lambda rank: int(rank["open_files"]))
+    text = f"{lowest['open_files']} open files or more"
+    if lowest["open_files"] < FEW_FILES and len(ranks) > FEW_FILES // 32:
+        text = f"{lowest['open_files']} open files on {lowest['host']}, few for {len(ranks)} ranks: raise ulimit -Hn"
+        return Finding("limits", "missing", text)
+    return Finding("limits", "ok", text)

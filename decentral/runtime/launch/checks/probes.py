@@ -1,0 +1,117 @@
+"""Probes for `decentral doctor`, each run in its own process: `python -m decentral.runtime.launch.checks.probes torch`.
+
+A broken library may hang or crash its process, so the caller waits for a limited time and reads one line of JSON.
+"""
+
+import json
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from importlib.metadata import version
+from time import perf_counter
+from typing import Any
+
+from decentral.runtime.launch.launchers.mpi_library import select_mpi_library
+
+Facts = dict[str, Any]
+
+
+def torch_probe() -> Facts:
+    """Return torch's version, its GPUs, and the versions of CUDA and NCCL."""
+    import torch
+
+    cuda = torch.cuda.is_available()
+    nccl: Any = torch.cuda.nccl
+    return {
+        "version": torch.__version__,
+        "cuda": torch.version.cuda,
+        "gpus": [torch.cuda.get_device_name(index) for index in range(torch.cuda.device_count())] if cuda else [],
+        "nccl": ".".join(map(str, nccl.version())) if torch.distributed.is_nccl_available() else None,
+    }
+
+
+def gloo_probe() -> Facts:
+    """Sum a vector on two ranks, here threads, over loopback, in a group created as in a run."""
+    import torch
+    from torch.distributed import HashStore  # type: ignore[attr-defined]
+
+    from decentral.runtime.transport.media.gloo import create_gloo_device, create_gloo_group
+
+    store, device = HashStore(), create_gloo_device(None, one_machine=True)
+
+    def rank(number: int) -> float:
+        x = torch.full((1000,), float(number + 1))
+        create_gloo_group(store, number, 2, device, 20.0).allreduce([x]).wait()
+        return float(x.sum())
+
+    with ThreadPoolExecutor(2) as pool:
+        sums = list(pool.map(rank, range(2)))
+    if sums != [3000.0, 3000.0]:
+        raise RuntimeError(f"two ranks summed to {sums}, not to 3000 each")
+    return {"ranks": 2}
+
+
+def tls_probe() -> Facts:
+    """Return whether gloo has TLS, and whether it is asked for."""
+    from decentral.runtime.launch.rendezvous.tls import probe_tls
+
+    return probe_tls()
+
+
+def numba_probe() -> Facts:
+    """Compile and run a kernel with numba, and return the time that this takes."""
+    import numba
+    import numpy as np
+
+    @numba.njit(nogil=True)  # type: ignore[untyped-decorator, unused-ignore]
+    def mixed(x: Any, y: Any) -> Any:
+        for index in range(x.size):
+            x[index] = 0.5 * (x[index] + y[index])
+        return x
+
+    start = perf_counter()
+    found = mixed(np.ones(8, np.float32), np.zeros(8, np.float32))
+    if found.sum() != 4:
+        raise RuntimeError(f"a compiled kernel returned {found.sum()}, not 4")
+    return {"version": numba.__version__, "compile_s": perf_counter() - start}
+
+
+def mpi_probe() -> Facts:
+    """Return the MPI library that mpi4py loads, without initializing MPI, which only ranks may do."""
+    import mpi4py
+
+    select_mpi_library()
+    mpi4py.rc.initialize = False
+    mpi4py.rc.finalize = False
+    from mpi4py import MPI
+
+    vendor, numbers = MPI.get_vendor()
+    return {
+        "mpi4py": version("mpi4py"),
+        "vendor": vendor,
+        "version": ".".join(map(str, numbers)),
+        "standard": ".".join(map(str, MPI.Get_version())),
+        "library": MPI.Get_library_version().strip("\0\n ").splitlines()[0],
+    }
+
+
+def mpi_rank_probe() -> Facts:
+    """Sum a number over all ranks, as one of those that mpirun started."""
+    select_mpi_library()
+    from mpi4py import MPI
+
+    world = MPI.COMM_WORLD
+    return {"rank": world.Get_rank(), "size": world.Get_size(), "sum": world.allreduce(world.Get_rank() + 1)}
+
+
+PROBES: dict[str, Callable[[], Facts]] = {
+    "torch": torch_probe,
+    "gloo": gloo_probe,
+    "tls": tls_probe,
+    "numba": numba_probe,
+    "mpi": mpi_probe,
+    "mpi-rank": mpi_rank_probe,
+}
+
+if __name__ == "__main__":
+    sys.stdout.write(json.dumps(PROBES[sys.argv[1]]()) + "\n")

@@ -1,0 +1,69 @@
+"""Run a command for a limited time, and leave none of its processes behind."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+
+class ProbeResult(NamedTuple):
+    """Output of a command, or the reason for its failure."""
+
+    output: str = ""
+    error: str = ""
+
+    @property
+    def facts(self) -> dict[str, Any]:
+        """JSON object on the last line of the output; empty if there is none."""
+        try:
+            found = json.loads(self.output.splitlines()[-1]) if self.output and not self.error else {}
+        except ValueError:
+            return {}
+        return found if isinstance(found, dict) else {}
+
+
+def run_command(command: Sequence[str], timeout_s: float, environment: Mapping[str, str] | None = None) -> ProbeResult:
+    """Run a command. At its end or after the timeout, kill all processes that it started."""
+    try:
+        process = subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            errors="replace",
+            env=None if environment is None else {**os.environ, **environment},
+            start_new_session=True,
+        )
+    except OSError as error:
+        return ProbeResult(error=f"{command[0]}: {error.strerror}")
+    try:
+        out, err = process.communicate(timeout=timeout_s)
+    except subprocess.TimeoutExpired:
+        return ProbeResult(error=f"no answer within {timeout_s:.0f} s")
+    finally:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+        for pipe in (process.stdout, process.stderr):
+            assert pipe is not None
+            pipe.close()
+    return ProbeResult(out, _fault(process.returncode, err))
+
+
+def run_probe(name: str, timeout_s: float = 60.0) -> ProbeResult:
+    """Run one of `decentral.runtime.launch.checks.probes`."""
+    return run_command([sys.executable, "-m", "decentral.runtime.launch.checks.probes", name], timeout_s)
+
+
+def _fault(code: int, err: str) -> str:
+    if code == 0:
+        return ""
+    if code < 0:
+        return f"ended by {signal.Signals(-code).name}"
+    lines = [line.strip() for line in err.splitlines() if line.strip()]
+    return lines[-1][:200] if lines else f"exit code {code}"

@@ -1,0 +1,195 @@
+"""torch's default process group, which functions of torch.distributed use that are given no group.
+
+With it `DistributedSampler`, `all_reduce` and `barrier` work beside decentral under every launcher. A script may also
+call `init_process_group` itself, before or after `decentral.init`; its group then is the default one.
+
+Under `survive` all groups are guarded (`guarded_collectives`), and a process that was started again gets a group that
+knows its rank and size, and is connected to nobody.
+"""
+
+import os
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch.distributed as dist
+from torch.distributed import distributed_c10d
+
+from decentral.errors import ConfigError
+from decentral.runtime.launch.groups.address_backend import bind_backend, choose_backends
+from decentral.runtime.launch.groups.guarded_collectives import (
+    BrokenCollectiveError,
+    CollectiveGuard,
+    list_operations,
+    name_call,
+)
+from decentral.runtime.launch.launchers.detection import ADDRESS, detect_launcher
+from decentral.runtime.launch.process_settings import use_environment
+from decentral.runtime.launch.world import World
+
+UNCONNECTED = "unconnected"
+"""Backend of the default group in a process that was started again."""
+_INIT, _NEW_GROUP = dist.init_process_group, dist.new_group
+LOCAL_ADDRESSES = ("localhost", "127.0.0.1", "::1")
+_KEPT_STORES: list[Any] = []  # a script's own group may outlast the job's, and torch keeps no store of Python alive
+
+
+def adopt_ranks() -> None:
+    """Set a launcher's variables from the process group of the script, if there is no launcher.
+
+    Processes that `torch.multiprocessing.spawn` starts know their rank only by an argument.
+
+    Raises:
+        ConfigError: the group was not made by MASTER_ADDR and MASTER_PORT, where this package would meet too.
+    """
+    if not dist.is_initialized() or dist.get_world_size() == 1 or detect_launcher() is not None:
+        return
+    rank, size = str(dist.get_rank()), str(dist.get_world_size())
+    if missing := [name for name in ADDRESS if name not in os.environ]:
+        raise ConfigError(
+            f"found a process group of {size} ranks, but not {' and '.join(missing)}, where ranks meet; set them, or "
+            "start the script with torchrun"
+        )
+    os.environ.update({"RANK": rank, "WORLD_SIZE": size})
+    if os.environ["MASTER_ADDR"] in LOCAL_ADDRESSES:
+        os.environ.update({"LOCAL_RANK": rank, "LOCAL_WORLD_SIZE": size})
+
+
+def prepare_return() -> None:
+    """Let a script that was started again call `init_process_group` before `decentral.init`; nobody would answer it."""
+
+    def init(*_: Any, **__: Any) -> None:
+        _init_unconnected(int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
+
+    _replace_everywhere("init_process_group", dist.init_process_group, init)
+
+
+def _init_unconnected(rank: int, size: int) -> None:
+    if not hasattr(dist.Backend, UNCONNECTED.upper()):
+        dist.Backend.register_backend(UNCONNECTED, _UnconnectedGroup, devices=["cpu", "cuda"])
+    _INIT(UNCONNECTED, store=dist.HashStore(), rank=rank, world_size=size)  # type: ignore[attr-defined]
+
+
+class _UnconnectedGroup(dist.ProcessGroup):
+    """A process group with a rank and a size, whose operations raise BrokenCollectiveError."""
+
+    def __init__(self, store: Any, rank: int, size: int, timeout: Any) -> None:  # noqa: ARG002
+        super().__init__(rank, size)  # type: ignore[call-arg]
+        if dist.is_initialized():
+            self._refuse("new_group")
+        for name in list_operations():
+            setattr(self, name, partial(self._refuse, name))
+
+    def _refuse(self, name: str, *_: Any, **__: Any) -> None:
+        raise BrokenCollectiveError.of_call(name_call(name), f"node {self.rank()} was started again")
+
+
+class DefaultGroup:
+    """The default process group of all ranks of a job, unless the script has one.
+
+    Args:
+        world: of all ranks.
+    """
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._own: Any = None
+        self._original: Callable[..., None] = dist.init_process_group
+        self._guard = CollectiveGuard(world) if world.transport.survive and world.size > 1 else None
+        if not dist.is_initialized():
+            # Pairs connect when a script's collective first needs them, since hosts may reach only their neighbors.
+            with use_environment({} if world.connects_all_pairs else {"TORCH_GLOO_LAZY_INIT": "1"}):
+                self.init(choose_backends())
+            self._own = dist.group.WORLD
+        _replace_everywhere("init_process_group", self._original, self.init)
+        if self._guard is not None:
+            _replace_everywhere("new_group", _NEW_GROUP, self._new_group)
+
+    def init(
+        self,
+        backend: str | None = None,
+        init_method: str | None = None,
+        timeout: Any = None,
+        world_size: int = -1,
+        rank: int = -1,
+        store: Any = None,
+        **options: Any,
+    ) -> None:
+        """Do what torch's `init_process_group` does, in place of this class's group, and with the ranks of this job.
+
+        torch finds them by itself only if the launcher sets the variables that it reads.
+        """
+        if world_size not in (-1, self._world.size):
+            raise ConfigError(
+                f"found init_process_group with {world_size} ranks, after decentral.init() found {self._world.size}; "
+                "call init_process_group first, or start the script with torchrun"
+            )
+        if self._own is not None:
+            _KEPT_STORES[:] = [self._world.store, self._world.keeper]
+        if self._guard is not None:
+            self._init_guarded(self._guard)
+            return
+        self._destroy_own()
+        if store is None and init_method in (None, "env://"):
+            init_method, rank, world_size = None, self._world.rank, self._world.size
+            store = self._open_new_store()
+        with self._world.gloo_interface():
+            self._original(
+                bind_backend(backend, self._world),
+                init_method=init_method,
+                timeout=timeout,
+                world_size=world_size,
+                rank=rank,
+                store=store,
+                **options,
+            )
+
+    def _open_new_store(self) -> Any:
+        """The calls are counted in the store, since a launcher's keeps the addresses of earlier sessions."""
+        calls = self._world.store.add(f"default groups of/{self._world.rank}", 1)
+        return self._world.open_store(f"default group/{calls - 1}")
+
+    def _init_guarded(self, guard: CollectiveGuard) -> None:
+        """Keep this class's group, or make one: over gloo for all devices, since NCCL's waits cannot be ended."""
+        world, call = self._world, "init_process_group"
+        if self._own is not None and dist.group.WORLD is self._own:
+            self._own = None  # the script's from now on
+        elif world.returns:
+            _init_unconnected(world.rank, world.size)
+        else:
+            guard.check(call, range(world.size))
+            store = self._open_new_store().clone()
+            with world.gloo_interface():
+                init = partial(_INIT, bind_backend("gloo", world), store=store, rank=world.rank, world_size=world.size)
+                guard.watch(call, range(world.size), init)
+
+    def _new_group(self, ranks: Any = None, *arguments: Any, **options: Any) -> Any:
+        assert self._guard is not None
+        members = range(self._world.size) if ranks is None else ranks
+        self._guard.check("new_group", members)
+        with self._world.gloo_interface():
+            return self._guard.watch("new_group", members, partial(_NEW_GROUP, ranks, *arguments, **options))
+
+    def close(self) -> None:
+        """Destroy the group, unless the script has done so, and give torch its function back."""
+        _replace_everywhere("init_process_group", self.init, self._original)
+        if self._guard is not None:
+            _replace_everywhere("new_group", self._new_group, _NEW_GROUP)
+            self._guard.close()
+        self._destroy_own()
+        if self._world.keeper is not None and not dist.is_initialized():  # so that the port is free for a new group
+            self._world.keeper.end()
+
+    def _destroy_own(self) -> None:
+        if self._own is not None and dist.group.WORLD is self._own:
+            dist.destroy_process_group()
+        self._own = None
+
+
+def _replace_everywhere(name: str, function: Callable[..., Any], replacement: Callable[..., Any]) -> None:
+    """Replace a function of torch.distributed, also in modules that have imported it by name."""
+    for module in [distributed_c10d, *sys.modules.values()]:
+        # Not getattr of the name, which lazy modules answer by imports; and None stands for a blocked import.
+        if getattr(module, "__dict__", {}).get(name) == function:
+            setattr(module, name, replacement)

@@ -1,0 +1,252 @@
+"""Detect the launcher of this process from environment variables: its rank, the number of ranks, and where they meet.
+
+Variables of several launchers may be set: torchrun and mpirun inside sbatch keep Slurm's. The innermost launcher
+counts, in this order: torchrun, Open MPI, PMI (Hydra, so MPICH and Intel MPI), the variables RANK, WORLD_SIZE,
+MASTER_ADDR and MASTER_PORT set by hand, Slurm's srun.
+"""
+
+import os
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import NamedTuple
+
+from decentral.errors import MissingEnvironmentError
+from decentral.runtime.launch.launchers import slurm
+
+Environment = Mapping[str, str]
+RETURNS = "DECENTRAL_RETURNS"
+"""Set in processes of ranks that are started again, whose notices the user has read."""
+STARTED_BY = "DECENTRAL_STARTED_BY"
+"""Set in ranks that decentral itself starts, checks and reports on."""
+SUPERVISED_SCRIPT = "DECENTRAL_SUPERVISED_SCRIPT"
+"""Set in the ranks of `decentral supervise`."""
+SUPERVISED_ALONE = "DECENTRAL_SUPERVISED_ALONE"
+"""Set in the only rank of a supervisor, whose death is that of one node and not the end of the job."""
+
+
+@dataclass(frozen=True)
+class LaunchedRank:
+    """This process's rank and job, as the launcher's variables give them."""
+
+    launcher: str  # for messages
+    rank: int  # of this process, from 0
+    size: int  # number of ranks
+    master: str | None  # host where the ranks meet; None if the launcher sets none, so that MPI has to provide it
+    one_machine: bool  # whether all ranks are known to be on one host
+    port: int | None = None  # on `master`
+    local_rank: int | None = None  # among the ranks of this host, from 0; None if unknown
+    local_size: int | None = None  # number of ranks on this host; None if unknown
+    mpi: bool = False  # whether MPI_Init gives this process the same rank, if mpi4py uses the launcher's MPI
+
+    @property
+    def rendezvous_url(self) -> str:
+        """URL for torch's rendezvous, `tcp://host:port`.
+
+        Raises:
+            MissingEnvironmentError: the launcher sets no host.
+        """
+        if self.master is None:
+            raise MissingEnvironmentError(
+                f"{self.launcher} sets no address where the ranks meet; set MASTER_ADDR and MASTER_PORT on every rank "
+                "(mpirun -x MASTER_ADDR=FIRST_HOST -x MASTER_PORT=29500 ...)"
+            )
+        host = f"[{self.master}]" if isinstance(_address(self.master), IPv6Address) else self.master
+        return f"tcp://{host}:{self.port}"
+
+
+class _Names(NamedTuple):
+    """Names of the variables in which a launcher stores rank and size."""
+
+    launcher: str
+    rank: str
+    size: str
+    local_rank: str
+    local_size: str
+    mpi: bool = False
+
+
+TORCHRUN = _Names("torchrun", "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
+BY_HAND = TORCHRUN._replace(launcher="environment variables")
+OPEN_MPI = _Names(
+    "Open MPI",
+    "OMPI_COMM_WORLD_RANK",
+    "OMPI_COMM_WORLD_SIZE",
+    "OMPI_COMM_WORLD_LOCAL_RANK",
+    "OMPI_COMM_WORLD_LOCAL_SIZE",
+    mpi=True,
+)
+PMI = _Names("PMI", "PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS", mpi=True)
+ADDRESS = ("MASTER_ADDR", "MASTER_PORT")
+DECISIVE_VARIABLES = ("TORCHELASTIC_RUN_ID", *TORCHRUN[1:3], *OPEN_MPI[1:3], *PMI[1:3], "SLURM_STEP_ID")
+"""Without these, `detect_launcher` finds none."""
+
+
+def count_restarts() -> int:
+    """Return how often torchrun has started the ranks again, by its option `--max-restarts`."""
+    return int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"))
+
+
+def detect_launcher(environment: Environment = os.environ) -> LaunchedRank | None:
+    """Return this process's rank by its innermost launcher; None if it was not started as one of several ranks.
+
+    The shell of a batch job, an interactive shell and a step of one task have Slurm's variables but are not ranks.
+
+    Raises:
+        MissingEnvironmentError: a launcher's variables are incomplete or invalid.
+    """
+    names = _find_nearest_launcher(environment)
+    if names is not None:
+        return _read_variables(names, environment)
+    if slurm.is_step(environment):
+        return _read_srun(environment)
+    if "RANK" in environment or "WORLD_SIZE" in environment:
+        return _read_variables(BY_HAND, environment)
+    return None
+
+
+def is_first_rank(environment: Environment = os.environ) -> bool:
+    """Return whether this process is rank 0 or no rank at all. With invalid variables, RANK alone decides."""
+    try:
+        found = detect_launcher(environment)
+    except MissingEnvironmentError:
+        return environment.get("RANK", "0") == "0"
+    return found is None or found.rank == 0
+
+
+def is_rank(environment: Environment = os.environ) -> bool:
+    """Return whether a launcher has started this process as one of several ranks."""
+    try:
+        return detect_launcher(environment) is not None
+    except MissingEnvironmentError:
+        return False
+
+
+def _find_nearest_launcher(environment: Environment) -> _Names | None:
+    """Find the innermost launcher, except for Slurm."""
+    if "TORCHELASTIC_RUN_ID" in environment:
+        return TORCHRUN
+    if OPEN_MPI.rank in environment or OPEN_MPI.size in environment:
+        return OPEN_MPI
+    if (PMI.rank in environment or PMI.size in environment) and not is_pmi_of_srun(environment):
+        return PMI
+    return BY_HAND if all(name in environment for name in (BY_HAND.rank, BY_HAND.size, *ADDRESS)) else None
+
+
+def is_pmi_of_srun(environment: Environment) -> bool:
+    """Return whether srun has set PMI's variables, as `srun --mpi=pmi2` does; srun's own also give the hosts."""
+    return (
+        "SLURM_STEP_ID" in environment
+        and PMI.local_size not in environment  # Hydra sets it; its ranks inherit Slurm's variables from their proxy
+        and environment.get(PMI.rank) == environment.get("SLURM_PROCID")
+        and environment.get(PMI.size) == environment.get(slurm.size_variable(environment))
+    )
+
+
+def _read_variables(names: _Names, environment: Environment) -> LaunchedRank:
+    required = [names.rank, names.size, *(() if names.mpi else ADDRESS)]
+    _check_whole(required, environment, names.launcher)
+    rank, size = _rank_and_size(names.rank, names.size, environment)
+    master, port = _read_master(names, environment)
+    local_size = _number(names.local_size, environment)
+    return LaunchedRank(
+        names.launcher,
+        rank,
+        size,
+        master,
+        one_machine=local_size == size or (master is not None and _is_loopback(master)),
+        port=port,
+        local_rank=_number(names.local_rank, environment),
+        local_size=local_size,
+        mpi=names.mpi,
+    )
+
+
+def _check_whole(required: list[str], environment: Environment, launcher: str) -> None:
+    missing = [name for name in required if name not in environment]
+    if missing:
+        found = [name for name in required if name in environment] or [f"the variables of {launcher}"]
+        remedy = f"start all nodes with torchrun, mpirun or srun, or {advise_unset(environment)}"
+        raise MissingEnvironmentError(f"{', '.join(found)} set but not {', '.join(missing)}; {remedy}")
+
+
+def advise_unset(environment: Environment = os.environ) -> str:
+    """Return what to do if the variables by which this process is taken for a rank are those of an earlier job."""
+    found = [name for name in DECISIVE_VARIABLES if name in environment]
+    them = "it" if len(found) == 1 else "them"
+    return f"`unset {' '.join(found)}` if an earlier job left {them} in this shell"
+
+
+def _rank_and_size(rank_name: str, size_name: str, environment: Environment) -> tuple[int, int]:
+    try:
+        rank, size = int(environment[rank_name]), int(environment[size_name])
+    except ValueError as error:
+        raise MissingEnvironmentError(f"{rank_name} and {size_name} must be integers: {error}") from error
+    if not 0 <= rank < size:
+        raise MissingEnvironmentError(f"{rank_name}={rank} must be at least 0 and less than {size_name}={size}")
+    return rank, size
+
+
+def _number(name: str, environment: Environment) -> int | None:
+    try:
+        return int(environment[name]) if name in environment else None
+    except ValueError as error:
+        raise MissingEnvironmentError(f"{name}={environment[name]!r} must be an integer") from error
+
+
+def _read_master(names: _Names, environment: Environment) -> tuple[str | None, int | None]:
+    """Read host and port where the ranks meet. Under MPI both may be missing, but not only one of them."""
+    found = [name for name in ADDRESS if name in environment]
+    if not found:
+        return None, None
+    _check_whole(list(ADDRESS), environment, names.launcher)
+    if not environment["MASTER_ADDR"]:
+        raise MissingEnvironmentError("MASTER_ADDR is empty; it must be the host of rank 0")
+    return environment["MASTER_ADDR"], _port(environment["MASTER_PORT"])
+
+
+def _port(text: str) -> int:
+    if not (text.isascii() and text.isdecimal() and 0 < int(text) < 1 << 16):
+        raise MissingEnvironmentError(f"MASTER_PORT={text!r} is not a port; it must be an integer from 1 to 65535")
+    return int(text)
+
+
+def _read_srun(environment: Environment) -> LaunchedRank | None:
+    _check_whole(["SLURM_PROCID", slurm.size_variable(environment)], environment, "srun")
+    rank, size = _rank_and_size("SLURM_PROCID", slurm.size_variable(environment), environment)
+    if size == 1:
+        return None
+    hosts = slurm.hosts(environment)
+    master = environment.get("MASTER_ADDR") or next(iter(hosts), None)
+    if master is None:
+        raise MissingEnvironmentError("srun set no SLURM_STEP_NODELIST and MASTER_ADDR is not set; set MASTER_ADDR")
+    port = environment.get("MASTER_PORT")
+    return LaunchedRank(
+        "srun",
+        rank,
+        size,
+        master,
+        one_machine=len(hosts) == 1 or _is_loopback(master),
+        port=slurm.port(environment) if port is None else _port(port),
+        local_rank=_number("SLURM_LOCALID", environment),
+        local_size=slurm.local_size(environment, hosts),
+        mpi="PMI_RANK" in environment or "PMIX_RANK" in environment,
+    )
+
+
+def _address(host: str) -> IPv4Address | IPv6Address | None:
+    try:
+        return ip_address(host)
+    except ValueError:
+        return None
+
+
+def _is_loopback(host: str) -> bool:
+    address = _address(host)
+    return host == "localhost" or (address is not None and address.is_loopback)
+
+
+def variables(environment: Environment = os.environ) -> Iterator[str]:
+    """Yield `NAME=value` for each variable above that is set, for `decentral doctor`."""
+    for name in sorted({*TORCHRUN[1:5], *OPEN_MPI[1:5], *PMI[1:5], *ADDRESS, *slurm.VARIABLES} & environment.keys()):
+        yield f"{name}={environment[name]}"

@@ -1,0 +1,133 @@
+"""Start the ranks of this machine with torchrun's own launcher, and read how they ended."""
+
+import json
+import os
+import signal
+import sys
+import warnings
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from time import time
+from types import FrameType
+from typing import NamedTuple
+
+from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SignalException
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
+from torch.distributed.launcher.api import LaunchConfig, elastic_launch
+
+from decentral.errors import INTERRUPTED, LostNeighborError
+from decentral.runtime.atomic_write import replace_atomically
+from decentral.runtime.events import disable_logging
+from decentral.runtime.launch.process_settings import use_environment
+from decentral.runtime.launch.rendezvous.stores import LOOPBACK, StoreAddress, host_store
+
+_STORE_TIMEOUT_S = 60.0
+
+
+class JobOutcome(NamedTuple):
+    """Exit code of a job, the reason, and whether a rank has already reported the reason."""
+
+    code: int
+    reason: str = ""
+    is_reported: bool = True
+
+
+def start_ranks(nproc: int, arguments: Sequence[str], environment: Mapping[str, str]) -> JobOutcome:
+    """Run `python -m decentral ARGUMENTS` as `nproc` ranks on this machine and wait for their end."""
+    # Without torchrun's own messages: the ranks report their errors themselves.
+    with disable_logging(), use_environment(environment), TemporaryDirectory(prefix="decentral-") as logs:
+        return _launch_ranks(nproc, arguments, logs)
+
+
+def _launch_ranks(nproc: int, arguments: Sequence[str], logs: str) -> JobOutcome:
+    # torchrun shares a store that its process has at the port; its own would listen on all interfaces.
+    store = host_store(StoreAddress(LOOPBACK, LOOPBACK), _STORE_TIMEOUT_S)
+    config = LaunchConfig(
+        min_nodes=1,
+        max_nodes=1,
+        nproc_per_node=nproc,
+        run_id=f"decentral-{os.getpid()}",
+        rdzv_backend="static",
+        rdzv_endpoint=f"{LOOPBACK}:{store.port}",
+        rdzv_configs={"rank": 0},
+        max_restarts=0,
+        local_addr=LOOPBACK,
+        logs_specs=DefaultLogsSpecs(log_dir=logs),
+    )
+    signal.signal(signal.SIGUSR1, forward_signal)
+    try:
+        elastic_launch(config, sys.executable)("-m", "decentral", *arguments)
+    except ChildFailedError as error:
+        return explain_failures(error.failures)
+    except SignalException as error:
+        return JobOutcome(128 + error.sigval, f"ended by {signal.Signals(error.sigval).name}", is_reported=False)
+    except KeyboardInterrupt:
+        return JobOutcome(INTERRUPTED, "interrupted", is_reported=False)
+    return JobOutcome(0)
+
+
+class RankOutcome(NamedTuple):
+    """Return code of one rank (negative: the signal), when it ended, and the file with its error."""
+
+    code: int
+    ended_s: float
+    error_file: Path
+
+
+def combine_outcomes(ranks: Mapping[int, RankOutcome]) -> JobOutcome:
+    """Return the outcome of a job whose ranks were not started by torchrun."""
+    failures = {}
+    for rank, outcome in ranks.items():
+        if outcome.code:
+            failures[rank] = ProcessFailure(rank, pid=0, exitcode=outcome.code, error_file=str(outcome.error_file))
+            failures[rank].timestamp = round(1e3 * outcome.ended_s)
+    return explain_failures(failures) if failures else JobOutcome(0)
+
+
+def forward_signal(number: int, frame: FrameType | None) -> None:  # noqa: ARG001
+    """Forward a signal to the ranks that already have a handler; it would end the others."""
+    pid = os.getpid()
+    try:
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    except OSError:  # only Linux has /proc
+        name = signal.Signals(number).name
+        warnings.warn(f"{name} cannot be forwarded on this system; send it to the ranks themselves", stacklevel=1)
+        return
+    for child in children:
+        with suppress(OSError):  # it may have ended
+            status = Path(f"/proc/{child}/status").read_text()
+            caught = next(int(line.split()[1], 16) for line in status.splitlines() if line.startswith("SigCgt:"))
+            if caught >> (number - 1) & 1:
+                os.kill(int(child), number)
+
+
+def write_error_file(reason: str, *, of_user_code: bool = False) -> None:
+    """Write why this rank ends to the file that torchrun's launcher reads.
+
+    Args:
+        of_user_code: in the form in which torch itself writes exceptions; with the other, torchrun prints warnings.
+    """
+    if path := os.environ.get("TORCHELASTIC_ERROR_FILE"):
+        now = int(time())
+        extra = {"py_callstack": reason, "timestamp": str(now)}
+        message = {"message": reason, "extraInfo": extra} if of_user_code else reason
+        content = {"message": message, "timestamp": now}
+        # The launcher may end this rank meanwhile. It reports the exit code without a file, but fails on half of one.
+        with suppress(OSError), replace_atomically(Path(path)) as temporary:
+            temporary.write_text(json.dumps(content), encoding="utf-8")
+
+
+def explain_failures(failures: Mapping[int, ProcessFailure]) -> JobOutcome:
+    """Return the outcome of a job with failed ranks: that of the first failure that others did not cause."""
+    # Once a rank has failed, torchrun ends the others with SIGTERM: they are not the cause.
+    causes = {rank: failure for rank, failure in failures.items() if failure.exitcode != -signal.SIGTERM} or failures
+    rank, first = min(causes.items(), key=lambda item: (item[1].timestamp, item[0]))
+    if first.exitcode >= 0:
+        return JobOutcome(first.exitcode, first.message)
+    if -first.exitcode == signal.SIGINT:
+        return JobOutcome(INTERRUPTED, "interrupted", is_reported=False)
+    name = signal.Signals(-first.exitcode).name
+    reason = f"node {rank} was ended by {name}; the others were stopped"
+    return JobOutcome(LostNeighborError.exit_code, reason, is_reported=False)

@@ -1,0 +1,1 @@
+"""How ranks find each other, which of them are let in, and where they listen. Begin with `meeting.py`."""

@@ -1,0 +1,121 @@
+"""At which interface and address the links of a rank listen: where it has met the others, unless the user names one."""
+
+import os
+from typing import NamedTuple
+
+from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
+
+from decentral.config import Transport
+from decentral.errors import LostNeighborError, MissingEnvironmentError
+from decentral.runtime.launch.launchers.detection import LaunchedRank
+from decentral.runtime.launch.rendezvous.meeting import Meeting, describe_interfaces, get_named_interface
+from decentral.runtime.launch.rendezvous.stores import ANSWER_S
+from decentral.runtime.transport.media.gloo import loopback_interface
+from decentral.runtime.transport.media.interfaces import (
+    Route,
+    find_interface,
+    find_reachable,
+    find_route,
+    list_interface_addresses,
+    list_outward_addresses,
+    resolve_host,
+)
+from decentral.runtime.transport.survival.liveness import was_linked
+
+NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
+NCCL_FAMILY_VARIABLE = "NCCL_SOCKET_FAMILY"
+_ONE_HOST = "none"  # in place of an address, if no rank has come from another host
+
+
+class LinkAddress(NamedTuple):
+    """Where the links of a rank listen."""
+
+    interface: str | None  # None if any does
+    address: str  # empty for loopback, and if it is not known
+
+
+def choose_link_address(launched: LaunchedRank, transport: Transport, meeting: Meeting) -> LinkAddress:
+    """Return where the other ranks reach this one; all call this together.
+
+    It is the address over which this rank has met them. If that is not on the interface that the user has named, or is
+    of IPv6 while some rank uses IPv4, it is the first address of the interface.
+
+    Raises:
+        LostNeighborError: another rank did not take part.
+        MissingEnvironmentError: the interface cannot be told.
+    """
+    named = get_named_interface(transport)
+    if launched.one_machine and not named:
+        return LinkAddress(None, "")
+    store = PrefixStore("interfaces", meeting.store)
+    ranks = launched.size - len(transport.vacant)
+    returns = transport.survive and was_linked(meeting.store, launched.rank)
+    route = _find_route_to_store(meeting.host, launched.port)
+    try:
+        met_at = _find_meeting_address(launched, store, route, ranks, returns)
+        interface = named or _choose_interface(launched.rank, met_at)
+        addresses = list_interface_addresses(interface)
+        first = next(iter(addresses), "")
+        address = met_at if met_at in addresses else first
+        return LinkAddress(interface, address if _agree_on_family(store, address, ranks) else first)
+    except RuntimeError as error:
+        raise LostNeighborError(
+            f"node {launched.rank} waited in vain for the others' addresses at the start; check that all ranks run"
+        ) from error
+
+
+def _find_route_to_store(host: str, port: int | None) -> Route | None:
+    """Return the route to the job's store; of the addresses of a name, to the first one that accepts a connection."""
+    route = find_route(host)
+    if route is None or route.is_local or port is None:
+        return route
+    return find_route(find_reachable(resolve_host(host) or [host], port, ANSWER_S))
+
+
+def _find_meeting_address(launched: LaunchedRank, store: Store, route: Route | None, ranks: int, returns: bool) -> str:
+    """Return the address over which this host has met the others, or `_ONE_HOST`.
+
+    Ranks on the store's own host cannot see it themselves, so a rank of another host tells them the address at which it
+    found the store.
+    """
+    if route is not None and not route.is_local:
+        store.compare_set("address", "", route.other)
+        return route.own
+    if route is not None and returns:
+        told = str(store.compare_set("address", "", route.own).decode())
+        # It has met at its own supervisor's store, which need not be on the host whose address the others have told.
+        return told if told == _ONE_HOST or find_interface(route.own) is None else route.own
+    if store.add("local ranks", 1) == ranks:
+        store.compare_set("address", "", _ONE_HOST)
+    return _ONE_HOST if launched.one_machine else str(store.get("address").decode())
+
+
+def _choose_interface(rank: int, address: str) -> str | None:
+    if address == _ONE_HOST:
+        return loopback_interface()
+    if (interface := find_interface(address)) is not None:
+        return interface
+    # The address is that of a router which forwards to this host, or the system is not Linux.
+    candidates = {name for name, _ in list_outward_addresses()}
+    if len(candidates) > 1:
+        raise MissingEnvironmentError(
+            f"rank {rank} cannot tell which network leads to the other hosts; {describe_interfaces()}"
+        )
+    return next(iter(candidates), None)
+
+
+def _agree_on_family(store: Store, address: str, ranks: int) -> bool:
+    """Return whether a rank may keep its address. gloo cannot link IPv6 with IPv4, so all must have IPv6 to use it."""
+    if ":" not in address:
+        store.compare_set("family", "", "IPv4")
+        return True
+    if store.add("ranks with IPv6", 1) == ranks:
+        store.compare_set("family", "", "IPv6")
+    return bool(store.get("family") == b"IPv6")
+
+
+def select_nccl_interface(interface: str, address: str) -> None:
+    """Make NCCL use an interface, and IPv6 if the links' address is of that family, unless the user has set them."""
+    os.environ.setdefault(NCCL_VARIABLE, f"={interface}")
+    if ":" in address:
+        os.environ.setdefault(NCCL_FAMILY_VARIABLE, "AF_INET6")

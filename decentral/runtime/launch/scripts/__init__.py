@@ -1,0 +1,1 @@
+"""`decentral launch`: job scripts and manifests for clusters. Begin with `job_script.py`."""

@@ -1,0 +1,66 @@
+"""The first error with which a node ended a run, kept in the job's store so that all name the same cause."""
+
+import os
+import sys
+from contextlib import suppress
+from threading import Thread
+from typing import NoReturn
+
+from torch.distributed import Store  # type: ignore[attr-defined]
+
+from decentral.errors import DecentralError, LostNeighborError
+from decentral.runtime.transport.gpu.transfer_watch import Explain
+from decentral.runtime.transport.survival.liveness import Liveness
+
+STORE_PATIENCE_S = 2.0
+"""Seconds that a rank that has to end waits for the store, whose host may be the node that does not answer."""
+
+
+def report_fault(store: Store, epoch: int, rank: int, error: DecentralError) -> None:
+    """Store the error with which a rank ends the run, unless the others go on without that rank."""
+    with suppress(RuntimeError):  # the store may have ended with its process; the others then see closed links
+        if not Liveness(store).is_dead(rank):
+            store.set(f"fault of/{rank}/{error.exit_code}", "1")
+            write_first_fault(store, epoch, error.exit_code, str(error))
+
+
+def write_first_fault(store: Store, epoch: int, exit_code: int, text: str) -> None:
+    """Store an error that ends the run, unless another one was first."""
+    store.compare_set(f"run/{epoch}/fault/first", "", f"{exit_code} {text}")
+
+
+def end_rank(store: Store, epoch: int, rank: int, error: LostNeighborError, explain: Explain) -> NoReturn:
+    """End this process with an error, from another thread than the one that trains, which cannot be interrupted."""
+    from decentral.runtime.launch.launchers.torchrun import write_error_file  # which imports torch's launcher
+
+    def consult_store() -> None:
+        nonlocal error
+        error = explain(error)
+        if (first := read_first_fault(store, epoch)) is not None:
+            error = LostNeighborError(f"{error}; before that: {first[1]}")
+        report_fault(store, epoch, rank, error)
+
+    thread = Thread(target=consult_store, name="decentral last report", daemon=True)
+    thread.start()
+    thread.join(STORE_PATIENCE_S)
+    try:
+        write_error_file(str(error))
+        sys.stderr.write(f"decentral: {error}\n")
+        sys.stderr.flush()
+        sys.stdout.flush()
+    finally:
+        os._exit(error.exit_code)
+
+
+def has_reported(store: Store, rank: int, exit_code: int) -> bool:
+    """Whether a rank reported such an error while it took part; its neighbors declare it dead soon afterwards."""
+    return bool(store.check([f"fault of/{rank}/{exit_code}"]))
+
+
+def read_first_fault(store: Store, epoch: int) -> tuple[int, str] | None:
+    """Return exit code and text of the first error that a node reported in a run; None without errors."""
+    with suppress(RuntimeError):
+        if store.check([key := f"run/{epoch}/fault/first"]):
+            code, _, text = store.get(key).decode().partition(" ")
+            return int(code), text
+    return None

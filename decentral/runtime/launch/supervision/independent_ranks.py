@@ -1,0 +1,337 @@
+"""Run ranks as children of a supervisor, so that the failure of one stops no other, and start them again.
+
+`decentral train` and `decentral supervise` supervise all ranks. Under another launcher, each process that it starts
+supervises one, so the launcher sees no failure; and so does `decentral join`. torchrun's launcher stops all ranks of a
+host when one fails, so each rank gets its own context of that launcher.
+"""
+
+import os
+import signal
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from math import inf
+from pathlib import Path
+from socket import gethostname
+from tempfile import TemporaryDirectory
+from time import monotonic, sleep
+
+from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, PContext, SignalException, start_processes
+from torch.distributed.elastic.multiprocessing.api import RunProcsResult
+from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
+
+from decentral.errors import DivergedError, LostNeighborError, PreemptedError
+from decentral.runtime.events import disable_logging
+from decentral.runtime.launch.launchers.detection import RETURNS
+from decentral.runtime.launch.launchers.torchrun import JobOutcome, explain_failures, forward_signal
+from decentral.runtime.launch.process_settings import collect_signals, use_environment
+from decentral.runtime.launch.rendezvous.admission import count_refusals
+from decentral.runtime.launch.step_counts import poll
+from decentral.runtime.launch.supervision.first_fault import has_reported
+from decentral.runtime.launch.supervision.job_store import JobStore
+from decentral.runtime.launch.supervision.roster import RENEW_EVERY_S, SILENT_S, Roster
+from decentral.runtime.transport.store.timed_store import is_copy
+from decentral.runtime.transport.survival.liveness import Liveness, are_all_linked, was_linked
+from decentral.runtime.transport.survival.relinking import stop_calls
+
+LOOK_EVERY_S = 0.05
+END_S = 30
+"""Time that ranks have to exit after a signal."""
+NO_SURVIVAL = 'the others were stopped; they go on if the script calls decentral.init({"survive": True})'
+_CAUGHT_BY_TORCH = signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT
+_LOSSES = {DivergedError.exit_code: "diverged", LostNeighborError.exit_code: "could not come back"}
+_SIGNALS_BEHIND_SHELL = {128 + number: number for number in (signal.SIGKILL, signal.SIGSEGV, signal.SIGABRT)}
+"""By the exit code with which a shell script says that the signal has ended its program."""
+
+Notify = Callable[[str], None]
+Disturb = Callable[[Mapping[int, int]], None]
+"""Called with the process ids of the ranks that take part in the run, by rank."""
+
+
+class Supervisor:
+    """Runs some ranks of a job, which end independently of each other.
+
+    Args:
+        size: number of nodes of the job.
+        notify: called with a line for each node that is lost or started again.
+        restarts: how often the process of each node is started again.
+        disturb: called many times a second, to injure the job on purpose.
+        stays: whether to wait for the job's outcome after the loss of all own ranks, since a launcher would take a
+            failure for that of the job. The supervisor that keeps the store always waits.
+        advice: how the user can bring back a lost node, said at once; empty if that is not possible.
+        on_end: called with the outcome as soon as it is known, while the store still runs.
+
+    Attributes:
+        on_linked: called once all ranks are linked, with the addresses of the job's stores.
+        finished_host: one on which a rank has trained to the end; empty as long as none is known.
+    """
+
+    def __init__(
+        self,
+        job: JobStore,
+        size: int,
+        notify: Notify,
+        restarts: int = 0,
+        disturb: Disturb | None = None,
+        *,
+        stays: bool = False,
+        advice: str = "",
+        on_end: Callable[[JobOutcome], None] = lambda _: None,
+    ) -> None:
+        self._job, self._store, self._size, self._notify = job, job.store, size, notify
+        self._max_restarts, self._disturb, self._stays, self._advice = restarts, disturb, stays, advice
+        self._liveness, self._roster, self._on_end = Liveness(job.store), Roster(job.store), on_end
+        self._restarts: dict[int, int] = {}  # left, for each own rank
+        self._variables: dict[int, Mapping[str, str]] = {}
+        self._replaced: dict[int, int] = {}  # by rank that comes to the running job, its version before that
+        self._running: dict[int, PContext] = {}
+        self._lost: dict[int, str] = {}  # by lost rank, what ended it and when
+        self._causes: dict[int, ProcessFailure] = {}  # of lost ranks that have said why
+        self._are_linked, self._refusals, self.finished_host = False, 0, ""
+        self.on_linked: Callable[[list[str]], None] = lambda _: None
+        self._renewed_at, self._over_at = -inf, inf
+
+    def claim(self, ranks: Collection[int], local_rank: Callable[[int], int | None] = lambda rank: rank) -> int | None:
+        """Take on one of some ranks that nobody runs, and return it; None if there is none.
+
+        Args:
+            local_rank: returns its number on this host, if that is known.
+        """
+        if is_copy(self._store):  # whose roster lacks other hosts; their neighbors may need a while to miss them
+            poll(lambda: any(map(self._liveness.is_dead, ranks)), 2 * SILENT_S)
+            ranks = [*filter(self._liveness.is_dead, ranks)]
+        if (rank := self._roster.claim(ranks)) is not None:
+            self._restarts[rank] = self._max_restarts
+            self._variables[rank] = {} if (number := local_rank(rank)) is None else {"LOCAL_RANK": str(number)}
+        return rank
+
+    def run(self, arguments: Sequence[str], environment: Mapping[str, str]) -> JobOutcome:
+        """Run `python -m decentral ARGUMENTS` as the claimed ranks, and wait until each has ended."""
+        return self.run_command([sys.executable, "-m", "decentral", *arguments], environment)
+
+    def run_command(self, command: Sequence[str], environment: Mapping[str, str]) -> JobOutcome:
+        """Run a command as the claimed ranks, and wait until each has ended."""
+        signal.signal(signal.SIGUSR1, forward_signal)
+        # Without torch's own messages: the ranks report their errors themselves.
+        with disable_logging(), use_environment(environment), TemporaryDirectory(prefix="decentral-") as logs:
+            try:
+                with self.run_ranks(command, Path(logs)):
+                    return self.wait()
+            except SignalException as error:
+                return _describe_signal(error.sigval)
+
+    @contextmanager
+    def run_ranks(self, command: Sequence[str], logs: Path) -> Iterator[None]:
+        """Run a command on all ranks; at the end of the block, stop the rest with the signal that ended it, if any."""
+        self._began, self._command, self._logs = monotonic(), command, logs
+        number = signal.SIGTERM
+        try:
+            for rank in self._restarts:
+                self._begin(rank)
+            yield
+        except SignalException as error:
+            number = error.sigval
+            if self._job.is_kept_here:
+                self._roster.end_job(_describe_signal(number))
+            self._on_end(_describe_signal(number))
+            raise
+        finally:
+            self._end([*self._running], number)
+            deadline = monotonic() + END_S
+            while self._job.is_kept_here and self._roster.list_held(self._size) and monotonic() < deadline:
+                sleep(LOOK_EVERY_S)  # without the store, the others would not learn of the end, and train on
+
+    def _begin(self, rank: int) -> None:
+        if was_linked(self._store, rank):
+            self._liveness.declare_dead(rank)
+            self._replaced[rank] = self._liveness.read_version(rank)
+            stop_calls(self._job.own.store, rank)
+        logs = self._logs / f"{rank}-{self._restarts[rank]}"
+        logs.mkdir()
+        variables = self._job.build_environment(rank, self._size, returns := rank in self._replaced)
+        variables |= {**self._variables[rank], **({RETURNS: "1"} if returns else {})}
+        self._running[rank] = self._start(self._command, variables, DefaultLogsSpecs(log_dir=str(logs)))
+
+    def _start(self, command: Sequence[str], variables: dict[str, str], logs: DefaultLogsSpecs) -> PContext:
+        return start_processes("decentral", command[0], {0: tuple(command[1:])}, {0: variables}, logs)
+
+    def wait(self) -> JobOutcome:
+        """Wait for the ranks. The job succeeds if at least one rank does, and it could go on without the others."""
+        while (outcome := self._look()) is None:
+            if self._disturb is not None:
+                self._disturb(self._list_members())
+            sleep(LOOK_EVERY_S)
+        if self._job.is_kept_here:
+            self._roster.end_job(outcome)
+        self._on_end(outcome)
+        for rank, how in sorted(self._lost.items()) if outcome.code == 0 else ():
+            self._notify(f"node {rank} {how}; the others went on")
+        return outcome
+
+    def _look(self) -> JobOutcome | None:
+        """Handle what has happened since the last call; return the outcome once this supervisor is done."""
+        if monotonic() > self._renewed_at + RENEW_EVERY_S and (outcome := self._follow_job()):
+            return outcome
+        for rank, context in [*self._running.items()]:
+            if (result := _poll_rank(context)) is not None:
+                del self._running[rank]
+                if result.failures:  # its data loaders would keep its links open
+                    _signal_rank(context, signal.SIGKILL)
+                else:
+                    self.finished_host = gethostname()
+                stop_calls(self._job.own.store, rank)
+                if outcome := self._handle_exit(rank, result.failures.get(0)):
+                    return outcome
+        return None if self._running else self._conclude()
+
+    def _follow_job(self) -> JobOutcome | None:
+        """Keep the own ranks, end those that are of no more use, and return the job's outcome if it has one."""
+        self._renewed_at = monotonic()
+        self._give_up(self._roster.renew(), "was taken over by another process")
+        if not self._are_linked and are_all_linked(self._store, self._size):
+            self._are_linked = True
+            for rank in range(self._size):  # so that the own copy of the store has it
+                self._liveness.read_version(rank)
+            self.on_linked([*filter(None, map(self._liveness.read_address, range(self._size)))])
+        if (server := self._job.own.server) is not None and (refusals := count_refusals(server)) > self._refusals:
+            self._refusals = refusals
+            self._notify(f"refused a process that does not have the job's secret ({refusals} so far)")
+        outcome = self._roster.read_outcome()  # first: the end of a late rank lets the keeper report success
+        if self._roster.has_finished():
+            self.finished_host = self._roster.read_finished_host()
+            self._lost = {rank: how for rank, how in self._lost.items() if not self._roster.has_finished(rank)}
+            self._end_late_ranks()
+        return outcome
+
+    def _end_late_ranks(self) -> None:
+        """End the ranks that have not come back before all others finished."""
+        is_dead = self._liveness.is_dead
+        if all(map(is_dead, self._running)) and all(map(is_dead, self._roster.list_held(self._size))):
+            self._over_at = min(self._over_at, monotonic())
+            is_overdue = monotonic() > self._over_at + END_S  # one that was left out at the end may be saving its model
+            late = [rank for rank in self._running if is_overdue or self._is_arriving(rank)]
+            self._give_up(late, "was not back")
+
+    def _conclude(self) -> JobOutcome | None:
+        """Return the outcome when no own rank runs; None while there are ranks of others to wait for."""
+        if not self._job.is_kept_here:
+            if self._lost and not self._stays:
+                return self._explain_loss("the job goes on without it, if it is not over")
+            if self._lost and not is_copy(self._store):
+                return None
+            return JobOutcome(0) if self.finished_host else self._explain_loss("no node is known to have finished")
+        if self._roster.list_held(self._size):
+            return None
+        if outcome := self._follow_job():
+            return outcome
+        return JobOutcome(0) if self._roster.has_finished() else self._explain_loss("no node is left")
+
+    def _list_members(self) -> dict[int, int]:
+        """Return the process ids of the ranks that take part in the run."""
+        if not are_all_linked(self._store, self._size):
+            return {}
+        return {
+            rank: next(iter(context.pids().values()))
+            for rank, context in self._running.items()
+            if not self._liveness.is_dead(rank)
+        }
+
+    def _is_arriving(self, rank: int) -> bool:
+        """Whether a rank's process was started for a running job, and has not taken part in it yet."""
+        return self._replaced.get(rank) == self._liveness.read_version(rank)
+
+    def _handle_exit(self, rank: int, failure: ProcessFailure | None) -> JobOutcome | None:
+        """Return the job's outcome if the end of a rank ends it; None if it goes on."""
+        outcome = None
+        if failure is None:
+            self._roster.report_finished(rank)
+        elif outcome := self._handle_failure(rank, failure):
+            self._roster.end_job(outcome)
+        if rank not in self._running:
+            self._roster.release(rank)
+        return outcome
+
+    def _handle_failure(self, rank: int, failure: ProcessFailure) -> JobOutcome | None:
+        if failure.exitcode == PreemptedError.exit_code and Path(failure.error_file).exists():
+            failure.exitcode = -signal.SIGTERM  # after a checkpoint
+        code = failure.exitcode = -_SIGNALS_BEHIND_SHELL.get(failure.exitcode, -failure.exitcode)
+        self._note_loss(rank, f"was ended by {signal.Signals(-code).name}" if code < 0 else _LOSSES.get(code, "failed"))
+        if code > 0:
+            self._causes[rank] = failure
+        if code < 0 and self._roster.needs_all_ranks():
+            return self._explain_loss(NO_SURVIVAL)
+        if not self._is_survivable(rank, code):
+            if not Path(failure.error_file).exists():
+                return JobOutcome(code, f"node {rank} ended with exit code {code}; the others were stopped")
+            return explain_failures({rank: failure})
+        if not are_all_linked(self._store, self._size):
+            return self._explain_loss("before all nodes were linked, so the others were stopped")
+        self._liveness.declare_dead(rank)
+        is_over = self._roster.has_finished() or self._roster.read_outcome() is not None
+        can_return = not is_over and not all(map(self._liveness.is_dead, range(self._size)))
+        if self._restarts[rank] and can_return and (code < 0 or code in _LOSSES):
+            self._restarts[rank] -= 1
+            self._causes.pop(rank, None)
+            self._notify(f"node {rank} {self._lost.pop(rank)}, and is started again")
+            self._begin(rank)
+        elif can_return and self._advice:
+            self._notify(f"node {rank} {self._lost[rank]}; {self._advice}")
+        return None
+
+    def _is_survivable(self, rank: int, code: int) -> bool:
+        """Whether the others go on without a rank that has ended with an exit code, or by a signal."""
+        if code < 0 or code == DivergedError.exit_code or self._is_arriving(rank):
+            return True
+        is_left_out = self._liveness.is_dead(rank) and not has_reported(self._store, rank, code)
+        return code == LostNeighborError.exit_code and is_left_out
+
+    def _note_loss(self, rank: int, how: str) -> None:
+        self._lost[rank] = f"{how} after {monotonic() - self._began:.1f} s"
+
+    def _explain_loss(self, consequence: str) -> JobOutcome:
+        causes = {rank: cause for rank, cause in self._causes.items() if cause.exitcode != LostNeighborError.exit_code}
+        if causes:
+            return explain_failures(causes)
+        rank, how = next(iter(self._lost.items()))
+        return JobOutcome(LostNeighborError.exit_code, f"node {rank} {how}: {consequence}", is_reported=False)
+
+    def _give_up(self, ranks: Sequence[int], how: str) -> None:
+        for rank in ranks:
+            self._note_loss(rank, how)
+        self._end(ranks, signal.SIGKILL)
+
+    def _end(self, ranks: Sequence[int], number: int) -> None:
+        contexts = [self._running.pop(rank) for rank in ranks]
+        for context in contexts:  # all at once, and only once: a second signal would disturb their exit
+            _signal_rank(context, number)
+            _signal_rank(context, signal.SIGCONT)  # a stopped process would not see the first
+        deadline = monotonic() + END_S
+        while contexts and monotonic() < deadline:
+            with suppress(SignalException):  # the launcher may end the job at the same time
+                contexts = [context for context in contexts if _poll_rank(context) is None]
+                sleep(LOOK_EVERY_S)
+                self._roster.renew()
+        for context in contexts:
+            context.close(signal.SIGKILL)
+        for rank in ranks:
+            self._roster.release(rank)
+
+
+def _poll_rank(context: PContext) -> RunProcsResult | None:
+    """Return how a rank has ended, or None if it runs."""
+    with collect_signals(_CAUGHT_BY_TORCH) as received:  # an exception within `Popen.poll` can leave it locked for ever
+        result = context.wait(0)
+    for number in received:
+        signal.raise_signal(number)
+    return result
+
+
+def _signal_rank(context: PContext, number: int) -> None:
+    """Send a signal to a rank's process and to all that it has started."""
+    for pid in context.pids().values():
+        with suppress(ProcessLookupError, PermissionError):  # macOS raises the second for a process that has ended
+            os.killpg(pid, number)
+
+
+def _describe_signal(number: int) -> JobOutcome:
+    return JobOutcome(128 + number, f"ended by {signal.Signals(number).name}", is_reported=False)

@@ -1,0 +1,153 @@
+"""Supervise the ranks of a user's script: all of them, or the one that a launcher has given to this process."""
+
+import os
+import shlex
+import shutil
+import signal
+import sys
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from secrets import token_hex
+
+from decentral.config import Transport
+from decentral.config.loading import validate_sections
+from decentral.errors import ConfigError
+from decentral.runtime.launch.launchers.detection import (
+    BY_HAND,
+    SUPERVISED_SCRIPT,
+    TORCHRUN,
+    LaunchedRank,
+    detect_launcher,
+)
+from decentral.runtime.launch.launchers.rank_count import describe_separate_jobs
+from decentral.runtime.launch.launchers.torchrun import JobOutcome
+from decentral.runtime.launch.process_settings import bind_to_parent, end_with_parent, raise_file_limit, use_environment
+from decentral.runtime.launch.rendezvous.admission import admit, publish_experiment
+from decentral.runtime.launch.rendezvous.meeting import choose_store_host
+from decentral.runtime.launch.supervision.independent_ranks import Notify, Supervisor
+from decentral.runtime.launch.supervision.job_store import JobStore, meet_supervisors
+from decentral.runtime.launch.supervision.roster import Roster
+from decentral.runtime.transport.authentication import SECRET_VARIABLE
+from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE, create_gloo_device
+
+_LAUNCHERS = ("torchrun", "torch.distributed.run", "mpirun", "mpiexec", "srun")
+_SCRIPT_DIGEST = 0  # that with which `decentral.init` admits its ranks
+
+
+def build_command(words: Sequence[str], *, is_module: bool = False) -> list[str]:
+    """Return the command of a rank from a script, module or program and its arguments.
+
+    Raises:
+        ConfigError: there is no such file or program, or it is a launcher.
+    """
+    name = words[0]
+    if Path(name).name in _LAUNCHERS:
+        raise ConfigError(
+            f"found the launcher {name} as the command of one rank; put it first, as in `torchrun --nproc-per-node 4 "
+            "-m decentral supervise train.py`, or leave it out and give `--nproc`"
+        )
+    if is_module:
+        return [sys.executable, "-u", "-m", *words]
+    if not name.endswith(".py") and shutil.which(name):
+        return [*words]
+    if name.endswith(".py") and Path(name).is_file():
+        return [sys.executable, "-u", *words]
+    if name.endswith((".yaml", ".yml")):
+        raise ConfigError(
+            f"{name} is an experiment; run `decentral train {shlex.quote(name)} -s transport.survive=true`"
+        )
+    raise ConfigError(
+        f"found no Python file or executable program {name}; give a script, `-m MODULE`, or a command after `--`"
+    )
+
+
+def build_transport(interface: str | None, connect_timeout_s: float) -> Transport:
+    """Return the settings by which supervisors meet; the script's own are not known before it runs.
+
+    Raises:
+        ConfigError: the timeout is out of bounds.
+        MissingEnvironmentError: this host has no such interface.
+    """
+    if interface is not None:
+        create_gloo_device(interface, one_machine=False)
+    options = {"survive": True, "interface": interface, "connect_timeout_s": connect_timeout_s}
+    try:
+        return validate_sections(transport=options).transport
+    except ConfigError as error:
+        raise ConfigError(f"`--connect-timeout`: {error}") from error
+
+
+def supervise_script(
+    command: Sequence[str], nproc: int | None, restarts: int, transport: Transport, notify: Notify
+) -> int:
+    """Run a command as ranks of a job until that ends, and return the job's exit code.
+
+    Args:
+        nproc: number of ranks; by default the launcher's, or 1.
+        restarts: how often the process of each rank is started again.
+        notify: called with lines for the user. The reason of a failure is told once in the whole job.
+
+    Raises:
+        ConfigError: `nproc` is not the launcher's number of ranks, or the job refuses this process.
+        MissingEnvironmentError: the other supervisors cannot be reached.
+    """
+    launched = detect_launcher()
+    size = _count_ranks(launched, nproc, notify)
+    raise_file_limit()
+    made_secret = launched is None and not os.environ.get(SECRET_VARIABLE)
+    with use_environment({SECRET_VARIABLE: token_hex(32)} if made_secret else {}):
+        if launched is None:
+            job = JobStore.keep(choose_store_host(transport, one_machine=True), transport.connect_timeout_s)
+            publish_experiment(job.store, _SCRIPT_DIGEST)
+        else:
+            job = _meet(launched, transport)
+        stays = launched is not None and launched.launcher != BY_HAND.launcher
+        supervisor = Supervisor(job, size, notify, restarts, stays=stays, on_end=partial(_report_end, job, notify))
+        if launched is None:
+            for rank in range(size):
+                supervisor.claim([rank])
+        elif supervisor.claim([launched.rank], lambda _: launched.local_rank) is None:
+            raise ConfigError(f"rank {launched.rank} of the job has a supervisor already; start each rank once")
+        local_size = size if launched is None else launched.local_size
+        return supervisor.run_command(bind_to_parent(command), _build_variables(local_size, transport)).code
+
+
+def _meet(launched: LaunchedRank, transport: Transport) -> JobStore:
+    if launched.launcher == TORCHRUN.launcher:
+        end_with_parent(signal.SIGKILL)  # SIGTERM would ask the whole job to end
+    job = meet_supervisors(launched, transport)
+    admit(job.store, launched.rank, range(launched.size), _SCRIPT_DIGEST)
+    return job
+
+
+def _count_ranks(launched: LaunchedRank | None, nproc: int | None, notify: Notify) -> int:
+    if launched is not None and nproc not in (None, launched.size):
+        raise ConfigError(
+            f"found `--nproc {nproc}`, but {launched.launcher} started {launched.size} ranks, each with a supervisor "
+            "of its own; leave `--nproc` out"
+        )
+    if (launched is None or launched.rank == 0) and (warning := describe_separate_jobs(launched)):
+        notify(f"warning: {warning}")
+    if launched is None and nproc is None:
+        notify("the script runs as one rank; `--nproc N` before its name starts more")
+    return launched.size if launched else nproc or 1
+
+
+def _build_variables(local_size: int | None, transport: Transport) -> dict[str, str]:
+    variables = {SUPERVISED_SCRIPT: "1"}
+    if local_size is not None:
+        variables["LOCAL_WORLD_SIZE"] = str(local_size)
+        if local_size > 1:  # as torchrun does: each rank would take all cores
+            variables["OMP_NUM_THREADS"] = os.environ.get("OMP_NUM_THREADS", "1")
+    if transport.interface is not None:
+        variables[INTERFACE_VARIABLE] = transport.interface
+    return variables
+
+
+def _report_end(job: JobStore, notify: Notify, outcome: JobOutcome) -> None:
+    """Say why the job has failed, unless a rank or another supervisor has."""
+    roster, has_failed = Roster(job.store), outcome.code != 0
+    outcome = roster.read_outcome() or outcome  # a launcher signals all supervisors once the first has ended
+    if has_failed and outcome.code != 0 and roster.claim_report(outcome.code):
+        notify(outcome.reason)

@@ -1,0 +1,86 @@
+"""Build what a rank needs to go on without others: the membership of its neighbors, and the group of the living."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from threading import Lock
+from time import monotonic
+
+import networkx as nx
+from torch.distributed import PrefixStore  # type: ignore[attr-defined]
+
+from decentral.config import Transport
+from decentral.runtime.launch.supervision.first_fault import read_first_fault, write_first_fault
+from decentral.runtime.launch.supervision.job_store import RankStores
+from decentral.runtime.transport.connect import Connector, Links
+from decentral.runtime.transport.frames import RunInfo
+from decentral.runtime.transport.groups.surviving_group import SurvivingGroup
+from decentral.runtime.transport.survival.activity import RESPONSE_S
+from decentral.runtime.transport.survival.bridges import compute_bridge_weights
+from decentral.runtime.transport.survival.control_links import RankEdge
+from decentral.runtime.transport.survival.liveness import Liveness, Recorder, announce_linked
+from decentral.runtime.transport.survival.membership import Membership
+from decentral.runtime.transport.survival.notices import Rumor
+from decentral.runtime.transport.survival.readmission import Readmission
+from decentral.runtime.transport.survival.relinking import Relinker
+from decentral.runtime.transport.survival.surviving_neighbors import SurvivingNeighbors
+from decentral.topology.topology import Topology
+
+
+@dataclass(frozen=True)
+class Survival:
+    """One rank in a run that survives failures.
+
+    Args:
+        notify: called with lines for the user.
+    """
+
+    stores: RankStores
+    connector: Connector
+    transport: Transport
+    notify: Callable[[str], None]
+
+    def build(
+        self, run: RunInfo, topology: Topology, links: Links, returns: bool
+    ) -> tuple[SurvivingNeighbors, SurvivingGroup]:
+        """Build the node's membership and its group of all nodes; from now on the others go on without it if it fails.
+
+        Args:
+            links: to the neighbors that take part from the start.
+            returns: whether this process comes to a run that has begun.
+        """
+        (store, own_store, address), transport, lock = self.stores, self.transport, Lock()
+        kinds = [links, *(connect_again(self.connector, name, [*links.by_neighbor]) for name in ("control", "sums"))]
+        faults = partial(read_first_fault, store, run.epoch), partial(write_first_fault, store, run.epoch)
+        recorder, liveness = Recorder(store, self.notify, *faults), Liveness(store)
+        weights = compute_bridge_weights(topology) if transport.heal else ()
+        membership = Membership[RankEdge](
+            run.node, topology.directed_graph, transport, monotonic, recorder, bridge_weights=weights
+        )
+        membership.address = address
+        if returns:
+            membership.incarnation = liveness.read_version(run.node) | 1
+            membership.note(Rumor(run.node, membership.incarnation))
+        else:
+            membership.start(RankEdge(j, *(kind.by_neighbor[j] for kind in kinds)) for j in links.by_neighbor)
+            liveness.record(Rumor(run.node, 0, address))
+        graph = nx.restricted_view(topology.graph, [], [*topology.graph.edges(transport.vacant)])
+        group, timeout_s = SurvivingGroup(graph, membership, lock), max(transport.patience_s, RESPONSE_S)
+        pools = [kind.groups[0].frame_pool for kind in kinds]
+        relinker = Relinker(
+            self.connector, own_store, lambda node: self.stores.find(liveness.read_address(node)), pools, timeout_s
+        )
+        readmission = Readmission(run, membership, lock, store, relinker, group.receive, self.notify)
+        neighbors = SurvivingNeighbors(run, links, transport, readmission, recorder)
+        announce_linked(store, run.node)
+        return neighbors, group
+
+
+def connect_again(connector: Connector, purpose: str, neighbors: list[int]) -> Links:
+    """Return further links to some neighbors, in main memory, whose waits end when they are closed."""
+    store = PrefixStore(purpose, connector.store)
+    name = "auto" if connector.transport in ("nccl", "mpi") else connector.transport
+    connector = replace(
+        connector, store=store, transport=name, make_mpi_link=None, largest=0, backend=None, survive=True
+    )
+    return connector.connect(neighbors) if neighbors else connector.connect_nobody()

@@ -1,0 +1,65 @@
+"""torch's default process group serves the CPU on every machine, whatever `sys.modules` holds."""
+
+import sys
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from decentral.config import Transport
+from decentral.experiment.api.progress import is_notebook
+from decentral.runtime.launch.groups import address_backend
+from decentral.runtime.launch.groups.address_backend import bind_backend, choose_backends
+from decentral.runtime.launch.groups.default_group import DefaultGroup
+from decentral.runtime.launch.world import World
+
+
+def imitate_accelerator(patch: pytest.MonkeyPatch, kind: str) -> None:
+    patch.setattr(torch.accelerator, "is_available", lambda: True)
+    patch.setattr(torch.accelerator, "current_accelerator", lambda check_available=False: torch.device(kind))
+    patch.setattr(torch._C, "_get_accelerator", lambda: torch.device(kind))
+
+
+def test_the_cpu_has_a_backend_beside_an_accelerator(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Given no backend, torch made one for the accelerator alone: "No backend type associated with device type cpu"."""
+    imitate_accelerator(monkeypatch, "mps")
+    with closing(DefaultGroup(World.single_rank(Transport()))):
+        dist.all_reduce(x := torch.ones(1))
+        assert (dist.get_backend(), float(x)) == ("gloo", 1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "built", "expected"),
+    [("cuda", True, "cpu:gloo,cuda:nccl"), ("xpu", True, "cpu:gloo,xpu:xccl"), ("cuda", False, "gloo")],
+)
+def test_an_accelerator_gets_its_own_backend(
+    monkeypatch: pytest.MonkeyPatch, kind: str, built: bool, expected: str
+) -> None:
+    imitate_accelerator(monkeypatch, kind)
+    monkeypatch.setattr(dist, "is_backend_available", lambda _: built)
+    assert choose_backends() == expected
+
+
+def test_gloo_has_another_name_only_at_another_address_than_the_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(address_backend, "list_interface_addresses", lambda _: ["10.0.0.1", "127.0.0.1"])
+    world = World.single_rank(Transport())
+    assert bind_backend("gloo", replace(world, address="10.0.0.1")) == "gloo"
+    world = replace(world, address="127.0.0.1")
+    assert bind_backend("cpu:gloo,cuda:nccl", world) == "cpu:gloo_at_address,cuda:nccl"
+    assert bind_backend("nccl", world) == "nccl"
+    with closing(DefaultGroup(world)):
+        total = torch.ones(1)
+        dist.all_reduce(total)
+        assert "gloo_at_address" in dist.get_backend()
+
+
+@pytest.mark.parametrize("entry", [None, object(), 0])
+def test_an_entry_of_sys_modules_need_not_be_a_module(monkeypatch: pytest.MonkeyPatch, entry: object) -> None:
+    """None, which blocks an import, raised a TypeError in `vars`."""
+    monkeypatch.setitem(sys.modules, "blocked_package", entry)
+    monkeypatch.setitem(sys.modules, "IPython", None)
+    assert not is_notebook()
+    with closing(DefaultGroup(World.single_rank(Transport()))) as group:
+        assert dist.init_process_group == group.init

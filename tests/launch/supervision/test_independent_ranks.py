@@ -1,0 +1,237 @@
+"""Ranks that live and die one by one under one launcher: small shell commands stand for them."""
+
+import os
+import signal
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from threading import Barrier, Lock
+from time import sleep
+
+import pytest
+from torch.distributed.elastic.multiprocessing import SignalException
+
+from decentral.errors import LostNeighborError
+from decentral.runtime.launch.launchers.torchrun import JobOutcome
+from decentral.runtime.launch.rendezvous.stores import LOOPBACK
+from decentral.runtime.launch.supervision import roster
+from decentral.runtime.launch.supervision.first_fault import read_first_fault, report_fault
+from decentral.runtime.launch.supervision.independent_ranks import Supervisor
+from decentral.runtime.launch.supervision.job_store import JobStore
+from decentral.runtime.transport.survival.liveness import Liveness, announce_linked
+
+pytestmark = pytest.mark.timeout(60)
+
+CAUGHT = signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT
+Launch = Callable[..., tuple[JobOutcome, list[str]]]
+
+
+@pytest.fixture
+def store() -> Iterator[JobStore]:
+    """And the signals as they were: a launching context catches some."""
+    before = {number: signal.getsignal(number) for number in CAUGHT}
+    yield JobStore.keep(LOOPBACK, 30)
+    for number, handler in before.items():
+        signal.signal(number, handler)
+
+
+def supervise(size: int, store: JobStore, notify: Callable[[str], None], restarts: int = 0) -> Supervisor:
+    supervisor = Supervisor(store, size, notify, restarts)
+    for rank in range(size):
+        supervisor.claim([rank])
+    return supervisor
+
+
+def link(store: JobStore, ranks: int) -> None:
+    for rank in range(ranks):
+        announce_linked(store.store, rank)
+
+
+def connect(store: JobStore) -> JobStore:
+    found = JobStore.find(store.host, store.port, 30)
+    assert found is not None
+    return found
+
+
+@pytest.fixture
+def launch(store: JobStore, tmp_path: Path) -> Launch:
+    """Runs a script as three ranks, of which some have said that they are linked; the ending, and what was told."""
+
+    def launched(script: str, linked: int = 3) -> tuple[JobOutcome, list[str]]:
+        told: list[str] = []
+        job = supervise(3, store, told.append)
+        with job.run_ranks(["sh", "-c", script], tmp_path):
+            link(store, linked)
+            return job.wait(), told
+
+    return launched
+
+
+def test_who_dies_is_declared_dead_and_told_of_and_the_others_make_a_good_end(
+    launch: Launch, store: JobStore, tmp_path: Path
+) -> None:
+    out = tmp_path / "out"
+    ending, (line,) = launch(f"[ $RANK = 1 ] && kill -9 $$; sleep 0.3; echo $RANK $WORLD_SIZE >> {out}")
+    assert ending == JobOutcome(0)
+    assert line.startswith("node 1 was ended by SIGKILL after 0.")
+    assert line.endswith(" s; the others went on")
+    assert [*map(Liveness(store.store).is_dead, range(3))] == [False, True, False]
+    assert sorted(out.read_text().split("\n")) == ["", "0 3", "2 3"]
+
+
+def test_a_death_before_all_are_linked_ends_the_job(launch: Launch) -> None:
+    ending, told = launch("[ $RANK = 1 ] && kill -9 $$; exec sleep 50", linked=2)
+    assert (ending.code, ending.is_reported, told) == (LostNeighborError.exit_code, False, [])
+    assert "node 1 was ended by SIGKILL" in ending.reason
+    assert "before all nodes were linked, so the others were stopped" in ending.reason
+
+
+def test_who_fails_otherwise_ends_the_job_with_its_word(launch: Launch) -> None:
+    word = '{"message": "node 2 diverged", "timestamp": 1}'
+    ending, told = launch(
+        f"[ $RANK = 0 ] && kill -9 $$; [ $RANK = 2 ] && echo '{word}' > $TORCHELASTIC_ERROR_FILE && sleep 0.2 && exit 2"
+        "; exec sleep 50"
+    )
+    assert (ending, told) == (JobOutcome(2, "node 2 diverged"), [])
+
+
+def test_who_diverges_is_left_behind_and_all_who_do_say_so(launch: Launch) -> None:
+    word = '{"message": "node 2 diverged", "timestamp": 1}'
+    diverge = f"echo '{word}' > $TORCHELASTIC_ERROR_FILE && exit 5"
+    ending, (line,) = launch(f"[ $RANK = 2 ] && {diverge}; sleep 0.5")
+    assert ending == JobOutcome(0)
+    assert line.startswith("node 2 diverged after 0.")
+
+
+def test_if_all_diverge_the_first_says_so(launch: Launch) -> None:
+    word = '{"message": "it diverged", "timestamp": 1}'
+    ending, told = launch(f"echo '{word}' > $TORCHELASTIC_ERROR_FILE && exit 5")
+    assert (ending, told) == (JobOutcome(5, "it diverged"), [])
+
+
+def test_who_comes_back_too_late_is_ended_with_the_others(store: JobStore, tmp_path: Path) -> None:
+    told: list[str] = []
+    job, out = supervise(2, store, told.append, restarts=9), tmp_path / "out"
+    script = (
+        f"echo $RANK >> {out}; [ $RANK = 0 ] && exec sleep 0.6; [ $(grep -c 1 {out}) = 1 ] && kill -9 $$; exec sleep 50"
+    )
+    with job.run_ranks(["sh", "-c", script], tmp_path):
+        link(store, 2)
+        assert job.wait() == JobOutcome(0)
+    assert sorted(out.read_text().split()) == ["0", "1", "1"]
+    assert told[1].startswith("node 1 was not back after ")
+
+
+def test_who_is_killed_is_started_again_as_often_as_allowed(store: JobStore, tmp_path: Path) -> None:
+    told: list[str] = []
+    job, out = supervise(2, store, told.append, restarts=2), tmp_path / "out"
+    fail = f"[ $RANK = 1 ] && [ $(grep -c 1 {out}) -lt 3 ] && kill -9 $$"
+    script = f"echo $RANK >> {out}; {fail}; sleep 0.$((9 - 6 * RANK))"
+    with job.run_ranks(["sh", "-c", script], tmp_path):
+        link(store, 2)
+        assert job.wait() == JobOutcome(0)
+    assert sorted(out.read_text().split()) == ["0", "1", "1", "1"]
+    assert [line.endswith(" s, and is started again") for line in told] == [True, True]
+
+
+def test_where_all_die_the_first_is_named(launch: Launch) -> None:
+    ending, told = launch("[ $RANK = 2 ] || sleep 0.3; kill -11 $$")
+    assert (ending.code, told) == (LostNeighborError.exit_code, [])
+    assert ending.reason.startswith("node 2 was ended by SIGSEGV after ")
+    assert ending.reason.endswith("no node is left")
+
+
+def test_nobody_is_left_behind(store: JobStore, tmp_path: Path) -> None:
+    out = tmp_path / "pids"
+    job = supervise(2, store, print)
+
+    def interrupted() -> None:
+        with job.run_ranks(["sh", "-c", f"echo $$ >> {out}; exec sleep 50"], tmp_path):
+            while not out.exists() or len(out.read_text().split()) < 2:
+                sleep(0.01)
+            raise ValueError("here")
+
+    with pytest.raises(ValueError, match="here"):
+        interrupted()
+    for pid in out.read_text().split():
+        with pytest.raises(ProcessLookupError):
+            os.kill(int(pid), 0)
+
+
+def test_a_signal_that_arrives_while_a_rank_is_polled_ends_the_job(store: JobStore, tmp_path: Path) -> None:
+    """`Popen.poll` keeps its lock if a signal's handler raises just after it is taken, and the job would never end."""
+    job, lock, signals = supervise(1, store, print), Lock(), [signal.SIGINT]
+
+    class SignalingLock:
+        release = lock.release
+
+        def acquire(self, blocking: bool) -> bool:
+            assert lock.acquire(blocking)
+            if signals:
+                signal.raise_signal(signals.pop())
+            return True
+
+    def interrupted() -> None:
+        with job.run_ranks(["sleep", "50"], tmp_path):
+            job._running[0].subprocess_handlers[0].proc._waitpid_lock = SignalingLock()
+            job.wait()
+
+    with pytest.raises(SignalException):
+        interrupted()
+    assert not lock.locked()
+
+
+@pytest.mark.parametrize(("events", "code"), [("", 4), ("dead report", 0), ("report dead", 4)])
+def test_exit_code_4_ends_the_job_unless_the_rank_was_left_out_before(
+    launch: Launch, store: JobStore, events: str, code: int
+) -> None:
+    """Neighbors also declare a rank dead that ends the run, when it closes its links."""
+    for event in events.split():
+        if event == "dead":
+            Liveness(store.store).declare_dead(1)
+        else:
+            report_fault(store.store, 0, 1, LostNeighborError("stop"))
+    assert launch("[ $RANK = 1 ] && exit 4; sleep 0.1")[0].code == code
+    assert (read_first_fault(store.store, 0) is not None) == events.startswith("report")
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "joins", "codes"),
+    [
+        ("kill -9 $$", "sleep 0.2", False, [0, 0]),
+        ("exit 2", "exec sleep 50", False, [2, 2]),
+        ("exec sleep 50", "exit 2", False, [2, 2]),
+        ("sleep 0.3", "exit 2", True, [0, 2]),
+        ("true", "exec sleep 50", True, [0, 4]),
+    ],
+    ids=["keeper waits", "keeper ends all", "other ends all", "failed join harms nobody", "late join ends"],
+)
+def test_two_supervisors(
+    store: JobStore, tmp_path: Path, first: str, second: str, joins: bool, codes: list[int]
+) -> None:
+    supervisors = [Supervisor(job, 2, print) for job in (store, connect(store))]
+    assert [each.claim([rank]) for rank, each in enumerate(supervisors)] == [0, 1]
+    if joins:
+        announce_linked(store.store, 1)
+    started = Barrier(2, lambda: link(store, 2))
+    release = supervisors[1]._roster.release
+    supervisors[1]._roster.release = lambda rank: (release(rank), sleep(0.3))  # meanwhile the keeper ends the job
+
+    def run(supervisor: Supervisor, script: str) -> int:
+        with supervisor.run_ranks(["sh", "-c", script], tmp_path):
+            started.wait()
+            return supervisor.wait().code
+
+    with ThreadPoolExecutor(2) as pool:
+        assert [*pool.map(run, supervisors, (first, second))] == codes
+
+
+def test_a_rank_is_taken_only_from_a_silent_supervisor(store: JobStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    first, second = roster.Roster(store.store), roster.Roster(store.store)
+    assert first.claim([1]) == 1
+    with monkeypatch.context() as patch:
+        patch.setattr(roster, "sleep", lambda _: first.renew())
+        assert second.claim([1]) is None
+    monkeypatch.setattr(roster, "SILENT_S", 0.05)
+    assert second.claim([1]) == 1
+    assert (first.renew(), second.renew()) == ([1], [])
