@@ -42,7 +42,7 @@ MAY_IMPORT_DISTRIBUTED = (
     *RUNS_ALGORITHMS,
     "decentral.runtime.ddp",
     "decentral.runtime.shards",
-    "decentral.integrations.loop.checkpoint_planners",
+    "decentral.integrations.loop.state.checkpoint_planners",
     "decentral.experiment.benchmarks.baselines",
     "decentral.experiment.training.ddp",
 )

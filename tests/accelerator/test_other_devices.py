@@ -12,9 +12,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from decentral.config import Transport
 from decentral.experiment.diagnostics import squared_norm
-from decentral.integrations.loop import step_log
-from decentral.integrations.loop.first_gradient import fingerprint
-from decentral.integrations.loop.step_log import Measurement, StepLog
+from decentral.integrations.loop.measurement import step_log
+from decentral.integrations.loop.measurement.step_log import Measurement, StepLog
+from decentral.integrations.loop.steps.first_gradient import fingerprint
 from decentral.interface.double_precision import find_widest_dtype
 from decentral.optim.sample_gradients import differentiate_samples
 from decentral.runtime.launch.world import World

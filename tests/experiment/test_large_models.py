@@ -14,7 +14,7 @@ from decentral.errors import ConfigError, Notice
 from decentral.runtime import pieces, stored_vectors
 from decentral.runtime.stored_vectors import page_out, store_copy
 from tests.experiment.test_resume import Place, metrics
-from tests.wrapping.test_pieces import make_small
+from tests.wrapping.model.test_pieces import make_small
 
 
 @pytest.mark.parametrize("algorithm", ["dsgd", {"name": "streaming", "schedule": {"delay": 2}}], ids=str)

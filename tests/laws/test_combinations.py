@@ -34,7 +34,7 @@ from tests.laws.combinations import (
 )
 from tests.laws.methods import build_settings, prepare_run
 from tests.wrapping.every_method import in_sessions
-from tests.wrapping.test_saved_state import write_and_read
+from tests.wrapping.state.test_saved_state import write_and_read
 from tests.wrapping.test_whole_registry import ROUNDS, SAVED_AT, WIRE, Script
 
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from decentral.errors import Notice
-from decentral.integrations.loop import start_agreement
 from decentral.integrations.loop.session import Session
+from decentral.integrations.loop.state import start_agreement
 from decentral.runtime.launch import step_counts
 from tests.laws.wrapped_cases import CASES, NODES, has_own_loop, is_asynchronous, run_on_ranks, take_steps
 from tests.wrapping.every_method import Loop

@@ -16,7 +16,7 @@ from decentral.integrations.loop import wrapped_model
 from decentral.integrations.loop.session import Session
 from tests.laws.wrapped_cases import CASES, NODES, has_own_loop, is_asynchronous, run_on_ranks
 from tests.wrapping.every_method import Loop
-from tests.wrapping.test_saved_state import write_and_read
+from tests.wrapping.state.test_saved_state import write_and_read
 
 ASYNCHRONOUS = [name for name in CASES if is_asynchronous(name)]
 ASYNCHRONOUS_GOSSIP = [name for name in ASYNCHRONOUS if has_own_loop(name)]

@@ -6,7 +6,7 @@ from typing import Any
 from unittest.mock import patch
 
 from decentral.config.registry import METHODS, class_of
-from decentral.integrations.loop import settings
+from decentral.integrations.loop.arguments import settings
 from decentral.integrations.loop.session import Session
 from tests.laws.methods import build_wrap_arguments
 from tests.wrapping.every_method import Loop, in_sessions

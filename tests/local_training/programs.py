@@ -21,7 +21,7 @@ from tests.experiment.test_resume import silent
 from tests.local_training.cases import CASES, FOR_DDP, OPTIMIZERS, SECTIONS, build_place
 from tests.nn.matched_models import ROWS, around
 from tests.optim.test_torch_behavior import build, differentiate, draw, train
-from tests.wrapping.test_sparsity import check_wrapped_loop
+from tests.wrapping.model.test_sparsity import check_wrapped_loop
 
 
 def run_on_ranks(folder: Path) -> None:

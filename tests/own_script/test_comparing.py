@@ -23,7 +23,7 @@ from decentral.experiment.scripts.results import build_comparison
 from decentral.experiment.scripts.running import run_command
 from decentral.experiment.scripts.target import Target
 from decentral.experiment.scripts.variants import Variant, parse_variant
-from decentral.integrations.loop.printed_values import watch_stream
+from decentral.integrations.loop.measurement.printed_values import watch_stream
 from tests.cli.conftest import Command, decentral  # noqa: F401
 
 STAND_IN = [sys.executable, str(Path(__file__).with_name("stand_in.py"))]

@@ -12,10 +12,10 @@ from torch import nn
 from decentral.config.loading import validate_sections
 from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
-from decentral.integrations.loop.flat_model import FlatModel
-from decentral.integrations.loop.plans import Planner
+from decentral.integrations.loop.arguments.plans import Planner
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
 from decentral.integrations.loop.session import Session
-from decentral.integrations.loop.user_optimizer import UserOptimizer
 from decentral.interface.peer import Exchange, ExchangeMessages
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps

@@ -7,9 +7,9 @@ import torch
 
 import decentral
 from decentral.config import Transport
-from decentral.integrations.loop.distributed_checkpoint import CHECKPOINTED
+from decentral.integrations.loop.optimizers.step_guard import _HOOK
 from decentral.integrations.loop.session import Session
-from decentral.integrations.loop.step_guard import _HOOK
+from decentral.integrations.loop.state.distributed_checkpoint import CHECKPOINTED
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.messaging import small_vectors
 

@@ -15,7 +15,7 @@ from decentral.errors import ConfigError
 from decentral.integrations.loop.session import Session
 from tests.wrapping.every_method import CASES, in_sessions
 from tests.wrapping.features import batches, mlp
-from tests.wrapping.test_saved_state import write_and_read
+from tests.wrapping.state.test_saved_state import write_and_read
 
 
 @pytest.fixture(autouse=True)

@@ -18,8 +18,8 @@ import decentral
 from decentral.algorithms import HUB_METHODS, STREAMING_METHODS, TOKEN_METHODS
 from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
-from decentral.integrations.loop.round_progress import RoundObserver
 from decentral.integrations.loop.session import Session
+from decentral.integrations.loop.steps.round_progress import RoundObserver
 from decentral.interface import distance_meter
 from decentral.interface.distance_meter import UNKNOWN, DistanceMeter
 from decentral.runtime.launch.world import World

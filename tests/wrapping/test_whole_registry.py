@@ -21,7 +21,7 @@ from decentral.integrations.loop.session import Session
 from decentral.runtime.transport.messaging import small_vectors
 from tests.laws.methods import IN_REAL_SECONDS, NODES, build_settings, prepare_run
 from tests.wrapping.every_method import in_sessions
-from tests.wrapping.test_saved_state import write_and_read
+from tests.wrapping.state.test_saved_state import write_and_read
 
 SAVED_AT, ROUNDS = 5, 12
 WIRE = "shared-memory"  # whose all-reduce adds in the order of the simulator

@@ -10,7 +10,7 @@ import numpy as np
 
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
-from decentral.integrations.loop.settings import prefix_errors_with_key
+from decentral.integrations.loop.arguments.settings import prefix_errors_with_key
 from decentral.topology import gallery
 from decentral.topology.analysis.effective_neighbors import compute_effective_neighbors
 from decentral.topology.analysis.summary import TopologyAnalysis, analyze_topology

@@ -21,8 +21,8 @@ from decentral.experiment.scripts.running import LOG_FILE, run_command
 from decentral.experiment.scripts.target import Target
 from decentral.experiment.scripts.tuning import VariantTuner
 from decentral.experiment.scripts.variants import SCRIPT, Variant, choose_variants
-from decentral.integrations.loop.overrides import EMULATE, MEASUREMENT, read_emulation
-from decentral.integrations.loop.step_log import Measurement
+from decentral.integrations.loop.arguments.overrides import EMULATE, MEASUREMENT, read_emulation
+from decentral.integrations.loop.measurement.step_log import Measurement
 
 UNKNOWN_RANKS = "the pattern matches no line that a rank has printed from Python, so the first rank to arrive counts"
 

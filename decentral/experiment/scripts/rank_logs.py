@@ -1,4 +1,4 @@
-"""Reads what the ranks of a run have written down (`decentral.integrations.loop.step_log`)."""
+"""Reads what the ranks of a run have written down (`decentral.integrations.loop.measurement.step_log`)."""
 
 import json
 from collections.abc import Iterable, Sequence

@@ -19,7 +19,7 @@ from decentral.experiment.results.tuning import Candidate
 from decentral.experiment.scripts.document import RateTrial, ScriptComparison, ScriptRun, ScriptVariant, SpeedRatio
 from decentral.experiment.scripts.target import Target
 from decentral.experiment.search import select_best
-from decentral.integrations.loop.overrides import parse_rate
+from decentral.integrations.loop.arguments.overrides import parse_rate
 
 _UNMEASURED: dict[str, Any] = {name: None for name, field in SeedResult.model_fields.items() if field.is_required()}
 

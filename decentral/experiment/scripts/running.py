@@ -18,7 +18,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.scripts.machine_load import MachineLoad
 from decentral.experiment.scripts.rank_logs import RunLogs, Sighting, find_arrival
 from decentral.experiment.scripts.target import Target
-from decentral.integrations.loop.step_log import STOP_FILE
+from decentral.integrations.loop.measurement.step_log import STOP_FILE
 from decentral.runtime.launch.process_settings import end_with_parent
 
 LOG_FILE = "output.log"

@@ -7,7 +7,7 @@ from math import isnan
 
 from decentral.config.strict_yaml import one_line
 from decentral.errors import ConfigError
-from decentral.integrations.loop.printed_values import find_value
+from decentral.integrations.loop.measurement.printed_values import find_value
 
 _FORM = re.compile(r"\s*([\w./ -]+?)\s*(<=|>=|[=<>≤≥])\s*(\S+)\s*")
 _LOWER_IS_BETTER = re.compile(r"loss|err|perplexity|ppl|nll|mse|mae|rmse|fid|wer|cer|bpb|bpc", re.IGNORECASE)

@@ -11,7 +11,7 @@ from decentral.experiment.scripts.document import RateTrial, ScriptRun, ScriptVa
 from decentral.experiment.scripts.results import rate_trial
 from decentral.experiment.scripts.target import Target
 from decentral.experiment.search import Settings, list_options, rank, search
-from decentral.integrations.loop.overrides import ALGORITHM, RATE, TOPOLOGY, parse_rate
+from decentral.integrations.loop.arguments.overrides import ALGORITHM, RATE, TOPOLOGY, parse_rate
 
 
 @dataclass(frozen=True)

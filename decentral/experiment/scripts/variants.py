@@ -9,7 +9,14 @@ from typing import Any
 
 from decentral.config.strict_yaml import RefusedError, one_line, parse_yaml
 from decentral.errors import ConfigError, suggest_name
-from decentral.integrations.loop.overrides import ALGORITHM, RATE, TOPOLOGY, check_algorithm, check_topology, parse_rate
+from decentral.integrations.loop.arguments.overrides import (
+    ALGORITHM,
+    RATE,
+    TOPOLOGY,
+    check_algorithm,
+    check_topology,
+    parse_rate,
+)
 
 SCRIPT = "script"
 """Name of the variant that changes nothing."""

@@ -15,16 +15,16 @@ from torch import nn
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError, find_stack_level
-from decentral.integrations.loop.batch_agreement import agree_between_steps
+from decentral.integrations.loop.arguments.overrides import Overrides, read_emulation
+from decentral.integrations.loop.arguments.settings import SectionSpec, prefix_errors_with_key, resolve_transport
 from decentral.integrations.loop.crash_report import CrashReport
-from decentral.integrations.loop.joining import Joined
-from decentral.integrations.loop.model_average import Buffers
+from decentral.integrations.loop.measurement.reported_values import to_numbers
+from decentral.integrations.loop.measurement.step_log import StepLog
+from decentral.integrations.loop.model.model_average import Buffers
 from decentral.integrations.loop.optimizer import GossipOptimizer
-from decentral.integrations.loop.overrides import Overrides, read_emulation
-from decentral.integrations.loop.reported_values import to_numbers
 from decentral.integrations.loop.session import Session, read_optimizer
-from decentral.integrations.loop.settings import SectionSpec, prefix_errors_with_key, resolve_transport
-from decentral.integrations.loop.step_log import StepLog
+from decentral.integrations.loop.steps.batch_agreement import agree_between_steps
+from decentral.integrations.loop.steps.joining import Joined
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.interface.algorithm import Algorithm
 from decentral.nn.weight_matching import WeightMatching

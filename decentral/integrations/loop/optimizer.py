@@ -9,13 +9,13 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop.closures import RepeatableClosure
-from decentral.integrations.loop.distributed_checkpoint import is_creating_optimizer_state
-from decentral.integrations.loop.inner_optimizers import find_base_optimizer
-from decentral.integrations.loop.round_progress import RoundProgress
-from decentral.integrations.loop.shared_state import check_shareable
-from decentral.integrations.loop.step_loop import StepLoop
-from decentral.integrations.loop.user_optimizer import UserOptimizer
+from decentral.integrations.loop.optimizers.closures import RepeatableClosure
+from decentral.integrations.loop.optimizers.inner_optimizers import find_base_optimizer
+from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
+from decentral.integrations.loop.state.distributed_checkpoint import is_creating_optimizer_state
+from decentral.integrations.loop.state.shared_state import check_shareable
+from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.steps.step_loop import StepLoop
 from decentral.interface.double_precision import find_widest_dtype
 from decentral.runtime.handover import Stateful
 from decentral.runtime.transport.gpu.devices import is_capturing_graph

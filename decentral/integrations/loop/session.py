@@ -16,25 +16,29 @@ from torch import nn
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError, find_stack_level
-from decentral.integrations.loop.data_parallel import check_not_data_parallel
-from decentral.integrations.loop.first_gradient import fingerprint
-from decentral.integrations.loop.flat_model import FlatModel
-from decentral.integrations.loop.inner_optimizers import JointOptimizer, list_nested_optimizers
-from decentral.integrations.loop.joining import Joined, join
-from decentral.integrations.loop.model_average import Buffers
+from decentral.integrations.loop.arguments.data_parallel import check_not_data_parallel
+from decentral.integrations.loop.arguments.plans import Planner
+from decentral.integrations.loop.arguments.rank_agreement import (
+    check_own_device,
+    compare_arguments,
+    gather_sample_counts,
+)
+from decentral.integrations.loop.arguments.settings import SectionSpec, prefix_errors_with_key
+from decentral.integrations.loop.ddp.plain_rounds import PlainRounds
+from decentral.integrations.loop.measurement.step_log import StepLog
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.model.model_average import Buffers
+from decentral.integrations.loop.model.sharded_model import check_shards
+from decentral.integrations.loop.model.weight_matching import fit_matching
 from decentral.integrations.loop.neighbors import Neighbors
 from decentral.integrations.loop.optimizer import GossipOptimizer
-from decentral.integrations.loop.plain_rounds import PlainRounds
-from decentral.integrations.loop.plans import Planner
-from decentral.integrations.loop.rank_agreement import check_own_device, compare_arguments, gather_sample_counts
-from decentral.integrations.loop.round_progress import RoundProgress
-from decentral.integrations.loop.settings import SectionSpec, prefix_errors_with_key
-from decentral.integrations.loop.sharded_model import check_shards
-from decentral.integrations.loop.shared_state import UntrainedTensors, check_shareable
-from decentral.integrations.loop.step_log import StepLog
-from decentral.integrations.loop.step_loop import StepLoop
-from decentral.integrations.loop.user_optimizer import UserOptimizer
-from decentral.integrations.loop.weight_matching import fit_matching
+from decentral.integrations.loop.optimizers.inner_optimizers import JointOptimizer, list_nested_optimizers
+from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
+from decentral.integrations.loop.state.shared_state import UntrainedTensors, check_shareable
+from decentral.integrations.loop.steps.first_gradient import fingerprint
+from decentral.integrations.loop.steps.joining import Joined, join
+from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.steps.step_loop import StepLoop
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.fused import warm_up

@@ -15,28 +15,28 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from decentral.errors import ConfigError, ExcludedNodeError, LostNeighborError, Notice, find_stack_level
-from decentral.integrations.loop.data_parallel import check_not_private, check_not_within_ddp
-from decentral.integrations.loop.distributed_checkpoint import (
+from decentral.integrations.loop.arguments.data_parallel import check_not_private, check_not_within_ddp
+from decentral.integrations.loop.arguments.plans import Plan
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.model.model_average import Buffers, ModelAverage
+from decentral.integrations.loop.model.module_hooks import ModuleHooks, NoSync
+from decentral.integrations.loop.model.recomputation import is_in_backward, will_be_recomputed
+from decentral.integrations.loop.optimizer import GossipOptimizer
+from decentral.integrations.loop.optimizers.inner_optimizers import find_base_optimizer
+from decentral.integrations.loop.optimizers.step_guard import StepGuard
+from decentral.integrations.loop.state.distributed_checkpoint import (
     CHECKPOINTED,
     PACKAGE,
     add_algorithm_state,
     extend_planners,
     load_algorithm_state,
 )
-from decentral.integrations.loop.flat_model import FlatModel
-from decentral.integrations.loop.inner_optimizers import find_base_optimizer
-from decentral.integrations.loop.load_detection import LoadDetector
-from decentral.integrations.loop.load_within_round import LoadWithinRound
-from decentral.integrations.loop.model_average import Buffers, ModelAverage
-from decentral.integrations.loop.module_hooks import ModuleHooks, NoSync
-from decentral.integrations.loop.new_start import NewStart
-from decentral.integrations.loop.optimizer import GossipOptimizer
-from decentral.integrations.loop.plans import Plan
-from decentral.integrations.loop.recomputation import is_in_backward, will_be_recomputed
-from decentral.integrations.loop.round_progress import RoundProgress
-from decentral.integrations.loop.rounds import RoundRunner
-from decentral.integrations.loop.saved_state import StateSaver
-from decentral.integrations.loop.step_guard import StepGuard
+from decentral.integrations.loop.state.load_detection import LoadDetector
+from decentral.integrations.loop.state.load_within_round import LoadWithinRound
+from decentral.integrations.loop.state.new_start import NewStart
+from decentral.integrations.loop.state.saved_state import StateSaver
+from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.steps.rounds import RoundRunner
 from decentral.nn.weight_matching import WeightMatching
 from decentral.optim.state import iterate_state_tensors
 from decentral.runtime.drivers.rank import RankDriver

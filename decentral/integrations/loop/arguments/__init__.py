@@ -1,0 +1,1 @@
+"""What `decentral.wrap` makes of its arguments, and what it refuses. Begin with `plans.py`."""

@@ -1,0 +1,67 @@
+"""Refuses torch's data parallelism on a wrapped model: it would average gradients that must stay local to each node."""
+
+import sys
+from collections.abc import Sequence
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from decentral.errors import ConfigError
+from decentral.integrations.loop.model.flat_model import FlatModel
+
+DATA_PARALLEL_MODULES = (
+    "torch.nn.parallel.distributed",
+    "torch.distributed.fsdp",
+    "torch.distributed.tensor",
+    "torch.distributed.optim",
+)
+"""Modules of torch whose classes average a model over ranks, or shard the model or its optimizer."""
+
+
+def check_not_data_parallel(model: nn.Module, optimizer: Optimizer) -> None:
+    """Raise ConfigError if a model or its optimizer uses DDP, FSDP, distributed tensors or a distributed optimizer."""
+    for part in (*model.modules(), *model.parameters(), optimizer):
+        for kind in type(part).__mro__:
+            if kind.__name__ in ("FSDPModule", "DTensor"):
+                raise ConfigError(
+                    f"found {kind.__name__}, which divides the model over ranks; tell decentral.init how many ranks "
+                    "share a model, such as ranks_per_node=8, and make the mesh of these"
+                )
+        for kind in type(part).__mro__:  # afterwards: the class that `fully_shard` makes is of these modules too
+            if kind.__module__.startswith(DATA_PARALLEL_MODULES):
+                raise ConfigError(
+                    f"found {kind.__name__}, which averages or divides the model over ranks by itself; "
+                    f"give decentral.wrap the plain model, and an optimizer from torch.optim{_describe_accelerate()}"
+                )
+    if type(optimizer).__module__.startswith("accelerate."):
+        raise ConfigError(f"found an optimizer of accelerate; give decentral.wrap torch's own{_describe_accelerate()}")
+
+
+def check_not_within_ddp(model: FlatModel) -> None:
+    """Raise ConfigError if DDP runs the current forward pass of a wrapped model, since it would average gradients."""
+    outer = DistributedDataParallel._active_ddp_module
+    if outer is not None and model.count_trained(outer.parameters()):
+        raise ConfigError(
+            "found DistributedDataParallel around a model that decentral.wrap returned, whose gradients it would "
+            f"average over all ranks; call the wrapped model itself{_describe_accelerate()}"
+        )
+
+
+def check_not_private(parameters: Sequence[nn.Parameter], method: str) -> None:
+    """Raise ConfigError if Opacus is to replace the gradients in the optimizer's step, after a method has sent them."""
+    if any(hasattr(parameter, "summed_grad") for parameter in parameters):
+        raise ConfigError(
+            f"found an optimizer of Opacus with {method}, which would send gradients before they are clipped and have "
+            "noise; use a method that sends only models, such as dsgd or streaming"
+        )
+
+
+def _describe_accelerate() -> str:
+    """Return the lines that work in a script that uses accelerate, whose `prepare` makes the model DDP."""
+    if sys.modules.get("accelerate") is None:
+        return ""
+    return (
+        ". With accelerate, call decentral.integrations.accelerate.wrap_accelerator(accelerator) before its `prepare`, "
+        "which then wraps them"
+    )

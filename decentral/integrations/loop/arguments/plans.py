@@ -1,0 +1,209 @@
+"""How the rounds of a wrapped model are made: by an algorithm over a graph, or as in an ordinary PyTorch loop."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+import networkx as nx
+
+from decentral.algorithms.gossip.matched_averaging import add_matching
+from decentral.compression import Space
+from decentral.errors import ConfigError
+from decentral.integrations.loop.arguments.method_description import describe_algorithm
+from decentral.integrations.loop.arguments.needed_samples import refuse_samples
+from decentral.integrations.loop.arguments.settings import (
+    PlainMethod,
+    SectionSpec,
+    prefix_errors_with_key,
+    resolve_algorithm,
+    resolve_plain_method,
+    resolve_topology,
+)
+from decentral.integrations.loop.arguments.trials import run_trials
+from decentral.integrations.loop.ddp.plain_rounds import PlainRounds
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.model.sharded_model import NormOverParts, check_method_takes_shards
+from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
+from decentral.integrations.loop.steps.first_gradient import FirstGradientCheck
+from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.steps.rounds import RoundRunner
+from decentral.interface.algorithm import Algorithm
+from decentral.nn.weight_matching import WeightMatching
+from decentral.runtime.ddp.ddp_node import DDPNode, PlainStep
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.groups.node_group import build_sum_over_ranks
+from decentral.runtime.launch.step_counts import StepCounts
+from decentral.runtime.launch.world import World
+from decentral.runtime.node import Node
+from decentral.runtime.planning.consensus_step import ConsensusSteps
+from decentral.runtime.planning.method_loading import report_equal_weighting
+from decentral.runtime.planning.node_plan import MethodKeys, NodePlan, plan_node
+from decentral.runtime.planning.stream_plans import agree_on_plan
+from decentral.topology.auto.plan import Plan as StreamPlan
+from decentral.topology.auto.request import Request
+
+
+@dataclass
+class Plan(ABC):
+    """A method that fits the model, before the ranks are linked for it."""
+
+    description: str  # of the algorithm and its topology
+    options: object  # the algorithm or the section of `ddp` that is described; None for training without messages
+    node_plan: NodePlan  # the bound algorithm and its graph, which builds the peer and the driver
+    flat: FlatModel
+    local: UserOptimizer
+
+    def match_weights(self, matching: WeightMatching) -> None:
+        """Match models before the rounds average them; raise ConfigError if the method cannot."""
+        self.description += f", {matching}"
+
+    @abstractmethod
+    def build_rounds(
+        self, world: World, driver: RankDriver, counts: StepCounts, number: int, samples: Sequence[int]
+    ) -> RoundProgress:
+        """Return the rounds, none of which has begun.
+
+        Args:
+            number: of the model among those that the job has wrapped.
+            samples: number of training samples by node, or 1 for each.
+        """
+
+
+class PlainPlan(Plan):
+    """An ordinary PyTorch loop, with DDP or without messages."""
+
+    def build_rounds(self, world: World, driver: RankDriver, counts: StepCounts, number: int, _: object) -> PlainRounds:
+        counts.follow(number, driver.watch, range(world.size))
+        peer = self.node_plan.build_peer(world.rank, self.flat.layout)
+        node = DDPNode(PlainStep(local=self.local), self.flat.x, peer, driver, self.flat.parameters)
+        rounds = PlainRounds(node, self.flat, self.local, counts)
+        if self.options is not None:
+            rounds.connect(self.options, world, driver.watch, number)
+        return rounds
+
+
+class GossipPlan(Plan):
+    """An algorithm over a graph."""
+
+    def match_weights(self, matching: WeightMatching) -> None:
+        super().match_weights(matching)
+        method, remedy = self.node_plan.algorithm, "give weight_matching to decentral.evaluate_averaged alone"
+        assert method is not None
+        matched = add_matching(method, matching, type(method).__name__, remedy)
+        self.node_plan = replace(self.node_plan, algorithm=matched)
+
+    def build_rounds(
+        self, world: World, driver: RankDriver, counts: StepCounts, number: int, samples: Sequence[int]
+    ) -> RoundRunner:
+        method, graph, flat = self.node_plan.algorithm, self.node_plan.topology, self.flat
+        assert method is not None
+        assert graph is not None
+        if world.rank == 0:
+            report_equal_weighting(method, samples)
+        neighbors = graph.neighbors(world.rank)
+        weight = samples[world.rank] * len(samples) / sum(samples)
+        peer = self.node_plan.build_peer(world.rank, flat.layout, weight)
+        if (shared_by := world.ranks_per_node) > 1:
+            add_up = build_sum_over_ranks(world.node_ranks)
+            peer.compute_norm = NormOverParts(flat.parameters, flat.layout, shared_by, add_up)
+        counts.follow(number, driver.watch, neighbors)
+        explain_loss = partial(counts.explain_loss, number=number, neighbors=neighbors)
+        first_gradient = FirstGradientCheck(world, number, neighbors)
+        with prefix_errors_with_key():
+            node = Node(method, flat.x, peer, driver)
+        return RoundRunner(node, flat, self.local, first_gradient, counts, explain_loss)
+
+
+class Planner:
+    """Makes plans for the models that this rank wraps."""
+
+    def __init__(self, world: World, consensus_steps: ConsensusSteps) -> None:
+        self._world, self._consensus_steps = world, consensus_steps
+
+    def plan(
+        self,
+        algorithm: SectionSpec | type[Algorithm],
+        compression: str | None,
+        topology: SectionSpec | nx.Graph,
+        flat: FlatModel,
+        local: UserOptimizer,
+        synchronize: bool,
+        seed: int,
+        number: int,
+    ) -> Plan:
+        """Resolve the arguments of `wrap`, for the job's wrapped model of a number.
+
+        Raises:
+            ConfigError: they are invalid, or do not fit each other, the model or the optimizer.
+        """
+        nodes, transport = self._world.size, self._world.transport
+        if (plain := resolve_plain_method(algorithm, compression)) is not None:
+            self._check_plain(plain, synchronize)
+            with prefix_errors_with_key():
+                plan = plan_node(None, nodes, transport, MethodKeys(str(plain)), None)
+            return PlainPlan(str(plain), plain.options, plan, flat, local)
+        flat.widen(nodes)
+        method = resolve_algorithm(algorithm, local, compression)
+        keys, space = MethodKeys(type(method).__name__), Space.of(flat.x, flat.layout)
+        with prefix_errors_with_key():
+            self._check_loop(method, synchronize)
+            if self._world.ranks_per_node > 1:
+                check_method_takes_shards(method, flat.parameters, flat.layout, self._world.ranks_per_node)
+            plan = plan_node(
+                method,
+                nodes,
+                transport,
+                keys,
+                lambda vertices: resolve_topology(topology, vertices, method, partial(self._agree_on_plan, number)),
+                seed=seed,
+                warns=self._world.rank == 0,
+            )
+            plan.check_transport(transport, flat.x.device.type)
+            plan = replace(plan, algorithm=self._consensus_steps.resolve(plan.algorithm, plan.mixed_graph, space))
+            run_trials(plan, flat, local)
+        # Saved states describe the method as the user gave it, before it is bound to the graph.
+        method, graph = self._consensus_steps.resolve(method, plan.mixed_graph, space), plan.topology
+        assert graph is not None
+        description = f"{describe_algorithm(method)} on {graph.name} of {graph.nodes}, {len(graph.edges)} edges"
+        if graph.plan is not None:  # so that a plan fits the states that it has saved, also as a file
+            description = f"{describe_algorithm(method)} on the plan {graph.plan.fingerprint:08x} of {graph.nodes}"
+        return GossipPlan(description, method, plan, flat, local)
+
+    def _agree_on_plan(self, number: int, request: Request) -> StreamPlan:
+        if request.nodes != self._world.size:  # of groups of nodes, whose links are not probed
+            return request.plan()
+        return agree_on_plan(self._world, f"plan/{number}", request)
+
+    def _check_loop(self, method: Algorithm, synchronize: bool) -> None:
+        """Raise ConfigError if a method needs what an experiment has, and the user's loop has not."""
+        if method.liars:
+            raise ConfigError(
+                "found an attack, whose liars a training loop would count in its averaged model; leave it out, or "
+                "run it from an experiment file",
+                ("algorithm", "attack"),
+            )
+        if method.needs_samples:
+            refuse_samples(method)
+        if self._world.returns and not method.can_rejoin:
+            raise ConfigError(
+                f"node {self._world.rank} was started again, but nodes of {type(method).__name__} cannot rejoin; the "
+                "others go on without it"
+            )
+        if method.needs_common_init and not synchronize and self._world.size > 1:
+            raise ConfigError(
+                f"found synchronize=False; {type(method).__name__} assumes that all first models are equal: leave "
+                "synchronize at True, or take choco with start: zero",
+                ("algorithm",),
+            )
+
+    def _check_plain(self, method: PlainMethod, synchronize: bool) -> None:
+        if method.name != "ddp":
+            return
+        if not synchronize:
+            raise ConfigError("found synchronize=False; under ddp all nodes have one model: leave synchronize at True")
+        if self._world.ranks_per_node > 1:
+            raise ConfigError(
+                "found algorithm 'ddp' for a model that FSDP divides over ranks; make the mesh of all ranks (HSDP), "
+                "which averages their gradients, and do not wrap the model"
+            )

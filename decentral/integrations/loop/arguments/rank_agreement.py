@@ -1,0 +1,128 @@
+"""Compares the arguments of `decentral.wrap` between ranks: unequal ones are errors, unequal optimizers warnings."""
+
+import json
+import warnings
+from math import ceil, isnan
+from socket import gethostname
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from decentral.errors import ConfigError, LostNeighborError, find_stack_level
+from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.step_counts import poll
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.gpu.devices import count_devices, gpu_uuid
+
+PROGRESS = (
+    ("step", "take the same number of steps on every node"),
+    ("learning rate", "give schedulers such as ReduceLROnPlateau a value that all nodes share"),
+)
+
+
+def check_own_device(world: World, epoch: int, device: torch.device) -> None:
+    """Raise ConfigError if a device has more than its share of the ranks of this host, which has several devices.
+
+    That happens without `torch.cuda.set_device`: every rank then computes on the first GPU.
+    """
+    if world.returns:  # it was counted when the job began
+        return
+    store, host = world.run_store(epoch, "devices"), f"host {gethostname()}"
+    store.add(host, 1)
+    store.add("ranks", 1)
+    if device.type == "cpu" or (count := count_devices(device.type)) < 2:
+        return
+    if (sharing := store.add(gpu_uuid(device) or f"{host} {device}", 1)) == 1:
+        return
+    if not poll(lambda: store.add("ranks", 0) == world.size, world.transport.connect_timeout_s):
+        raise LostNeighborError(f"node {world.rank} waited in decentral.wrap for all others until the timeout")
+    if sharing > (share := ceil(store.add(host, 0) / count)):
+        number = "decentral.local_rank()" + (f" % {count}" if share > 1 else "")
+        raise ConfigError(
+            f"node {world.rank} has its model on {device}, like another node, and this host has {count} devices; call "
+            f"torch.{device.type}.set_device({number}) after decentral.init(), before the model is moved"
+        )
+
+
+def compare_arguments(
+    world: World, epoch: int, run: int, description: str, optimizer: Optimizer, arguments: dict[str, str]
+) -> None:
+    """Compare this rank's arguments with node 0's, and warn if the optimizers' settings differ.
+
+    Args:
+        epoch: number of the wrapped model in this job.
+        run: digest of the model, algorithm and topology.
+        description: description of the algorithm and topology.
+        arguments: descriptions of further arguments that must be equal.
+
+    Raises:
+        ConfigError: the arguments differ.
+        LostNeighborError: node 0 timed out.
+    """
+    own_settings = describe_optimizer(optimizer)
+    own = {"run": str(run), "arguments": arguments, "optimizer": own_settings}
+    first = json.loads(world.broadcast_text(f"wrap/{epoch}", json.dumps(own)))
+    if first["run"] != own["run"]:
+        raise ConfigError(
+            f"node {world.rank} wraps another model, algorithm or topology than node 0 ({description}); "
+            "every rank must call decentral.wrap with the same"
+        )
+    if found := _find_difference(arguments, first["arguments"]):
+        raise ConfigError(f"node {world.rank} calls decentral.wrap with {found}; every rank must give the same")
+    if found := _find_difference(own_settings, first["optimizer"]):
+        warnings.warn(
+            f"node {world.rank} has an optimizer with {found}; methods expect the same settings on every node",
+            stacklevel=find_stack_level(),
+        )
+
+
+def describe_optimizer(optimizer: Optimizer) -> dict[str, str]:
+    """Return the class and the settings of each parameter group by name, as text."""
+    settings = {"class": type(optimizer).__name__}
+    for number, group in enumerate(optimizer.param_groups):
+        suffix = f" of group {number}" if number else ""
+        for name, value in group.items():
+            plain = value.tolist() if isinstance(value, Tensor) else value
+            if name != "params" and isinstance(plain, int | float | str | tuple | None):
+                settings[name + suffix] = str(plain)
+    return settings
+
+
+def _find_difference(own: dict[str, str], first: dict[str, str]) -> str:
+    """Describe the first setting that differs, as `lr=0.2, where node 0 has 0.1`; empty if all are equal."""
+    for name in {**first, **own}:
+        if own.get(name) != first.get(name):
+            return f"{name}={own.get(name)}, where node 0 has {first.get(name)}"
+    return ""
+
+
+def gather_sample_counts(world: World, driver: RankDriver, epoch: int, samples: int | None) -> list[int]:
+    """Return the number of training samples by node, or 1 for each if not given; all ranks call this together.
+
+    A rank that comes to a running job reads what the others have gathered. Vacant nodes count as average ones.
+    """
+    if samples is None:
+        return [1] * world.size
+    counts = []
+    if not world.returns:
+        rows = driver.gather({world.rank: [float(samples)]}, world.transport.connect_timeout_s)
+        by_node = {node: int(count) for node, (count,) in enumerate(rows) if not isnan(count)}
+        counts = [by_node.get(node, sum(by_node.values()) // len(by_node)) for node in range(world.size)]
+    return list(json.loads(world.broadcast_text(f"samples/{epoch}", json.dumps(counts))))
+
+
+def compare_progress(
+    driver: RankDriver, node: int, rounds: RoundProgress, optimizer: Optimizer, patience_s: float
+) -> None:
+    """Wait for all living ranks, and warn if their numbers of steps or their learning rates differ."""
+    own = [float(rounds.round), float(optimizer.param_groups[0].get("lr", 0.0))]
+    rows = driver.gather({node: own}, patience_s)
+    first, *others = driver.living_nodes
+    if node != first or rounds.is_asynchronous:
+        return
+    for index, (name, advice) in enumerate(PROGRESS):
+        if (other := next((number for number in others if rows[number][index] != own[index]), None)) is not None:
+            found = f"node {other} is at {name} {rows[other][index]:g}, node {first} at {own[index]:g}"
+            warnings.warn(f"{found}; {advice}", stacklevel=find_stack_level())

@@ -1,0 +1,101 @@
+"""Short simulations before training that find mistakes which would end it later, or never show."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from decentral.errors import DecentralError
+from decentral.integrations.loop.arguments.needed_samples import refuse_samples
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
+from decentral.interface.algorithm import Algorithm
+from decentral.interface.optimizer import TorchOptimizerFactory
+from decentral.interface.peer import Block, Layout, RepeatedGradient
+from decentral.runtime.planning.method_loading import is_user_algorithm
+from decentral.runtime.planning.method_trial import MAX_NUMBERS
+from decentral.runtime.planning.method_trial_runs import Trial
+from decentral.runtime.planning.node_plan import NodePlan
+
+LAYOUT = (Block("weight", (4, 3), 0), Block("bias", (4,), 12))
+"""A small model in place of the user's, for what does not depend on it."""
+
+
+def run_trials(plan: NodePlan, flat: FlatModel, local: UserOptimizer) -> None:
+    """Try the user's own method, and whether a method can work with the user's optimizer.
+
+    Raises:
+        ConfigError: the method makes a mistake, or needs samples. Or it needs one learning rate, and the optimizer has
+            several; or it steps with another gradient than the node's own, and the optimizer evaluates the loss itself.
+    """
+    method = plan.algorithm
+    assert method is not None
+
+    def build_trial(x: Tensor, layout: Layout) -> Trial:
+        return Trial(partial(plan.build_peer, layout=layout), plan.nodes, x)
+
+    small_model = torch.linspace(-1, 1, 16), LAYOUT
+    if is_user_algorithm(method):
+        with_sgd = replace(method, local=TorchOptimizerFactory(torch.optim.SGD, {"lr": local.first_rate}))
+        is_large = plan.nodes * len(flat.x) > MAX_NUMBERS
+        _check_computations(with_sgd, build_trial(*small_model) if is_large else build_trial(flat.x, flat.layout))
+        replace(plan, algorithm=with_sgd).try_method(flat.x, flat.layout, is_optimizer_given=True)
+    if len(local.list_rates()) == 1 and not local.needs_closure:
+        return
+    trial = build_trial(*small_model)
+    optimizers = _Recorder(trial.gradients, local.example)
+    trial.run(replace(method, local=optimizers))
+    if optimizers.was_rate_read:
+        local.check_one_rate(type(method).__name__)
+    if optimizers.was_gradient_replaced:
+        local.check_no_closure(type(method).__name__)
+
+
+def _check_computations(method: Algorithm, trial: Trial) -> None:
+    """Refuse a method that awaits another computation than a gradient in a trial."""
+    with suppress(DecentralError):  # a method need not work on the small model; `try_method` reports mistakes
+        trial.run(method)
+    if unanswered := trial.computations - {RepeatedGradient.__name__}:
+        refuse_samples(method, " and ".join(sorted(unanswered)))
+
+
+class _Recorder:
+    """A plain optimizer for each node, which records what a method asks of it."""
+
+    def __init__(self, gradients: Sequence[Tensor], example: torch.optim.Optimizer) -> None:
+        self._gradients, self.example = gradients, example
+        self.was_rate_read = self.was_gradient_replaced = False
+
+    def bind(self, x: Tensor, layout: Layout) -> "_RecordingOptimizer":  # noqa: ARG002
+        return _RecordingOptimizer(x, self)
+
+    def describe_beyond_sgd(self) -> str:
+        return ""
+
+    def is_own(self, gradient: Tensor) -> bool:
+        """Return whether a node was given this gradient, and has not changed it."""
+        return any(gradient is given and not given._version for given in self._gradients)
+
+
+class _RecordingOptimizer:
+    def __init__(self, x: Tensor, recorder: _Recorder) -> None:
+        self._x, self._recorder, self.settings = x, recorder, recorder.example.param_groups[0]
+        self.groups = [dict(self.settings)]
+
+    @property
+    def lr(self) -> float:
+        self._recorder.was_rate_read = True
+        return 0.1
+
+    def begin_round(self, round: int) -> None:
+        """Do nothing: the rate is constant."""
+
+    def decay_(self, gradient: Tensor) -> Tensor:
+        return gradient
+
+    def step(self, gradient: Tensor, *, alike: bool = False) -> None:
+        self._recorder.was_gradient_replaced |= alike or not self._recorder.is_own(gradient)
+        self._x.sub_(gradient, alpha=0.1)

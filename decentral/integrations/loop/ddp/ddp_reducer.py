@@ -1,0 +1,281 @@
+"""torch's DistributedDataParallel (DDP), which averages the gradients of a user's model while they are computed.
+
+DDP prepares for a backward pass in its own forward pass. Here that is the forward pass of a module that holds the model
+and does nothing, so the model itself stays as it is, with its names and all of its functions.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from time import monotonic
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
+
+from decentral.errors import ConfigError
+from decentral.integrations.loop.ddp.gradient_watch import GradientWatch
+from decentral.runtime.ddp.ddp_communication import DDPCommunication
+from decentral.runtime.ddp.ddp_node import DDPNode, fill_gradients
+from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
+from decentral.runtime.launch.world import World
+
+_queue_callback = torch.autograd.Variable._execution_engine.queue_callback  # called at the end of the backward pass
+
+
+class _Nothing(nn.Module):
+    """Holds a model, and does nothing in its forward pass."""
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self.model = model
+
+    def forward(self) -> None:
+        """Return None."""
+
+
+class DDPReducer:
+    """Connects a node to DDP, and prepares its reducer for the backward passes of the user's loop.
+
+    A step may need the gradients of several forward and backward passes. Each is averaged in the first step, and then
+    only their sum in the last pass, as with DDP's `no_sync`. Which pass is the last is a guess from the step before. So
+    gradients that are not averaged yet are watched, and averaged as soon as the loop uses them, as by clipping.
+
+    DDP awaits a gradient of every parameter that it began with, so those that are unused or frozen by now send zeros.
+
+    Args:
+        number: of the model among those that the job has wrapped.
+        always: average after every pass, since their number changes from step to step.
+        on_begin: called when this node begins to communicate.
+        on_wait: called after DDP has waited for the others; with NCCL only the GPU has, and may still do so.
+
+    Attributes:
+        waits_since: `monotonic()` at the latest gradient, until the backward pass ends; the node counts that wait.
+        has_begun: True if this node has begun to communicate for the next step.
+        has_edited_average: True once the loop has changed averaged gradients before a step, as clipping does.
+    """
+
+    def __init__(
+        self,
+        node: DDPNode,
+        communication: DDPCommunication,
+        module: nn.Module,
+        world: World,
+        number: int,
+        *,
+        always: bool,
+        on_begin: Callable[[], None],
+        on_wait: Callable[[], None],
+    ) -> None:
+        self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
+        self._has_buffers = next(module.buffers(), None) is not None
+        group = (
+            world.prepare_groups(number).build_gradient_group()
+            if world.size > 1 and self._parameters[0].is_cpu
+            else None
+        )
+        self._averager = None if group is None else GradientAverager(group, world.size, world.transport.timeout_s)
+        self._node, communication.averager = node, self._averager
+        node.connect(communication, _Nothing(module))
+        self._always, self._on_begin, self._on_wait = always, on_begin, on_wait
+        self.waits_since: float | None = None
+        self.has_begun = False
+        self._arrived: set[int] = set()  # ids of parameters with a gradient since `_prepare`
+        self._is_prepared = self._is_averaged = self._is_in_backward = self._has_seen_forward = False
+        self._is_finishing = False
+        self._passes, self._expected_passes = 0, 1
+        self._store, self._nodes = world.run_store(number, "gradients used"), world.size
+        self._steps, self._watch = 0, GradientWatch(self._average_before_use)
+        self._zeroed: set[int] = set()  # ids of parameters that were given zeros in place of no gradient
+        self._others_are_done = False  # with the passes of this step
+        self.has_edited_average = False
+        self._averaged_version = 0  # of the gradients, when they were averaged
+        self._has_error_feedback = communication.has_error_feedback
+        self._average_count = 0  # of the averages that have been prepared; the same on all ranks
+        # On the nodes that DDP hooks too. A parameter's own hooks miss a pass if it was frozen after the forward pass.
+        self._handles = [
+            get_gradient_edge(parameter).node.register_prehook(partial(self._on_gradient, parameter))
+            for parameter in self._parameters
+        ]
+
+    def see_forward(self, *, may_be_last: bool) -> None:
+        """Prepare for the next backward pass, if it is the last before the step."""
+        if self._others_are_done:
+            raise ConfigError(
+                "found gradients that only some ranks read between two backward passes of one step, where ddp must "
+                "average them first; read them on every rank, or after the last backward pass"
+            )
+        if not self._has_seen_forward:
+            if self._is_prepared and self._arrived:  # DDP still awaits the parameters that the last pass did not use
+                self._average()
+            self._has_seen_forward = True
+            self._passes += 1
+        if may_be_last and not self._is_prepared and (self._always or self._passes >= self._expected_passes):
+            self._prepare()
+
+    def _prepare(self) -> None:
+        self._arrived.clear()
+        self._average_count += 1
+        self._is_prepared, self._is_averaged = True, False
+        if self._has_buffers:  # which DDP copies from node 0 now
+            self._begin()
+            self.waits_since = monotonic()
+        with torch.enable_grad():
+            self._node.model()
+        self._end_wait()
+
+    def _begin(self) -> None:
+        if not self.has_begun:
+            self.has_begun = True
+            self._on_begin()
+
+    def _on_gradient(self, parameter: Tensor, _gradients: object) -> None:
+        self.waits_since = monotonic()
+        self._arrived.add(id(parameter))
+        if not parameter.requires_grad:
+            self._note_missing([parameter])
+        elif not self._is_finishing:
+            self._zeroed.discard(id(parameter))
+        if not self._is_in_backward:
+            self._is_in_backward = True
+            _queue_callback(self._await_end)
+            if self._is_prepared:
+                self._begin()
+
+    def _await_end(self) -> None:
+        _queue_callback(self._end_backward)  # so that it runs after DDP's, which waits for the other nodes
+
+    def _end_backward(self) -> None:
+        self._end_wait()
+        self._is_in_backward = self._has_seen_forward = False
+        if self._is_prepared and len(self._arrived) == len(self._parameters):
+            self._is_prepared, self._is_averaged = False, True
+        elif not self._is_prepared:
+            self._is_averaged = False
+        if self._is_averaged:
+            self._watch.stop()
+            self._averaged_version = self._read_gradient_version()
+        elif self._passes and not self._is_finishing:
+            # Clipping lists the gradients before it uses one, and must not miss those that only other nodes have.
+            self._zeroed.update(id(parameter) for parameter in self._parameters if parameter.grad is None)
+            self._watch.start(fill_gradients(self._parameters))
+
+    def _average_before_use(self) -> None:
+        key = f"{self._steps}/{self._passes}"
+        is_early = not self._is_prepared  # otherwise all ranks average after this pass, whether they use it or not
+        if is_early:
+            self._store.add(key, 1)
+        self._average()
+        self._others_are_done = is_early and self._store.add(key, 0) < self._nodes
+
+    def _end_wait(self) -> None:
+        if self.waits_since is not None:
+            self._node.waited_s += monotonic() - self.waits_since
+            self.waits_since = None
+            if self.has_begun:
+                self._on_wait()
+
+    def finish(self) -> None:
+        """Average the gradients, if the backward passes have not done so for all of them.
+
+        Parameters without a gradient on any node have none afterwards.
+        """
+        if self._is_averaged and self._read_gradient_version() != self._averaged_version:
+            self.has_edited_average = True
+        self._average()
+        # Not earlier: a loop that has seen a gradient, as GradScaler's, expects it to stay while it works on it.
+        for parameter in self._parameters:
+            if id(parameter) in self._zeroed and not _has_nonzero_gradient(parameter):
+                parameter.grad = None
+        self._zeroed.clear()
+        self._averaged_version = self._read_gradient_version()
+
+    def _read_gradient_version(self) -> int:
+        """Return how often the gradients have been written, other than through their `data`."""
+        gradients = [parameter.grad for parameter in self._parameters]
+        return sum(gradient._version for gradient in gradients if gradient is not None)
+
+    @property
+    def has_sent_gradients(self) -> bool:
+        """True if a backward pass of this step has gone to the other nodes."""
+        return self._is_averaged or (self._is_prepared and bool(self._arrived))
+
+    def clear_gradients(self) -> None:
+        """Drop gradients that no other node has got, so that this node adds nothing to the average."""
+        self._watch.stop()
+        for parameter in self._parameters:
+            parameter.grad = None
+
+    def _average(self) -> None:
+        """Complete the average of the gradients, with zeros for the parameters that the last pass left out."""
+        self._watch.stop()
+        if self._is_averaged:
+            return
+        if not self._is_prepared:
+            self._prepare()
+        missing = [parameter for parameter in self._parameters if id(parameter) not in self._arrived]
+        self._note_missing(missing)
+        self._is_finishing = True
+        with self._keep_frozen_still() if self._has_error_feedback else nullcontext():
+            _backpropagate_zeros(missing)
+        self._is_finishing = False
+
+    def _note_missing(self, parameters: Sequence[Tensor]) -> None:
+        """Remember which of the parameters that a pass left out may have no gradient from an earlier pass either."""
+        is_filled = self._node.every > 1  # then the node keeps zeros in place of no gradient
+        self._zeroed.update(id(parameter) for parameter in parameters if is_filled or parameter.grad is None)
+
+    @contextmanager
+    def _keep_frozen_still(self) -> Iterator[None]:
+        """Clear what error feedback gives frozen parameters within the context, if all ranks have frozen the same."""
+        frozen = {
+            index: parameter
+            for index, parameter in enumerate(self._parameters)
+            if not parameter.requires_grad and not _has_nonzero_gradient(parameter)
+        }
+        key = f"frozen/{self._average_count}/{hash(tuple(frozen))}"
+        if frozen:
+            self._store.add(key, 1)
+        yield
+        # Reading the gradients waits for the average, also on a GPU. All ranks have counted themselves before that.
+        moved = [parameter for parameter in frozen.values() if _has_nonzero_gradient(parameter)]
+        if moved and self._store.add(key, 0) == self._nodes:
+            for gradient in fill_gradients(moved):
+                gradient.zero_()
+
+    def end_step(self) -> None:
+        """Forget the passes of the step that has just been taken."""
+        if self._steps == 0 and not self._is_prepared:
+            # Ranks agree on new buckets once. In the next forward pass, where DDP would do it, one may have joined.
+            self.waits_since = monotonic()
+            self._node.model.reducer._rebuild_buckets()
+            self._end_wait()
+        self._expected_passes, self._passes = max(self._passes, 1), 0
+        self._is_averaged = self.has_begun = self._others_are_done = False
+        self._steps += 1
+
+    def close(self) -> None:
+        """Remove the hooks from the parameters, and close the group of the gradients."""
+        self._watch.stop()
+        for handle in self._handles:
+            handle.remove()
+        if self._averager is not None:
+            self._averager.close()
+
+
+def _has_nonzero_gradient(parameter: Tensor) -> bool:
+    return parameter.grad is not None and bool(parameter.grad.any())
+
+
+def _backpropagate_zeros(parameters: Sequence[Tensor]) -> None:
+    """Run a backward pass that adds zeros to the gradients of the parameters, also of frozen ones."""
+    frozen = [parameter for parameter in parameters if not parameter.requires_grad]
+    with torch.inference_mode(False), torch.enable_grad():
+        for parameter in frozen:
+            parameter.requires_grad_(True)
+        try:
+            zeros = torch.stack([(parameter * 0).sum() for parameter in parameters])
+            zeros.sum().backward()  # type: ignore[no-untyped-call]
+        finally:
+            for parameter in frozen:
+                parameter.requires_grad_(False)

@@ -1,0 +1,202 @@
+"""Rounds of an ordinary PyTorch loop: each node takes its optimizer's step, with torch's DDP or without messages."""
+
+import warnings
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentral.errors import ConfigError, find_stack_level
+from decentral.integrations.loop.ddp.ddp_reducer import DDPReducer
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.model.recomputation import is_in_backward
+from decentral.integrations.loop.optimizers.user_optimizer import Closure, UserOptimizer
+from decentral.integrations.loop.state.start_agreement import have_all_come
+from decentral.integrations.loop.steps.first_gradient import NO_GRADIENT
+from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.interface.absence import NO_LOSS
+from decentral.runtime.ddp.ddp_communication import DDPCommunication
+from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
+from decentral.runtime.launch.step_counts import StepCounts
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
+
+LONE_SKIP = (
+    "only some ranks of ddp have skipped a pass, and step with the others' gradient; their models stay equal only if "
+    "the part of the pass that they skip changes neither gradients nor learning rates"
+)
+
+
+class PlainRounds(RoundProgress):
+    """The rounds of a `DDPNode` whose requests the user's loop answers; it trains alone until `connect` is called.
+
+    Attributes:
+        transports: names of what carries the gradients.
+    """
+
+    node: DDPNode
+    is_plain = True
+
+    def __init__(self, node: DDPNode, model: FlatModel, local: UserOptimizer, counts: StepCounts) -> None:
+        super().__init__(node, model, local)
+        self._counts = counts
+        self._reducer: DDPReducer | None = None
+        self._communication: DDPCommunication | None = None
+        self._have_all_skipped: Callable[[int], bool] = lambda _: True
+        self._has_stepped_for_others = False  # with their gradients, in a pass that this node has skipped
+        self.transports: frozenset[str] = frozenset()
+
+    def connect(self, options: Any, world: World, watch: TransferWatch, number: int) -> None:
+        """Average gradients as the section `options` of `ddp` says, for the job's wrapped model of this number."""
+        model = self._model
+        communication = DDPCommunication(options, model.layout, model.dtype, world.size)
+        self._reducer = DDPReducer(
+            self.node,
+            communication,
+            model.module,
+            world,
+            number,
+            always=self._local.needs_closure,
+            on_begin=self._publish,
+            on_wait=lambda: watch.add_computation(self.round, "DDP", model.x.nbytes, str(communication.transport)),
+        )
+        self._communication = communication
+        self._have_all_skipped = lambda step: have_all_come(world, self._counts, number, f"skip/{step}", step)
+        self.transports = frozenset({str(communication.transport)})
+        self.has_one_model = self.needs_one_start = self.needs_equal_models = self.sends_gradients = True
+        self.accumulates = self.node.every > 1
+
+    def _publish(self) -> None:
+        if self._counts.is_asked:
+            self._counts.publish()
+
+    @property
+    def has_memory(self) -> bool:
+        return self._communication is not None and self._communication.has_error_feedback
+
+    def restart(self, keep: Collection[str] | None = None) -> None:  # noqa: ARG002
+        if self._communication is not None:
+            self._communication.forget_errors()
+
+    @property
+    def keeps_gradients(self) -> bool:
+        return bool(self.node.state.gradients)
+
+    @property
+    def committed(self) -> int:
+        return self.round + (self._is_committed or (self._reducer is not None and self._reducer.has_begun))
+
+    @property
+    def waits_since(self) -> float | None:
+        return (None if self._reducer is None else self._reducer.waits_since) or self.node.waits_since
+
+    @waits_since.setter
+    def waits_since(self, since: float | None) -> None:
+        self.node.waits_since = since
+
+    def begin(self) -> None:
+        if self.is_suspended or not self.is_running:
+            self.check_can_begin()
+            # The other methods check this in each round. DDP does not, and is to be as fast as without this package.
+            if self.round & (self.round - 1) == 0 or self._model.has_thawed_parameter:
+                self._model.check_unchanged()
+            self.observer.before_round()
+            self.node.begin()
+            self.observer.before_gradient()
+            self.node.restore_gradients()
+        self.see_forward()
+
+    def see_forward(self) -> None:
+        if self._reducer is not None and self.node.takes_step and not is_in_backward():
+            self._reducer.see_forward(may_be_last=not self.is_in_no_sync)
+
+    def begin_late(self, action: str = "step") -> None:  # noqa: ARG002
+        if self.is_suspended or not self.is_running:
+            self.begin()
+
+    def withdraw(self) -> bool:
+        if self._reducer is not None and self._reducer.has_begun:
+            return False
+        self.node.withdraw()
+        return True
+
+    def answer_gradient(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
+        if self.round == 0 and all(parameter.grad is None for parameter in self._model.parameters):
+            warnings.warn(NO_GRADIENT, stacklevel=find_stack_level())
+        self.node.check_kept_gradients()
+        if self.node.takes_step and self._reducer is not None:
+            self._reducer.finish()  # before the observer waits for other ranks, whose backward pass may wait for this
+            self._check_skipped_passes()
+        skip |= self.observer.before_step()
+        self.step_count += 1
+        self._end_round(partial(self._step_optimizer, loss, closure, skip))
+
+    def _step_optimizer(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
+        if not skip:
+            self._local.step_plainly(loss, closure)  # may evaluate the closure again, and so average again
+        if self._reducer is not None:
+            self._reducer.end_step()
+
+    def _end_round(self, step_optimizer: Callable[[], None]) -> None:
+        self.node.answer(BackwardPass(NO_LOSS, step_optimizer))
+        self.observer.after_round()
+        self.log_round()
+
+    def skip_gradient(self) -> None:
+        """Keep all nodes' models equal: step with the others' mean gradient, or leave the step out on all nodes."""
+        self.begin_late()
+        reducer = self._reducer
+        if reducer is None or not self.node.takes_step:
+            self.finish_without_gradient()
+        elif reducer.has_sent_gradients:
+            reducer.finish()
+            self._check_that_all_skip()
+            self.answer_gradient(None, None, skip=True)
+            self.restart()  # or error feedback would add the bad gradient to later ones
+        else:
+            if not self.keeps_gradients:
+                reducer.clear_gradients()
+            reducer.finish()
+            gradients = [parameter.grad for parameter in self._model.parameters if parameter.grad is not None]
+            if not self._has_stepped_for_others and any(gradient.any() for gradient in gradients):
+                self._has_stepped_for_others = True
+                self._check_skipped_passes()
+                warnings.warn(LONE_SKIP, stacklevel=find_stack_level())
+            self.answer_gradient(None, None, skip=False)
+
+    def _check_that_all_skip(self) -> None:
+        if not self._have_all_skipped(self.step_count):
+            self.end("a step was skipped on some ranks only")
+            raise ConfigError(
+                f"found a pass of node {self.node.peer.node} that ended without optimizer.step() after its backward "
+                "pass, whose gradient the other ranks of ddp have stepped with; skip before backward(), or on all ranks"
+            )
+
+    def _check_skipped_passes(self) -> None:
+        if self._has_stepped_for_others and self._reducer is not None and self._reducer.has_edited_average:
+            self.end("a step was skipped on some ranks only")
+            raise ConfigError(
+                f"found a pass that only some ranks of ddp skipped, node {self.node.peer.node} among them, in a loop "
+                "that clips or scales the averaged gradient, so models would differ; draw another minibatch in that "
+                "pass, or skip it on all ranks"
+            )
+
+    def finish_without_gradient(self) -> None:
+        """Take the step of the others: under DDP all have one model, and this node's gradient counts as zero."""
+        if not self.is_running:
+            return
+        if self._reducer is None:
+            self._end_round(lambda: None)
+            return
+        if not self.keeps_gradients:
+            for parameter in self._model.parameters:
+                parameter.grad = torch.zeros_like(parameter)
+        self.answer_gradient(None, None, skip=False)
+
+    def end(self, why: str) -> None:
+        super().end(why)
+        if self._reducer is not None:
+            self._reducer.close()
+            self._reducer = None

@@ -1,0 +1,212 @@
+"""Times the steps of a user's loop on one rank, for `decentral compare`, and ends the loop at a limit.
+
+A rank writes a line of JSON when its clock starts, for each `log_metrics` or printed value, for each pause and at
+the end. The clock starts after the first step, in which torch loads modules and ranks connect, and stands still while
+the averaged model is evaluated. On a GPU the host runs ahead, so it waits for the GPU before each reading that is
+reported; not after every step, which would make the loop slower than it is.
+"""
+
+import json
+import re
+import sys
+from array import array
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import asdict, dataclass
+from math import inf
+from pathlib import Path
+from socket import gethostname
+from time import perf_counter, time
+from typing import Any, TypeVar
+
+import torch
+
+from decentral.integrations.loop.measurement.printed_values import watch_output
+from decentral.runtime.launch.process_settings import count_cores
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.gpu.devices import CPU, synchronize
+
+T = TypeVar("T")
+
+STOP_FILE = "stop"
+"""Name of the file by which `decentral compare` ends a run that has reached its target."""
+LOOK_S = 0.5
+"""Seconds between two looks for it."""
+WARM_UP_SHARE, MAX_WARM_UP = 5, 10
+"""The first fifth of the steps, and at most ten, are left out of the time of a step: they allocate memory."""
+
+
+@dataclass(frozen=True)
+class Measurement:
+    """What `decentral compare` asks of a run.
+
+    Args:
+        folder: for a file of each rank.
+        steps: the run ends after so many.
+        seconds: the run ends after so many seconds of training.
+        has_target: the run ends when `STOP_FILE` appears in the folder.
+        pattern: finds the target's value in a line that a rank prints.
+    """
+
+    folder: str
+    steps: int | None = None
+    seconds: float | None = None
+    has_target: bool = False
+    pattern: str | None = None
+
+    def to_json(self) -> str:
+        return json.dumps(asdict(self))
+
+    @classmethod
+    def from_json(cls, text: str) -> "Measurement":
+        return cls(**json.loads(text))
+
+
+def _locate_log(world: World, measurement: Measurement) -> Path:
+    return Path(measurement.folder) / f"rank-{world.rank}.jsonl"
+
+
+class StepLog:
+    """The steps of the first model that this rank wraps.
+
+    Args:
+        world: of all ranks, which end after the same step.
+    """
+
+    def __init__(self, world: World, measurement: Measurement) -> None:
+        self._rank, self._size = world.rank, world.size
+        self._store, self._measurement = world.open_store("compare"), measurement
+        self._folder = Path(measurement.folder)
+        self._path = _locate_log(world, measurement)
+        self._file = self._path.open("a", encoding="utf-8")
+        self._device = CPU
+        self._list_transports: Callable[[], Collection[str]] = tuple
+        self._began: float | None = None
+        self._paused_s, self._pauses = 0.0, 0
+        self._pause_began = 0.0
+        self._ends, self._waits, self._bytes = array("d"), array("d"), array("d")  # by step, since the start
+        self._limit = measurement.steps or inf
+        is_watched = measurement.seconds is not None or measurement.has_target
+        self._next_look = 1 if is_watched else inf
+        if measurement.pattern is not None:
+            watch_output(re.compile(measurement.pattern), self._record_printed)
+
+    @classmethod
+    def open(cls, world: World, measurement: Measurement) -> "StepLog | None":
+        """Return the log of this rank; None if it has one from before `decentral.shutdown`."""
+        path = _locate_log(world, measurement)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        return None if path.exists() else cls(world, measurement)
+
+    def describe(self, method: str, list_transports: Callable[[], Collection[str]] = tuple) -> None:
+        """Record which method the loop runs, and at the end what `list_transports` says has carried its messages."""
+        self._list_transports = list_transports
+        self._write(event="method", method=method, size=self._size, host=gethostname(), cores=count_cores())
+
+    @property
+    def seconds(self) -> float:
+        """Seconds of training so far."""
+        if self._began is None:
+            return 0.0
+        now = self._pause_began if self._pauses else perf_counter()
+        return now - self._began - self._paused_s
+
+    @contextmanager
+    def pause(self, within: AbstractContextManager[T]) -> Iterator[T]:
+        """Enter another context, and stop the clock until it ends."""
+        if not self._pauses:
+            self._catch_up()
+            self._pause_began, began = perf_counter(), time()
+        self._pauses += 1
+        try:
+            with within as value:
+                yield value
+            synchronize(self._device)
+        finally:
+            self._pauses -= 1
+            if not self._pauses and self._began is not None:
+                self._paused_s += perf_counter() - max(self._pause_began, self._began)
+                self._write(event="pause", began=began, ended=time())
+
+    def report(self, values: Mapping[str, float]) -> None:
+        """Record numbers of the user's own."""
+        self._catch_up()
+        self._write(event="report", seconds=self.seconds, step=len(self._ends), values=values)
+
+    def _record_printed(self, value: float) -> None:
+        with self._path.open("a", encoding="utf-8") as file:  # a script may print after `decentral.shutdown`
+            file.write(json.dumps({"event": "print", "time": time(), "step": len(self._ends), "value": value}) + "\n")
+
+    def _catch_up(self) -> None:
+        """Wait for the GPU, and count that time as a part of the last step."""
+        if self._device != CPU:
+            before = self.seconds
+            synchronize(self._device)
+            self._ends[-1] += self.seconds - before
+
+    def end_step(self, waited_s: float, bytes_sent: int, device: torch.device = CPU) -> None:
+        """Record the end of a step.
+
+        Args:
+            waited_s: seconds of communication since the first step.
+            bytes_sent: since the first step.
+            device: of the model.
+
+        Raises:
+            SystemExit: the run has reached its limit.
+        """
+        self._device, steps = device, len(self._ends) + 1
+        if steps <= MAX_WARM_UP or steps >= self._next_look:
+            synchronize(device)
+        if self._began is None:
+            self._began = perf_counter()
+            self._write(event="start", time=time())
+        self._ends.append(self.seconds)
+        self._waits.append(waited_s)
+        self._bytes.append(bytes_sent)
+        if steps >= self._limit or (steps >= self._next_look and self._is_over(steps)):
+            self.close()
+            if self._rank == 0:
+                sys.stderr.write(f"decentral: ended by `decentral compare` after {steps} steps\n")
+            raise SystemExit(0)
+
+    def _is_over(self, steps: int) -> bool:
+        """Return whether the run ends here. Node 0 decides, and says after which step all look again."""
+        key = f"look/{steps}"
+        if self._rank == 0:
+            self._store.set(key, str(self._choose_next_look(steps)))
+        self._next_look = int(self._store.get(key))
+        return self._next_look == steps
+
+    def _choose_next_look(self, steps: int) -> int:
+        """Return the step at which to look again: this one if the run is over."""
+        remaining_s = (self._measurement.seconds or inf) - self.seconds
+        if remaining_s <= 0 or (self._measurement.has_target and (self._folder / STOP_FILE).exists()):
+            return steps
+        ahead_s = min(remaining_s, LOOK_S) if self._measurement.has_target else remaining_s
+        # At most twice as many, since the first steps are slower.
+        return steps + max(1, int(min(ahead_s * steps / max(self.seconds, 1e-9), steps)))
+
+    def close(self) -> None:
+        """Record the end of the run."""
+        if self._file.closed:
+            return
+        steps = len(self._ends)
+        if steps:
+            self._catch_up()
+            first = max(1, min(steps // WARM_UP_SHARE, MAX_WARM_UP))
+            means = self._compute_means(first) if steps > first else {}
+            self._write(event="transports", names=sorted(self._list_transports()))
+            self._write(event="end", steps=steps, seconds=self._ends[-1], **means)
+        self._file.close()
+
+    def _compute_means(self, first: int) -> dict[str, float]:
+        """Return means of a step, without the `first` ones."""
+        names = {"step_s": self._ends, "waited_s": self._waits, "bytes": self._bytes}
+        count = len(self._ends) - first
+        return {name: (own[-1] - own[first - 1]) / count for name, own in names.items()}
+
+    def _write(self, **event: Any) -> None:
+        if not self._file.closed:
+            self._file.write(json.dumps(event) + "\n")
+            self._file.flush()

@@ -1,0 +1,285 @@
+"""A user's module as one flat vector of the parameters that the optimizer trains, in the module's order."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
+
+from decentral.errors import ConfigError
+from decentral.integrations.loop.model.rounded_parameters import ParameterHolder, RoundedParameters, use_float32
+from decentral.integrations.loop.model.sharded_model import ShardCopies
+from decentral.integrations.loop.optimizers.inner_optimizers import find_base_optimizer
+from decentral.interface.peer import Block
+from decentral.optim.state import match_state_strides, match_strides
+from decentral.runtime.parameter_views import ParameterViews
+from decentral.runtime.shards import get_shard, is_sharded, wrap_shard
+
+
+class FlatModel:
+    """The trained parameters of a module, moved into one vector; the module and its parameter names do not change.
+
+    Args:
+        module: the user's.
+        optimizer: the user's; frozen parameters and those not in the optimizer stay where they are.
+
+    Attributes:
+        x: `(d,)`, the vector that holds the parameters between rounds.
+        dtype: of the parameters; of the vector, if they have several.
+        left_out: by id, the name of each parameter that no wrapped optimizer trains, and that parameter.
+
+    Raises:
+        ConfigError: the parameters are not the module's, or are on several devices.
+    """
+
+    def __init__(self, module: nn.Module, optimizer: Optimizer) -> None:
+        trained = _select_trained(module, optimizer)
+        self.module, self._optimizer = module, optimizer
+        self.parameters = list(trained.values())
+        self._ids = {id(parameter) for parameter in self.parameters}
+        self._frozen = [
+            parameter
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+            if id(parameter) not in self._ids
+        ]
+        self.left_out = {
+            id(each): (name, each) for name, each in module.named_parameters() if id(each) not in self._ids
+        }
+        blocks, start = [], 0
+        for name, parameter in trained.items():
+            shard = get_shard(parameter)
+            blocks.append(Block(name, tuple(shard.shape), start))
+            start += shard.numel()
+        self.layout = tuple(blocks)
+        self.x = torch.cat([get_shard(parameter).detach().reshape(-1) for parameter in self.parameters])
+        self.dtype = self.x.dtype
+        self.is_sharded = is_sharded(self.parameters[0])
+        self._steps_in_float32 = False
+        self._views = ShardCopies(module, self.parameters, self.layout) if self.is_sharded else self._build_views()
+        self.point_at(self.x)
+        self._strides: list[tuple[int, ...]] = []
+        self._follow_strides()
+        # A saved state has the strides of the run that saved it.
+        find_base_optimizer(optimizer).register_load_state_dict_post_hook(match_state_strides)
+        self._owned_parameters = [
+            (owner, name, parameter)
+            for owner in module.modules()
+            for name, parameter in owner.named_parameters(recurse=False)
+            if id(parameter) in self._ids
+        ]
+
+        self._children = _list_children(module)
+
+    def _build_views(self) -> ParameterHolder:
+        if any(parameter.dtype != self.dtype for parameter in self.parameters):
+            return RoundedParameters.of_several_dtypes(self.parameters, self.layout, self.dtype)
+        return ParameterViews(self.parameters, self.layout, separate=True)
+
+    @property
+    def is_rounded(self) -> bool:
+        """Whether some parameters hold the rounding of a wider vector."""
+        return any(parameter.dtype != self.x.dtype for parameter in self.parameters)
+
+    def widen(self, nodes: int) -> None:
+        """Replace a vector of 16 bits by one of float32, for an algorithm of so many nodes."""
+        if self.dtype.itemsize < torch.float32.itemsize:
+            self.x, self._views = self.x.float(), RoundedParameters([(self._views, self.layout)])
+            self._steps_in_float32 = nodes > 1 and not self.is_sharded  # FSDP owns the memory of its shards
+            self.point_at(self.x)
+
+    @property
+    def held_vector(self) -> Tensor:
+        """The vector `(d,)` that the parameters hold now: `x`, or the point at which a method wants a gradient."""
+        assert self._views.vector is not None
+        return self._views.vector
+
+    @property
+    def owners(self) -> list[nn.Module]:
+        """The modules that have a trained parameter of their own, and the whole module."""
+        return list(dict.fromkeys([self.module, *(owner for owner, _, _ in self._owned_parameters)]))
+
+    def count_trained(self, parameters: Iterable[Tensor]) -> int:
+        """Return how many of these parameters are in the vector."""
+        return sum(id(parameter) in self._ids for parameter in parameters)
+
+    def point_at(self, vector: Tensor) -> None:
+        """Make the parameters hold the values of `vector: (d,)`. Call it again once the vector has changed."""
+        self._views.point_at(vector)
+
+    @torch.no_grad()
+    def write_weights(self, weights: Tensor) -> None:
+        """Copy `weights: (d,)` to `x`, and make the parameters hold that."""
+        self.point_at(self.x.copy_(weights))
+
+    def read_parameters(self) -> None:
+        """Bring the vector up to date after a change of the parameters, if these have memory of their own."""
+        self._views.read()
+
+    def load_unrounded(self, saved: Tensor | None) -> None:
+        """Restore the float32 vector `(d,)` of parameters of 16 bits; None if it has no remainders."""
+        if isinstance(self._views, RoundedParameters):
+            self._views.load(saved)
+
+    def read_step(self) -> None:
+        """Bring the vector up to date after a step of the optimizer."""
+        if isinstance(self._views, RoundedParameters):
+            self._views.read_step()
+        else:
+            self._views.read()
+
+    @contextmanager
+    def use_vector(self, vector: Tensor) -> Iterator[None]:
+        """Make the parameters hold the values of `vector: (d,)` within the context.
+
+        Unless FSDP owns their memory, they get other memory for it: a `state_dict()` taken within keeps these values.
+        """
+        views, before = self._views, self._views.vector
+        assert before is not None
+        memories = [] if self.is_sharded else [parameter.data for parameter in self.parameters]
+        with torch.inference_mode(False):
+            if memories:
+                self._views, vector = self._build_views(), vector.to(self.dtype)
+            self.point_at(vector)
+        try:
+            yield
+        finally:
+            self._views = views
+            for parameter, memory in zip(self.parameters, memories, strict=False):
+                parameter.data = memory
+            self.point_at(before)
+
+    @torch.no_grad()
+    def take_parameters(self) -> None:
+        """Copy to x what the parameters hold within `use_vector`."""
+        for parameter, block in zip(self.parameters, self.layout, strict=True):
+            block.of(self.x).copy_(get_shard(parameter))
+
+    def iterate_gradients(self) -> Iterator[Tensor]:
+        """Yield each parameter's gradient as a vector, with zeros for a missing one."""
+        for parameter in self.parameters:
+            gradient = get_shard(torch.zeros_like(parameter) if parameter.grad is None else parameter.grad)
+            yield (gradient.to_dense() if gradient.is_sparse else gradient).reshape(-1)
+
+    @torch.no_grad()
+    def write_gradient(self, out: Tensor) -> None:
+        """Write the parameters' gradients to `out: (d,)`."""
+        torch.cat([*self.iterate_gradients()], out=out)
+
+    def step_with(self, gradient: Tensor, may_lack: Sequence[bool]) -> None:
+        """Step the optimizer with `gradient: (d,)` in place of the parameters' gradients, and update the vector.
+
+        Args:
+            may_lack: by parameter, whether a block of zeros stands for no gradient, so that the optimizer skips it.
+        """
+        own_gradients = [parameter.grad for parameter in self.parameters]
+        blocks = [block.of(self.x) for block in self.layout] if self._steps_in_float32 else []
+        try:
+            with use_float32(self._optimizer, self.parameters, blocks) if blocks else nullcontext():
+                for parameter, block, is_optional in zip(self.parameters, self.layout, may_lack, strict=True):
+                    given = match_strides(block.of(gradient).to(parameter.dtype), get_shard(parameter))
+                    parameter.grad = None if is_optional and not given.any() else wrap_shard(given, parameter)
+                self._optimizer.step()
+        finally:
+            for parameter, own_gradient in zip(self.parameters, own_gradients, strict=True):
+                parameter.grad = own_gradient
+        if not blocks:
+            self.read_step()
+
+    @property
+    def has_thawed_parameter(self) -> bool:
+        """Whether a parameter of the optimizer that was frozen at the time of `wrap` is so no more."""
+        return any(parameter.requires_grad for parameter in self._frozen)
+
+    def check_unchanged(self) -> None:
+        """Raise ConfigError if a parameter has left the vector for good, or a trained parameter is not in it."""
+        for group in self._optimizer.param_groups:
+            for parameter in group["params"]:
+                if parameter.requires_grad and id(parameter) not in self._ids:
+                    raise ConfigError(
+                        f"{self._find_name(parameter)} was added to the optimizer or unfrozen after decentral.wrap; "
+                        "call decentral.unwrap(model) before, and wrap again afterwards"
+                    )
+        for owner, name, parameter in self._owned_parameters:
+            if owner._parameters.get(name) is not parameter:
+                raise ConfigError(
+                    f"parameter {self._find_name(parameter)} was replaced after decentral.wrap; "
+                    "wrap the complete model, and load into it without assign=True"
+                )
+        self._check_layers()
+        if (moved := self._views.adopt_moved()) is not None:
+            raise ConfigError(
+                f"parameter {moved} has another dtype, device or shape since decentral.wrap, by model.to() or .half(); "
+                "convert and move the model before it is wrapped, and the optimizer made"
+            )
+        self._follow_strides()
+
+    def _follow_strides(self) -> None:
+        """Give the optimizer's state the parameters' strides, if these have changed, as by `to(memory_format=...)`."""
+        if (strides := [parameter.stride() for parameter in self.parameters]) != self._strides:
+            self._strides = strides
+            match_state_strides(self._optimizer)
+
+    def _check_layers(self) -> None:
+        """Raise ConfigError if a layer was replaced, unless the new one holds the same parameters."""
+        if all(parent._modules.get(name) is child for parent, name, child in self._children):
+            return
+        present = {id(parameter) for parameter in self.module.parameters()}
+        for parameter, block in zip(self.parameters, self.layout, strict=True):
+            if id(parameter) not in present:
+                raise ConfigError(
+                    f"parameter {block.name} has left the model since decentral.wrap, with its layer; "
+                    "wrap the complete model, and make the optimizer from its parameters"
+                )
+        self._children = _list_children(self.module)
+
+    def _find_name(self, parameter: nn.Parameter) -> str:
+        names = {id(other): name for name, other in self.module.named_parameters()}
+        for block, other in zip(self.layout, self.parameters, strict=True):
+            names.setdefault(id(other), block.name)
+        return names.get(id(parameter), f"a parameter of shape {tuple(parameter.shape)}")
+
+
+def _list_children(module: nn.Module) -> list[tuple[nn.Module, str, nn.Module | None]]:
+    return [(parent, name, child) for parent in module.modules() for name, child in parent._modules.items()]
+
+
+def _select_trained(module: nn.Module, optimizer: Optimizer) -> dict[str, nn.Parameter]:
+    named = dict(module.named_parameters())
+    optimized = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    if foreign := len(optimized - {id(parameter) for parameter in named.values()}):
+        raise ConfigError(
+            f"{foreign} of the optimizer's {len(optimized)} parameters are not the model's; "
+            "make the optimizer from the parameters of the model that is wrapped"
+        )
+    for name, parameter in named.items():
+        if is_lazy(parameter):
+            raise ConfigError(f"parameter {name} has no shape yet; run the model once before decentral.wrap")
+    trained = {name: p for name, p in named.items() if p.requires_grad and id(p) in optimized}
+    if not trained:
+        raise ConfigError("the optimizer holds no parameter with requires_grad; there is nothing to train")
+    _check_dtype_and_device(trained)
+    return trained
+
+
+def _check_dtype_and_device(trained: dict[str, nn.Parameter]) -> None:
+    dtypes = Counter(str(parameter.dtype).removeprefix("torch.") for parameter in trained.values())
+    first = next(iter(trained.values()))
+    if len(dtypes) > 1 and is_sharded(first):
+        found = ", ".join(f"{dtype} ({count})" for dtype, count in dtypes.items())
+        raise ConfigError(f"found trained parameters of dtypes {found} under FSDP; convert the model to one dtype")
+    for name, parameter in trained.items():
+        if not parameter.is_floating_point():
+            raise ConfigError(f"parameter {name} is {parameter.dtype}; real floating-point numbers are required")
+    devices = Counter(str(parameter.device) for parameter in trained.values())
+    if len(devices) > 1:
+        found = ", ".join(f"{device} ({count})" for device, count in devices.items())
+        raise ConfigError(f"found trained parameters on {found}; one device is required: move the whole model to it")
+    if first.is_meta:
+        raise ConfigError(
+            "found parameters on the meta device, which stores no numbers; give the model memory by "
+            'model.to_empty(device="cpu") and initialize it before decentral.wrap'
+        )

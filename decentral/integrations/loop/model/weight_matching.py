@@ -1,0 +1,51 @@
+"""Weight matching for a wrapped model: the check of the argument, and the node's part of a matched average."""
+
+from zlib import crc32
+
+from torch import Tensor
+
+from decentral.errors import ConfigError
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.nn.weight_matching import WeightMatching
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.matched_models import match_models
+
+
+def fit_matching(matching: object, flat: FlatModel) -> WeightMatching | None:
+    """Return the argument `weight_matching` for the parameters that nodes exchange.
+
+    Raises:
+        ConfigError: it is neither None nor a WeightMatching of this model, or the model is divided over ranks.
+    """
+    if matching is None:
+        return None
+    if not isinstance(matching, WeightMatching):
+        raise ConfigError(
+            f"found a {type(matching).__name__} as weight_matching; required: WeightMatching(model, inputs) of "
+            "decentral.nn, with a small batch of inputs"
+        )
+    if flat.is_sharded:
+        raise ConfigError("found a model that FSDP divides; weight matching needs whole parameters: leave it out")
+    return matching.for_layout(flat.layout)
+
+
+def check_same_matching(matching: WeightMatching | None, driver: RankDriver) -> None:
+    """Raise ConfigError if ranks differ in their matching, and would so enter different collectives."""
+    digests = driver.gather({driver.hosted_nodes[0]: [float(crc32(repr(matching).encode()))]})
+    first, *rest = driver.living_nodes
+    if others := [node for node in rest if digests[node] != digests[first]]:
+        raise ConfigError(
+            f"found another weight_matching at rank {others[0]} than at rank {first}; give decentral.evaluate_averaged "
+            "the same on every rank"
+        )
+
+
+def match_summand(
+    matching: WeightMatching, flat: FlatModel, driver: RankDriver, summand: Tensor, weight: float | None
+) -> tuple[Tensor, dict[str, Tensor]]:
+    """Return this node's summand of the average `(d,)` and its buffers, in the order of node 0's units."""
+    (node,) = driver.hosted_nodes
+    shares = {} if weight is None else {node: (summand, weight)}
+    matched = match_models(matching, flat.layout, driver, {node: flat.x}, shares)
+    buffers = matching.permute(dict(flat.module.named_buffers()), matched.permutations[node])
+    return matched.shares[node][0] if shares else matched.models[node], buffers

@@ -1,0 +1,199 @@
+"""The user's optimizer as the local optimizer of an algorithm."""
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from decentral.config.signatures import read_signature
+from decentral.errors import ConfigError
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.interface.optimizer import describe_beyond_sgd
+from decentral.interface.peer import Layout
+from decentral.optim.lookahead import unwrap_lookahead
+
+Closure = Callable[[], Tensor]
+"""Computes the user's loss and gradients at the current model, and returns the loss."""
+
+
+@dataclass(frozen=True, slots=True)
+class GradientAnswer:
+    """The latest gradients of the user's loop, which are also still in the parameters' `grad`."""
+
+    gradient: Tensor  # (d,), the copy that the algorithm received; a stand-in if it reads none
+    version: int  # of that copy; a higher one means that the algorithm has changed the copy
+    has_overflowed: bool  # under GradScaler, so that there is no gradient for a step
+    loss: Tensor | None  # that the closure returned, if there is one
+    closure: Closure | None
+
+
+class UserOptimizer:
+    """Steps the user's optimizer, with its own state, groups and hooks, on the parameters in the vector.
+
+    For a step with the unchanged gradient of the user's loop, `grad` stays as it is: a parameter without a gradient has
+    none. For a step with another gradient, the parameters get that gradient during the step.
+
+    Args:
+        rate_factor: all steps use the groups' learning rates times this factor, whatever a scheduler sets.
+
+    Attributes:
+        answer: the latest gradients of the user's loop, until the algorithm has finished its round.
+        is_stepping: True while the user's optimizer steps for the algorithm.
+        gather: returns the numbers of all nodes, which call it together.
+    """
+
+    def __init__(self, optimizer: Optimizer, model: FlatModel, rate_factor: float = 1.0) -> None:
+        self._optimizer, self._model, self._rate_factor = optimizer, model, rate_factor
+        self.example = optimizer
+        closure = read_signature(type(unwrap_lookahead(optimizer)).step).parameters.get("closure")
+        self._takes_closure = closure is not None
+        self.needs_closure = closure is not None and closure.default is inspect.Parameter.empty
+        self.answer: GradientAnswer | None = None
+        self.is_stepping = False
+        self.gather: Callable[[list[float]], list[list[float]]] = lambda numbers: [numbers]
+        self._never_used: list[bool] | None = None
+
+    def bind(self, x: Tensor, layout: Layout) -> "UserOptimizer":
+        assert x is self._model.x
+        assert layout is self._model.layout
+        return self
+
+    def list_rates(self) -> list[float]:
+        """Return the learning rates of the optimizer's groups, each once."""
+        return sorted({self._rate_factor * float(group["lr"]) for group in self._optimizer.param_groups})
+
+    @property
+    def first_rate(self) -> float:
+        """Learning rate of the first group, or 0.1 if the optimizer has none."""
+        return self._rate_factor * float(self._optimizer.param_groups[0].get("lr", 0.1))
+
+    @property
+    def lr(self) -> float:
+        self.check_one_rate("this algorithm")
+        return self.list_rates()[0]
+
+    @property
+    def settings(self) -> Mapping[str, Any]:
+        return self._optimizer.param_groups[0]
+
+    @property
+    def groups(self) -> list[dict[str, Any]]:
+        return self._optimizer.param_groups
+
+    def check_one_rate(self, algorithm: str) -> None:
+        """Raise ConfigError if the groups have several learning rates."""
+        if len(rates := self.list_rates()) > 1:
+            found = ", ".join(f"{rate:g}" for rate in rates)
+            raise ConfigError(f"the optimizer's groups have learning rates {found}; {algorithm} needs one for all")
+
+    def check_no_closure(self, algorithm: str) -> None:
+        """Raise ConfigError if the optimizer computes the gradient itself, by a closure."""
+        if self.needs_closure:
+            raise ConfigError(
+                f"{type(self._optimizer).__name__} evaluates this node's loss itself, but {algorithm} steps with "
+                "another gradient than this node's own; use an optimizer that steps without a closure"
+            )
+
+    def begin_round(self, round: int) -> None:
+        """Do nothing: the user's own scheduler has set the learning rate."""
+
+    def describe_beyond_sgd(self) -> str:
+        return describe_beyond_sgd(self._optimizer)
+
+    def decay_(self, gradient: Tensor) -> Tensor:
+        """Add each group's weight decay; as in torch, not to parameters without a gradient."""
+        is_foreign = self.answer is None  # a hub steps with the gradients of others
+        blocks = {
+            id(parameter): block for parameter, block in zip(self._model.parameters, self._model.layout, strict=True)
+        }
+        for group in self._optimizer.param_groups:
+            for parameter in group["params"]:
+                block = blocks.get(id(parameter))
+                if group["weight_decay"] and block is not None and (is_foreign or parameter.grad is not None):
+                    block.of(gradient).add_(block.of(self._model.x), alpha=group["weight_decay"])
+        return gradient
+
+    def step(self, gradient: Tensor, *, alike: bool = False) -> None:
+        """Take one step in place on the model's vector with the flat gradient `(d,)`.
+
+        Args:
+            alike: True if all nodes take this same step, also for parameters that this node's loss did not use.
+
+        Raises:
+            ConfigError: the optimizer needs a closure, but the gradient is not this node's own.
+        """
+        with self._step_locally():
+            self._step(gradient, alike)
+
+    def step_plainly(self, loss: Tensor | None, closure: Closure | None) -> None:
+        """Take a step with the gradients in the parameters' `grad`, as in a loop that is not wrapped.
+
+        Args:
+            loss: of the minibatch, `()`, if a closure returned it.
+            closure: evaluates the loss again, if the user gave one.
+        """
+        with self._step_locally():
+            self._step_optimizer(loss, closure)
+
+    @contextmanager
+    def _step_locally(self) -> Iterator[None]:
+        """Let the user's optimizer step within the context, with its learning rates times the factor."""
+        groups = self._optimizer.param_groups if self._rate_factor != 1 else []
+        rates = [group["lr"] for group in groups]
+        for group in groups:
+            group["lr"] = group["lr"] * self._rate_factor
+        self.is_stepping = True
+        try:
+            yield
+        finally:
+            self.is_stepping = False
+            for group, rate in zip(groups, rates, strict=True):
+                group["lr"] = rate
+
+    def _step(self, gradient: Tensor, alike: bool) -> None:
+        answer, model = self.answer, self._model
+        model.point_at(model.x)
+        if not alike and answer is not None and gradient is answer.gradient and gradient._version == answer.version:
+            if not answer.has_overflowed:
+                self._step_optimizer(answer.loss, answer.closure)
+                model.read_step()
+            return
+        self.check_no_closure("the algorithm")
+        has_overflowed = answer is not None and answer.has_overflowed
+        may_lack = [has_overflowed or parameter.grad is None for parameter in model.parameters]
+        model.step_with(gradient, self._list_never_used(gradient) if alike else may_lack)
+
+    def _list_never_used(self, gradient: Tensor) -> list[bool]:
+        """Return for each parameter whether no node has had a gradient of it; all nodes get the same answer."""
+        parameters, layout = self._model.parameters, self._model.layout
+        if self._never_used is None:
+            is_used = [parameter.grad is not None or parameter in self._optimizer.state for parameter in parameters]
+            self._never_used = [
+                not any(by_node) for by_node in zip(*self.gather(list(map(float, is_used))), strict=True)
+            ]
+        self._never_used = [
+            is_unused and not block.of(gradient).any()
+            for is_unused, block in zip(self._never_used, layout, strict=True)
+        ]
+        return self._never_used
+
+    def _step_optimizer(self, loss: Tensor | None, closure: Closure | None) -> None:
+        if closure is None or not self._takes_closure:
+            self._optimizer.step()
+            return
+        evaluated = [self._observe_parameters()]  # the user's loop has already made the first evaluation
+
+        def again() -> Tensor | None:
+            return loss if evaluated and evaluated.pop() == self._observe_parameters() else closure()
+
+        with torch.enable_grad():
+            self._optimizer.step(again)  # type: ignore[arg-type]
+
+    def _observe_parameters(self) -> list[tuple[int, int]]:
+        """Return what differs once an optimizer has moved the parameters or cleared their gradients, as SAM does."""
+        return [(each._version, -1 if each.grad is None else each.grad._version) for each in self._model.parameters]

@@ -1,0 +1,37 @@
+"""Keeps weights that are loaded while messages of the earlier ones are in flight, for methods without a memory.
+
+In `optimizer.steps`, a round begins before the body of the loop. A method that overlaps has then sent its model, and
+would add the differences of the earlier models to the loaded one. Methods with a memory have `NewStart` for this.
+"""
+
+from torch import Tensor
+
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.state.load_detection import Load, LoadDetector
+from decentral.integrations.loop.steps.round_progress import RoundObserver, RoundProgress
+
+
+class LoadWithinRound(RoundObserver):
+    """Ends a round that has communicated before a load without its gradient, and with the loaded weights."""
+
+    def __init__(self, model: FlatModel, rounds: RoundProgress) -> None:
+        self.loads = LoadDetector(model)
+        self._model = model
+        self._rounds = rounds
+        self._is_watching = False
+        self._loaded_weights: Tensor | None = None  # (d,)
+
+    def before_gradient(self) -> None:
+        self._is_watching = self._rounds.node.effect_count > 0
+        if self._is_watching or self.loads.has_news:
+            self.loads.reset()
+
+    def before_step(self) -> bool:
+        if self._is_watching and self.loads.has_news and self.loads.classify() is Load.OTHER:
+            self._loaded_weights = self._model.held_vector.clone()
+        return self._loaded_weights is not None
+
+    def after_round(self) -> None:
+        if self._loaded_weights is not None:
+            self._model.write_weights(self._loaded_weights)
+            self._loaded_weights = None

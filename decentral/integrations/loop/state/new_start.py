@@ -1,0 +1,278 @@
+"""Makes weights that are loaded without the algorithm's state the start of the algorithm.
+
+A State holds anchors, public copies and earlier models, from which an algorithm would take the loading for a step. So
+before the first step every change of the weights counts, and later each `load_state_dict` that leaves other weights.
+Much of a State is valid only together with those of the neighbors, so ranks agree in their next step:
+
+    all ranks take part    all States begin anew; from one model, if the algorithm needs that
+    only some do           these renew what their States hold of their own models, and keep the rest
+
+An asynchronous method first ends its segment if all ranks take part, so that no message of the earlier weights is left.
+Until that next step, loaded weights are what the node contributes to an average, and what it ends with.
+"""
+
+import warnings
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from time import monotonic
+
+import torch
+from torch import Tensor
+
+from decentral.errors import ConfigError, ExcludedNodeError, Notice, find_stack_level
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.state.load_detection import Load, LoadDetector
+from decentral.integrations.loop.state.start_agreement import AsynchronousBallots, Vote, gather_votes
+from decentral.integrations.loop.steps.first_gradient import fingerprint
+from decentral.integrations.loop.steps.round_progress import RoundObserver, RoundProgress
+from decentral.runtime.launch.step_counts import StepCounts
+from decentral.runtime.launch.world import World
+
+
+@dataclass(eq=False)
+class NewStart(RoundObserver):
+    """Restarts the algorithm of one wrapped model on this node when its weights were replaced.
+
+    Args:
+        number: of the model among those that the job has wrapped.
+        compute_mean: returns the sum of all ranks' vectors `(d,)` divided by that of their weights.
+    """
+
+    world: World
+    model: FlatModel
+    rounds: RoundProgress
+    counts: StepCounts
+    number: int
+    compute_mean: Callable[[Tensor, float], Tensor]
+    loads: LoadDetector = field(init=False)
+    _ballots: AsynchronousBallots = field(init=False)
+    _is_first: bool = True  # the State has seen no step
+    _fingerprint: tuple[float, float] | None = None  # of the weights when last seen, before the first step
+    _load: Load = Load.NOTHING
+    _weights: Tensor | None = None  # (d,) those that were loaded; a round may mix x before its step
+    _is_stale: bool = False  # the State is not that of `_weights`
+    _loaded_fields: Collection[str] | None = None  # of a loaded State that lacks others
+    _after_round: Callable[[], None] | None = None
+
+    def __post_init__(self) -> None:
+        self.loads = LoadDetector(self.model)
+        self._ballots = AsynchronousBallots(self.world, self.counts, self.number)
+        self._fingerprint = fingerprint(self.model.x)
+
+    def has_loaded_weights(self) -> bool:
+        if self.rounds.is_suspended:
+            return False
+        if not self._is_first:
+            return self.loads.has_loaded_weights()
+        self.model.read_parameters()
+        return self.loads.has_news or fingerprint(self.model.x) != self._fingerprint
+
+    def before_mixing_loaded_weights(self) -> None:
+        self.loads.see_outdated_state()
+
+    def see_state(self, checksums: Collection[int] | None, loaded_fields: Collection[str] | None) -> None:
+        """Note that the algorithm's state was loaded.
+
+        Args:
+            checksums: of the weights that it belongs to; None if unknown.
+            loaded_fields: None if it has all fields.
+        """
+        self.loads.see_state(checksums)
+        self._is_first, self._fingerprint, self._loaded_fields = self.rounds.round == 0, None, loaded_fields
+        self._load, self._weights, self._is_stale = Load.NOTHING, None, False
+
+    def after_return(self) -> None:
+        self._is_first, self._load, self._weights, self._is_stale = False, Load.NOTHING, None, False
+        self._loaded_fields = None
+        self.loads.reset()
+
+    def before_loop(self) -> None:
+        if self.rounds.works_on_request and not self.rounds.is_running:  # no later place is common to all nodes
+            self.before_round()
+            self.before_gradient()
+            self._settle()
+            self.loads.reset()
+        elif self.rounds.is_asynchronous and self.loads.has_state and self.loads.classify() is Load.SAME:
+            self.loads.reset()  # messages move the weights even in a loop that has no step left
+
+    def before_round(self) -> None:
+        self._look()
+        if self._loaded_fields is not None:
+            self.rounds.restart(keep=self._loaded_fields)
+            self._loaded_fields = None
+        if self._is_stale and (self._is_first or self.world.size == 1):  # no other node has anything of this State
+            self.rounds.restart()
+            self._is_stale = False
+        if self._is_first or self._load is Load.NOTHING:
+            return
+        if self.rounds.works_on_request:
+            self._ignore_load_within_loop()
+        elif self.rounds.is_asynchronous:  # before the round sends anything of the loaded weights
+            self._settle()
+
+    def _ignore_load_within_loop(self) -> None:
+        if not self.rounds.is_in_loop:
+            return
+        if self._is_stale:
+            warnings.warn(
+                f"node {self.world.rank} has loaded weights within `optimizer.steps`, where the next token or job "
+                "replaces them; load them between two loops",
+                stacklevel=find_stack_level(),
+            )
+        self._load = Load.NOTHING
+        self._weights = None
+        self._is_stale = False
+
+    def before_gradient(self) -> None:
+        if self._is_first:
+            self._fingerprint = fingerprint(self.model.x)
+
+    def before_step(self) -> bool:
+        return not self.rounds.works_on_request and self._settle()
+
+    def _settle(self) -> bool:
+        """Agree with the others on a new start, if one is due; return whether to leave the gradient out."""
+        self._look()
+        if not self._is_first and self._load is Load.NOTHING:
+            return False
+        has_loaded_weights = self._load is not Load.NOTHING and not self.loads.has_state
+        self._is_first = False
+        self._load = Load.NOTHING
+        if self.rounds.is_asynchronous:
+            return self._settle_without_rounds(has_loaded_weights)
+        is_changed = self._weights is not None
+        weights = self.model.x.clone() if self._weights is None else self._weights
+        vote = Vote(self.world.rank, is_changed, self._is_stale, self._can_withdraw, repr(fingerprint(weights)))
+        self._weights, self._is_stale = None, False
+        with self.rounds.wait_since(monotonic()), self.rounds.commit():
+            votes = gather_votes(self.world, self.counts, self.number, self.rounds.step_count, vote)
+        if votes is not None:
+            return self._restart_together(votes, weights)
+        return vote.is_stale and self._restart_alone(weights)
+
+    def _settle_without_rounds(self, has_loaded_weights: bool) -> bool:
+        """Do what `_settle` does, for an asynchronous method, whose nodes need no common start."""
+        weights = self._weights
+        is_stale = self._is_stale
+        self._weights = None
+        self._is_stale = False
+        if not is_stale and (not has_loaded_weights or self.world.size == 1):
+            return False
+        if weights is None:
+            weights = self.model.held_vector.clone()
+        self.loads.forget_loads()
+        restart = partial(self._restart_without_rounds, weights, is_stale)
+        return self._run_between_rounds(restart, not self.rounds.is_running or self.rounds.can_withdraw)
+
+    def _restart_without_rounds(self, weights: Tensor, is_stale: bool) -> None:
+        """Restart an asynchronous method on all nodes if all have loaded weights; otherwise renew this node's state."""
+        if is_stale:  # streams go on while this node waits, and must not take the load for progress
+            self.model.write_weights(weights)
+            self.rounds.renew_own_model()
+        step = None if self.rounds.is_in_loop else self.rounds.step_count
+        stale_nodes = self._ballots.count_stale_nodes(is_stale, step)
+        if stale_nodes:
+            with suppress(ExcludedNodeError):  # the node comes back with a neighbor's model
+                self.rounds.drain()
+            self.model.write_weights(weights)
+            self.rounds.restart()
+        elif is_stale and stale_nodes is None:
+            warnings.warn(
+                f"node {self.world.rank} has loaded weights without the other nodes, so the method does not start "
+                "anew, and their models mix with the loaded one; for a new start, load on every rank, between two "
+                "loops of `optimizer.steps` or after decentral.finish_steps",
+                Notice,
+                stacklevel=find_stack_level(),
+            )
+
+    def after_round(self) -> None:
+        if self._after_round is not None:
+            restart, self._after_round = self._after_round, None
+            restart()
+        self.loads.reset()
+
+    def _look(self) -> None:
+        """Find out whether the weights were replaced since the last look."""
+        if self._is_first:
+            self.model.check_unchanged()  # which copies in the values of `parameter.data = ...`
+            self.model.read_parameters()
+            if self.loads.has_news or fingerprint(self.model.x) != self._fingerprint:
+                self._weights, self._is_stale = self.model.held_vector.clone(), True
+        elif self.loads.has_news:
+            self._load = self.loads.classify()
+            self._is_stale = self._load is Load.OTHER
+            if self._is_stale:
+                self.model.load_unrounded(None)  # a number of 16 bits that is as before has the remainder of before
+            self._weights = self.model.held_vector.clone() if self._is_stale else None
+            if self._is_stale and self.loads.saved_checksums and self.rounds.has_memory:
+                warnings.warn(
+                    f"node {self.world.rank} has loaded the algorithm's state of other weights than its model has, so "
+                    "the algorithm starts anew from these; to resume, load the weights that were saved with it",
+                    stacklevel=find_stack_level(),
+                )
+        self.loads.has_news = False
+
+    def _restart_together(self, votes: list[Vote], weights: Tensor) -> bool:
+        """Restart on all nodes if one of them needs it; return whether the gradient must be left out."""
+        changed = [vote for vote in votes if vote.is_changed]
+        differ = len({vote.fingerprint for vote in votes}) > 1
+        unites = bool(changed) and differ and self.rounds.needs_one_start
+        if not unites and not (self.rounds.has_memory and any(vote.is_stale for vote in votes)):
+            return False
+
+        def restart() -> None:
+            self.model.write_weights(self._unite(changed, weights) if unites else weights)
+            self.rounds.restart()
+
+        can_withdraw = all(vote.can_withdraw for vote in votes)
+        return self._run_between_rounds(restart, can_withdraw) or not torch.equal(self.model.x, weights)
+
+    def _unite(self, changed: list[Vote], weights: Tensor) -> Tensor:
+        """Return the mean `(d,)` of the weights that ranks have loaded."""
+        are_equal = len({vote.fingerprint for vote in changed}) == 1
+        sources = [vote.node for vote in changed[: 1 if are_equal else None]]  # a mean would round equal numbers
+        if self.world.rank == 0:
+            start = f"those of node {sources[0]}" if are_equal else "the mean of the new ones"
+            warnings.warn(
+                f"ranks have different weights since some were loaded or changed, and the algorithm needs one start; "
+                f"all go on from {start}",
+                Notice,
+                stacklevel=find_stack_level(),
+            )
+        is_source = self.world.rank in sources
+        return self.compute_mean(weights if is_source else torch.zeros_like(weights), float(is_source))
+
+    def _restart_alone(self, weights: Tensor) -> bool:
+        """Go on from new weights beside nodes that know nothing of them; return whether to leave the gradient out."""
+        if self.rounds.needs_equal_models:
+            self.rounds.end("weights were loaded on some ranks only")
+            raise ConfigError(
+                f"found weights that were loaded on node {self.world.rank} but not on all ranks, in the midst of a "
+                "method whose nodes cannot follow such a jump; load them on every rank, between the same two steps"
+            )
+        if self.rounds.needs_one_start:  # its public copies are the neighbors' too, and will follow the model
+            return False
+
+        def renew() -> None:
+            self.model.write_weights(weights)
+            self.rounds.renew_own_model()
+
+        return self._run_between_rounds(renew, self._can_withdraw)
+
+    @property
+    def _can_withdraw(self) -> bool:
+        return self.rounds.can_withdraw or (self.rounds.works_on_request and not self.rounds.is_running)
+
+    def _run_between_rounds(self, action: Callable[[], None], can_withdraw: bool) -> bool:
+        """Run an action before the round that has begun; or else after it, and return True."""
+        if not can_withdraw:
+            self._after_round = action
+            return True
+        was_running = self.rounds.is_running
+        self.rounds.withdraw()
+        action()
+        if was_running:
+            self.rounds.begin()
+        return False

@@ -1,0 +1,141 @@
+"""The algorithm's state of a wrapped model, as `decentral.state_dict` returns it and `load_state_dict` takes it.
+
+    version, node, nodes           numbers
+    round, origin                  the rounds completed, and the one in which the algorithm last started anew
+    method                         description of the algorithm and its topology (`method_description`)
+    layout                         checksum of the trained parameters' shapes
+    weights                        checksums of the weights that the state belongs to (`load_detection`), or None
+    algorithm, tree                tensors by name, and their structure (`state_serialization`), of the State's fields
+                                   other than the model and the local optimizer, which have state dicts of their own
+    job_step                       only for asynchronous methods: the steps of the mean node
+    plan                           only for a planned topology: the text of its file
+    unrounded                      only for parameters of 16 bits: the float32 vector whose rounding they are
+
+Version 1 has no `origin`, `layout`, `weights` and `tree`: its `algorithm` holds the fields themselves.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+from zlib import crc32
+
+from torch import Tensor
+
+from decentral.errors import ConfigError
+from decentral.integrations.loop.arguments.method_description import find_difference
+from decentral.integrations.loop.arguments.plans import Plan
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.state.new_start import NewStart
+from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.runtime.launch.world import World
+from decentral.runtime.method_state import get_own_fields, pack_fields
+
+VERSION = 2
+_KEYS = {"version", "node", "nodes", "method", "round", "algorithm"}
+
+
+def is_saved_state(value: object) -> bool:
+    """Return whether a value has the form of what `decentral.state_dict` returns."""
+    return isinstance(value, Mapping) and value.keys() >= _KEYS
+
+
+@dataclass(frozen=True)
+class StateSaver:
+    """Saves and loads the state of one wrapped model's algorithm on this node.
+
+    Args:
+        new_start: None if the algorithm does not care which weights it has.
+    """
+
+    world: World
+    model: FlatModel
+    rounds: RoundProgress
+    plan: Plan
+    new_start: NewStart | None
+
+    def save(self) -> dict[str, Any]:
+        """Return a copy of the state, which `torch.load` reads with `weights_only=True`.
+
+        Raises:
+            ConfigError: a round is under way that has already changed the model or sent messages, or the state has a
+                field that cannot be stored.
+        """
+        self._end_begun_round("saved")
+        graph = self.plan.node_plan.topology
+        return {
+            "version": VERSION,
+            "node": self.world.rank,
+            "nodes": self.world.size,
+            "method": self.plan.description,
+            "layout": self._compute_layout_checksum(),
+            "weights": None if self.new_start is None else self.new_start.loads.list_checksums(),
+            **self.rounds.node.state_dict(),
+            **({"plan": graph.plan.to_yaml()} if graph and graph.plan else {}),
+            **({"unrounded": self.model.x.clone()} if self.model.is_rounded else {}),
+        }
+
+    def load(self, saved: Mapping[str, Any]) -> None:
+        """Load what `save` returned on this node; fields of the State that it lacks get their initial values.
+
+        Raises:
+            ConfigError: the state is of another node, number of nodes, method or model, or a round is under way.
+        """
+        self._end_begun_round("loaded")
+        self.check(saved)
+        current = get_own_fields(self.rounds.state)
+        if saved["version"] == 1:
+            packed = pack_fields(dict(saved["algorithm"]), self.rounds.state)
+            tensors = {name: self._widen(t, current.get(name.split(".")[0])) for name, t in packed["algorithm"].items()}
+            saved = {**saved, **packed, "algorithm": tensors}
+        loaded = self.rounds.node.load_state_dict(saved)
+        self.model.load_unrounded(saved.get("unrounded"))
+        if self.new_start is not None:
+            self.new_start.see_state(saved.get("weights"), loaded if len(loaded) < len(current) else None)
+
+    def _widen(self, tensor: Tensor, field: object) -> Tensor:
+        """Convert a tensor of version 1, when algorithms worked in the dtype of the parameters, to that of today."""
+        is_kept = tensor.dtype != self.model.dtype or (isinstance(field, Tensor) and field.dtype == tensor.dtype)
+        return tensor if is_kept else tensor.to(self.model.x.dtype)
+
+    def _compute_layout_checksum(self) -> int:
+        return crc32(repr([block.shape for block in self.model.layout]).encode())
+
+    def check(self, saved: Mapping[str, Any]) -> None:
+        """Raise the ConfigError that `load` would for this state, and change nothing."""
+        if not is_saved_state(saved):
+            content = f"the keys {list(saved)[:4]}" if isinstance(saved, Mapping) else f"a {type(saved).__name__}"
+            raise ConfigError(f"found {content} as the algorithm's state; give it what decentral.state_dict returned")
+        if saved["version"] not in (1, VERSION):
+            raise ConfigError(
+                f"found a checkpoint with version {saved['version']!r}; required: at most {VERSION}; update decentral"
+            )
+        for key, required in (("nodes", self.world.size), ("node", self.world.rank)):
+            if saved[key] != required:
+                raise ConfigError(
+                    f"found a checkpoint with {key} {saved[key]!r}; required: {required}; load on each rank what it "
+                    "has saved, or load the model alone"
+                )
+        if difference := find_difference(saved["method"], self.plan.description, self.plan.options):
+            if difference.key == "topology" and "plan" in saved:
+                raise ConfigError(
+                    "found a checkpoint of another plan of streams; write its entry 'plan' to a .yaml file and give "
+                    "that as the topology, or load the model and the optimizer alone"
+                )
+            raise ConfigError(
+                f"found a checkpoint whose `{difference.key}` is {difference.saved}; required: {difference.required}; "
+                "give decentral.wrap the arguments that it had then, or load the model and the optimizer alone"
+            )
+        if saved.get("layout") not in (None, self._compute_layout_checksum()):
+            raise ConfigError(
+                "found a checkpoint of a model whose trained parameters have other shapes; wrap the same model, or "
+                "load the model alone"
+            )
+
+    def _end_begun_round(self, action: str) -> None:
+        """Withdraw a round that a forward pass has begun; the next one begins it again."""
+        if not self.rounds.withdraw():
+            raise ConfigError(
+                f"the algorithm's state cannot be {action} within a round, in which {self.plan.description} has "
+                "already exchanged models; do it right after the model's own optimizer.step(), or run passes that do "
+                "not train with model.eval() or torch.no_grad()"
+            )

@@ -1,0 +1,40 @@
+"""What a wrapped script that comes back takes from a neighbor besides the trained parameters."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentral.errors import ConfigError
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.runtime.handover import Stateful, pack_shared
+
+
+@dataclass(frozen=True)
+class UntrainedTensors:
+    """A model's buffers, and its parameters that nodes do not exchange."""
+
+    model: FlatModel
+
+    def state_dict(self) -> dict[str, Tensor]:
+        module, trained = self.model.module, {block.name for block in self.model.layout}
+        tensors = (*module.named_parameters(), *module.named_buffers())
+        return {name: tensor.detach() for name, tensor in tensors if name not in trained}
+
+    @torch.no_grad()
+    def load_state_dict(self, state_dict: Mapping[str, Tensor]) -> None:
+        for name, tensor in self.state_dict().items():
+            if name in state_dict and state_dict[name].shape == tensor.shape:  # not a cache that has grown
+                tensor.copy_(state_dict[name])
+
+
+def check_shareable(name: str, holder: Any, x: Tensor) -> None:
+    """Raise ConfigError now if an object's state could not be sent later to a node that comes back."""
+    if not isinstance(holder, Stateful):
+        raise ConfigError(
+            f"found a {type(holder).__name__} as the shared state `{name}`; required: an object with state_dict() and "
+            "load_state_dict(), such as a scheduler"
+        )
+    pack_shared(name, holder, x)

@@ -1,0 +1,309 @@
+"""Connects a `Node` with the user's loop, which answers the algorithm's `Gradient`.
+
+A round begins with the first forward pass in training after the last step, so that whatever the algorithm does before
+its gradient is done by then: combine-then-adapt mixes, adapt-while-communicate posts. It ends in `optimizer.step()`.
+Between rounds, the model is the state's x and no message is under way: evaluate, save and load the model there.
+"""
+
+import logging
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, LostNeighborError
+from decentral.integrations.loop.arguments.needed_samples import refuse_samples
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.optimizers.closures import repeat_closure
+from decentral.integrations.loop.optimizers.user_optimizer import Closure, GradientAnswer, UserOptimizer
+from decentral.integrations.loop.steps.first_gradient import FirstGradientCheck
+from decentral.integrations.loop.steps.round_progress import RoundObserver, RoundProgress
+from decentral.integrations.loop.steps.rounded_messages import RoundedMessages
+from decentral.interface.algorithm import Algorithm, State
+from decentral.interface.peer import Computation, Gradient, LossAndGradient, RepeatedGradient
+from decentral.runtime.bitwise_equality import is_bitwise_equal
+from decentral.runtime.events import log_event
+from decentral.runtime.launch.step_counts import StepCounts
+from decentral.runtime.method_state import get_own_fields, list_tensors, observe_state
+from decentral.runtime.node import Node
+from decentral.runtime.statistics import measure_distances
+
+T = TypeVar("T")
+MAX_ROUNDS_WITHOUT_GRADIENT = 1_000_000
+
+
+class RoundRunner(RoundProgress):
+    """The rounds of a node whose requests the user's loop answers."""
+
+    def __init__(
+        self,
+        node: Node,
+        model: FlatModel,
+        local: UserOptimizer,
+        first_gradient: FirstGradientCheck,
+        counts: StepCounts,
+        explain_loss: Callable[[LostNeighborError], LostNeighborError],
+    ) -> None:
+        super().__init__(node, model, local)
+        self._first_gradient, self._explain_loss = first_gradient, explain_loss
+        algorithm, driver, number = node.algorithm, node.driver, node.peer.node
+        self.replaces_optimizer = algorithm.stepping_method.replaces_optimizer
+        if model.dtype != model.x.dtype and not algorithm.stepping_method.amplifies_rounding:
+            node.perform = RoundedMessages(node.perform, model.x, model.dtype).answer
+        measure_distances(node)
+        node.before_wait = lambda: counts.publish() if counts.is_asked else None
+        local.gather = lambda numbers: driver.gather({number: numbers})
+        self.is_asynchronous, self.works_on_request = algorithm.is_asynchronous, algorithm.works_on_request
+        self.needs_equal_models = algorithm.needs_equal_models
+        self.needs_one_start = algorithm.needs_common_init or algorithm.needs_equal_models
+        self._gradients: list[Tensor] = []  # by Gradient effect of a step
+        self._answer_count, self._reads_gradient = 0, algorithm.reads_gradient
+        self.sends_gradients = algorithm.reads_gradient
+        self._before: list[object] = []  # what `observe_state` returned when the step began
+
+    @property
+    def algorithm(self) -> Algorithm:
+        return self.node.algorithm
+
+    @property
+    def committed(self) -> int:
+        return self.node.round + (self.is_running and (self.node.effect_count > 0 or self._is_committed))
+
+    def begin(self) -> None:
+        if self.is_suspended or not self.is_running:
+            self._prepare()
+            self._start()
+
+    def begin_once(self) -> bool:
+        if not self.is_running:
+            self._check_and_read()
+            self.observer.before_round()
+            self._start_once()
+        return self.is_running
+
+    def prepare(self) -> bool:
+        if not self.node.survives:
+            return False
+        self._check_and_read()
+        return self._prepare_node()
+
+    def _prepare_node(self) -> bool:
+        if not self.node.survives or not self._run(self.node.prepare):
+            return False
+        self._model.point_at(self._model.x)
+        self.has_just_returned = True
+        self.observer.after_return()
+        return True
+
+    def pause(self) -> None:
+        if self.is_running:
+            with self._keep_loaded_weights():
+                self.abandon_round()
+
+    def drain(self) -> None:
+        if self.has_failed:
+            return
+        with self._keep_loaded_weights():
+            if self.node.is_in_segment:
+                self._end_segment()
+
+    @contextmanager
+    def _keep_loaded_weights(self) -> Iterator[None]:
+        """Undo what the method does within the context to weights that were loaded since the last round."""
+        observer = self.observer
+        is_at_stake = self.node.is_in_segment or self._model.held_vector is not self._model.x
+        if not (is_at_stake and observer.has_loaded_weights()):
+            yield
+            return
+        loaded_weights = self._model.held_vector.clone()
+        if self.node.is_in_segment:
+            observer.before_mixing_loaded_weights()
+            self.algorithm.follow_jump(self.state)
+        self.observer = RoundObserver()  # the new start is left to the next step, if there is one
+        try:
+            yield
+        finally:
+            self.observer = observer
+            self.node.driver.finish_exchanges()  # of a round that has begun, and may be sending x
+            self._model.write_weights(loaded_weights)
+
+    def _end_segment(self) -> None:
+        self.abandon_round()
+        self._model.read_parameters()
+        try:
+            self._run(self.node.drain, ExcludedNodeError, LostMeetingError)
+        except LostMeetingError as error:
+            log_event(logging.WARNING, "not_measured", str(error))
+        finally:
+            self._model.point_at(self._model.x)
+        self.has_just_returned = False
+
+    def begin_late(self, action: str = "step") -> None:
+        if self.is_running and not self.is_suspended:
+            return
+        self._prepare()
+        x = self._model.x
+        before = x._version
+        self._start()
+        if self.node.request is None or self.node.request.at is not x or x._version != before:
+            self.end("an earlier step failed")
+            raise ConfigError(
+                f"{type(self.algorithm).__name__} moves the model before its gradient, but no forward pass of the "
+                f"model in training mode (model.train(), gradients enabled) was seen before this {action}; call the "
+                "model itself (compile it before it is wrapped), or optimizer.begin_round() before the loss is computed"
+            )
+
+    def _prepare(self) -> None:
+        """Check that a round can begin, and bring the vector up to date."""
+        self._check_and_read()
+        if self.works_on_request and not self.is_in_loop:
+            raise ConfigError(
+                f"with {type(self.algorithm).__name__} a node computes when a token or a job reaches it, which a loop "
+                "of its own length cannot know; write `for step in optimizer.steps(n)`, and run other passes with "
+                "model.eval() or torch.no_grad()"
+            )
+        if not self.node.is_prepared:
+            self._prepare_node()
+        self.observer.before_round()
+
+    def _check_and_read(self) -> None:
+        self.check_can_begin()
+        self._model.check_unchanged()
+        self._model.read_parameters()
+
+    @property
+    def can_withdraw(self) -> bool:
+        has_moved = self.node.request is None or self.node.request.at is not self._model.x
+        return (
+            not (has_moved or self.node.effect_count or self._answer_count)
+            and observe_state(self.state) == self._before
+        )
+
+    def withdraw(self) -> bool:
+        if self.is_running and not self.can_withdraw:
+            return False
+        self.node.withdraw()
+        return True
+
+    @torch.no_grad()
+    def restart(self, keep: Collection[str] | None = None) -> None:
+        self.node.restart(None if keep is None else {name: getattr(self.state, name) for name in keep})
+
+    @torch.no_grad()
+    def renew_own_model(self) -> None:
+        x = self._model.x
+        self.node.driver.finish_exchanges()
+        self._model.x = x.neg()  # not in place: streams may be sending x
+        try:
+            others = list_tensors(self._create_state())
+        finally:
+            self._model.x = x
+        fresh = list_tensors(self._create_state())
+        for name, tensor in list_tensors(self.state).items():
+            if name in fresh and not is_bitwise_equal(fresh[name], others[name]):
+                tensor.copy_(fresh[name])
+        self.algorithm.follow_jump(self.state)
+
+    @torch.no_grad()
+    def _create_state(self) -> State:
+        self.node.peer.round = 0
+        return self.algorithm.init(self._model.x, self.node.peer)
+
+    def _start(self) -> None:
+        for _ in range(MAX_ROUNDS_WITHOUT_GRADIENT):
+            self._start_once()
+            if self.is_running:
+                return
+        raise RuntimeError(
+            f"{type(self.algorithm).__name__} requested no gradient in {MAX_ROUNDS_WITHOUT_GRADIENT} rounds"
+        )
+
+    def _start_once(self) -> None:
+        self._before, self._answer_count = observe_state(self.state), 0
+        self.step_count += self.works_on_request
+        self.has_just_returned = False  # the others count on it from the beginning of its first round
+        self._advance(self.node.begin)
+        if self.is_running:
+            self.observer.before_gradient()
+
+    def answer_gradient(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
+        skip |= self.observer.before_step()
+        self.step_count += not self.works_on_request
+        assert self.is_running
+        self._model.read_parameters()  # the forward pass may have changed them, as by a limit on their norm
+        gradient = self._next_gradient()
+        if self._reads_gradient and skip:
+            gradient.zero_()
+        elif self._reads_gradient:
+            self._model.write_gradient(gradient)
+        if not skip:
+            self._first_gradient.record(self._model.iterate_gradients())
+        loss = torch.zeros((), dtype=gradient.dtype) if loss is None else loss.detach()
+        self._local.answer = GradientAnswer(gradient, gradient._version, skip, loss, closure)
+        self._advance(partial(self.node.answer, LossAndGradient(loss, gradient)))
+        while isinstance(self.node.request, RepeatedGradient):
+            self._advance(partial(self.node.answer, self._repeat_gradient(closure, skip)))
+        self._local.answer = None
+        self._first_gradient.compare()
+        self.log_round()
+
+    def _repeat_gradient(self, closure: Closure | None, skip: bool) -> LossAndGradient:
+        """Return the gradient of the last minibatch at the point that the model has now."""
+        gradient = torch.zeros_like(self._model.x)
+        if skip:
+            return LossAndGradient(gradient.new_zeros(()), gradient)
+        if closure is None:
+            self._model.point_at(self._model.x)
+            self.end("an earlier step failed")
+            raise ConfigError(
+                f"{type(self.algorithm).__name__} needs a second gradient of each minibatch, at other weights; compute "
+                "loss and gradients in a function, and call optimizer.step(closure)"
+            )
+        return LossAndGradient(repeat_closure(closure, self._model, gradient), gradient)
+
+    def finish_without_gradient(self) -> None:
+        while self.is_running:
+            self.answer_gradient(None, None, skip=True)
+
+    @property
+    def has_memory(self) -> bool:
+        return bool(get_own_fields(self.state)) and self.algorithm.has_memory
+
+    def end(self, why: str) -> None:
+        self._model.read_parameters()
+        super().end(why)
+        self._model.point_at(self._model.x)
+
+    def _advance(self, proceed: Callable[[], Computation[Any] | None]) -> None:
+        """Let the node proceed to its next request or the end of its step, and give the model the vector for that."""
+        request = self._run(proceed)
+        if request is not None and not isinstance(request, Gradient | RepeatedGradient):
+            self.end("an earlier step failed")
+            refuse_samples(self.algorithm, type(request).__name__)  # in a later round than the trial had
+        self._model.point_at(self._model.x if request is None else request.at)
+        if request is None:
+            self.observer.after_round()
+
+    def _run(self, action: Callable[[], T], *passing: type[Exception]) -> T:
+        """Let the node act; an error ends all rounds, unless it is of one of the `passing` classes."""
+        try:
+            with torch.no_grad():
+                return action()
+        except passing:
+            raise
+        except BaseException as error:
+            self._model.point_at(self._model.x)  # the node had the vector last
+            self.end(f"round {self.round} failed ({type(error).__name__})")
+            if isinstance(error, LostNeighborError) and not isinstance(error, ExcludedNodeError):
+                raise self._explain_loss(error) from error
+            raise
+
+    def _next_gradient(self) -> Tensor:
+        if self._answer_count == len(self._gradients):
+            x = self._model.x  # an unread gradient only stands for the parameters' `grad`, and needs no memory
+            self._gradients.append(torch.empty_like(x) if self._reads_gradient else x.new_zeros(()).expand_as(x))
+        self._answer_count += 1
+        return self._gradients[self._answer_count - 1]
