@@ -23,7 +23,7 @@ _MODULES = {
         "MissingEnvironmentError",
         "PreemptedError",
     ),
-    "decentral.experiment.recorded_encoding": ("load_encoding",),
+    "decentral.experiment.results.recorded_encoding": ("load_encoding",),
     "decentral.integrations.loop.neighbors": ("Neighbors",),
     "decentral.integrations.programs": ("neighbors", "run_program"),
     "decentral.runtime.programs.peer": ("ProgramPeer",),

@@ -60,6 +60,15 @@ MOVED_DOWN: dict[str, str] = {
     "integrations.loop.state": "checkpoint_planners distributed_checkpoint load_detection load_within_round "
     "new_start saved_state shared_state start_agreement",
     "integrations.loop.measurement": "printed_values reported_values step_log",
+    "experiment.setup": "consensus_steps fewer_nodes gradient_times participation preparation private_setup "
+    "refusal_search same_inputs separate_models simulator_setup sites stragglers stream_plans unused_settings",
+    "experiment.comparison": "budget compare finished_runs limit search tuning",
+    "experiment.scoring": "data_distribution diagnostics evaluation gradient_noise node_evaluation privacy_claims "
+    "sharpness site_evaluation token_recovery",
+    "experiment.exporting": "export matched_export pretrained_export",
+    "experiment.checkpoint": "recovery resume",
+    "experiment.results": "recorded_encoding recorded_experiment shared_record transport_names",
+    "experiment.report": "progress",
 }
 """By subpackage, the modules that have moved into it from the package above it."""
 

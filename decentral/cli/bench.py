@@ -42,7 +42,7 @@ def step(
     from decentral.experiment.benchmarks.step import bench_step
     from decentral.experiment.jobs import ranks
     from decentral.experiment.jobs.netlab import build_lab
-    from decentral.experiment.progress import LINE_EVERY_S
+    from decentral.experiment.report.progress import LINE_EVERY_S
     from decentral.experiment.results.run_folder import write_json
     from decentral.runtime.launch.world import World
 

@@ -42,11 +42,11 @@ def chaos(
     from decentral.experiment.chaos.faults import FaultPlan, ProcessFaults
     from decentral.experiment.chaos.invariants import find_violations
     from decentral.experiment.chaos.outcome import OUTCOME_FILE, measure_outcome
-    from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
     from decentral.experiment.jobs import ranks
-    from decentral.experiment.preparation import check_transport_support, prepare_main_method
     from decentral.experiment.results.round_log import FOLDER_VARIABLE, has_begun
     from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder, write_json
+    from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
+    from decentral.experiment.setup.preparation import check_transport_support, prepare_main_method
     from decentral.runtime.planning.method_loading import can_return
 
     overrides = ["transport.survive=true", *(set_ or [])]

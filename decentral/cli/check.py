@@ -13,7 +13,7 @@ from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
     from decentral.config import Experiment
-    from decentral.experiment.preparation import PreparedRun
+    from decentral.experiment.setup.preparation import PreparedRun
     from decentral.runtime.planning.consensus_step import ConsensusSteps
 
 
@@ -62,9 +62,9 @@ def check(file: File, set_: Overrides = None, json: AsJson = False) -> None:
 def _prepare_methods(experiment: "Experiment", steps: "ConsensusSteps") -> "list[PreparedRun]":
     """Prepare the methods that `train` and `speedup` run, and check what these commands check on any machine."""
     from decentral.config.resolved_methods import resolve_methods
-    from decentral.experiment.preparation import check_transport_support, prepare_all
-    from decentral.experiment.resume import is_checkpointed
-    from decentral.experiment.sites import load_present_sites
+    from decentral.experiment.checkpoint.resume import is_checkpointed
+    from decentral.experiment.setup.preparation import check_transport_support, prepare_all
+    from decentral.experiment.setup.sites import load_present_sites
     from decentral.runtime.launch.groups.transport_choice import check_transport_device
     from decentral.runtime.transport.gpu.devices import CPU
 

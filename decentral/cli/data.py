@@ -11,7 +11,7 @@ from decentral.cli.topology_gallery import PICTURE_SUFFIXES, check_output, write
 from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
-    from decentral.experiment.data_distribution import DataDistribution
+    from decentral.experiment.scoring.data_distribution import DataDistribution
 
 MAX_CLASS_COLUMNS = 12  # largest number of classes that get one column of the table each
 MAX_NODE_ROWS = 64  # largest number of nodes that the table lists
@@ -34,8 +34,8 @@ def show(
 ) -> None:
     """Show the samples of each class on each node, and how much the nodes' data differ."""
     from decentral.config.loading import load_experiment
-    from decentral.experiment.data_distribution import compute_data_distribution, compute_initial_heterogeneity
-    from decentral.experiment.sites import load_present_sites
+    from decentral.experiment.scoring.data_distribution import compute_data_distribution, compute_initial_heterogeneity
+    from decentral.experiment.setup.sites import load_present_sites
     from decentral.experiment.training.task import build_task
     from decentral.topology import gallery
 

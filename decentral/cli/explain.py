@@ -16,7 +16,7 @@ from decentral.experiment.report.console import print_table, stdout
 
 if TYPE_CHECKING:
     from decentral.config import Transport
-    from decentral.experiment.preparation import PreparedRun
+    from decentral.experiment.setup.preparation import PreparedRun
     from decentral.topology.analysis.summary import TopologyAnalysis
 
 
@@ -65,8 +65,8 @@ def explain(
         from decentral.config.loading import load_experiment
         from decentral.config.resolved_methods import resolve_methods
         from decentral.experiment.prediction.plan import launch_commands
-        from decentral.experiment.preparation import check_transport_support, prepare_all
-        from decentral.experiment.sites import load_present_sites
+        from decentral.experiment.setup.preparation import check_transport_support, prepare_all
+        from decentral.experiment.setup.sites import load_present_sites
 
     for option, value in {"--out": out, "--norm": norm, "--smoothing": smoothing}.items():
         if value is not None and not refine:
@@ -111,8 +111,8 @@ def explain(
 def describe_cost(prepared: "PreparedRun", transport: "Transport") -> dict[str, Any]:
     """Return the predicted costs of one method as a document."""
     from decentral.config.resolved_methods import describe_local_training
-    from decentral.experiment.participation import describe_participation
     from decentral.experiment.prediction.plan import bytes_per_round, memory_bytes
+    from decentral.experiment.setup.participation import describe_participation
     from decentral.runtime.transport.gpu.devices import NCCL_LINK_BYTES
     from decentral.topology.analysis.summary import analyze_topology
 

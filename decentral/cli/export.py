@@ -51,10 +51,10 @@ def export(
     ] = False,
 ) -> None:
     with import_without_collection():
-        from decentral.experiment.export import write_model
-        from decentral.experiment.matched_export import load_model
-        from decentral.experiment.pretrained_export import read_pretrained_run, write_folder
-        from decentral.experiment.recorded_encoding import describe_encoding
+        from decentral.experiment.exporting.export import write_model
+        from decentral.experiment.exporting.matched_export import load_model
+        from decentral.experiment.exporting.pretrained_export import read_pretrained_run, write_folder
+        from decentral.experiment.results.recorded_encoding import describe_encoding
 
     tensors, metadata = load_model(run, from_, model, weight_matching=weight_matching)
     encoding, pretrained = describe_encoding(run), read_pretrained_run(run)

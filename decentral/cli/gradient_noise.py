@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 def estimate_noise(task: "Task") -> dict[str, Any]:
     """Estimate the gradient noise at the initial model and return it as a document."""
-    from decentral.experiment.gradient_noise import estimate_gradient_noise
+    from decentral.experiment.scoring.gradient_noise import estimate_gradient_noise
 
     found = estimate_gradient_noise(task)
     batch_size = sum(task.batch_sizes) / len(task.batch_sizes)

@@ -14,7 +14,7 @@ LARGEST_TABLE = 12  # nodes
 
 def describe_network(experiment: "Experiment", parameters: int) -> dict[str, Any] | None:
     """Return the rates and latencies that a clock with matrices uses, as a document; null is no limit."""
-    from decentral.experiment.simulator_setup import build_virtual_time
+    from decentral.experiment.setup.simulator_setup import build_virtual_time
 
     clock, nodes = experiment.clock, range(experiment.nodes)
     if clock is None or (clock.rates is None and clock.latencies is None) or len(nodes) == 1:

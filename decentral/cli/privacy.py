@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 from decentral.experiment.report.console import stdout
 
 if TYPE_CHECKING:
-    from decentral.experiment.preparation import PreparedRun
+    from decentral.experiment.setup.preparation import PreparedRun
 
 
 def predict_statements(prepared: "Sequence[PreparedRun]") -> dict[str, Any]:
     """Return the privacy that runs would have, as a document for each private method by label."""
-    from decentral.experiment.privacy_claims import predict_privacy
+    from decentral.experiment.scoring.privacy_claims import predict_privacy
 
     found = {method.label: predict_privacy(method) for method in prepared}
     return {label: privacy.model_dump(mode="json") for label, privacy in found.items() if privacy is not None}

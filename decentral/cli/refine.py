@@ -6,12 +6,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from decentral.errors import ConfigError
-from decentral.experiment.progress import show_progress
 from decentral.experiment.report.console import print_table, stdout
+from decentral.experiment.report.progress import show_progress
 
 if TYPE_CHECKING:
     from decentral.config import Experiment
-    from decentral.experiment.preparation import PreparedRun
+    from decentral.experiment.setup.preparation import PreparedRun
 
 
 def write_refined_schedule(

@@ -3,7 +3,7 @@
 from decentral.cli.imports import import_without_collection
 from decentral.cli.options import AsJson, File, From, Out, Overrides, Resume
 from decentral.cli.train import report_run
-from decentral.experiment.progress import show_progress
+from decentral.experiment.report.progress import show_progress
 
 
 def simulate(

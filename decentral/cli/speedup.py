@@ -27,8 +27,8 @@ from decentral.cli.options import (
     add_emulation,
 )
 from decentral.errors import ConfigError
-from decentral.experiment.progress import show_progress
 from decentral.experiment.report.console import print_captioned, stdout
+from decentral.experiment.report.progress import show_progress
 
 if TYPE_CHECKING:
     from decentral.config.loading import LoadedExperiment

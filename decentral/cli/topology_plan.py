@@ -54,7 +54,7 @@ def _find_plan(experiment: "Experiment") -> "Plan | None":
     from decentral.config import Topology
     from decentral.experiment.jobs.ranks import join_world
     from decentral.experiment.run import experiment_digest
-    from decentral.experiment.stream_plans import find_plan
+    from decentral.experiment.setup.stream_plans import find_plan
     from decentral.runtime.events import disable_logging
     from decentral.runtime.launch.launchers.detection import detect_launcher
     from decentral.runtime.planning.stream_plans import agree_on_plan

@@ -8,23 +8,35 @@ from pathlib import Path
 from decentral.config import Experiment
 from decentral.config.resolved_methods import resolve_methods
 from decentral.experiment.checkpoint.policy import CheckpointPolicy
+from decentral.experiment.checkpoint.recovery import Recovery
+from decentral.experiment.checkpoint.resume import (
+    ResumePoint,
+    build_checkpoint_policy,
+    restore_run_folder,
+    validate_checkpoint,
+)
 from decentral.experiment.checkpoint.store import METRICS_FILE, Manifest
-from decentral.experiment.compare import LogCallback, Recording, Runner, describe_run, run_and_record, write_comparison
-from decentral.experiment.consensus_steps import load_consensus_steps
-from decentral.experiment.preparation import PreparedRun, prepare_main_method
-from decentral.experiment.recorded_experiment import keep_table_rules
-from decentral.experiment.recovery import Recovery
+from decentral.experiment.comparison.compare import (
+    LogCallback,
+    Recording,
+    Runner,
+    describe_run,
+    run_and_record,
+    write_comparison,
+)
+from decentral.experiment.comparison.tuning import Progress
 from decentral.experiment.results.comparison import COMPARISON_FILE, PARTIAL, Comparison, Evaluation
+from decentral.experiment.results.recorded_experiment import keep_table_rules
 from decentral.experiment.results.round_log import open_round_log
 from decentral.experiment.results.run_folder import MetricsWriter, format_metrics, read_metrics
-from decentral.experiment.resume import ResumePoint, build_checkpoint_policy, restore_run_folder, validate_checkpoint
+from decentral.experiment.results.shared_record import SharedMetricsWriter
 from decentral.experiment.run import check_simulatable, experiment_digest, run_rank, simulate
-from decentral.experiment.shared_record import SharedMetricsWriter
-from decentral.experiment.simulator_setup import clock_kind
-from decentral.experiment.sites import load_own_site
-from decentral.experiment.stream_plans import add_plans, keep_plan
+from decentral.experiment.setup.consensus_steps import load_consensus_steps
+from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.setup.simulator_setup import clock_kind
+from decentral.experiment.setup.sites import load_own_site
+from decentral.experiment.setup.stream_plans import add_plans, keep_plan
 from decentral.experiment.tracing.recording import TraceSettings
-from decentral.experiment.tuning import Progress
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.world import World
 

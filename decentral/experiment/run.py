@@ -26,20 +26,21 @@ from decentral.errors import (
 from decentral.experiment.checkpoint.asynchronous_policy import SegmentCheckpointer
 from decentral.experiment.checkpoint.opening import link_checkpointers, open_checkpointer
 from decentral.experiment.checkpoint.policy import CheckpointPolicy
-from decentral.experiment.evaluation import EvaluationCallback, Evaluator, ShareFunction
-from decentral.experiment.gradient_times import read_gradient_seconds
 from decentral.experiment.local_training.batch_meter import BatchMeter
-from decentral.experiment.node_evaluation import NodeEvaluator
-from decentral.experiment.preparation import PreparedRun, check_transport_support, is_user_method
-from decentral.experiment.private_setup import omit_withheld_loss
 from decentral.experiment.results.round_log import log_link
 from decentral.experiment.results.summary import find_target
-from decentral.experiment.same_inputs import check_same_inputs
-from decentral.experiment.separate_models import has_averaged_model
-from decentral.experiment.simulator_setup import build_virtual_time, open_event_log
-from decentral.experiment.site_evaluation import SiteEvaluator
-from decentral.experiment.stragglers import add_stragglers, find_cpu_share
-from decentral.experiment.token_recovery import build_token_recovery
+from decentral.experiment.results.transport_names import gather_transports
+from decentral.experiment.scoring.evaluation import EvaluationCallback, Evaluator, ShareFunction
+from decentral.experiment.scoring.node_evaluation import NodeEvaluator
+from decentral.experiment.scoring.site_evaluation import SiteEvaluator
+from decentral.experiment.scoring.token_recovery import build_token_recovery
+from decentral.experiment.setup.gradient_times import read_gradient_seconds
+from decentral.experiment.setup.preparation import PreparedRun, check_transport_support, is_user_method
+from decentral.experiment.setup.private_setup import omit_withheld_loss
+from decentral.experiment.setup.same_inputs import check_same_inputs
+from decentral.experiment.setup.separate_models import has_averaged_model
+from decentral.experiment.setup.simulator_setup import build_virtual_time, open_event_log
+from decentral.experiment.setup.stragglers import add_stragglers, find_cpu_share
 from decentral.experiment.tracing.recording import TraceSettings, record_timeline
 from decentral.experiment.training.asynchronous_loop import train_asynchronously
 from decentral.experiment.training.ddp import HostedDDP, ddp_group
@@ -49,7 +50,6 @@ from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.running_statistics import StatisticsEstimator
 from decentral.experiment.training.segments import read_progress
 from decentral.experiment.training.traced_objective import TracedGradient, trace_optimizer
-from decentral.experiment.transport_names import gather_transports
 from decentral.interface.fused import warm_up
 from decentral.runtime import pieces
 from decentral.runtime.averaged_model import TrainedModules, load_buffers

@@ -10,19 +10,19 @@ from decentral.config import Experiment
 from decentral.config.loading import LoadedExperiment
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError
-from decentral.experiment.compare import compare_simulated, select_simulatable
-from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
-from decentral.experiment.limit import add_limit
+from decentral.experiment.checkpoint.resume import ResumePoint, select_checkpoint
+from decentral.experiment.comparison.compare import compare_simulated, select_simulatable
+from decentral.experiment.comparison.limit import add_limit
+from decentral.experiment.comparison.tuning import Progress, check_tuning
 from decentral.experiment.main_method import simulate_main_method
-from decentral.experiment.preparation import prepare_all, prepare_main_method
-from decentral.experiment.recorded_experiment import keep_table_rules
+from decentral.experiment.results.recorded_experiment import keep_table_rules
 from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder, open_comparison_folder
-from decentral.experiment.resume import ResumePoint, select_checkpoint
 from decentral.experiment.run import check_simulatable
-from decentral.experiment.stream_plans import add_plans, keep_plan
+from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
+from decentral.experiment.setup.preparation import prepare_all, prepare_main_method
+from decentral.experiment.setup.stream_plans import add_plans, keep_plan
+from decentral.experiment.setup.unused_settings import warn_unused_settings
 from decentral.experiment.training.precision import Precision
-from decentral.experiment.tuning import Progress, check_tuning
-from decentral.experiment.unused_settings import warn_unused_settings
 from decentral.runtime.events import log_consensus_step
 from decentral.runtime.launch.own_device import resolve_own_device
 

@@ -17,7 +17,7 @@ import torch
 from decentral.errors import ConfigError
 from decentral.interface import double_precision
 from tests.accelerator import device
-from tests.experiment import test_resume
+from tests.experiment.checkpoint import test_resume
 from tests.wrapping import test_against_simulator as wrapped
 from tests.wrapping import test_survival
 

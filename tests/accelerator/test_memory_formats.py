@@ -15,13 +15,13 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from decentral.config.registry import class_of
-from decentral.experiment.export import load_run_models, select_model
+from decentral.experiment.exporting.export import load_run_models, select_model
 from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.nn import DynamicPruning, SparseTraining
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
-from tests.experiment.test_resume import VARIATIONS, Place
+from tests.experiment.checkpoint.test_resume import VARIATIONS, Place
 from tests.local_training import cases
 from tests.wrapping.conftest import session  # noqa: F401
 from tests.wrapping.test_against_simulator import GROUPED, MORE

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from decentral.config import Transport
-from decentral.experiment.diagnostics import squared_norm
+from decentral.experiment.scoring.diagnostics import squared_norm
 from decentral.integrations.loop.measurement import step_log
 from decentral.integrations.loop.measurement.step_log import Measurement, StepLog
 from decentral.integrations.loop.steps.first_gradient import fingerprint

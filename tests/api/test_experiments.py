@@ -109,7 +109,7 @@ def test_bad_input_gets_one_line(settings: dict[str, Any], line: str) -> None:
 def test_an_interrupt_keeps_what_was_recorded(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("decentral.experiment.progress.RunProgress.__call__", _interrupt_after_round_4)
+    monkeypatch.setattr("decentral.experiment.report.progress.RunProgress.__call__", _interrupt_after_round_4)
     with pytest.raises(KeyboardInterrupt):
         decentral.simulate(SMALL, out="run")
     assert "decentral.RunResult('run') has the evaluations recorded so far" in capsys.readouterr().err

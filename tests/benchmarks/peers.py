@@ -27,9 +27,9 @@ import numpy as np
 import torch
 
 from decentral.config.loading import load_experiment
+from decentral.experiment.comparison.search import Settings, search
 from decentral.experiment.results.paired_ratio import compare_pairs
 from decentral.experiment.results.tuning import Candidate
-from decentral.experiment.search import Settings, search
 from decentral.experiment.training.task import build_task
 from tests.benchmarks import peers_rank
 from tests.benchmarks.peers_rank import HOSTS, LIGHTHOUSE, PORT, STEP_S, Job, build_model

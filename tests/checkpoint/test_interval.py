@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from decentral.experiment.checkpoint.store import CheckpointStore
-from tests.experiment.test_asynchronous_resume import STEPS, VARIATIONS
-from tests.experiment.test_resume import Place, models
+from tests.experiment.checkpoint.test_asynchronous_resume import STEPS, VARIATIONS
+from tests.experiment.checkpoint.test_resume import Place, models
 
 
 @pytest.mark.parametrize("on", ["simulate", "on_ranks"])

@@ -13,7 +13,7 @@ import pytest
 
 from decentral.errors import ConfigError
 from decentral.experiment.checkpoint.store import CheckpointStore
-from tests.experiment.test_resume import NODES, Place, metrics, models
+from tests.experiment.checkpoint.test_resume import NODES, Place, metrics, models
 
 
 class KilledError(BaseException):

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from decentral.experiment.consensus_steps import CONSENSUS_STEPS_FILE
+from decentral.experiment.setup.consensus_steps import CONSENSUS_STEPS_FILE
 from tests.cli.conftest import Command
 from tests.cli.test_processes import finished
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from decentral.experiment.progress import show_progress
+from decentral.experiment.report.progress import show_progress
 from decentral.experiment.results.comparison import Evaluation
 from tests.report.test_page import Sketch
 
@@ -20,7 +20,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     found = Clock()
-    monkeypatch.setattr("decentral.experiment.progress.monotonic", found)
+    monkeypatch.setattr("decentral.experiment.report.progress.monotonic", found)
     return found
 
 

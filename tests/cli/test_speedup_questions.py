@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from decentral.experiment import compare
+from decentral.experiment.comparison import compare
 from decentral.experiment.report.headline import build_headline
 from decentral.experiment.results.reading import read_comparison, read_evaluations
 from decentral.experiment.results.tuning import HOPELESS
@@ -146,7 +146,7 @@ def test_the_verdict_names_the_score_that_it_gives(speedup: Command, tmp_path: P
 SLOW_READER = """
 import os, time
 from decentral.cli.main import run
-from decentral.experiment.finished_runs import FinishedRuns
+from decentral.experiment.comparison.finished_runs import FinishedRuns
 
 find = FinishedRuns.find_or_run
 FinishedRuns.find_or_run = lambda *given: time.sleep(10 * int(os.environ["RANK"])) or find(*given)

@@ -11,9 +11,9 @@ from torch import Tensor
 from decentral.config.loading import load_experiment
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError
-from decentral.experiment.preparation import PreparedRun, prepare
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import experiment_digest, run_rank, simulate
+from decentral.experiment.setup.preparation import PreparedRun, prepare
 from decentral.experiment.training.objective import flat_parameters
 from decentral.interface.fused_loops import CHUNK
 from decentral.runtime.launch.world import World

@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file
 
 import decentral as api
-from decentral.experiment.recorded_encoding import save_encoding
+from decentral.experiment.results.recorded_encoding import save_encoding
 from tests.cli.conftest import decentral  # noqa: F401
 from tests.data.files import fault, load
 

@@ -16,7 +16,7 @@ from decentral.config.loading import validate_sections
 from decentral.data.stored_samples import StoredColumn
 from decentral.data.torch_datasets import are_datasets, find_targets
 from decentral.errors import ConfigError, MissingEnvironmentError
-from decentral.experiment.data_distribution import compute_data_distribution
+from decentral.experiment.scoring.data_distribution import compute_data_distribution
 from decentral.experiment.training.task import build_task
 from tests.data import datasets
 

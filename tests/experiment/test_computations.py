@@ -9,9 +9,9 @@ import torch
 from torch import Tensor, nn
 
 from decentral.experiment.prediction.plan import dry_run
-from decentral.experiment.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import run_rank, simulate
+from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.tracing.recording import TraceSettings
 from decentral.experiment.training.traced_objective import TracedGradient
 from decentral.interface.local_problem import LocalProblem
@@ -19,7 +19,7 @@ from decentral.interface.peer import Computation, LossAndGradient, Peer
 from decentral.runtime import stragglers
 from decentral.runtime.timeline import Timeline
 from tests.contract.ranks import on_ranks
-from tests.experiment.test_resume import NODES, Place
+from tests.experiment.checkpoint.test_resume import NODES, Place
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*BatchNorm")
 

@@ -16,7 +16,7 @@ from decentral.experiment.training.task import build_task
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from tests.contract.test_distillation import FEDDF, TRUST
-from tests.experiment.test_resume import Place, assert_same, metrics, models
+from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics, models
 from tests.own_modules import forget_modules_of
 
 pytestmark = pytest.mark.filterwarnings("ignore")

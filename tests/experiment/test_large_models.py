@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from decentral.errors import ConfigError, Notice
 from decentral.runtime import pieces, stored_vectors
 from decentral.runtime.stored_vectors import page_out, store_copy
-from tests.experiment.test_resume import Place, metrics
+from tests.experiment.checkpoint.test_resume import Place, metrics
 from tests.wrapping.model.test_pieces import make_small
 
 

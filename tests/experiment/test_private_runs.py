@@ -11,12 +11,12 @@ from decentral.algorithms import PRIVATE_METHODS
 from decentral.algorithms.private.accountant import Release, compute_epsilon
 from decentral.errors import DivergedError, Notice
 from decentral.experiment.prediction.plan import dry_run
-from decentral.experiment.preparation import prepare_main_method
-from decentral.experiment.privacy_claims import EXACT_GRADIENTS, INCOMPLETE
 from decentral.experiment.results.privacy import Privacy
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.run_folder import create_run_folder, move_run_aside, read_metrics
-from tests.experiment.test_resume import Place, models
+from decentral.experiment.scoring.privacy_claims import EXACT_GRADIENTS, INCOMPLETE
+from decentral.experiment.setup.preparation import prepare_main_method
+from tests.experiment.checkpoint.test_resume import Place, models
 
 pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
 

@@ -11,16 +11,16 @@ from torch import Tensor
 from decentral.errors import ConfigError
 from decentral.experiment.api.settings import load
 from decentral.experiment.benchmarks.byzantine import build_table
-from decentral.experiment.export import load_run_models, select_model
-from decentral.experiment.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.exporting.export import load_run_models, select_model
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
+from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.training.objective import flat_parameters
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Peer
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.combinations import for_each
-from tests.experiment.test_resume import TREE, Place, assert_same, metrics, models
+from tests.experiment.checkpoint.test_resume import TREE, Place, assert_same, metrics, models
 from tests.training.test_averaged_model import scored
 from tests.wrapping.test_against_simulator import in_ordinary_loops, same
 

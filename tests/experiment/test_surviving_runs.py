@@ -10,13 +10,13 @@ import torch
 from torch import Tensor
 
 from decentral.errors import LostMeetingError
-from decentral.experiment.evaluation import Evaluator
-from decentral.experiment.export import find_best_node
+from decentral.experiment.exporting.export import find_best_node
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.results.run_folder import MetricsWriter
 from decentral.experiment.run import _skip_failed_evaluations
+from decentral.experiment.scoring.evaluation import Evaluator
 from decentral.runtime.drivers.lockstep import LockstepDriver
-from tests.experiment.test_diagnostics import evaluated, prepared, scattered
+from tests.experiment.scoring.test_diagnostics import evaluated, prepared, scattered
 from tests.results.test_summary import row
 
 

@@ -10,14 +10,14 @@ import yaml
 from decentral.algorithms.tokens.token_round import TokenState
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
-from decentral.experiment.export import load_run_models, select_model
+from decentral.experiment.exporting.export import load_run_models, select_model
 from decentral.experiment.main_method import simulate_main_method
 from decentral.experiment.prediction.plan import bytes_per_round, memory_bytes, predict_step
 from decentral.experiment.prediction.step_time import Machine, Setting
-from decentral.experiment.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE
 from decentral.experiment.run import simulate
+from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.training.objective import flat_parameters
 from tests.contract.test_experiment import DIGITS, prepared
 

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 from decentral.algorithms import CONTROLLERS, ROBUST_METHODS
 from decentral.config.registry import METHODS
 from decentral.experiment.api.settings import load
-from decentral.experiment.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks

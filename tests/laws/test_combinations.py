@@ -11,14 +11,14 @@ from torch import Tensor
 
 from decentral.algorithms.gossip.dsgd import DSGD
 from decentral.config.registry import MIXERS, class_of
-from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
+from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.interface.guarantees import Guarantee
-from tests.experiment.test_asynchronous_resume import stopped
-from tests.experiment.test_resume import Place, metrics
+from tests.experiment.checkpoint.test_asynchronous_resume import stopped
+from tests.experiment.checkpoint.test_resume import Place, metrics
 from tests.laws import test_equal_models as equal_models
 from tests.laws import test_half_precision as half_precision
 from tests.laws import test_paused_node as paused_node

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from decentral.config.registry import class_of
 from decentral.experiment.run import simulate
 from decentral.integrations.loop.session import Session
-from tests.experiment.test_resume import VARIATIONS
+from tests.experiment.checkpoint.test_resume import VARIATIONS
 from tests.laws.methods import IN_OWN_LOOPS, build_settings, build_wrap_arguments, prepare_run, run_in_sessions
 from tests.local_training.methods import SIMULATED
 

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from tests.experiment.test_resume import Place
+from tests.experiment.checkpoint.test_resume import Place
 from tests.local_training.test_batch_sizes import AGREED, BASE, DIVE, FOLLOWS
 from tests.local_training.test_data_order import ORDERS, PACED
 from tests.local_training.test_regularizers import REGULARIZERS

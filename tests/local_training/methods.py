@@ -4,7 +4,7 @@ from typing import Any
 
 from decentral.algorithms import HUB_METHODS
 from decentral.config.registry import METHODS, class_of
-from tests.experiment.test_resume import VARIATIONS, methods_of
+from tests.experiment.checkpoint.test_resume import VARIATIONS, methods_of
 
 SIMULATED = [name for name in METHODS if name != "ddp"]
 PRIVATE = ("dp-sgd", "diff2")

@@ -10,14 +10,14 @@ from torch.distributed import PrefixStore
 
 import decentral
 from decentral.config import Transport
-from decentral.experiment.compare import Recording
+from decentral.experiment.checkpoint.resume import ResumePoint
+from decentral.experiment.comparison.compare import Recording
 from decentral.experiment.main_method import run_main_method
-from decentral.experiment.resume import ResumePoint
 from decentral.nn import WeightMatching
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 from tests.accelerator import device
-from tests.experiment.test_resume import silent
+from tests.experiment.checkpoint.test_resume import silent
 from tests.local_training.cases import CASES, FOR_DDP, OPTIMIZERS, SECTIONS, build_place
 from tests.nn.matched_models import ROWS, around
 from tests.optim.test_torch_behavior import build, differentiate, draw, train

@@ -14,13 +14,13 @@ from torch.nn.functional import cross_entropy
 
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.prediction.plan import dry_run
-from decentral.experiment.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import simulate
+from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.training.objective import flat_parameters
 from tests.combinations import for_each
 from tests.data.datasets import Points, Stream
-from tests.experiment.test_resume import Place, assert_same, metrics
+from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics
 from tests.local_training.methods import SIMULATED, choose_settings
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")

@@ -9,12 +9,12 @@ from torch import nn
 
 from decentral.errors import ConfigError
 from decentral.experiment.api.results import RunResult
+from decentral.experiment.exporting.matched_export import load_model
 from decentral.experiment.local_training.pilot import run_pilot
-from decentral.experiment.matched_export import load_model
-from decentral.experiment.preparation import prepare_main_method
 from decentral.experiment.results.run_folder import method_folder_name
+from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.integrations.loop.model.module_hooks import ModuleHooks
-from tests.experiment.test_resume import Place, assert_same, metrics, models
+from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics, models
 from tests.local_training.cases import REGULARIZERS, SECTIONS, build_place
 from tests.local_training.test_sparsity import assert_deployed
 

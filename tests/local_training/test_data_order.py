@@ -10,11 +10,11 @@ from torch.nn.functional import cross_entropy
 from decentral.config.registry import METHODS
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError, Notice
-from decentral.experiment.preparation import prepare_main_method
+from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.experiment.training.task import Task
 from decentral.interface.peer import FullGradient
 from tests.combinations import for_each
-from tests.experiment.test_resume import Place, assert_same, models
+from tests.experiment.checkpoint.test_resume import Place, assert_same, models
 from tests.local_training.methods import PRIVATE, choose_settings
 
 PACED = {"name": "curriculum", "batches": 12, "teacher_steps": 3}

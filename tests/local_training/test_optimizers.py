@@ -9,10 +9,10 @@ from safetensors.torch import load_file
 
 from decentral.config.registry import class_of
 from decentral.errors import ConfigError
-from decentral.experiment.preparation import prepare_main_method
 from decentral.experiment.run import simulate
+from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.experiment.training.objective import flat_parameters
-from tests.experiment.test_resume import Place, assert_same, metrics
+from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics
 from tests.local_training.methods import SIMULATED, choose_settings
 from tests.optim.cases import CASES
 

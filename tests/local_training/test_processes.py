@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from tests.accelerator.device import can_build
-from tests.experiment.test_resume import metrics
+from tests.experiment.checkpoint.test_resume import metrics
 from tests.local_training.cases import CASES, FOR_DDP, OPTIMIZERS, build_place
 from tests.local_training.test_optimizers import load_models
 from tests.local_training.test_sparsity import SECTIONS, assert_deployed, export

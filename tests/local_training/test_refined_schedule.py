@@ -10,11 +10,11 @@ import torch
 from decentral.cli.explain import explain
 from decentral.errors import ConfigError
 from decentral.experiment.local_training.pilot import choose_norm, run_pilot
-from decentral.experiment.preparation import prepare_main_method
-from decentral.experiment.same_inputs import compute_fingerprints
+from decentral.experiment.setup.preparation import prepare_main_method
+from decentral.experiment.setup.same_inputs import compute_fingerprints
 from decentral.optim.schedules import Norm, Schedule, refine_schedule
 from tests.combinations import for_each
-from tests.experiment.test_resume import NODES, Place, assert_same, metrics, models
+from tests.experiment.checkpoint.test_resume import NODES, Place, assert_same, metrics, models
 from tests.local_training.methods import PRIVATE, SIMULATED, choose_settings
 from tests.local_training.test_data_order import PACED
 

@@ -10,9 +10,9 @@ from safetensors.torch import load_file
 
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError
-from decentral.experiment.preparation import prepare_all, prepare_main_method
+from decentral.experiment.setup.preparation import prepare_all, prepare_main_method
 from tests.combinations import for_each
-from tests.experiment.test_resume import Place, assert_same, models
+from tests.experiment.checkpoint.test_resume import Place, assert_same, models
 from tests.local_training.methods import PRIVATE, SIMULATED, choose_settings
 
 REGULARIZERS = ["ghost-noise", {"name": "spectral", "strength": 0.3}, {"name": "wasserstein", "strength": 0.1}]

@@ -13,14 +13,14 @@ from decentral.config.registry import class_of
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError
 from decentral.experiment.checkpoint.store import CheckpointStore
-from decentral.experiment.export import load_run_models, select_model
-from decentral.experiment.preparation import prepare_all, prepare_main_method
+from decentral.experiment.exporting.export import load_run_models, select_model
+from decentral.experiment.setup.preparation import prepare_all, prepare_main_method
 from decentral.experiment.training.scoring import score
 from decentral.nn import add_low_rank
 from decentral.runtime.averaged_model import StateDict
 from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.combinations import for_each
-from tests.experiment.test_resume import TREE, VARIATIONS, Place, assert_same, metrics, models
+from tests.experiment.checkpoint.test_resume import TREE, VARIATIONS, Place, assert_same, metrics, models
 from tests.local_training.methods import SIMULATED, choose_settings
 
 DPF = {"name": "dpf", "amount": 0.75, "every": 3, "ramp": 6}

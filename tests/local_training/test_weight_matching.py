@@ -17,18 +17,18 @@ from decentral.cli.export import export
 from decentral.config.registry import class_of
 from decentral.errors import ConfigError
 from decentral.experiment.api.results import RunResult
-from decentral.experiment.evaluation import Evaluator
+from decentral.experiment.exporting.matched_export import load_model
 from decentral.experiment.local_training.weight_matching import build_matching
-from decentral.experiment.matched_export import load_model
-from decentral.experiment.preparation import prepare_main_method
 from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.scoring.evaluation import Evaluator
+from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.experiment.training.objective import flat_parameters
 from decentral.experiment.training.scoring import score
 from decentral.interface.peer import LossAndGradient
 from decentral.runtime.drivers.driver import Simulator
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.combinations import for_each
-from tests.experiment.test_resume import Place, assert_same, metrics, models
+from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics, models
 from tests.local_training.methods import SIMULATED, choose_settings
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")

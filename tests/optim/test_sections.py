@@ -11,7 +11,7 @@ import pytest
 from decentral import optim
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError, MissingEnvironmentError
-from decentral.experiment.preparation import prepare_main_method
+from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.experiment.training.optimizer import (
     build_optimizer_factory,
     count_state_vectors,
@@ -20,7 +20,7 @@ from decentral.experiment.training.optimizer import (
 )
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.synonyms import SHORT_OPTIMIZERS, simplify_name
-from tests.experiment.test_resume import Place
+from tests.experiment.checkpoint.test_resume import Place
 
 
 def load(section: Any) -> TorchOptimizerFactory:

@@ -7,7 +7,7 @@ import pytest
 
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
-from decentral.experiment.compare import compare_simulated
+from decentral.experiment.comparison.compare import compare_simulated
 from decentral.experiment.prediction.comparison import check_predictable, predict_comparison
 from decentral.experiment.report.page import write_report
 from decentral.experiment.report.prediction_table import PredictedValue, build_prediction_table, compare_predictions

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from decentral.config.loading import load_experiment
-from decentral.experiment.compare import compare_simulated
+from decentral.experiment.comparison.compare import compare_simulated
 from decentral.experiment.results.comparison import (
     COMPARISON_FILE,
     AsynchronousProgress,

@@ -9,13 +9,13 @@ import torch
 from torch import nn
 
 from decentral.errors import ConfigError
-from decentral.experiment.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.run import run_rank
+from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.tracing.recording import TraceSettings
 from decentral.experiment.training.objective import flat_parameters
 from tests.cli.test_trace import events
 from tests.contract.ranks import on_ranks
-from tests.experiment.test_resume import Place
+from tests.experiment.checkpoint.test_resume import Place
 
 
 def build_with_unused_layer() -> nn.Module:

@@ -10,8 +10,8 @@ import yaml
 from decentral.config import Experiment
 from decentral.config.loading import load_experiment
 from decentral.config.resolved_methods import resolve_methods
+from decentral.experiment.comparison.search import list_options
 from decentral.experiment.results.comparison import Comparison, MethodResult
-from decentral.experiment.search import list_options
 
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "docs" / "situations.json"

@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from decentral.config.resolved_methods import resolve_methods
-from decentral.experiment.budget import Budget
-from decentral.experiment.consensus_steps import load_consensus_steps
-from decentral.experiment.preparation import prepare_all
+from decentral.experiment.comparison.budget import Budget
+from decentral.experiment.comparison.tuning import apply_settings
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, Evaluation
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.run import simulate
+from decentral.experiment.setup.consensus_steps import load_consensus_steps
+from decentral.experiment.setup.preparation import prepare_all
 from decentral.experiment.simulation import configure_torch
-from decentral.experiment.tuning import apply_settings
 from tests.situations_study.cells import Cell, load_situation, read_file
 
 

@@ -11,8 +11,8 @@ import yaml
 
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError, DivergedError
-from decentral.experiment.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.run import run_rank
+from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.tracing.files import (
     RankTrace,
     TraceEvent,

@@ -9,14 +9,14 @@ import yaml
 from torch import nn
 
 from decentral.config.loading import load_experiment
-from decentral.experiment.evaluation import score
-from decentral.experiment.export import find_best_node, load_run_models, select_model
+from decentral.experiment.exporting.export import find_best_node, load_run_models, select_model
 from decentral.experiment.main_method import simulate_main_method
-from decentral.experiment.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.results.reading import read_evaluations
 from decentral.experiment.results.run_folder import AVERAGED_MODEL_FILE
 from decentral.experiment.run import run_rank
+from decentral.experiment.scoring.evaluation import score
+from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.runtime.averaged_model import StateDict, average_buffers
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.contract.ranks import on_ranks

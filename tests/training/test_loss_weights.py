@@ -14,9 +14,9 @@ from decentral.algorithms.private.clipped_sum import ClippedSum
 from decentral.algorithms.private.random_source import RandomSource
 from decentral.data.dataset import Data
 from decentral.data.pacing import SampleLosses
-from decentral.experiment.diagnostics import compute_gradient
-from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.run import simulate
+from decentral.experiment.scoring.diagnostics import compute_gradient
+from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.objective import flat_parameters
 from decentral.experiment.training.scoring import score
 from decentral.experiment.training.task import Task

@@ -8,17 +8,17 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import Notice
-from decentral.experiment.data_distribution import compute_initial_heterogeneity
-from decentral.experiment.gradient_noise import estimate_gradient_noise
-from decentral.experiment.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.run import run_rank, simulate
+from decentral.experiment.scoring.data_distribution import compute_initial_heterogeneity
+from decentral.experiment.scoring.gradient_noise import estimate_gradient_noise
+from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.training import pass_size
 from decentral.experiment.training.models import _set_training_mode
 from decentral.experiment.training.pass_size import choose_pass_size
 from tests.combinations import for_each
 from tests.contract.ranks import on_ranks
-from tests.experiment.test_resume import Place
+from tests.experiment.checkpoint.test_resume import Place
 from tests.local_training.methods import SIMULATED, choose_settings
 
 PASSES: list[tuple[int, bool, bool]] = []

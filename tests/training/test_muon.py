@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
-from decentral.experiment.preparation import prepare_main_method
+from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.experiment.training.optimizer import build_optimizer_factory
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.training.muon import Muon

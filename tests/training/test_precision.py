@@ -11,8 +11,8 @@ from torch import Tensor
 from decentral.config.loading import load_experiment
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError
-from decentral.experiment.preparation import prepare
 from decentral.experiment.run import simulate
+from decentral.experiment.setup.preparation import prepare
 from decentral.experiment.training.objective import flat_parameters
 from decentral.experiment.training.precision import Precision
 

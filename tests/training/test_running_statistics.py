@@ -8,8 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from decentral.config.registry import METHODS, class_of
-from decentral.experiment.export import load_run_models, select_model
-from tests.experiment.test_resume import Place
+from decentral.experiment.exporting.export import load_run_models, select_model
+from tests.experiment.checkpoint.test_resume import Place
 from tests.local_training.methods import choose_settings
 
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -14,8 +14,8 @@ from torch.nn.functional import cross_entropy
 from decentral.algorithms.gossip.hierarchical import GroupExchange
 from decentral.config.loading import load_experiment
 from decentral.config.resolved_methods import resolve_methods
-from decentral.experiment.preparation import PreparedRun, prepare
 from decentral.experiment.run import simulate
+from decentral.experiment.setup.preparation import PreparedRun, prepare
 from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World

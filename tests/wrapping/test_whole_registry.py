@@ -14,8 +14,8 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError, Notice
-from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.run import simulate
+from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.runtime.transport.messaging import small_vectors

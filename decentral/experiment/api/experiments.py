@@ -14,12 +14,12 @@ from decentral.experiment.api.processes import JobRequest, run_in_child
 from decentral.experiment.api.progress import show_progress
 from decentral.experiment.api.results import ComparisonResult, RunResult
 from decentral.experiment.api.settings import ExperimentSource, load, write_experiment
+from decentral.experiment.checkpoint.resume import ResumePoint
 from decentral.experiment.checkpoint.store import METRICS_FILE
+from decentral.experiment.comparison.tuning import Progress
 from decentral.experiment.jobs.ranks import format_command
 from decentral.experiment.results.run_folder import check_begun, name_run_folder
-from decentral.experiment.resume import ResumePoint
 from decentral.experiment.simulation import compare_experiment, simulate_experiment
-from decentral.experiment.tuning import Progress
 
 
 def simulate(

@@ -8,7 +8,7 @@ from importlib import import_module
 from time import monotonic
 from typing import Any
 
-from decentral.experiment import progress as terminal
+from decentral.experiment.report import progress as terminal
 from decentral.experiment.results.comparison import Evaluation
 
 REDRAWN_EVERY_S = 1.0

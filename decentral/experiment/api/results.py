@@ -20,22 +20,22 @@ from decentral.config import Experiment, Metric
 from decentral.errors import ConfigError
 from decentral.experiment.api.graph import Graph
 from decentral.experiment.checkpoint.store import METRICS_FILE
-from decentral.experiment.consensus_steps import load_consensus_steps
-from decentral.experiment.matched_export import load_model
-from decentral.experiment.preparation import PreparedRun, prepare_main_method
-from decentral.experiment.progress import format_evaluation
-from decentral.experiment.recorded_encoding import ENCODING_FILE, RecordedEncoding, load_encoding
-from decentral.experiment.recorded_experiment import restore_experiment
+from decentral.experiment.exporting.matched_export import load_model
 from decentral.experiment.report import tables
 from decentral.experiment.report.console import print_captioned
 from decentral.experiment.report.figures import COLORS, TITLES, Series, draw_curves
 from decentral.experiment.report.page import write_report
+from decentral.experiment.report.progress import format_evaluation
 from decentral.experiment.report.series import align_runs, read_series
 from decentral.experiment.report.terminal_table import build_comparison_table
 from decentral.experiment.results.comparison import COMPARISON_FILE
 from decentral.experiment.results.reading import read_comparison, read_evaluations
+from decentral.experiment.results.recorded_encoding import ENCODING_FILE, RecordedEncoding, load_encoding
+from decentral.experiment.results.recorded_experiment import restore_experiment
 from decentral.experiment.results.summary import describe_metric
-from decentral.experiment.sites import load_present_sites
+from decentral.experiment.setup.consensus_steps import load_consensus_steps
+from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
+from decentral.experiment.setup.sites import load_present_sites
 from decentral.experiment.training.model_groups import deal_models
 from decentral.experiment.training.models import build_model
 from decentral.experiment.training.scoring import EVALUATION_BATCH

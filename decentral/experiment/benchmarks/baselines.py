@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from decentral.experiment.preparation import PreparedRun
+from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.ddp import HostedDDP, ModulePasses
 from decentral.experiment.training.objective import Objective
 from decentral.runtime.ddp.ddp_node import PlainStep

@@ -20,11 +20,11 @@ from decentral.config import Experiment
 from decentral.config.resolved_methods import resolve_methods
 from decentral.errors import ConfigError, MissingEnvironmentError
 from decentral.experiment.benchmarks.own_loop import build_model_and_optimizer, build_step
-from decentral.experiment.compare import Recording
+from decentral.experiment.comparison.compare import Recording
 from decentral.experiment.main_method import run_main_method
 from decentral.experiment.prediction.plan import memory_bytes
-from decentral.experiment.preparation import PreparedRun, prepare_all
 from decentral.experiment.run import experiment_digest
+from decentral.experiment.setup.preparation import PreparedRun, prepare_all
 from decentral.experiment.training.ddp import ddp_group
 from decentral.integrations.loop.session import Session
 from decentral.interface.fused import warm_up

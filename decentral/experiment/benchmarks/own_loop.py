@@ -8,7 +8,7 @@ from torch.optim import Optimizer
 
 from decentral.config.section import Section
 from decentral.experiment.benchmarks.baselines import Step
-from decentral.experiment.preparation import PreparedRun
+from decentral.experiment.setup.preparation import PreparedRun
 from decentral.integrations.loop.session import Session
 
 UNWRAPPED = "own loop, not wrapped"

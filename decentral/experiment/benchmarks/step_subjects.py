@@ -14,8 +14,8 @@ from decentral.experiment.benchmarks.baselines import BASELINES, PLAIN_DDP, Step
 from decentral.experiment.benchmarks.own_loop import UNWRAPPED, build_own_loop, select_wrapped
 from decentral.experiment.local_training.batch_sizes import report_first_size
 from decentral.experiment.prediction.plan import bytes_per_round
-from decentral.experiment.preparation import PreparedRun
 from decentral.experiment.run import build_driver
+from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.ddp import ddp_group
 from decentral.experiment.training.hosted_nodes import HostedNodes
 from decentral.integrations.loop.session import Session

@@ -161,11 +161,11 @@ def run_on_ranks(
         The run folder in the process that reports the results; None in all others.
     """
     from decentral.config.resolved_methods import resolve_methods
-    from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
-    from decentral.experiment.preparation import check_transport_support, prepare_all
     from decentral.experiment.results.run_folder import lock_run_folder, open_comparison_folder
     from decentral.experiment.run import experiment_digest
-    from decentral.experiment.stragglers import check_cpu_limits
+    from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
+    from decentral.experiment.setup.preparation import check_transport_support, prepare_all
+    from decentral.experiment.setup.stragglers import check_cpu_limits
 
     experiment, this = loaded.experiment, detect_launcher()
     with loaded.document.locate_errors():

@@ -8,6 +8,7 @@ from typing import Any
 from decentral.config import Experiment
 from decentral.config.notices import print_stderr
 from decentral.errors import ConfigError, LostNeighborError
+from decentral.experiment.checkpoint.resume import ResumePoint, select_checkpoint
 from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.jobs.ranks import is_launched_by_decentral
 from decentral.experiment.results.comparison import COMPARISON_FILE
@@ -19,7 +20,6 @@ from decentral.experiment.results.run_folder import (
     move_run_aside,
     read_start,
 )
-from decentral.experiment.resume import ResumePoint, select_checkpoint
 from decentral.runtime.launch.launchers.detection import count_restarts
 from decentral.runtime.launch.world import World
 

@@ -5,14 +5,14 @@ from pathlib import Path
 
 from decentral.config.loading import load_experiment
 from decentral.config.resolved_methods import resolve_methods
-from decentral.experiment.compare import compare_on_ranks
+from decentral.experiment.comparison.compare import compare_on_ranks
+from decentral.experiment.comparison.limit import add_limit
+from decentral.experiment.comparison.tuning import check_tuning
 from decentral.experiment.jobs import ranks
 from decentral.experiment.jobs.netlab import NetworkLab
-from decentral.experiment.limit import add_limit
-from decentral.experiment.progress import show_progress
+from decentral.experiment.report.progress import show_progress
+from decentral.experiment.setup.unused_settings import warn_unused_settings
 from decentral.experiment.simulation import configure_torch
-from decentral.experiment.tuning import check_tuning
-from decentral.experiment.unused_settings import warn_unused_settings
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.world import World
 

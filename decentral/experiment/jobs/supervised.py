@@ -13,7 +13,7 @@ from decentral.config import Experiment
 from decentral.config.loading import load_experiment
 from decentral.config.notices import print_stderr
 from decentral.errors import ConfigError, LostNeighborError
-from decentral.experiment.consensus_steps import load_consensus_steps
+from decentral.experiment.checkpoint.resume import ResumePoint
 from decentral.experiment.jobs import ranks, resuming
 from decentral.experiment.jobs.ranks import Invocation
 from decentral.experiment.jobs.running_job import (
@@ -26,14 +26,14 @@ from decentral.experiment.jobs.running_job import (
     read_running_job,
 )
 from decentral.experiment.main_method import write_missing_comparison
-from decentral.experiment.preparation import prepare_main_method
-from decentral.experiment.recorded_experiment import keep_table_rules
 from decentral.experiment.results.comparison import COMPARISON_FILE
+from decentral.experiment.results.recorded_experiment import keep_table_rules
 from decentral.experiment.results.run_folder import adopt_run_folder, lock_run_folder
-from decentral.experiment.resume import ResumePoint
 from decentral.experiment.run import experiment_digest
-from decentral.experiment.sites import load_present_sites
-from decentral.experiment.stream_plans import keep_plan
+from decentral.experiment.setup.consensus_steps import load_consensus_steps
+from decentral.experiment.setup.preparation import prepare_main_method
+from decentral.experiment.setup.sites import load_present_sites
+from decentral.experiment.setup.stream_plans import keep_plan
 from decentral.runtime.launch.groups.transport_choice import check_surviving_transport
 from decentral.runtime.launch.launchers.detection import (
     BY_HAND,

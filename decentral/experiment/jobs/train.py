@@ -9,22 +9,27 @@ from pathlib import Path
 from decentral.config import Experiment, TableFile
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError
-from decentral.experiment.compare import Recording
-from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
+from decentral.experiment.checkpoint.resume import (
+    ResumePoint,
+    build_checkpoint_policy,
+    select_checkpoint,
+    validate_checkpoint,
+)
+from decentral.experiment.comparison.compare import Recording
 from decentral.experiment.jobs import ranks, resuming
 from decentral.experiment.jobs.netlab import NetworkLab
 from decentral.experiment.jobs.supervised import supervise_launched_rank
 from decentral.experiment.main_method import run_main_method, write_missing_comparison
-from decentral.experiment.preparation import check_transport_support, prepare_main_method
-from decentral.experiment.progress import show_progress
-from decentral.experiment.recorded_experiment import keep_table_rules
+from decentral.experiment.report.progress import show_progress
 from decentral.experiment.results.comparison import COMPARISON_FILE
+from decentral.experiment.results.recorded_experiment import keep_table_rules
 from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder
-from decentral.experiment.resume import ResumePoint, build_checkpoint_policy, select_checkpoint, validate_checkpoint
 from decentral.experiment.run import experiment_digest
-from decentral.experiment.stragglers import check_cpu_limits
-from decentral.experiment.stream_plans import keep_plan
-from decentral.experiment.unused_settings import warn_unused_settings
+from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
+from decentral.experiment.setup.preparation import check_transport_support, prepare_main_method
+from decentral.experiment.setup.stragglers import check_cpu_limits
+from decentral.experiment.setup.stream_plans import keep_plan
+from decentral.experiment.setup.unused_settings import warn_unused_settings
 from decentral.runtime.events import log_consensus_step
 from decentral.runtime.launch.launchers.detection import BY_HAND, LaunchedRank, detect_launcher
 

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from math import isnan
 from typing import Any
 
-from decentral.experiment.evaluation import EvaluationCallback
 from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.scoring.evaluation import EvaluationCallback
 from decentral.experiment.training.adaptive_batches import AdaptiveBatches
 from decentral.experiment.training.loop import EvaluateFunction
 from decentral.runtime.drivers.driver import Driver

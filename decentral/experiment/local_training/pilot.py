@@ -10,12 +10,12 @@ from torch import Tensor
 
 from decentral.config.signatures import read_signature
 from decentral.errors import ConfigError
-from decentral.experiment.preparation import PreparedRun
+from decentral.experiment.comparison.tuning import Progress
 from decentral.experiment.run import simulate
+from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.optimizer import find_stepping_class
 from decentral.experiment.training.task import Task
-from decentral.experiment.tuning import Progress
 from decentral.optim.batch_scaling import find_scaling_rule
 from decentral.optim.schedules import POWERS, Norm
 

@@ -2,7 +2,7 @@
 
 from decentral.algorithms.gossip.matched_averaging import add_matching
 from decentral.errors import ConfigError, locate_at
-from decentral.experiment.separate_models import has_averaged_model
+from decentral.experiment.setup.separate_models import has_averaged_model
 from decentral.experiment.training.task import Task
 from decentral.interface.algorithm import Algorithm
 from decentral.nn.weight_matching import WeightMatching

@@ -7,12 +7,12 @@ from decentral.config import Experiment
 from decentral.config.options import method_section
 from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
 from decentral.errors import ConfigError
-from decentral.experiment.compare import compare_simulated
-from decentral.experiment.consensus_steps import load_consensus_steps, write_consensus_steps
+from decentral.experiment.comparison.compare import compare_simulated
+from decentral.experiment.comparison.tuning import Progress
 from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, Network
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.run_folder import write_json
-from decentral.experiment.tuning import Progress
+from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
 
 PREDICTION_FOLDER = "predicted"  # folder of the simulated comparison in that of the measured one
 

@@ -11,7 +11,7 @@ from time import perf_counter
 import torch
 
 from decentral.experiment.prediction.step_time import Machine
-from decentral.experiment.preparation import PreparedRun
+from decentral.experiment.setup.preparation import PreparedRun
 from decentral.runtime.launch.process_settings import count_cores
 
 _SMALLEST_BYTES, _LARGEST_BYTES = 1 << 16, 1 << 26

@@ -11,7 +11,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.local_training.batch_sizes import report_first_size
 from decentral.experiment.prediction import token_traffic
 from decentral.experiment.prediction.step_time import Prediction, Setting, predict_ddp, predict_rounds
-from decentral.experiment.preparation import PreparedRun, is_user_method
+from decentral.experiment.setup.preparation import PreparedRun, is_user_method
 from decentral.experiment.training.optimizer import count_state_vectors
 from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import State

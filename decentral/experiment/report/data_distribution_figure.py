@@ -9,8 +9,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
-from decentral.experiment.data_distribution import DataDistribution, compute_shares
 from decentral.experiment.report.quantities import to_printable
+from decentral.experiment.scoring.data_distribution import DataDistribution, compute_shares
 from decentral.topology.drawing.picture import ACCENT, INK, RC_PARAMS
 from decentral.topology.stochastic_matrices import Floats
 

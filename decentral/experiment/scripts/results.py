@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
 
+from decentral.experiment.comparison.search import select_best
 from decentral.experiment.results.comparison import (
     Comparison,
     MethodResult,
@@ -18,7 +19,6 @@ from decentral.experiment.results.summary import compute_medians
 from decentral.experiment.results.tuning import Candidate
 from decentral.experiment.scripts.document import RateTrial, ScriptComparison, ScriptRun, ScriptVariant, SpeedRatio
 from decentral.experiment.scripts.target import Target
-from decentral.experiment.search import select_best
 from decentral.integrations.loop.arguments.overrides import parse_rate
 
 _UNMEASURED: dict[str, Any] = {name: None for name, field in SeedResult.model_fields.items() if field.is_required()}

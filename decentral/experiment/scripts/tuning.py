@@ -6,11 +6,11 @@ from dataclasses import dataclass
 
 from decentral.config.loading import validate_sections
 from decentral.config.strict_yaml import parse_yaml
+from decentral.experiment.comparison.search import Settings, list_options, rank, search
 from decentral.experiment.results.tuning import Candidate
 from decentral.experiment.scripts.document import RateTrial, ScriptRun, ScriptVariant
 from decentral.experiment.scripts.results import rate_trial
 from decentral.experiment.scripts.target import Target
-from decentral.experiment.search import Settings, list_options, rank, search
 from decentral.integrations.loop.arguments.overrides import ALGORITHM, RATE, TOPOLOGY, parse_rate
 
 

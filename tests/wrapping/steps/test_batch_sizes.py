@@ -15,7 +15,7 @@ from decentral.optim.batch_sizes import NormTest
 from decentral.runtime.launch.world import World
 from decentral.seeding import GLOBAL_GENERATOR_LOCK
 from tests.contract.ranks import on_ranks
-from tests.experiment.test_resume import Place
+from tests.experiment.checkpoint.test_resume import Place
 from tests.local_training.test_batch_sizes import AGREED, BASE, FOLLOWS, prepare, run
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")

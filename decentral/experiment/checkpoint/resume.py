@@ -1,0 +1,308 @@
+"""Resume a run from a checkpoint: the same experiment gives the same bits."""
+
+import json
+import shlex
+import warnings
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from decentral.config import Checkpoint, Experiment, KeyPath
+from decentral.config.rates import Refined, needs_rounds
+from decentral.config.user_code import digest_user_files
+from decentral.errors import ConfigError, Notice
+from decentral.experiment.checkpoint.policy import CheckpointPolicy, RestoredCheckpoint
+from decentral.experiment.checkpoint.store import CheckpointStore, Manifest
+from decentral.experiment.results.comparison import COMPARISON_FILE, ClockKind, Evaluation
+from decentral.experiment.results.run_folder import (
+    AVERAGED_MODEL_FILE,
+    collect_versions,
+    write_run_description,
+)
+from decentral.experiment.setup.preparation import PreparedRun
+from decentral.experiment.setup.simulator_setup import fingerprint_link_matrices
+from decentral.synonyms import MOVED_OPTIMIZERS
+from decentral.topology import gallery
+
+CHANGEABLE_KEYS = (
+    "name",
+    "rounds",
+    "transport",
+    "checkpoint",
+    "compare",
+    "baselines",
+    "seeds",
+    "diagnostics",
+    "metric",
+    "tune",
+    "budget_s",
+    "limit",
+    "target_model",
+    "targets",
+    "tensorboard",
+    "root",
+)
+"""Keys of an experiment that may differ in a resumed run; the first seed must be the same, and rounds may only grow."""
+_ABSENT = object()
+
+
+@dataclass(frozen=True)
+class ResumePoint:
+    """Run and checkpoint named by `--resume RUN --from round-N`; the newest checkpoint by default."""
+
+    run_folder: Path
+    checkpoint: str | None = None
+
+    @property
+    def options(self) -> list[str]:
+        return ["--resume", str(self.run_folder), *(["--from", self.checkpoint] if self.checkpoint else [])]
+
+
+def select_checkpoint(origin: ResumePoint, rounds: Sequence[int] = ()) -> ResumePoint:
+    """Return the resume point with its checkpoint named.
+
+    Args:
+        rounds: those of which any host has a manifest, ascending; by default this one's.
+
+    Raises:
+        ConfigError: there is no such run folder or checkpoint.
+    """
+    if not rounds and not (folder := origin.run_folder).is_dir():
+        raise ConfigError(f"--resume {folder}: no such run folder")
+    round = CheckpointStore(origin.run_folder).select_round(origin.checkpoint, rounds)
+    return replace(origin, checkpoint=f"round-{round}")
+
+
+def validate_checkpoint(origin: ResumePoint, prepared: PreparedRun, nodes: Iterable[int]) -> Manifest:
+    """Check the checkpoint that a run resumes from, with the files of some nodes, and return its manifest.
+
+    Raises:
+        ConfigError: a file is missing, truncated or changed, or the experiment differs; the message names the key.
+    """
+    checkpoints = CheckpointStore(origin.run_folder)
+    manifest = checkpoints.read_manifest(checkpoints.select_round(origin.checkpoint))
+    check_manifest(manifest, prepared)
+    checkpoints.verify(manifest, {manifest.find_source(node) for node in nodes})
+    warn_of_changes(manifest, prepared)
+    return manifest
+
+
+def check_manifest(manifest: Manifest, prepared: PreparedRun) -> None:
+    """Raise ConfigError, which names the key, if a checkpoint is of another experiment."""
+    _check_same(manifest, prepared)
+    _check_same_matrices(manifest, prepared.experiment)
+
+
+def warn_of_changes(manifest: Manifest, prepared: PreparedRun) -> None:
+    """Warn about what the experiment does not contain, but its results depend on: packages, device and own code."""
+    consequence = "the run may differ in its last bits from one that was never stopped"
+    now = collect_versions()
+    for package in ("torch", "numpy"):
+        if (before := manifest.versions.get(package)) != now.get(package):
+            found = f"{package} {now.get(package)} here, {before} in the checkpoint"
+            warnings.warn(f"{found}: {consequence}", stacklevel=3)
+    if manifest.device not in (None, device := prepared.task.device.type):
+        found = f"device: {prepared.task.device_name} is {device} here, {manifest.device} in the checkpoint"
+        warnings.warn(f"{found}: {consequence}", Notice, stacklevel=3)
+    code = _digest_user_code(prepared)
+    if changed := [name for name, digest in code.items() if manifest.code.get(name, digest) != digest]:
+        found = ", ".join(sorted(changed)[:5]) + (f" and {len(changed) - 5} more files" if len(changed) > 5 else "")
+        warnings.warn(f"changed since the checkpoint: {found}; the run goes on with the new code", Notice, stacklevel=3)
+
+
+def _digest_user_code(prepared: PreparedRun) -> dict[str, str]:
+    graph, folder = prepared.method.topology.name, prepared.experiment.folder
+    files = [gallery.find(graph, folder)] if graph.endswith(".py") and prepared.topology else []
+    return digest_user_files(folder, files)
+
+
+def build_checkpoint_policy(
+    run: Path, prepared: PreparedRun, clock: ClockKind, command: str, origin: ResumePoint | None = None
+) -> CheckpointPolicy | None:
+    """Build the checkpoint policy of a run; None for runs that write no checkpoints.
+
+    Raises:
+        ConfigError: as in `is_checkpointed`.
+    """
+    if not is_checkpointed(prepared, resumes=origin is not None):
+        return None
+    experiment = prepared.experiment
+    manifest = Manifest(
+        round=0,
+        nodes=experiment.nodes,
+        seed=prepared.task.seed,
+        clock=clock,
+        data=prepared.task.fingerprint,
+        graph=prepared.topology.fingerprint if prepared.topology else None,
+        schedule=prepared.method.optimizer.schedule.fingerprint,
+        matrices=fingerprint_link_matrices(experiment) if clock == "virtual" else {},
+        versions=collect_versions(),
+        device=prepared.task.device.type,
+        code=_digest_user_code(prepared),
+        experiment=experiment.model_dump(mode="json"),
+    )
+    resume = shlex.join(["--resume", str(run)])
+    section = experiment.checkpoint
+    # Asynchronous methods pause for a checkpoint, so when it comes changes their results.
+    interval_s = section.interval_s if section.every is None and not prepared.is_asynchronous else None
+    needs_all = not (prepared.algorithm and prepared.algorithm.resumes_from_models)
+    return CheckpointPolicy(run, section, manifest, experiment.rounds, f"{command} {resume}", interval_s, needs_all)
+
+
+def is_checkpointed(prepared: PreparedRun, *, resumes: bool = False) -> bool:
+    """Return whether a run writes checkpoints: all but DDP do.
+
+    Raises:
+        ConfigError: DDP is to be checkpointed or resumed, or the interval has the wrong unit.
+    """
+    section = prepared.experiment.checkpoint
+    if not prepared.is_ddp:
+        _check_interval_unit(section, prepared)
+    if prepared.is_ddp:
+        if section.every is not None or section.every_s is not None or resumes:
+            problem = "DDP runs are neither checkpointed nor resumed; remove this, or use algorithm: allreduce"
+            raise ConfigError(problem, section.path or prepared.method.algorithm.path)
+        return False
+    return True
+
+
+def _check_interval_unit(section: Checkpoint, prepared: PreparedRun) -> None:
+    """Raise ConfigError if checkpoints are due after steps but the run lasts for a time, or the other way round."""
+    if section.every is not None and prepared.is_timed:
+        raise ConfigError(
+            f"found every: {section.every}; {prepared.label} runs for duration_s: give every_s, in seconds, instead",
+            (*section.path, "every"),
+        )
+    if section.every_s is not None and not prepared.is_timed:
+        how = "makes `rounds` steps at each node" if prepared.is_asynchronous else "runs in rounds"
+        raise ConfigError(
+            f"found every_s: {section.every_s:g}; {prepared.label} {how}: give every, their number between checkpoints",
+            (*section.path, "every_s"),
+        )
+
+
+def restore_run_folder(
+    policy: CheckpointPolicy, manifest: Manifest, prepared: PreparedRun, hosted: Sequence[int], command: str
+) -> CheckpointPolicy:
+    """Cut a run folder back to a checkpoint, but for its evaluations, and return the policy that resumes it.
+
+    Raises:
+        ConfigError: a file has changed since it was checked.
+    """
+    run, experiment = policy.run_folder, prepared.experiment
+    checkpoints = CheckpointStore(run)
+    snapshots = {node: checkpoints.read_snapshot(manifest, manifest.find_source(node)) for node in hosted}
+    if (change := _describe_changed_edges(manifest, prepared)) is not None:
+        # At all nodes, since what the two ends of an edge hold of each other must agree.
+        snapshots = {node: snapshot.for_another_node() for node, snapshot in snapshots.items()}
+        if 0 in hosted:
+            warnings.warn(f"{change}, so nodes resume with models and optimizers alone", Notice, stacklevel=2)
+    rows = [row for row in checkpoints.read_metrics(manifest) if prepared.is_timed or _is_evaluated(row, experiment)]
+    if 0 in hosted:
+        _warn_of_consequences(checkpoints, manifest.round, prepared)
+        write_run_description(run, experiment, prepared.method, prepared.task.seed, prepared.topology)
+        _log_resume(run, manifest.round, command)
+    checkpoints.discard_after(manifest.round)
+    for path in (*run.glob("models/node-*.safetensors"), run / AVERAGED_MODEL_FILE, run / COMPARISON_FILE):
+        path.unlink(missing_ok=True)  # of a shorter run
+    clock: ClockKind = manifest.clock if manifest.clock == policy.manifest.clock else "none"
+    restored = RestoredCheckpoint(manifest, snapshots, rows)
+    return replace(policy, manifest=policy.manifest.model_copy(update={"clock": clock}), restored=restored)
+
+
+def _describe_changed_edges(manifest: Manifest, prepared: PreparedRun) -> str | None:
+    """Say why what nodes held of their neighbors is of no use any more; None if it is."""
+    if manifest.nodes != prepared.nodes or not manifest.has_all_nodes:
+        return "the checkpoint is not of the same nodes"
+    has_survived = manifest.experiment["transport"].get("survive", False)
+    is_switched = has_survived != prepared.survives and not (prepared.algorithm and prepared.algorithm.passes_tokens)
+    return "transport.survive has changed since the checkpoint" if is_switched else None
+
+
+def _warn_of_consequences(checkpoints: CheckpointStore, round: int, prepared: PreparedRun) -> None:
+    """Warn about later checkpoints that will be removed, and about a run with no rounds left."""
+    if later := [str(other) for other in checkpoints.list_rounds() if other > round]:
+        removed = f"going on from round {round} removes the checkpoints of rounds {', '.join(later)}"
+        warnings.warn(removed, Notice, stacklevel=3)
+    if round >= (rounds := prepared.experiment.rounds) and not prepared.is_timed:
+        done = f"all {rounds} rounds are trained already; to go on give more, such as -s rounds={2 * round}"
+        warnings.warn(done, Notice, stacklevel=3)
+
+
+def _is_evaluated(row: Evaluation, experiment: Experiment) -> bool:
+    """Whether a run of this length evaluates after the row's round; a shorter run also did after its last one."""
+    return row.round % experiment.evaluate_every == 0 or row.round == experiment.rounds
+
+
+def _log_resume(run: Path, round: int, command: str) -> None:
+    line = {
+        "from_round": round,
+        "at": datetime.now(UTC).isoformat(),
+        "command": command,
+        "versions": collect_versions(),
+    }
+    with (run / "resumed.jsonl").open("a", encoding="utf-8") as file:
+        file.write(json.dumps(line) + "\n")
+
+
+def _check_same(manifest: Manifest, prepared: PreparedRun) -> None:
+    experiment, algorithm = prepared.experiment, prepared.algorithm
+    own, resizes = experiment.model_dump(mode="json"), manifest.nodes != experiment.nodes
+    assert algorithm is not None
+    changeable = (*CHANGEABLE_KEYS, *(["nodes"] if algorithm.resumes_from_models else []))
+    for path, before, now in _differences(manifest.experiment, own):
+        if path[0] in changeable or (before is _ABSENT and _is_default(experiment, path)):
+            continue  # an earlier release, without the key, did what is the default now
+        found, required = ("nothing" if value is _ABSENT else json.dumps(value) for value in (now, before))
+        raise ConfigError(f"found {found}; the checkpoint has {required}, which cannot change", path)
+    if (
+        algorithm.needs_common_init
+        and not prepared.survives
+        and (change := _describe_changed_edges(manifest, prepared))
+    ):
+        raise ConfigError(f"{change}; {prepared.label} can then resume only with -s transport.survive=true")
+    if manifest.seed != prepared.task.seed:
+        raise ConfigError(f"found first seed {prepared.task.seed}; the checkpoint has {manifest.seed}", ("seeds", 0))
+    if manifest.round > experiment.rounds and not prepared.is_timed:
+        raise ConfigError(f"found {experiment.rounds}; the checkpoint needs {manifest.round} or more", ("rounds",))
+    if needs_rounds(prepared.method.optimizer.schedule) and manifest.experiment["rounds"] != experiment.rounds:
+        raise ConfigError(
+            f"found {experiment.rounds}; required: {manifest.experiment['rounds']}, in which the learning rate falls; "
+            "a run that is to grow needs optimizer.schedule.rounds from its beginning",
+            ("rounds",),
+        )
+    if isinstance(rate := prepared.method.optimizer.schedule, Refined) and manifest.schedule != rate.fingerprint:
+        problem = f"the factors in {rate.file} have changed since the checkpoint; restore them, or start a new run"
+        raise ConfigError(problem, rate.path)
+    if manifest.data != prepared.task.fingerprint:
+        raise ConfigError("the samples are not those that the checkpoint was trained on", ("data",))
+    if prepared.topology is not None and not resizes and manifest.graph not in (None, prepared.topology.fingerprint):
+        if (section := prepared.method.participation) and section.trace:
+            raise ConfigError(f"{section.trace} or the graph has changed since the checkpoint", section.path)
+        raise ConfigError("the graph or its weights are not those that the checkpoint was trained on", ("topology",))
+
+
+def _check_same_matrices(manifest: Manifest, experiment: Experiment) -> None:
+    for key, checksum in fingerprint_link_matrices(experiment).items():
+        if manifest.matrices.get(key, checksum) != checksum and manifest.nodes == experiment.nodes:
+            found = f"the {key} in {getattr(experiment.clock, key)} have changed since the checkpoint"
+            raise ConfigError(f"{found}; restore them, or start a new run", ("clock", key))
+
+
+def _is_default(experiment: Experiment, path: KeyPath) -> bool:
+    """Whether an experiment has the default value at a path."""
+    section: Any = experiment
+    for key in path[:-1]:
+        section = section[key] if isinstance(key, int) else getattr(section, str(key))
+    field = getattr(type(section), "model_fields", {}).get(path[-1])
+    return field is not None and getattr(section, str(path[-1])) == field.get_default(call_default_factory=True)
+
+
+def _differences(before: Any, now: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any, Any]]:
+    if isinstance(before, Mapping) and isinstance(now, Mapping):
+        for key in [*before, *(key for key in now if key not in before)]:
+            yield from _differences(before.get(key, _ABSENT), now.get(key, _ABSENT), (*path, key))
+    elif before != now and (before, now) not in MOVED_OPTIMIZERS:
+        yield path, before, now

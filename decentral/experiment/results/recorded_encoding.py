@@ -1,0 +1,126 @@
+"""The encoding of a run's table: in its folder, in an exported model, or rebuilt for a run that did not record it."""
+
+import json
+import warnings
+from os import PathLike
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import SafetensorError, safe_open
+
+from decentral.config.data import Columns
+from decentral.config.loading import validate_sections
+from decentral.data.encoding import Encoding
+from decentral.data.loading import load_data
+from decentral.errors import ConfigError
+from decentral.experiment.exporting.export import refuse_comparison
+from decentral.experiment.results.recorded_experiment import restore_experiment
+from decentral.experiment.results.run_folder import write_json
+
+ENCODING_FILE = "encoding.json"
+METADATA_KEY = "encoding"
+
+
+class RecordedEncoding(Encoding):
+    """The encoding of a trained model: it turns raw rows into inputs, and outputs into classes or numbers."""
+
+    def encode(self, rows: Any) -> torch.Tensor:
+        """Return the model's inputs for raw rows, `(N, *sample_shape)`.
+
+        Columns are found by name; the targets and unused columns may be absent. A missing value is filled in, and a
+        category that the table did not have sets none of its column's inputs. Warnings name both.
+
+        Args:
+            rows: the path of a table, a DataFrame, a list of dicts, one dict of values or of columns, or an array with
+                the columns in the table's order.
+
+        Raises:
+            ConfigError: a column is absent, or has text in place of numbers.
+        """
+        from decentral.data.raw_rows import read_raw_rows  # only this needs pyarrow
+
+        return self.encode_table(read_raw_rows(rows, self))
+
+
+def save_encoding(run: Path, encoding: Encoding | None) -> None:
+    """Write the encoding of a run's table, if it has one and the folder lacks it."""
+    if encoding is not None and not (run / ENCODING_FILE).exists():
+        write_json(run / ENCODING_FILE, encoding.model_dump(mode="json"))
+
+
+def load_encoding(path: str | PathLike[str]) -> RecordedEncoding:
+    """Load the encoding of the table that a model was trained on.
+
+    Args:
+        path: a file that `decentral export` wrote, a run folder, or its `encoding.json`.
+
+    Raises:
+        ConfigError: the model was not trained on a table, or the file is damaged.
+
+    Example:
+        >>> with open("patients.csv", "w") as table:
+        ...     print("age,town,label", *["61,north,ill", "35,south,well"] * 10, sep="\\n", file=table)
+        >>> run = decentral.simulate(experiment, data="./patients.csv", batch_size=4, out="run")
+        >>> encoding = decentral.load_encoding("run")
+        >>> encoding.decode(run.model()(encoding.encode([{"age": 60, "town": "north"}]))).tolist()
+        ['ill']
+    """
+    path = Path(path)
+    if not path.is_dir():
+        return _read_encoding(path)
+    if (encoding := find_encoding(path)) is None:
+        raise ConfigError(f"{path}: the run was not trained on a table, and has no encoding")
+    return encoding
+
+
+def find_encoding(run: Path) -> RecordedEncoding | None:
+    """Return the encoding of a run; None if its data is no table.
+
+    Raises:
+        ConfigError: the folder is not that of one run, or the run recorded no encoding and its table is gone.
+    """
+    if (run / ENCODING_FILE).exists():
+        return _read_encoding(run / ENCODING_FILE)
+    refuse_comparison(run)
+    try:
+        settings = json.loads((run / "config.json").read_bytes())
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{run}: not the folder of one run; give one that has a config.json") from error
+    section = validate_sections(data=settings["data"]).data
+    if not isinstance(section, Columns) or "missing" in settings["data"]:
+        return None
+    experiment, problem = restore_experiment(settings), f"{run} records no encoding, which is rebuilt from its data"
+    try:
+        with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
+            dtype = getattr(torch, experiment.dtype)
+            data = load_data(experiment.data, experiment.nodes, 0, experiment.folder, dtype, experiment.targets)
+    except ConfigError as error:
+        raise ConfigError(f"{problem}: {error}") from error
+    if (run / "data.json").exists() and json.loads((run / "data.json").read_bytes())["versions"] != data.versions:
+        raise ConfigError(f"{problem}, but {section.name} has changed since; restore it")
+    return None if data.encoding is None else RecordedEncoding(**dict(data.encoding))
+
+
+def describe_encoding(run: Path) -> dict[str, str]:
+    """Return the metadata by which an exported model carries its encoding; warn if that is lost."""
+    try:
+        encoding = find_encoding(run) if (run / "config.json").exists() or (run / ENCODING_FILE).exists() else None
+    except ConfigError as error:
+        warnings.warn(f"the model is exported without an encoding: {error}", stacklevel=2)
+        return {}
+    return {} if encoding is None else {METADATA_KEY: encoding.model_dump_json()}
+
+
+def _read_encoding(path: Path) -> RecordedEncoding:
+    try:
+        if path.suffix == ".json":
+            return RecordedEncoding.model_validate_json(path.read_bytes())
+        with safe_open(path, "pt") as file:
+            text = (file.metadata() or {}).get(METADATA_KEY)
+        if text is None:
+            raise ConfigError(f"{path} holds no encoding; give a run that was trained on a table, or export it again")
+        return RecordedEncoding.model_validate_json(text)
+    except (OSError, ValueError, SafetensorError) as error:
+        reason = str(error).splitlines()[0]
+        raise ConfigError(f"{path}: cannot be read ({reason}); give a run folder or an exported model") from error

@@ -1,0 +1,99 @@
+"""Evaluation of runs without an averaged model: the means of the nodes' own scores take the place of its scores."""
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from time import perf_counter
+
+import torch
+from torch import Tensor
+
+from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.results.paired_ratio import to_finite
+from decentral.experiment.scoring.diagnostics import summarize_accuracies
+from decentral.experiment.scoring.evaluation import EvaluationCallback, ShareFunction, score_node
+from decentral.experiment.scoring.site_evaluation import SiteEvaluator
+from decentral.experiment.training.objective import Objective
+from decentral.experiment.training.scoring import TIMEOUT_FACTOR, Score
+from decentral.experiment.training.task import Task
+from decentral.runtime.drivers.driver import Driver
+
+
+class NodeEvaluator:
+    """Evaluator of each node's own model; the nodes' models may differ.
+
+    Args:
+        objectives: those of the hosted nodes.
+        diagnostics: with `predictions`, the disagreement with the vote of all nodes is measured.
+        sites: evaluator of nodes that have test samples of their own, if they do.
+        share: gives all processes what node 0 has observed.
+    """
+
+    def __init__(
+        self,
+        task: Task,
+        driver: Driver,
+        objectives: Mapping[int, Objective],
+        observe: EvaluationCallback,
+        diagnostics: Collection[str] = (),
+        sites: SiteEvaluator | None = None,
+        share: ShareFunction | None = None,
+    ) -> None:
+        self._task, self._data = task, task.data.with_test_samples_on(task.device)
+        self._driver, self._objectives, self._observe = driver, objectives, observe
+        self._votes = "predictions" in diagnostics and task.data.classes is not None and sites is None
+        self._sites, self._share = sites, share
+
+    def __call__(self, round: int, seconds: float, models: Mapping[int, Tensor], losses: Mapping[int, Tensor]) -> None:
+        """Evaluate the hosted models `(d_i,)` after `round` rounds and `seconds` of training."""
+        began = perf_counter()
+        scores = {node: self._score(node, x) for node, x in models.items()}
+        own = {}
+        for node, found in scores.items():
+            loss = self._data.loss_scale * losses[node].item() if node in losses else math.nan
+            own[node] = [found.loss, found.accuracy, found.metric, loss, seconds, float(self._driver.bytes_sent[node])]
+        # A node with a small model waits for the one with the largest.
+        ratio = self._task.parameter_count / max(len(x) for x in models.values())
+        patience_s = TIMEOUT_FACTOR * ratio * (perf_counter() - began)
+        rows = self._driver.gather(own, patience_s)
+        disagreement = self._measure_disagreement(scores) if self._votes else None
+        further = self._sites.gather(scores, round if round == self._sites.rounds else None) if self._sites else {}
+        if 0 in models:
+            self._observe(self._summarize(round, rows, disagreement).model_copy(update=further))
+        # So that recording is no training time.
+        self._share(patience_s) if self._share else self._driver.gather({node: [0.0] for node in models}, patience_s)
+
+    def _score(self, node: int, x: Tensor) -> Score:
+        module, task = self._objectives[node].deploy(x), self._task.for_node(node)
+        return score_node(module, task, node, replace(self._data, loss=task.data.loss), self._votes)
+
+    def _measure_disagreement(self, scores: Mapping[int, Score]) -> float:
+        """Return the share of test predictions that are not the most frequent one for their sample."""
+        rows = self._driver.gather({node: found.predictions.cpu().double().tolist() for node, found in scores.items()})
+        predictions = torch.tensor(rows)
+        return (predictions != predictions.mode(0).values).double().mean().item()
+
+    def _summarize(self, round: int, rows: list[list[float]], disagreement: float | None) -> Evaluation:
+        test_losses, accuracies, metrics, losses, seconds, sent = zip(*rows, strict=True)
+        has_classes = self._data.classes is not None
+        return Evaluation(
+            round=round,
+            seconds=max(seconds),
+            loss=_average(losses),
+            test_loss=_average(test_losses),
+            accuracy=_average(accuracies),
+            node_accuracy=[*accuracies] if has_classes else None,
+            node_test_loss=[to_finite(value) for value in test_losses],
+            consensus_distance=None,
+            distance_to_optimum=None,
+            bytes_sent=[int(count) for count in sent],
+            accuracy_spread=summarize_accuracies([*accuracies]) if has_classes else None,
+            disagreement=disagreement,
+            metric=_average(metrics),
+            node_metric=None if self._task.metric is None else [to_finite(value) for value in metrics],
+            has_averaged_model=False,
+        )
+
+
+def _average(values: Sequence[float]) -> float | None:
+    return to_finite(sum(values) / len(values))

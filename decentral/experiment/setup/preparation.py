@@ -1,0 +1,346 @@
+"""Preparation of a method to run at one seed, which finds all errors in the experiment."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+
+import torch
+from torch import Tensor
+
+from decentral.algorithms.hub.hub_method import HUB
+from decentral.compression import Space
+from decentral.config import Experiment, OwnCode, Transport
+from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
+from decentral.data.dataset import Data
+from decentral.errors import ConfigError
+from decentral.experiment.local_training.schedule_file import read_schedule_file
+from decentral.experiment.local_training.setup import build_local_optimizer, set_up_local_training
+from decentral.experiment.results.comparison import Evaluation, SeedResult
+from decentral.experiment.results.summary import summarize_run
+from decentral.experiment.setup.fewer_nodes import keep_first_nodes
+from decentral.experiment.setup.participation import adapt_method, add_participation, build_server_graph
+from decentral.experiment.setup.private_setup import select_diagnostics, set_up_privacy
+from decentral.experiment.setup.refusal_search import RefusalSearch
+from decentral.experiment.setup.separate_models import check_models, has_averaged_model
+from decentral.experiment.setup.simulator_setup import build_virtual_time
+from decentral.experiment.setup.sites import check_samples_stay
+from decentral.experiment.setup.stragglers import add_stragglers, build_straggler
+from decentral.experiment.setup.stream_plans import find_plan
+from decentral.experiment.training.loop import TrainingSchedule
+from decentral.experiment.training.objective import flat_parameters
+from decentral.experiment.training.task import Task, build_task
+from decentral.interface.algorithm import Algorithm, RunData
+from decentral.interface.optimizer import TorchOptimizerFactory
+from decentral.interface.peer import Peer
+from decentral.runtime.ddp.ddp_communication import DDPCommunication
+from decentral.runtime.planning.consensus_step import ConsensusSteps
+from decentral.runtime.planning.method_loading import (
+    build_algorithm,
+    check_mixing_weights,
+    is_user_algorithm,
+    report_equal_weighting,
+    warn_of_bias,
+)
+from decentral.runtime.planning.node_plan import MethodKeys, NodePlan, plan_node
+from decentral.runtime.stragglers import Straggler
+from decentral.topology import gallery
+from decentral.topology.auto.request import AUTO
+from decentral.topology.topology import Topology
+
+
+@dataclass(frozen=True, eq=False)
+class PreparedRun:
+    """Method that is ready to run; all errors in its input have been found."""
+
+    experiment: Experiment
+    method: ResolvedMethod
+    task: Task
+    optimizer_factory: TorchOptimizerFactory
+    topology: Topology | None  # of the nodes; None for a centralized method without a server
+    algorithm: Algorithm | None  # None for DDP, which brings its own loop
+    training_schedule: TrainingSchedule
+    original_topology: Topology | None = None  # the experiment's graph, if it is of groups or D2 uses its (I+W)/2
+    diagnostics: frozenset[str] = frozenset()  # additional measurements of evaluations
+
+    @property
+    def nodes(self) -> int:
+        return self.experiment.nodes
+
+    @property
+    def survives(self) -> bool:
+        """Whether the run goes on when nodes fail."""
+        return self.experiment.transport.survive
+
+    @property
+    def experiment_topology(self) -> Topology | None:
+        """Graph of the experiment, whose vertices are nodes or groups; it is drawn and analyzed."""
+        return None if self.method.algorithm.centralized else self.original_topology or self.topology
+
+    @cached_property
+    def plan(self) -> NodePlan:
+        """What the run's nodes know without data."""
+        keys, seed = _name_keys(self.method), self.task.seed
+        return NodePlan(self.algorithm, self.topology, self.nodes, keys, seed, self.survives, self.original_topology)
+
+    @cached_property
+    def training_task(self) -> Task:
+        """Task as nodes train on it: if a hub computes nothing, the other nodes have its samples too."""
+        return self.task.without_node(HUB) if self.algorithm and self.algorithm.has_idle_hub else self.task
+
+    @property
+    def is_asynchronous(self) -> bool:
+        """Whether nodes step at their own pace."""
+        return self.plan.is_asynchronous
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether the run lasts for a time, and not for a number of rounds."""
+        return self.is_asynchronous and self.training_schedule.duration_s is not None
+
+    @property
+    def label(self) -> str:
+        return self.method.label
+
+    @property
+    def is_ddp(self) -> bool:
+        """Whether torch's DDP averages the gradients, in place of an algorithm's messages."""
+        return self.algorithm is None
+
+    @property
+    def run_name(self) -> str:
+        """Name of the run among those of other methods and seeds."""
+        return f"{self.label} seed {self.task.seed}"
+
+    def report_rounds(self, on_round: Callable[[int], None]) -> "PreparedRun":
+        """Return the run, with `on_round` called first before each round, with the number of completed ones."""
+
+        def begin(round: int) -> None:
+            on_round(round)
+            self.training_schedule.on_round(round)
+
+        return replace(self, training_schedule=replace(self.training_schedule, on_round=begin))
+
+    def with_optimizer(self, local: TorchOptimizerFactory) -> "PreparedRun":
+        """Return the run with the same optimizer at other learning rates."""
+        algorithm = self.algorithm
+        if algorithm is not None and isinstance(algorithm.local, TorchOptimizerFactory):
+            algorithm = replace(algorithm, local=replace(algorithm.local, lr_factor=local.lr_factor))
+        return replace(self, optimizer_factory=local, algorithm=algorithm)
+
+    @property
+    def consensus_step(self) -> float | None:
+        """Consensus step gamma, given or found; None if the method has none."""
+        return getattr(self.algorithm, "consensus_step", None)
+
+    @property
+    def steps_per_round(self) -> int | None:
+        """Steps of all nodes in a round; None for DDP."""
+        if self.topology is not None and self.topology.participation is not None:
+            return max(1, round(self.topology.participation.mean_count))
+        return None if self.algorithm is None else self.algorithm.steps_per_round(self.nodes)
+
+    def summarize(self, folder: str, rows: Sequence[Evaluation], failure: object = None) -> SeedResult:
+        """Summarize the run by its evaluations; `folder` is its own, relative to that of the comparison."""
+        target, metric, reason = self.experiment.target, self.experiment.metric, str(failure) if failure else None
+        is_merged = self.experiment.target_model == "merged"
+        return summarize_run(self.task.seed, folder, rows, target, reason, self.steps_per_round, metric, is_merged)
+
+    def build_straggler(self, node: int) -> Straggler | None:
+        """Build the straggler that slows down a real process's node; None if the node is not slowed down."""
+        return build_straggler(self.experiment, node, self.task.seed)
+
+    def build_peer(self, node: int) -> Peer:
+        """Build the peer through which the algorithm accesses a node's data and neighbors."""
+        return self.plan.build_peer(node, self.task.for_node(node).layout, self.training_task.relative_samples(node))
+
+    def build_ddp_communication(self) -> DDPCommunication:
+        """Build what the options of `ddp` describe."""
+        return DDPCommunication(self.method.algorithm, self.task.layout, self.task.dtype, self.nodes)
+
+    def meta_vector(self, node: int | None = None) -> Tensor:
+        """Return a flat vector `(d,)` on the device `meta`, which stores no numbers: a node's, or the largest."""
+        task = self.task if node is None else self.task.for_node(node)
+        return torch.empty(task.parameter_count, dtype=task.dtype, device="meta")
+
+    @property
+    def busiest_node(self) -> int:
+        """Node with the most neighbors."""
+        topology = self.topology
+        return max(range(self.nodes), key=lambda node: len(topology.neighbors(node))) if topology else 0
+
+    @property
+    def busiest_nodes(self) -> list[int]:
+        """For each distinct model, the node with the most neighbors."""
+        topology, groups = self.topology, [group.nodes for group in self.task.groups] or [(self.busiest_node,)]
+        return [max(nodes, key=lambda node: len(topology.neighbors(node)) if topology else 0) for nodes in groups]
+
+
+def prepare(
+    experiment: Experiment,
+    method: ResolvedMethod,
+    seed: int,
+    shared: Task | None = None,
+    steps: ConsensusSteps | None = None,
+    data: Data | None = None,
+) -> PreparedRun:
+    """Build the task, the graph, the local optimizer and the algorithm of a method.
+
+    Args:
+        shared: task of an earlier method at the same seed.
+        steps: consensus steps of this job, so that each is searched for once.
+        data: local data as this process has it; by default all samples are loaded.
+
+    Raises:
+        ConfigError: an error in the experiment, its files or the user's code.
+        MissingEnvironmentError: a package is missing.
+    """
+    if method.nodes is not None:
+        shared = shared if shared and len(shared.shards) == method.nodes else None
+    experiment, method, local, plan = _plan_without_data(experiment, method, seed)
+    algorithm, topology = plan.algorithm, plan.topology
+    schedule = TrainingSchedule(
+        experiment.rounds, experiment.evaluate_every, experiment.duration_s, experiment.evaluate_every_s
+    )
+    shared = shared or build_task(experiment, seed, data=data)
+    shared, algorithm = set_up_local_training(shared, algorithm, local, method, experiment)
+    diagnostics = select_diagnostics(algorithm, experiment)
+    space = Space(shared.parameter_count, shared.dtype, shared.layout)
+    algorithm = _bind_to_task(algorithm, shared, experiment, method, diagnostics)
+    algorithm = (steps or ConsensusSteps()).resolve(algorithm, plan.mixed_graph, space)
+    if (clock := add_stragglers(experiment)) is not None:
+        build_virtual_time(clock, experiment.nodes, seed, experiment.folder)
+    original = plan.original_topology
+    prepared = PreparedRun(experiment, method, shared, local, topology, algorithm, schedule, original, diagnostics)
+    _check_stragglers_and_parameters(prepared)
+    return prepared
+
+
+def _bind_to_task(
+    algorithm: Algorithm | None, task: Task, experiment: Experiment, method: ResolvedMethod, diagnostics: frozenset[str]
+) -> Algorithm | None:
+    """Return the algorithm with what its family must know of the nodes' samples and models."""
+    is_split = task.data.shards is not None and task.data.stream is None
+    warn_of_bias(algorithm, experiment, is_split, method.algorithm.name)
+    check_models(algorithm, task, experiment, method)
+    check_samples_stay(algorithm, task, method)
+    if has_averaged_model(algorithm, task):
+        report_equal_weighting(algorithm, [len(shard) for shard in task.shards])
+    if algorithm is None:
+        return None
+    targets, groups = task.data.train_targets, tuple(group.nodes for group in task.groups)
+    shape = None if task.unlabeled is None else (len(task.unlabeled), *targets.shape[1:], task.data.outputs)
+    samples, groups = tuple(map(len, task.shards)), groups or (tuple(range(experiment.nodes)),)
+    try:
+        data = RunData(samples, task.data.classes, shape, groups, experiment.rounds, diagnostics)
+        algorithm = algorithm.for_data(data, method.algorithm.name)
+    except ConfigError as error:
+        raise ConfigError(str(error), error.at or method.algorithm.path) from error
+    return set_up_privacy(algorithm, method, experiment, task)
+
+
+def _check_stragglers_and_parameters(prepared: PreparedRun) -> None:
+    """Check what needs the complete run: the stragglers, and whether options suit the model."""
+    prepared.build_straggler(0)
+    if prepared.algorithm is None:
+        return
+    if is_user_algorithm(prepared.algorithm):  # which may need numbers, so that a meta tensor does not suffice
+        is_chosen = bool(prepared.method.optimizer.model_fields_set)
+        is_chosen |= prepared.task.sparsity is not None and prepared.task.sparsity.changes_updates
+        x, samples = flat_parameters(prepared.task.initial_model), prepared.training_task.relative_samples
+        prepared.plan.try_method(x, prepared.task.layout, is_chosen, samples)
+    else:
+        prepared.algorithm.init(prepared.meta_vector(0), prepared.build_peer(0))
+
+
+def _plan_without_data(
+    experiment: Experiment, method: ResolvedMethod, seed: int
+) -> tuple[Experiment, ResolvedMethod, TorchOptimizerFactory, NodePlan]:
+    """Return the experiment on the method's nodes, the method with its schedule read, its optimizer and its plan."""
+    if method.nodes is not None:
+        experiment = keep_first_nodes(experiment, method.nodes)
+    method = read_schedule_file(method, experiment.folder)
+    local = build_local_optimizer(method, experiment)
+    return experiment, method, local, _plan_method(experiment, method, local, seed)
+
+
+def _plan_method(experiment: Experiment, method: ResolvedMethod, local: TorchOptimizerFactory, seed: int) -> NodePlan:
+    """Build a method's algorithm and graph, with the experiment's server and participation."""
+    keys, section = _name_keys(method), method.topology
+    algorithm = adapt_method(build_algorithm(method.algorithm, local, experiment.folder), method, experiment)
+
+    def load_graph(vertices: int) -> Topology:
+        plan = find_plan(experiment, section) if section.name == AUTO and vertices == experiment.nodes else None
+        mixes = algorithm is None or algorithm.uses_weights
+        graph = gallery.load(section, vertices, experiment.folder, mixes=mixes, plan=plan)
+        check_mixing_weights(algorithm, section, keys.name)
+        return graph
+
+    def finish_graph(graph: Topology | None) -> Topology | None:
+        if algorithm and algorithm.has_server:
+            graph = build_server_graph(algorithm, keys.name, experiment)
+        return add_participation(graph, algorithm, method, experiment, seed)
+
+    load = None if method.algorithm.centralized or (algorithm and algorithm.has_server) else load_graph
+    nodes, transport = experiment.nodes, experiment.transport
+    return plan_node(
+        algorithm, nodes, transport, keys, load, seed=seed, rounds=experiment.rounds, finish_graph=finish_graph
+    )
+
+
+def _name_keys(method: ResolvedMethod) -> MethodKeys:
+    return MethodKeys(method.algorithm.name, method.algorithm.path, method.optimizer.path, method.topology.path)
+
+
+def prepare_all(
+    experiment: Experiment,
+    candidates: Sequence[ResolvedMethod],
+    seed: int,
+    steps: ConsensusSteps | None = None,
+    data: Data | None = None,
+    check: Callable[[PreparedRun], object] = lambda _: None,
+) -> list[PreparedRun]:
+    """Prepare all methods at one seed, with one task.
+
+    Args:
+        check: raises ConfigError if the command cannot run a prepared method.
+
+    Raises:
+        RefusedMethodsError: with the errors of all methods that are refused.
+    """
+    steps = steps or ConsensusSteps()
+
+    def prepare_checked(method: ResolvedMethod, task: Task | None) -> PreparedRun:
+        run = prepare(experiment, method, seed, task, steps, data)
+        check(run)
+        return run
+
+    runs: list[PreparedRun] = []
+    for index, method in enumerate(candidates):
+        task = runs[0].task if runs else None
+        try:
+            runs.append(prepare_checked(method, task))
+        except ConfigError as error:
+            search = RefusalSearch(
+                plan=partial(_plan_without_data, experiment, seed=seed),
+                build_task=partial(build_task, experiment, seed, data=data),
+                prepare=prepare_checked,
+            )
+            raise search.complete(error, candidates[index:], task) from error
+    return runs
+
+
+def prepare_main_method(
+    experiment: Experiment, steps: ConsensusSteps | None = None, data: Data | None = None
+) -> PreparedRun:
+    """Prepare the experiment's own method at its first seed."""
+    return prepare(experiment, resolve_methods(experiment)[0], experiment.seeds[0], steps=steps, data=data)
+
+
+def check_transport_support(prepared: PreparedRun, transport: Transport) -> None:
+    """Raise ConfigError if a method's nodes cannot use a transport on their device."""
+    prepared.plan.check_transport(transport, prepared.task.device_name)
+
+
+def is_user_method(method: ResolvedMethod) -> bool:
+    """Whether a method is the user's own code, with or without consensus control or robust aggregation."""
+    return isinstance(method.stepping_algorithm, OwnCode)

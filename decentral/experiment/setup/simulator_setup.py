@@ -1,0 +1,147 @@
+"""Simulator of an experiment: in rounds only, or with the virtual time of its `clock:` section."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import permutations
+from math import inf
+from pathlib import Path
+from zlib import crc32
+
+from decentral import config
+from decentral.config.link_matrices import LATENCIES, RATES, Matrix, read_matrix
+from decentral.errors import ConfigError, locate_at
+from decentral.experiment.results.comparison import ClockKind
+from decentral.experiment.setup.gradient_times import (
+    build_intervals,
+    build_time_factors,
+    compute_slowdown,
+    read_gradient_seconds,
+)
+from decentral.runtime.simulator import EventLog, Outages, RecordedRun, SimulatedLink, Slowdowns, VirtualTime
+from decentral.runtime.simulator.lines import SimulatedLine
+from decentral.seeding import build_generator
+
+EVENT_LOG_FILE = "events.jsonl"
+"""Name of the event log in a run folder."""
+
+
+def clock_kind(experiment: config.Experiment) -> ClockKind:
+    """Return the kind of clock of a simulated run."""
+    return "none" if experiment.clock is None else "virtual"
+
+
+def build_virtual_time(
+    section: config.Clock, nodes: int, seed: int = 0, folder: Path = Path(), log: EventLog | None = None
+) -> VirtualTime:
+    """Build the virtual time of one run.
+
+    Args:
+        folder: folder in which relative paths start; the current one by default.
+
+    Raises:
+        ConfigError: a setting does not fit the number of nodes, or a file cannot be read or is of another run.
+    """
+    slowdowns: dict[int, list[Slowdowns]] = {}
+    for index, each in enumerate(section.stragglers):
+        at = each.path or (*section.path, "stragglers", index)
+        intervals = build_intervals(each, nodes, seed, at)
+        slowdowns.setdefault(each.node, []).append(Slowdowns(intervals, compute_slowdown(each, at)))
+    outages: dict[int, list[Outages]] = {}
+    for index, crash in enumerate(section.crashes):
+        intervals = build_intervals(crash, nodes, seed, (*section.path, "crashes", index))
+        outages.setdefault(crash.node, []).append(Outages(intervals, crash.rejoin))
+    matrices = read_link_matrices(section, nodes, folder)
+    line_bit_s = section.node_rate_bit_s or inf
+    lines_bytes_s = [(row[node] or line_bit_s) / 8 for node, row in enumerate(matrices.get("rates", ()))]
+    return VirtualTime(
+        read_gradient_seconds(section, nodes),
+        _build_links(section, nodes, matrices),
+        factors=build_time_factors(section, nodes, seed, folder),
+        slowdowns=slowdowns,
+        outages=outages,
+        loss_generator=lambda i, j: build_generator(seed, i, f"losses to {j}"),
+        node_bytes_s=line_bit_s / 8,
+        lines={node: (SimulatedLine(rate), SimulatedLine(rate)) for node, rate in enumerate(lines_bytes_s)},
+        fastest_all_reduce=section.all_reduce == "fastest",
+        log=log,
+        recorded=_read_replay_log(section, nodes, folder),
+    )
+
+
+def read_link_matrices(section: config.Clock | None, nodes: int, folder: Path) -> dict[str, Matrix]:
+    """Read those of the matrices `rates` and `latencies` that a clock has.
+
+    Raises:
+        ConfigError: one is invalid, or not of so many nodes.
+    """
+    matrices = {}
+    for key, quantity in (("rates", RATES), ("latencies", LATENCIES)):
+        if section is not None and (source := getattr(section, key)) is not None:
+            with locate_at((*section.path, key)):
+                matrices[key] = read_matrix(source, quantity, nodes, folder)
+    return matrices
+
+
+def fingerprint_link_matrices(experiment: config.Experiment) -> dict[str, int]:
+    """Return a checksum of the values of each of the clock's matrices."""
+    matrices = read_link_matrices(experiment.clock, experiment.nodes, experiment.folder)
+    return {key: crc32(repr(matrix).encode()) for key, matrix in matrices.items()}
+
+
+def _build_links(section: config.Clock, nodes: int, matrices: dict[str, Matrix]) -> Callable[[int, int], SimulatedLink]:
+    """Return the link by sender and receiver: that of `links`, or else of the matrices, or else the common one."""
+    links = {}
+    for i, j in permutations(range(nodes), 2) if matrices else ():
+        rate, latency = (matrices[key][i][j] if key in matrices else None for key in ("rates", "latencies"))
+        latency = section.latency_s if latency is None else latency
+        links[i, j] = _build_link(section, latency, rate or section.rate_bit_s, section.loss)
+    for index, link in enumerate(section.links):
+        low, high = sorted(link.between)
+        if not 0 <= low < high < nodes:
+            raise ConfigError(
+                f"found a link between {low} and {high}; required: two of the nodes 0 to {nodes - 1}",
+                (*section.path, "links", index, "between"),
+            )
+        loss = section.loss if link.loss is None else link.loss
+        links[low, high] = links[high, low] = _build_link(section, link.latency_s, link.rate_bit_s, loss)
+    rest = _build_link(section, section.latency_s, section.rate_bit_s, section.loss)
+    return lambda sender, receiver: links.get((sender, receiver), rest)
+
+
+def _build_link(section: config.Clock, latency_s: float, rate_bit_s: float | None, loss: float) -> SimulatedLink:
+    if loss and section.retransmit_s <= 2 * latency_s:
+        raise ConfigError(
+            f"found {section.retransmit_s:g} s; required: more than {2 * latency_s:g} s, the latency there and back",
+            (*section.path, "retransmit_s"),
+        )
+    rate = {} if rate_bit_s is None else {"bytes_s": rate_bit_s / 8}
+    return SimulatedLink(latency_s, **rate, loss=loss, retransmit_s=section.retransmit_s)
+
+
+def _read_replay_log(section: config.Clock, nodes: int, folder: Path) -> RecordedRun | None:
+    if section.replay is None:
+        return None
+    at = (*section.path, "replay")
+    if given := sorted(section.model_fields_set - {"replay", "log", "starving"}):
+        raise ConfigError(f"a log has all times; leave {', '.join(given)} out", at)
+    with locate_at(at):
+        found = RecordedRun.read(folder / section.replay)
+    if found.nodes != nodes:
+        raise ConfigError(f"{section.replay} is of {found.nodes} nodes; the experiment has {nodes}", at)
+    return found
+
+
+@contextmanager
+def open_event_log(
+    clock: config.Clock | None, folder: Path | None, nodes: int, *, resumed: bool = False
+) -> Iterator[EventLog | None]:
+    """Open the event log in a run folder, if the clock asks for one; with `resumed`, continue that of a resumed run."""
+    if clock is None or not clock.log or folder is None:
+        yield None
+        return
+    resumed = resumed and (folder / EVENT_LOG_FILE).exists()
+    with (folder / EVENT_LOG_FILE).open("r+" if resumed else "w", encoding="utf-8") as file:
+        log = EventLog(file)
+        if not resumed:
+            log.write_start(nodes)
+        yield log

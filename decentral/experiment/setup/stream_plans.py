@@ -1,0 +1,76 @@
+"""The plans of an experiment's methods with `topology: auto`, which the experiment carries once they are made."""
+
+from collections.abc import Sequence
+from functools import partial
+from itertools import product
+from math import inf
+from pathlib import Path
+
+from decentral import config
+from decentral.config import Experiment
+from decentral.config.networks import LinkTable
+from decentral.config.resolved_methods import ResolvedMethod
+from decentral.errors import locate_at
+from decentral.experiment.setup.simulator_setup import build_virtual_time
+from decentral.runtime.launch.world import World
+from decentral.runtime.planning.stream_plans import agree_on_plan, log_plan
+from decentral.topology import gallery
+from decentral.topology.auto.plan import PLAN_FILE, Plan
+from decentral.topology.auto.planner import Links
+from decentral.topology.auto.request import AUTO, convert_table
+
+
+def add_plans(experiment: Experiment, methods: Sequence[ResolvedMethod], world: World | None = None) -> Experiment:
+    """Return the experiment with the plans of some methods; all ranks of a world call this together.
+
+    Raises:
+        ConfigError: an option or a file is invalid, or the links do not connect all nodes.
+    """
+    sections = [each.topology for each in methods if each.topology.name == AUTO and not each.algorithm.centralized]
+    for number, section in enumerate({section.model_dump_json(): section for section in sections}.values()):
+        request = gallery.read_request(section, experiment.nodes, experiment.folder)
+        if world is None:
+            request.keep(plan := find_plan(experiment, section, is_simulated=True))
+            log_plan(plan)
+        else:
+            plan = agree_on_plan(world, f"plan/{number}", request, experiment._plans.get(section.model_dump_json()))
+        experiment = _add(experiment, section, plan)
+    return experiment
+
+
+def keep_plan(experiment: Experiment, run: Path | None) -> Experiment:
+    """Return the experiment with the plan of the run that it continues, unless that had other nodes."""
+    if run is None or experiment.topology.name != AUTO or not (run / PLAN_FILE).exists():
+        return experiment
+    plan = Plan.read(run / PLAN_FILE)
+    return _add(experiment, experiment.topology, plan) if plan.nodes == experiment.nodes else experiment
+
+
+def _add(experiment: Experiment, section: config.Topology, plan: Plan) -> Experiment:
+    copy = experiment.model_copy()
+    copy._plans = experiment._plans | {section.model_dump_json(): plan}
+    return copy
+
+
+def find_plan(experiment: Experiment, section: config.Topology, is_simulated: bool = False) -> Plan:
+    """Return the plan that the experiment carries for a section of `auto`, or else the one that needs no probes."""
+    plan: Plan | None = experiment._plans.get(section.model_dump_json())
+    if plan is not None:
+        return plan
+    request = gallery.read_request(section, experiment.nodes, experiment.folder)
+    with locate_at(section.path):
+        return request.read_kept() or request.plan(partial(_assume_links, experiment, is_simulated))
+
+
+def _assume_links(experiment: Experiment, is_simulated: bool) -> Links:
+    count, emulated = experiment.nodes, experiment.transport.emulate
+    if emulated is not None and not is_simulated:
+        return convert_table(emulated.read(count, experiment.folder), "emulated links")
+    if experiment.clock is None:
+        return Links.of_equal_rates(count)
+    time = build_virtual_time(experiment.clock, count, folder=experiment.folder)
+    table = LinkTable([[inf] * count for _ in range(count)], [[0.0] * count for _ in range(count)])
+    for i, j in product(range(count), repeat=2):
+        link, line_bytes_s = time.link(i, j), time.lines[i][0].bytes_s if time.lines else time.node_bytes_s
+        table.rates[i][j], table.latencies[i][j] = 8 * (line_bytes_s if i == j else link.bytes_s), link.latency_s
+    return convert_table(table, "the clock's links")

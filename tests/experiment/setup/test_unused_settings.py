@@ -1,0 +1,53 @@
+"""A setting that changes nothing in a run is told once; those that other verbs of the same file read are not."""
+
+import warnings
+from pathlib import Path
+
+import pytest
+
+from decentral.config.loading import load_experiment
+from decentral.experiment.setup.unused_settings import warn_unused_settings
+from tests.cli.conftest import SMALL
+
+
+def notices(folder: Path, overrides: list[str], *, simulated: bool, compared: bool = False) -> list[str]:
+    file = folder / "small.yaml"
+    file.write_text(SMALL)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        warn_unused_settings(load_experiment(file, overrides).experiment, simulated=simulated, compared=compared)
+    return [str(one.message) for one in caught]
+
+
+CHECKPOINTS = "checkpoint={every: 5}"
+STRAGGLERS = "stragglers=[{node: 1, slowdown: 3}]"
+
+
+@pytest.mark.parametrize(
+    ("overrides", "verb", "told"),
+    [
+        ([CHECKPOINTS], "speedup", "speedup writes no checkpoints: checkpoint.every is for train and simulate"),
+        (["checkpoint={keep: 5, interval_s: null}"], "train", "checkpoint.keep alone asks for no checkpoints"),
+        (["transport={restarts: 3}"], "train", "transport.restarts changes nothing without transport.survive"),
+        ([STRAGGLERS], "simulate", "stragglers change nothing in simulated runs without `clock:`"),
+        (["transport={name: shared-memory, interface: eth0}"], "train", "transport.interface changes nothing"),
+        (["seeds=[7, 8, 9]"], "simulate", "this runs one method at seed 7; `decentral speedup` runs seeds 8, 9 too"),
+        (["compare=[{topology: torus}]"], "train", "`decentral speedup` runs the methods in compare too"),
+        (
+            ["algorithm=fedavg", "topology.weights=uniform"],
+            "train",
+            "topology: ring changes nothing: with fedavg, nodes share one model, without a graph",
+        ),
+        (["baselines=[{algorithm: ddp, topology: star}]"], "speedup", "baselines.0.topology: star changes nothing"),
+    ],
+)
+def test_what_changes_nothing(tmp_path: Path, overrides: list[str], verb: str, told: str) -> None:
+    (found,) = notices(tmp_path, overrides, simulated=verb == "simulate", compared=verb == "speedup")
+    assert told in found
+
+
+@pytest.mark.parametrize("simulated", [True, False])
+def test_no_notice_of_what_is_used(tmp_path: Path, simulated: bool) -> None:
+    ordinary = [CHECKPOINTS, STRAGGLERS, "clock={gradient_s: 0.1}", "transport={name: gloo, interface: lo}"]
+    assert notices(tmp_path, ordinary, simulated=simulated) == []
+    assert notices(tmp_path, ["algorithm=fedavg"], simulated=simulated) == []  # topology is a required key
