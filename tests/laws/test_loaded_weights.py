@@ -89,10 +89,21 @@ def test_loaded_weights_hold_and_are_a_new_start(name: str) -> None:
             diverge_and_go_back(loop, train)
             check_that_training_recovers(loop, name)
         diverge_and_go_back(loop, train)
-        session.unwrap(loop.model, average=False)  # as `decentral.shutdown` ends a model
-        assert torch.equal(loop.weights, GOOD)
+        session.unwrap(loop.model)
+        torch.testing.assert_close(loop.weights, GOOD)
 
     run_on_ranks(work)
+
+
+@pytest.mark.parametrize("name", [name for name in CASES if is_asynchronous(name)])  # others have nothing in flight
+def test_loaded_weights_outlast_the_end_of_the_job(name: str) -> None:
+    def work(session: Session) -> Loop:
+        loop = Loop.start(session, CASES[name], -3.0)
+        (train_in_own_loop if has_own_loop(name) else take_steps)(loop, 5)
+        load(loop, GOOD)
+        return loop
+
+    assert all(torch.equal(loop.weights, GOOD) for loop in run_on_ranks(work))
 
 
 ASYNCHRONOUS_GOSSIP = [name for name in CASES if is_asynchronous(name) and has_own_loop(name)]
