@@ -19,9 +19,9 @@ test: $(VENV)/installed
 collect: $(VENV)/installed
 	$(BIN)/pytest --collect-only > /dev/null || true
 
-# Slower tests, and combinations of parameters, that `make test` leaves out.
+# Slower tests, and combinations of parameters, that `make test` leaves out; all, or those in FOLDER.
 test-long: $(VENV)/installed
-	$(BIN)/pytest -n 2 --dist worksteal -m long
+	$(BIN)/pytest -n 2 --dist worksteal -m long $(FOLDER)
 
 # Before a release, after `make test`: all extras, the long tests, and a new user's start under conda's Python.
 RELEASE := .venv-release
