@@ -68,6 +68,6 @@ def __dir__() -> list[str]:
 
 moved_modules.install()
 
-# Here, since a script may call torch's `init_process_group` before `decentral.init`. See `launch.detection`.
+# Here, since a script may call torch's `init_process_group` before `decentral.init`. See `detection.py`.
 if "DECENTRAL_RETURNS" in environ and "DECENTRAL_SUPERVISED_SCRIPT" in environ:
     import_module("decentral.runtime.launch.groups.default_group").prepare_return()
