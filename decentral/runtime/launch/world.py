@@ -229,7 +229,9 @@ class World:
         try:
             return str(self.store.get(key).decode())
         except RuntimeError as error:
-            raise LostNeighborError(f"node {self.rank} waited for node 0's {key!r} until the timeout") from error
+            raise LostNeighborError(
+                f"node {self.rank} waited for node 0's {key!r} until the timeout, or until that node ended"
+            ) from error
 
     def broadcast_first_text(self, key: str, value: str) -> str:
         """Return on all ranks the first text that is not empty, in order of ranks, once every rank has sent its own.
