@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from functools import partial
 from traceback import format_exception
 from typing import Any, TypeVar
@@ -30,6 +31,7 @@ def on_ranks(
 ) -> list[T]:
     """`work(world)` on each of `nodes` ranks at once, linked by one of WIRES; their results in order of ranks."""
     store = HashStore()
+    store.set_timeout(timedelta(seconds=max(timeout_s, 60)))  # or the test would time out, and hide a rank's error
     name = "nccl" if wire == "colored" else wire
     transport = Transport(name=name, timeout_s=timeout_s, connect_timeout_s=timeout_s, survive=survive)
     device = create_gloo_device(None, one_machine=True)
