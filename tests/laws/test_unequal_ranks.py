@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR
 from decentral.errors import ConfigError
 from decentral.integrations.loop import wrapped_model
 from decentral.integrations.loop.session import Session
+from decentral.integrations.loop.state import start_agreement
 from tests.laws.wrapped_cases import CASES, NODES, has_own_loop, is_asynchronous, run_on_ranks
 from tests.wrapping.every_method import Loop
 from tests.wrapping.state.test_saved_state import write_and_read
@@ -29,8 +30,10 @@ pytestmark = pytest.mark.filterwarnings(
 
 
 @pytest.mark.parametrize("name", ASYNCHRONOUS_GOSSIP)
-def test_a_rank_saves_alone_and_the_job_resumes_from_such_states(name: str) -> None:
+def test_a_rank_saves_alone_and_the_job_resumes_from_such_states(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each rank saves while the later ones have yet to train, so that its messages are in flight."""
+    monkeypatch.setattr(start_agreement, "STANDSTILL_S", 0.02)
+    monkeypatch.setattr(start_agreement, "LOOK_S", 0.01)
     has_saved = [Event() for _ in range(NODES)]
 
     def work(session: Session) -> torch.Tensor:

@@ -296,9 +296,9 @@ def agree_on_batch_size(optimizer: Optimizer, size: int) -> int:
 def state_dict(optimizer: Optimizer) -> dict[str, Any]:
     """Return the algorithm's state that is neither in `model.state_dict()` nor in `optimizer.state_dict()`.
 
-    To resume a run, every rank saves all three of its own. A rank may call this function alone: it waits for no other,
-    and leaves out messages that are in flight. Only with `max_delay` or a hub must all ranks call it together, unless
-    they have just completed a loop of `optimizer.steps`.
+    To resume a run, every rank saves all three of its own. A rank may also call this function alone. With an
+    asynchronous method it then waits a few seconds for the others once, and leaves out messages that are in flight.
+    Only with `max_delay` or a hub must all ranks call it together, unless they have just completed `optimizer.steps`.
 
     Raises:
         ConfigError: the optimizer is not wrapped, or a round is under way: from a forward pass in training to `step()`.

@@ -35,6 +35,7 @@ from decentral.integrations.loop.state.load_detection import LoadDetector
 from decentral.integrations.loop.state.load_within_round import LoadWithinRound
 from decentral.integrations.loop.state.new_start import NewStart
 from decentral.integrations.loop.state.saved_state import StateSaver
+from decentral.integrations.loop.state.start_agreement import AsynchronousBallots
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.rounds import RoundRunner
 from decentral.nn.weight_matching import WeightMatching
@@ -74,6 +75,7 @@ class WrappedModel:
     _handles: list[ModuleHooks | RemovableHandle] = field(default_factory=list)
     join_count: int = 0  # number of calls of `decentral.finish_steps`
     _was_optimizer_read: bool = False
+    _has_saved_alone: bool = False  # the last time
     _loaded: set[str] = field(default_factory=set)  # "optimizer" and "algorithm", if loaded since the last round
 
     def __post_init__(self) -> None:
@@ -95,6 +97,7 @@ class WrappedModel:
             rounds.observer = LoadWithinRound(self.model, rounds)
             self._loads = rounds.observer.loads
         self.saver = StateSaver(self.world, self.model, rounds, self.plan, self._new_start)
+        self._save_ballots = AsynchronousBallots(self.world, self.counts, self.run_number, "save")
         self._handles = [
             *(ModuleHooks(owner, self._on_forward, self._on_save, self.see_load) for owner in self.model.owners),
             inner.register_state_dict_post_hook(partial(add_algorithm_state, self)),
@@ -209,15 +212,23 @@ class WrappedModel:
 
     def state_dict(self) -> dict[str, Any]:
         """See `decentral.state_dict`."""
-        node = self.rounds.node
-        if node.is_in_segment and node.algorithm.never_waits and node.algorithm.survives:  # so it needs no other rank
-            self.optimizer.loop.check_outside("decentral.state_dict")
+        self.optimizer.loop.check_outside("decentral.state_dict")
+        if self._saves_alone():
             self.rounds.pause()
         else:
             self._drain("decentral.state_dict")
             self.optimizer.loop.finish_left_loop()
         job_step = {"job_step": self.optimizer.loop.job_step} if self.rounds.is_asynchronous else {}
         return self.saver.save() | job_step
+
+    def _saves_alone(self) -> bool:
+        """Return whether to save within a segment, since the other ranks do not come to end it."""
+        node = self.rounds.node
+        if not (node.is_in_segment and node.algorithm.never_waits and node.algorithm.survives):
+            return False
+        voters = self._save_ballots.vote(self.rounds.step_count, is_patient=not self._has_saved_alone)
+        self._has_saved_alone = voters is None
+        return self._has_saved_alone
 
     def _drain(self, action: str) -> None:
         """End a segment that is under way; say so if the other ranks do not come soon."""

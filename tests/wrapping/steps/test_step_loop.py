@@ -63,7 +63,7 @@ def test_fast_ranks_spend_the_budget_while_one_stands_still(name: str) -> None:
     assert (averages[0] - 1).abs().mean() < 1  # nearer than the start; how much is up to timing
 
 
-@pytest.mark.parametrize("ending", ["average", "finish_steps", "shutdown"])
+@pytest.mark.parametrize("ending", ["average", "state_dict", "finish_steps", "shutdown"])
 def test_nothing_stays_in_flight(ending: str) -> None:
     """Without gradients, pairs keep the sum of all models only if each reply has arrived."""
 
@@ -73,6 +73,8 @@ def test_nothing_stays_in_flight(ending: str) -> None:
         if ending == "average":
             with loop.wrapped.use_average(20.0):
                 assert torch.allclose(loop.weights, torch.ones(()))
+        elif ending == "state_dict":
+            assert loop.wrapped.state_dict()["round"] == 3 + 4 * session.world.rank
         elif ending == "finish_steps":
             join([loop.wrapped], session.counts)
         return loop

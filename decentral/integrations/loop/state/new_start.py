@@ -58,7 +58,7 @@ class NewStart(RoundObserver):
 
     def __post_init__(self) -> None:
         self.loads = LoadDetector(self.model)
-        self._ballots = AsynchronousBallots(self.world, self.counts, self.number)
+        self._ballots = AsynchronousBallots(self.world, self.counts, self.number, "load")
         self._fingerprint = fingerprint(self.model.x)
 
     def has_loaded_weights(self) -> bool:
@@ -172,7 +172,7 @@ class NewStart(RoundObserver):
             self.model.write_weights(weights)
             self.rounds.renew_own_model()
         step = None if self.rounds.is_in_loop else self.rounds.step_count
-        stale_nodes = self._ballots.count_stale_nodes(is_stale, step)
+        stale_nodes = self._ballots.vote(step, says_yes=is_stale)
         if stale_nodes:
             with suppress(ExcludedNodeError):  # the node comes back with a neighbor's model
                 self.rounds.drain()

@@ -1,4 +1,4 @@
-"""How ranks that have loaded weights, or skip a step, find out whether all do, without a message in other steps."""
+"""How ranks that load weights, save, or skip a step find out whether all do, without a message in other steps."""
 
 import json
 from time import monotonic
@@ -13,7 +13,7 @@ from decentral.runtime.transport.survival.liveness import Liveness
 STANDSTILL_S = 4.0
 """Seconds without a step of any other rank, after which a node of an asynchronous method expects no further vote."""
 STEPS_TO_VOTE = 3
-"""Steps that each other node of an asynchronous method may take, on average, until it has loaded its weights too."""
+"""Steps that each other node of an asynchronous method may take, on average, until it votes too."""
 
 
 class Vote(NamedTuple):
@@ -84,41 +84,42 @@ def have_all_come(world: World, counts: StepCounts, number: int, place: str, ste
 
 
 class AsynchronousBallots:
-    """Finds out whether all nodes of an asynchronous method have loaded weights, although their steps differ.
+    """Finds out whether all nodes of an asynchronous method do a thing, such as loading, although their steps differ.
 
     A node votes in the open ballot, and waits for the others. It closes the ballot without them if they train on, or
     if they stand still, as in a collective of the script that waits for this node.
 
     Args:
         number: of the model among those that the job has wrapped.
+        subject: names what the nodes do.
     """
 
-    def __init__(self, world: World, counts: StepCounts, number: int) -> None:
+    def __init__(self, world: World, counts: StepCounts, number: int, subject: str) -> None:
         self._world = world
         self._counts = counts
         self._number = number
-        self._store = world.run_store(number, "ballots")
+        self._store = world.run_store(number, f"ballots/{subject}")
         self._ballot = 0  # all earlier ballots are closed
 
-    def count_stale_nodes(self, is_stale: bool, step: int | None) -> int | None:
-        """Vote, and return how many nodes have a state of other weights; None unless all living nodes have voted.
+    def vote(self, step: int | None, *, says_yes: bool = True, is_patient: bool = True) -> int | None:
+        """Return how many nodes have said yes; None unless all living nodes have voted.
 
         Args:
-            is_stale: whether this node's state is that of other weights than it has loaded.
             step: number of steps that this process has taken; None where the ranks' numbers cannot be compared.
+            is_patient: whether to wait for the others longer than a moment.
         """
         if is_copy(self._world.store):  # which only some of the ranks use
             return None
         while self._is_closed():
             self._ballot += 1
-        self._store.add(f"{self._ballot}/stale", int(is_stale))
+        self._store.add(f"{self._ballot}/yes", int(says_yes))
         if self._store.add(f"{self._ballot}/ranks", 1) >= self._count_living_nodes():
             self._close("all")
-        if not poll(self._is_closed, LOOK_S):
+        if not poll(self._is_closed, LOOK_S) and is_patient:
             self._wait_for_votes(step)
         if self._close("some") != "all":
             return None
-        return self._store.add(f"{self._ballot}/stale", 0)
+        return self._store.add(f"{self._ballot}/yes", 0)
 
     def _is_closed(self) -> bool:
         return self._store.check([f"{self._ballot}/voters"])
