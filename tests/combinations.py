@@ -4,9 +4,17 @@ from collections.abc import Callable, Iterable
 from functools import wraps
 from inspect import signature
 from itertools import product
-from typing import Any
+from typing import Any, Protocol
 
 import pytest
+
+
+class Case(Protocol):
+    """One set of a test's parameters, as pytest keeps it in `item.callspec`."""
+
+    id: str
+    params: dict[str, object]
+    marks: list[pytest.Mark]
 
 
 def for_each(**parameters: Iterable[Any]) -> Callable[[Callable[..., None]], Callable[..., None]]:
@@ -34,42 +42,56 @@ def for_each(**parameters: Iterable[Any]) -> Callable[[Callable[..., None]], Cal
     return decorate
 
 
-def select_diagonal(cases: list[pytest.Function]) -> list[pytest.Function]:
+def select_diagonal(cases: list[Case]) -> list[Case]:
     """Return few cases among which every value of every parameter occurs, each about equally often."""
-    values = {case: {(name, id(value)) for name, value in case.callspec.params.items()} for case in cases}
-    uses = dict.fromkeys(set().union(*values.values()), 0)
+    values = [{(name, id(value)) for name, value in case.params.items()} for case in cases]
+    uses = dict.fromkeys(set().union(*values), 0)
 
-    def rank_case(case: pytest.Function) -> tuple[int, int]:
-        counts = [uses[value] for value in values[case]]
+    def rank_case(number: int) -> tuple[int, int]:
+        counts = [uses[value] for value in values[number]]
         return counts.count(0), -sum(counts)
 
     selected = []
     while 0 in uses.values():
-        selected.append(max(cases, key=rank_case))
-        for value in values[selected[-1]]:
+        best = max(range(len(cases)), key=rank_case)
+        selected.append(cases[best])
+        for value in values[best]:
             uses[value] += 1
     return selected
 
 
-def select_cases(cases: list[pytest.Function], *ids: str, every: int = 1) -> list[pytest.Function]:
-    """Return the cases with these ids, or else every n-th one. An id that no case has selects all, so none is lost."""
-    if not ids:
-        return cases[::every]
-    named = [case for case in cases if case.callspec.id in ids]
-    return named if len(named) == len(ids) else cases
+def select_once_for_each(cases: list[Case], *names: str) -> list[Case]:
+    """Return one case for each value of the named parameters; the other parameters take turns."""
+    groups: dict[tuple[int, ...], list[Case]] = {}
+    for case in cases:
+        groups.setdefault(tuple(id(case.params[name]) for name in names), []).append(case)
+    return [group[number % len(group)] for number, group in enumerate(groups.values())]
 
 
-SELECTORS: dict[str, Callable[..., list[pytest.Function]]] = {"diagonal": select_diagonal, "long_except": select_cases}
+def select_named(cases: list[Case], *ids: str, every: int = 1) -> list[Case]:
+    """Return the cases with these ids, or else every n-th one."""
+    if missing := set(ids) - {case.id for case in cases}:
+        raise ValueError(f"long_except names {sorted(missing)}, but the cases are {[case.id for case in cases]}")
+    return [case for case in cases if case.id in ids] if ids else cases[::every]
 
 
-def mark_long_cases(items: list[pytest.Item]) -> None:
-    """Mark as long the cases that a test's marker `diagonal` or `long_except` does not select."""
-    tests: dict[str, list[pytest.Function]] = {}
-    for item in items:
-        if isinstance(item, pytest.Function) and not item.get_closest_marker("long"):
-            tests.setdefault(item.nodeid.partition("[")[0], []).append(item)
-    for cases in tests.values():
-        for name, select in SELECTORS.items():
-            if marker := cases[0].get_closest_marker(name):
-                for case in set(cases) - set(select(cases, *marker.args, **marker.kwargs)):
-                    case.add_marker(pytest.mark.long)
+SELECTORS: dict[str, Callable[..., list[Case]]] = {
+    "diagonal": select_diagonal,
+    "once_for_each": select_once_for_each,
+    "long_except": select_named,
+}
+
+
+def is_long(case: Case) -> bool:
+    return any(mark.name == "long" for mark in case.marks)
+
+
+def mark_long_cases(test: pytest.Item, cases: list[Case]) -> None:
+    """Mark as long the cases that a test's marker of SELECTORS does not select."""
+    for name, select in SELECTORS.items():
+        if marker := test.get_closest_marker(name):
+            candidates = [case for case in cases if not is_long(case)]
+            selected = set(map(id, select(candidates, *marker.args, **marker.kwargs)))
+            for case in candidates:
+                if id(case) not in selected:
+                    case.marks.append(pytest.mark.long.mark)

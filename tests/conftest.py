@@ -10,7 +10,10 @@ from collections.abc import Generator
 import pytest
 
 from decentral.runtime.launch.launchers.mpi_library import LIBRARY_VARIABLE
-from tests.combinations import mark_long_cases
+from decentral.runtime.transport.media import active_waiting
+from tests.combinations import is_long, mark_long_cases
+
+pytest_plugins = ["tests.forking.plugin"]
 
 LONG_TIMEOUT_S = 900
 """The least for a long test. It only ends a hang: on a slow core beside another test, some need eight minutes."""
@@ -20,8 +23,13 @@ def pytest_configure(config: pytest.Config) -> None:
     # A shell makes its background jobs ignore SIGINT, and the processes that tests interrupt would inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    if config.getoption("markexpr") == "not long":  # long tests pass paths to hosts with a /dev/shm of their own
+    if leaves_out_long_tests(config):  # those of Slurm pass paths to hosts with a /dev/shm of their own
         keep_files_in_memory()
+    active_waiting.ACTIVE_S = 0  # ranks that are threads would spin while they hold the GIL, which the others need
+
+
+def leaves_out_long_tests(config: pytest.Config) -> bool:
+    return config.getoption("markexpr") == "not long"
 
 
 def keep_files_in_memory(folder: str = "/dev/shm") -> None:
@@ -60,6 +68,14 @@ def _own_signal_handlers() -> Generator[None, None, None]:
             signal.signal(number, handler)
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _frozen_objects() -> Generator[None, None, None]:
+    """Keep what a file's tests leave, such as modules, from the searches of the garbage collector in later tests."""
+    yield
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-skips", action="store_true", help="Let a test that is skipped fail.")
 
@@ -72,10 +88,19 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     return report
 
 
-@pytest.hookimpl(tryfirst=True)
+@pytest.hookimpl(wrapper=True)
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> Generator[None, None, None]:
+    """Mark the long cases of a test, and have pytest build them only if they may run."""
+    yield
+    test, cases = metafunc.definition, metafunc._calls  # pytest has no public way to take cases back
+    if cases and not test.get_closest_marker("long"):
+        mark_long_cases(test, cases)
+    if leaves_out_long_tests(metafunc.config):
+        quick = [] if test.get_closest_marker("long") else [case for case in cases if not is_long(case)]
+        cases[:] = quick or cases[:1]  # without any, it would build a test that lacks its parameters
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Runs after the hook of tests/contract, which is registered later, and before `-m` deselects."""
-    mark_long_cases(items)
     for item in items:
         if item.get_closest_marker("long"):
             own = item.get_closest_marker("timeout")

@@ -1,6 +1,7 @@
 """The command line in this process: what it printed where, and its exit code."""
 
 import sys
+import warnings
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from json import loads
@@ -62,7 +63,9 @@ def decentral(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatc
 
     def call(*arguments: str) -> Result:
         monkeypatch.setattr(sys, "argv", ["decentral", *arguments])
-        with pytest.raises(SystemExit) as ended:
+        with pytest.raises(SystemExit) as ended, warnings.catch_warnings():
+            warnings.simplefilter("default", UserWarning)  # the command prints them, so they are part of the result
+            warnings.simplefilter("default", RuntimeWarning)
             run()
         captured = capsys.readouterr()
         return Result(int(ended.value.code or 0), captured.out, captured.err)

@@ -687,6 +687,7 @@ def test_they_say_whether_they_replace_the_optimizer() -> None:
             assert ALGORITHMS[name].replaces_optimizer == (case.optimizers == ("decaying",)), name
 
 
+@pytest.mark.once_for_each("name", "case")
 @pytest.mark.parametrize(
     ("name", "case", "on", "options"),
     [
@@ -709,6 +710,7 @@ def test_it_computes_its_equations(name: str, case: Case, on: str, options: dict
     np.testing.assert_allclose(run.final, expected, rtol=0, atol=1e-10 if case.size == 1 else 1e-12)
 
 
+@pytest.mark.once_for_each("name")
 @with_optimizers()
 @pytest.mark.long_except(every=2)
 def test_no_answer_is_kept_beyond_its_step(name: str, case: Case, local: TorchOptimizerFactory) -> None:
@@ -794,6 +796,7 @@ def run_one(world: World, case: Case, algorithm: Algorithm, dtype: torch.dtype, 
         driver.close()
 
 
+@pytest.mark.once_for_each("name", "case")
 @pytest.mark.parametrize("wire", WIRES)
 @with_optimizers(("momentum", "adamw"), dtype=DTYPES, layout=LAST_LAYOUT)
 @pytest.mark.long_except(every=3)
@@ -808,6 +811,7 @@ def test_real_ranks_give_the_same_bits(
         assert run.bytes_sent == {rank: simulated.bytes_sent[rank]}
 
 
+@pytest.mark.once_for_each("name")
 @pytest.mark.parametrize("on", ["path-4", "star-32"])
 @with_optimizers(["momentum"], dtype=DTYPES)
 @pytest.mark.long_except(every=2)
@@ -833,6 +837,7 @@ def test_bytes_are_known_before_the_run(
     assert len({str(posted) for posted in run.posted if any(posted.values())}) <= case.shapes
 
 
+@pytest.mark.once_for_each("name", "case")
 @with_optimizers(where=lambda case: case.alone, layout=LAYOUTS)
 def test_one_node_alone_is_plain_torch(name: str, case: Case, local: TorchOptimizerFactory, layout: Layout) -> None:
     problem, rounds = Quadratics.draw(1, noisy_rounds=20), 20
@@ -861,6 +866,7 @@ def trained_by_torch(
     return torch.cat([p.detach().reshape(-1) for p in parameters]), kept(optimizer.state_dict()["state"])
 
 
+@pytest.mark.once_for_each("name")
 @pytest.mark.parametrize("lr", [0.05, 1e4], ids=["converging", "diverging"])
 @pytest.mark.parametrize("on", ["ring-8", "tree-31"])
 @every_case_that_moves_the_mean

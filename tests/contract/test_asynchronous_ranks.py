@@ -78,6 +78,7 @@ def gossiped(which: str, starts: Matrix, rounds: int, wire: str) -> list[tuple[T
     return on_ranks(NODES, work, wire=wire)
 
 
+@pytest.mark.once_for_each("which")
 @pytest.mark.parametrize("wire", ["gloo", "shared-memory"])
 @pytest.mark.parametrize("which", CASES)
 def test_a_run_on_links_ends_and_loses_nothing(which: str, wire: str) -> None:

@@ -76,6 +76,7 @@ def test_without_compression_it_is_dsgd(on: str, order: Any, start: Any) -> None
     np.testing.assert_allclose(found.models, expected.models, rtol=0, atol=2e-14)
 
 
+@pytest.mark.once_for_each("compression")
 @pytest.mark.parametrize("gamma", [0.1, 1.0], ids=["small gamma", "large gamma"])
 @pytest.mark.parametrize("on", ["ring-8", "matcha-8"])
 @pytest.mark.parametrize("compression", CONTRACTIVE.values(), ids=CONTRACTIVE)
@@ -124,6 +125,7 @@ def copies(run: Run, node: int) -> Any:
     return state.mixer.copies
 
 
+@pytest.mark.once_for_each("on", "order")
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("order", ["adapt-then-combine", "adapt-while-communicate"])
 @pytest.mark.parametrize("on", CHANGING)

@@ -260,6 +260,7 @@ def controlled_run(world: World, algorithm: Algorithm, topology: Topology, dtype
         driver.close()
 
 
+@pytest.mark.once_for_each("of")
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("of", ["dsgd awc", "qg-dsgdm", "gradient-tracking"])
 def test_real_ranks_give_the_same_bits(of: str, wire: str) -> None:

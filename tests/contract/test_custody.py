@@ -365,6 +365,7 @@ def dying(step: Step, driver: RankDriver, at: int) -> Step:
     return cast(Step, watch())
 
 
+@pytest.mark.once_for_each("at")
 @pytest.mark.parametrize("at", [4, 17])
 @pytest.mark.parametrize("wire", ["gloo", "shared-memory"])
 def test_real_links_that_break_are_survived(wire: str, at: int) -> None:

@@ -52,6 +52,7 @@ def label(value: object) -> str:
     return str(value)
 
 
+@pytest.mark.once_for_each("on", "algorithm")
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize(("on", "algorithm"), [*DESCENDING, *COMPRESSED, *DE_BIASED, *PUSHING, *ADDRESSED], ids=label)
 @pytest.mark.long_except(every=5)

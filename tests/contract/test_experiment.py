@@ -107,6 +107,7 @@ VARIATIONS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.once_for_each("variation")
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("variation", VARIATIONS.values(), ids=VARIATIONS)
 @pytest.mark.long_except(every=4)
@@ -123,6 +124,7 @@ def test_simulation_and_real_ranks_leave_the_same_bits(variation: dict[str, Any]
     assert observed[-1].accuracy > 2 * observed[0].accuracy
 
 
+@pytest.mark.once_for_each("model")
 @pytest.mark.parametrize("wire", ["gloo", "shared-memory"])
 @pytest.mark.parametrize("model", [{"name": "mlp", "hidden": [32]}, {"name": "cnn", "channels": 4}], ids=["mlp", "cnn"])
 def test_all_reduce_agrees_up_to_the_order_of_its_sums(model: dict[str, Any], wire: str, tmp_path: Path) -> None:

@@ -76,6 +76,7 @@ def test_it_computes_its_equations(case: Schedule) -> None:
     np.testing.assert_allclose(run.final, expected, rtol=0, atol=1e-10)
 
 
+@pytest.mark.once_for_each("case")
 @pytest.mark.long_except("all-shared-memory")
 @pytest.mark.parametrize("wire", WIRES)
 @every_schedule

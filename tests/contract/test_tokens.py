@@ -139,6 +139,7 @@ def test_every_token_method_is_tested() -> None:
     assert CASES.keys() == TOKEN_METHODS.keys()
 
 
+@pytest.mark.once_for_each("name", "case")
 @pytest.mark.parametrize(("visits", "rounds"), [(1, 20), (30, 4)])
 @every_case
 def test_it_computes_its_equations(name: str, case: Case, visits: int, rounds: int) -> None:
@@ -356,6 +357,7 @@ EVERYONE += [("token-gossip", {"tokens": 2}), ("mcgd", {"tokens": 4, "meeting": 
 EVERYONE += [("sa-srrw", {"counts_at": "nodes", "visits": 2}), ("token-exchange", {"tokens": 3})]
 
 
+@pytest.mark.once_for_each("name")
 @pytest.mark.parametrize(("name", "settings"), EVERYONE)
 def test_no_answer_is_kept_beyond_its_step(name: str, settings: dict[str, Any]) -> None:
     problem = Quadratics.draw(8, noisy_rounds=9)
@@ -442,6 +444,7 @@ def in_lockstep(algorithm: TokenMethod) -> Run:
     return simulate(algorithm, graph("path-4"), problem.answers(), start(problem), ROUNDS)
 
 
+@pytest.mark.once_for_each("name", "settings")
 @pytest.mark.parametrize("wire", ["gloo", "shared-memory"])
 @pytest.mark.parametrize(("name", "settings"), REAL.values(), ids=REAL)
 def test_real_ranks_give_the_same_bits(name: str, settings: dict[str, Any], wire: str) -> None:

@@ -99,6 +99,7 @@ GROUPED: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.once_for_each("algorithm")
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("algorithm", GROUPED.values(), ids=GROUPED)
 @pytest.mark.long_except(every=2)

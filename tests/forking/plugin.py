@@ -1,0 +1,54 @@
+"""Hooks of pytest that start the fork server, one for all workers, and let tests use it."""
+
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Generator, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from tests.forking.site.sitecustomize import SERVER_VARIABLE
+
+HERE = Path(__file__).parent
+ADDRESS_VARIABLE = "DECENTRAL_TESTS_FORK_ADDRESS"
+"""By which workers learn the server's address; only the chosen tests have it in SERVER_VARIABLE."""
+
+
+@contextmanager
+def run_server() -> Iterator[str]:
+    """Run the server within the context, and yield its address. Its end kills all forked processes."""
+    # Both are read when torch is loaded. The command line sets the second before that.
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
+    with TemporaryDirectory(prefix="decentral-") as folder, ExitStack() as stack:
+        address = os.path.join(folder, "fork-server")
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+            listener.bind(address)
+            listener.listen(socket.SOMAXCONN)
+            command = [sys.executable, "-P", str(HERE / "server.py"), str(listener.fileno())]
+            server = subprocess.Popen(
+                command, env=environment, stdin=subprocess.PIPE, pass_fds=[listener.fileno()], start_new_session=True
+            )
+        stack.callback(server.communicate)
+        yield address
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if sys.platform == "linux" and ADDRESS_VARIABLE not in os.environ:
+        stack = ExitStack()
+        config.add_cleanup(stack.close)
+        os.environ[ADDRESS_VARIABLE] = stack.enter_context(run_server())
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Set the variables by which a Python process becomes a proxy, also for the fixtures of a chosen test."""
+    is_chosen = item.get_closest_marker("processes") and not item.get_closest_marker("unforked")
+    with pytest.MonkeyPatch.context() as patch:
+        if is_chosen and ADDRESS_VARIABLE in os.environ:
+            patch.setenv(SERVER_VARIABLE, os.environ[ADDRESS_VARIABLE])
+            patch.setenv("PYTHONPATH", str(HERE / "site"), prepend=os.pathsep)
+        return (yield)
