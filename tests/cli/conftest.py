@@ -63,10 +63,11 @@ def decentral(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatc
 
     def call(*arguments: str) -> Result:
         monkeypatch.setattr(sys, "argv", ["decentral", *arguments])
-        with pytest.raises(SystemExit) as ended, warnings.catch_warnings():
+        with warnings.catch_warnings():
             warnings.simplefilter("default", UserWarning)  # the command prints them, so they are part of the result
             warnings.simplefilter("default", RuntimeWarning)
-            run()
+            with pytest.raises(SystemExit) as ended:
+                run()
         captured = capsys.readouterr()
         return Result(int(ended.value.code or 0), captured.out, captured.err)
 

@@ -6,7 +6,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,7 +14,8 @@ import torch
 
 from decentral.errors import ConfigError, find_memory_error
 from decentral.experiment.checkpoint.store import CheckpointStore
-from tests.cli.test_processes import alive, children, start, wait_for
+from tests.cli.test_processes import start, wait_for
+from tests.forking.process_tree import list_alive, list_children, wait_until_gone
 
 LONG = ("-s", "nodes=2", "-s", "rounds=1000000", "-s", "evaluate_every=100", "--out", "run")
 
@@ -23,13 +23,14 @@ LONG = ("-s", "nodes=2", "-s", "rounds=1000000", "-s", "evaluate_every=100", "--
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux, which tells a process of its parent's death")
+@pytest.mark.unforked
 def test_ranks_whose_torchrun_is_killed_write_a_checkpoint_and_end(small: Path) -> None:
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "-m", "decentral"]
     process = subprocess.Popen([*torchrun, "train", small.name, *LONG], cwd=small.parent, stderr=subprocess.DEVNULL)
     ranks: list[int] = []
     try:
         wait_for(small.parent / "run" / "metrics.jsonl", 2, [process])
-        ranks = children(process.pid)
+        ranks = list_children(process.pid)
         assert len(ranks) == 2
         process.kill()
         process.wait()
@@ -43,6 +44,7 @@ def test_ranks_whose_torchrun_is_killed_write_a_checkpoint_and_end(small: Path) 
 
 @pytest.mark.long
 @pytest.mark.processes
+@pytest.mark.unforked
 def test_ctrl_c_ends_the_ranks_of_torchrun_without_an_abort(small: Path) -> None:
     """A terminal signals all processes at once; torchrun reports how each rank ended."""
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "-m", "decentral"]
@@ -55,10 +57,10 @@ def test_ctrl_c_ends_the_ranks_of_torchrun_without_an_abort(small: Path) -> None
     )
     try:
         wait_for(small.parent / "run" / "metrics.jsonl", 2, [process])
-        ranks = children(process.pid)
+        ranks = list_children(process.pid)
         os.killpg(process.pid, signal.SIGINT)
         _, err = process.communicate(timeout=60)
-        assert alive(ranks) == []
+        assert list_alive(ranks) == []
         assert "decentral: interrupted" in err, err
         assert "SIGABRT" not in err
         assert "terminate called" not in err
@@ -66,13 +68,6 @@ def test_ctrl_c_ends_the_ranks_of_torchrun_without_an_abort(small: Path) -> None
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.communicate()
-
-
-def wait_until_gone(pids: list[int]) -> None:
-    end = time.monotonic() + 60
-    while alive(pids):
-        assert time.monotonic() < end
-        time.sleep(0.1)
 
 
 @pytest.mark.long
@@ -94,6 +89,7 @@ def test_a_deleted_run_folder_is_named(small: Path) -> None:
 @pytest.mark.processes
 @pytest.mark.skipif(torch.version.cuda is not None, reason="torch for GPUs does not even load within the limit")
 @pytest.mark.long
+@pytest.mark.unforked
 def test_too_little_memory_is_one_line(small: Path) -> None:
     limit = 1_100_000_000
     done = subprocess.run(

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import Command
-from tests.cli.test_processes import alive, wait_for
+from tests.cli.test_processes import wait_for
+from tests.forking.process_tree import list_alive, wait_until_gone
 from tests.mpirun import command, environment, mpirun
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
@@ -19,9 +20,7 @@ def models(folder: Path) -> list[bytes]:
     return [path.read_bytes() for path in sorted((folder / "models").iterdir())]
 
 
-@pytest.mark.parametrize(
-    "transport", ["auto", pytest.param("mpi", marks=pytest.mark.long), pytest.param("gloo", marks=pytest.mark.long)]
-)
+@pytest.mark.parametrize("transport", [pytest.param("auto", marks=pytest.mark.unforked), "mpi", "gloo"])
 def test_mpirun_leaves_the_models_of_the_simulator(small: Path, decentral: Command, transport: str) -> None:
     train = ("-m", "decentral", "train", small.name, "-s", "nodes=2", "-s", f"transport.name={transport}")
     ended = mpirun(2, small.parent, *train, "--out", "real")
@@ -99,12 +98,9 @@ def test_who_loses_a_rank_of_mpirun_says_so_and_ends(small: Path, transport: str
         assert job.returncode == 4, (out, err)
         assert "lost node 2 in round " in err
         assert "Traceback" not in err
-        end = time.monotonic() + 20  # mpirun has gone, and its daemon ends whoever is left
-        while alive(ranks) and time.monotonic() < end:
-            time.sleep(0.1)
-        assert alive(ranks) == []
+        wait_until_gone(ranks)  # mpirun has gone, and its daemon ends whoever is left
     finally:
         job.kill()
-        for rank in alive(ranks):
+        for rank in list_alive(ranks):
             os.kill(rank, signal.SIGKILL)
         job.communicate()

@@ -13,7 +13,8 @@ import pytest
 
 from decentral.experiment.checkpoint.store import CheckpointStore
 from tests.cli.conftest import Command
-from tests.cli.test_processes import alive, children, finished, job, ranks, start, wait_for
+from tests.cli.test_processes import finished, job, ranks, start, wait_for
+from tests.forking.process_tree import list_alive, list_children
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -43,7 +44,7 @@ def test_a_preempted_job_is_resumed_and_ends_as_if_it_never_was(small: Path, dec
         process.send_signal(signal.SIGTERM)
         _, err = process.communicate(timeout=200)
         assert process.returncode == 143, err
-        assert alive(nodes) == []
+        assert list_alive(nodes) == []
     (reached,) = CheckpointStore(folder / "run").list_rounds()
     assert f"the newest checkpoint is of round {reached}: go on with `decentral train" in err
     settings = (small.name, "-s", "nodes=2", "-s", f"rounds={reached + 9}")
@@ -65,7 +66,7 @@ def test_a_job_that_is_preempted_twice_ends_as_if_it_never_was(dropping: Path) -
         nodes: list[int] = []
         try:
             wait_for(run / "metrics.jsonl", rows_before, [process])
-            nodes = children(process.pid)
+            nodes = list_children(process.pid)
             process.send_signal(signal.SIGUSR1)
             known = len(CheckpointStore(run).list_rounds())
             end = time.monotonic() + 60
@@ -80,7 +81,7 @@ def test_a_job_that_is_preempted_twice_ends_as_if_it_never_was(dropping: Path) -
             assert f"the newest checkpoint is of round {reached}: go on with `decentral train" in err
             assert err.count("SIGTERM") == 1, err
             assert "Traceback" not in err
-            assert alive(nodes) == []
+            assert list_alive(nodes) == []
         finally:
             for pid in [process.pid, *nodes]:
                 with suppress(ProcessLookupError):
@@ -117,7 +118,6 @@ def test_one_rank_that_a_scheduler_ends_takes_all_to_the_same_checkpoint(droppin
         assert (folder / "run" / name).read_bytes() == (folder / "whole" / name).read_bytes()
 
 
-@pytest.mark.long
 def test_a_damaged_file_ends_all_ranks_with_2(dropping: Path) -> None:
     folder = dropping.parent
     overrides = (*LONG, "-s", "rounds=4", "-s", "checkpoint={every: 2}")

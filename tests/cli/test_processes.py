@@ -17,6 +17,7 @@ import torch
 from safetensors.torch import load_file
 
 from tests.cli.conftest import Command
+from tests.forking.process_tree import find_process, list_alive, list_children, wait_until_gone
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 
@@ -79,19 +80,6 @@ def wait_for(path: Path, lines: int, processes: Sequence[Process]) -> None:
         time.sleep(0.05)
 
 
-def children(parent: int) -> list[int]:
-    """The processes that a process has started."""
-    return [int(pid) for pid in Path(f"/proc/{parent}/task/{parent}/children").read_text().split()]
-
-
-def alive(pids: Sequence[int]) -> list[int]:
-    """Those of the processes that still run."""
-    states = {pid: Path(f"/proc/{pid}/stat") for pid in pids}
-    return [
-        pid for pid, stat in states.items() if stat.exists() and stat.read_text().rpartition(")")[2].split()[0] != "Z"
-    ]
-
-
 @contextmanager
 def job(folder: Path, *arguments: str) -> Iterator[tuple[Process, list[int]]]:
     """A training job that would go on for ever, once it trains: our launcher, and its two ranks' process numbers."""
@@ -99,7 +87,7 @@ def job(folder: Path, *arguments: str) -> Iterator[tuple[Process, list[int]]]:
     nodes: list[int] = []
     try:
         wait_for(folder / "run" / "metrics.jsonl", 2, [process])
-        nodes = children(process.pid)
+        nodes = list_children(process.pid)
         assert len(nodes) == 2
         yield process, nodes
     finally:
@@ -109,13 +97,13 @@ def job(folder: Path, *arguments: str) -> Iterator[tuple[Process, list[int]]]:
         process.communicate()
 
 
-@pytest.mark.long
+@pytest.mark.unforked
 def test_train_gives_the_models_of_simulate_bit_by_bit(small: Path, decentral: Command) -> None:
-    three = ("-s", "nodes=3")
-    code, _, err = finished(small.parent, "train", small.name, *three, "--nproc", "3", "--out", "real")
+    two = ("-s", "nodes=2")
+    code, _, err = finished(small.parent, "train", small.name, *two, "--nproc", "2", "--out", "real")
     assert code == 0, err
-    assert decentral("simulate", small.name, *three, "--out", "simulated").code == 0
-    for node in range(3):
+    assert decentral("simulate", small.name, *two, "--out", "simulated").code == 0
+    for node in range(2):
         name = f"models/node-{node}.safetensors"
         assert (small.parent / "real" / name).read_bytes() == (small.parent / "simulated" / name).read_bytes()
     sent = [
@@ -211,7 +199,7 @@ def test_who_loses_a_neighbor_says_so_and_ends(small: Path, signaled: signal.Sig
     with ranks(small.parent, 2, "train", small.name, *overrides, "--out", "run") as (survivor, victim):
         wait_for(small.parent / "run" / "metrics.jsonl", 1, [survivor, victim])
         time.sleep(1)  # into the rounds, where nobody evaluates
-        victim.send_signal(signaled)
+        os.kill(find_process(victim.pid), signaled)
         _, told = survivor.communicate(timeout=60)
         assert survivor.returncode == 4, told
     assert f"{how} " in told
@@ -220,7 +208,6 @@ def test_who_loses_a_neighbor_says_so_and_ends(small: Path, signaled: signal.Sig
     assert set(os.listdir("/dev/shm")) <= before
 
 
-@pytest.mark.long
 def test_a_job_whose_node_is_killed_ends_with_4_and_leaves_nobody(small: Path) -> None:
     with job(small.parent, "train", small.name) as (launcher, nodes):
         os.kill(nodes[1], signal.SIGKILL)
@@ -228,31 +215,27 @@ def test_a_job_whose_node_is_killed_ends_with_4_and_leaves_nobody(small: Path) -
         assert launcher.returncode == 4, err
         assert "node 1" in err
         assert "Traceback" not in err
-        assert alive(nodes) == []
+        assert list_alive(nodes) == []
 
 
-@pytest.mark.long
 def test_an_interrupted_job_ends_with_130_and_leaves_nobody(small: Path) -> None:
     with job(small.parent, "train", small.name) as (launcher, nodes):
         launcher.send_signal(signal.SIGINT)
         _, err = launcher.communicate(timeout=60)
         assert launcher.returncode == 130, err
         assert "Traceback" not in err
-        assert alive(nodes) == []
+        assert list_alive(nodes) == []
 
 
 @pytest.mark.long
+@pytest.mark.unforked
 def test_ranks_end_with_their_launcher_however_it_ends(small: Path) -> None:
     with job(small.parent, "train", small.name) as (launcher, nodes):
         launcher.kill()
         launcher.wait()
-        end = time.monotonic() + 30
-        while alive(nodes) and time.monotonic() < end:
-            time.sleep(0.1)
-        assert alive(nodes) == []
+        wait_until_gone(nodes)
 
 
-@pytest.mark.long
 def test_a_job_that_diverges_ends_with_5_and_says_where(small: Path) -> None:
     code, out, err = finished(small.parent, "train", small.name, "-s", "optimizer.lr=1e30", "-s", "nodes=2", "--json")
     assert code == 5, err

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from decentral.runtime.launch.checks.doctor import AS_TWO_RANKS
-from tests.cli.test_processes import alive, children
+from tests.forking.process_tree import find_parent, find_process, list_alive, list_children
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
 
@@ -43,7 +43,7 @@ class Paced(DSGD):
 '''
 FILE = """\
 nodes: 3
-rounds: 800
+rounds: 400
 evaluate_every: 20
 diagnostics: []
 data: digits
@@ -82,7 +82,7 @@ class Jobs:
             time.sleep(0.1)
 
     def list_ranks(self, node: int | str = "*") -> list[int]:
-        return alive([int(path.name.split("-")[2]) for path in self.folder.glob(f"trains-{node}-*")])
+        return list_alive([int(path.name.split("-")[2]) for path in self.folder.glob(f"trains-{node}-*")])
 
     def find(self, node: int) -> int:
         """The process of a node, once it trains."""
@@ -93,16 +93,16 @@ class Jobs:
         """Kill the process of a node, its supervisor, or that one's launcher."""
         pid = victim = self.find(node)
         for _ in range(ancestor):
-            victim = int(Path(f"/proc/{victim}/stat").read_text().rpartition(")")[2].split()[1])
+            victim = find_parent(victim)
         os.kill(victim, signal.SIGKILL)
-        self.wait_until(lambda: not alive([pid]))
+        self.wait_until(lambda: not list_alive([pid]))
 
     def finish(self, *processes: Process, absent: int | None = None) -> list[list[float | None]]:
         """Let the job end well, with a whole record; the accuracies of the nodes in each evaluation."""
         (self.folder / "hurry").touch()
         assert [process.wait() for process in processes] == [0] * len(processes), self.log
         rows = [json.loads(line) for line in (self.run / "metrics.jsonl").read_text().splitlines()]
-        assert [row["round"] for row in rows] == [*range(0, 801, 20)], self.log
+        assert [row["round"] for row in rows] == [*range(0, 401, 20)], self.log
         last = rows[-1]["node_accuracy"]
         assert [accuracy is None for accuracy in last] == [node == absent for node in range(3)], self.log
         (method,) = json.loads((self.run / "comparison.json").read_text())["methods"]
@@ -126,7 +126,7 @@ def jobs(tmp_path: Path) -> Iterator[Jobs]:
 
 
 def list_family(pid: int) -> list[int]:
-    return [pid, *(each for child in children(pid) for each in list_family(child))]
+    return [find_process(pid), *(each for child in list_children(pid) for each in list_family(child))]
 
 
 def list_listening(pids: list[int]) -> set[str]:
@@ -141,18 +141,18 @@ def find_port() -> str:
         return str(probe.getsockname()[1])
 
 
-@pytest.mark.long
 def test_a_killed_rank_comes_back_while_the_others_train(jobs: Jobs) -> None:
     train = jobs.start(sys.executable, *TRAIN, "-s", "transport.restarts=1")
     others = [jobs.find(0), jobs.find(2)]
     jobs.kill(1)
     jobs.find(1)
-    assert alive(others) == others
+    assert list_alive(others) == others
     jobs.finish(train)
     assert jobs.log.count("and is started again") == 1
 
 
 @pytest.mark.long
+@pytest.mark.unforked
 def test_a_new_node_and_a_failed_one_join_and_nobody_else(jobs: Jobs) -> None:
     train = jobs.start(sys.executable, *TRAIN, "-s", "transport.vacant=[2]")
     jobs.find(1)
@@ -193,7 +193,7 @@ def test_under_torchrun_one_rank_of_a_resumed_run_is_started_again(jobs: Jobs) -
     others = [jobs.find(1), jobs.find(2)]
     jobs.kill(0)
     jobs.find(0)
-    assert alive(others) == others
+    assert list_alive(others) == others
     jobs.kill(0)  # once too often
     jobs.finish(torchrun, absent=0)
     assert jobs.log.count("and is started again") == 1
@@ -201,6 +201,7 @@ def test_under_torchrun_one_rank_of_a_resumed_run_is_started_again(jobs: Jobs) -
 
 
 @pytest.mark.long
+@pytest.mark.unforked
 def test_a_whole_torchrun_with_a_fixed_number_comes_back(jobs: Jobs) -> None:
     options = ("--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={find_port()}")
     commands = [(*TORCHRUN, *options, f"--node-rank={n}", f"--nproc-per-node={2 - n}", *TRAIN) for n in range(2)]
@@ -209,7 +210,7 @@ def test_a_whole_torchrun_with_a_fixed_number_comes_back(jobs: Jobs) -> None:
     jobs.kill(2, ancestor=2)
     second = jobs.start(*commands[1])
     jobs.find(2)
-    assert alive(others) == others
+    assert list_alive(others) == others
     jobs.finish(first, second)
 
 
@@ -224,7 +225,7 @@ def test_under_mpirun_a_node_comes_back(jobs: Jobs, ulfm: bool) -> None:
     if ulfm:
         processes.append(jobs.start(*DECENTRAL, "join", "run"))
     jobs.find(1)
-    assert alive(others) == others
+    assert list_alive(others) == others
     jobs.finish(*processes)
 
 

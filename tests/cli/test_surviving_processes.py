@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from tests.cli.test_processes import finished, ranks
+from tests.forking.process_tree import list_children
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 
@@ -85,7 +86,6 @@ def models(folder: Path) -> list[str]:
     return sorted(path.name for path in (folder / "run" / "models").iterdir())
 
 
-@pytest.mark.long
 def test_the_node_that_records_is_killed_and_the_others_go_on(folder: Path) -> None:
     code, out, err = finished(folder, "train", "mortal.yaml", "--nproc", "3", "--out", "run")
     assert code == 0, err
@@ -132,8 +132,8 @@ def test_the_others_train_and_measure_to_the_end_without_the_first_store(folder:
         while not (folder / "run" / "metrics.jsonl").exists():
             sleep(0.1)
         sleep(1)
-        for pid in (keeper.pid, *Path(f"/proc/{keeper.pid}/task/{keeper.pid}/children").read_text().split()):
-            os.kill(int(pid), signal.SIGKILL)
+        for pid in (keeper.pid, *list_children(keeper.pid)):
+            os.kill(pid, signal.SIGKILL)
         told = [process.communicate(timeout=120)[1] for process in others]
     assert [process.returncode for process in others] == [0, 0], told
     assert [accuracy is None for accuracy in evaluations(folder)[-1]["node_accuracy"]] == [True, False, False], told

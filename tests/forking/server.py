@@ -1,9 +1,10 @@
 """The fork server: `python -P server.py DESCRIPTOR`, of a listening socket. It ends when its input does.
 
-The server itself never returns from `serve`. Each forked process does, and then runs its program and exits as any Python
-process: with tracebacks, `atexit` and the wait for threads.
+The server itself never returns from `serve`. Each forked process does, and then runs its program and exits as any
+Python process: with tracebacks, `atexit` and the wait for threads.
 """
 
+import atexit
 import builtins
 import ctypes
 import fcntl
@@ -33,10 +34,14 @@ PRELOADED = (
     "decentral.integrations.loop.session",
     "decentral.runtime.launch.supervision.script_job",
 )
+TORN_DOWN = ("__main__", "decentral", "torch.distributed.distributed_c10d")
+"""Preloaded modules that may hold links, groups and threads, whose end at the exit is part of what is tested."""
 ENTERED_NAMESPACES = ("net", "uts", "ipc", "mnt")
 SHARED_NAMESPACES = ("pid", "user", "time")
 """Those that a running process cannot enter; a proxy in another one runs its program itself."""
-_LARGEST_REQUEST, _MOST_DESCRIPTORS = 1 << 20, 250
+LIBC = ctypes.CDLL(None, use_errno=True)
+_LARGEST_REQUEST = 1 << 20
+_MOST_DESCRIPTORS = 250
 
 
 @dataclass(frozen=True)
@@ -71,11 +76,19 @@ class Child:
 
 
 def preload() -> None:
+    atexit.register(spare_modules, spared := [])  # before all others, so that it runs after them
     for name in PRELOADED:
         importlib.import_module(name)
     importlib.import_module("decentral.interface.fused").warm_up(sys.modules["torch"].float32)
+    spared += [name for name in sys.modules if not name.startswith(TORN_DOWN)]
     gc.collect()
     gc.freeze()  # or the collector of each forked process would write to all pages, and so copy them
+
+
+def spare_modules(names: list[str]) -> None:
+    """Keep Python from tearing down these modules at its exit, which would take longer than most programs."""
+    modules = [sys.modules.pop(name, None) for name in names if name.partition(".")[0] not in sys.stdlib_module_names]
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(modules))
 
 
 def serve(listener: socket.socket) -> Request:
@@ -155,9 +168,8 @@ def enter_place(pid: int) -> None:
     """Enter the namespaces and the working folder of a process."""
     folder = os.open(f"/proc/{pid}/cwd", os.O_RDONLY)
     namespaces = [os.open(path, os.O_RDONLY) for path in list_other_namespaces(pid, ENTERED_NAMESPACES)]
-    libc = ctypes.CDLL(None, use_errno=True)
     for namespace in namespaces:
-        if libc.setns(namespace, 0):
+        if LIBC.setns(namespace, 0):
             raise OSError(ctypes.get_errno(), f"a namespace of process {pid} cannot be entered")
     os.fchdir(folder)
     close_all([folder, *namespaces])
@@ -219,8 +231,15 @@ def load_program(request: Request) -> tuple[CodeType, ModuleType]:
     return spec.loader.get_code(spec.name), main
 
 
+def skip_static_destructors() -> None:
+    """End the process once Python has: libtorch would take a third of a second to unregister its operators."""
+    if hasattr(LIBC, "on_exit"):  # glibc has it
+        LIBC.on_exit(LIBC._exit, None)
+
+
 def run_program(request: Request) -> None:
     os.setsid()
+    skip_static_destructors()
     enter_place(request.pid)
     take_files(request)
     take_settings(request)

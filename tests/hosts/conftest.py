@@ -1,8 +1,9 @@
-"""Tests on several hosts of the network lab; all are long, and need root."""
+"""Tests on several hosts of the network lab; they need root."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -12,7 +13,8 @@ from tests.launch.conftest import machine as machine
 
 
 @pytest.fixture
-def create_hosts(machine: None, tmp_path: Path) -> Iterator[CreateHosts]:
+def create_hosts(machine: None) -> Iterator[CreateHosts]:
     """`create_hosts(3)` makes three hosts, which are gone after the test; further words go to `netlab run`."""
     with ExitStack() as stack:
-        yield lambda count, *links: stack.enter_context(Hosts(count, tmp_path, links))
+        folder = Path(stack.enter_context(TemporaryDirectory()))  # `tmp_path` may be in /dev/shm, which hosts replace
+        yield lambda count, *links: stack.enter_context(Hosts(count, folder, links))

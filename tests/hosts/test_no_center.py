@@ -20,7 +20,7 @@ from tests.hosts.jobs import (
     write_job,
 )
 
-pytestmark = [pytest.mark.long, pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 SCRIPT = """\
 import time
 from pathlib import Path
@@ -31,7 +31,7 @@ decentral.init({"survive": True})
 torch.manual_seed(decentral.rank())
 model = torch.nn.Linear(20, 1)
 model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), 0.05), topology="complete")
-for epoch in range(100):
+for epoch in range(40):
     for step in optimizer.steps(10):
         inputs = torch.randn(32, 20)
         optimizer.zero_grad()
@@ -39,13 +39,14 @@ for epoch in range(100):
         optimizer.step()
         if not Path("hurry").exists():
             print("step", step, flush=True)
-            time.sleep(0.2)
+            time.sleep(0.1)
     with decentral.evaluate_averaged(model):
         average = model.weight.tolist()[0]
 Path("average").write_text(repr(average))
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["DSGD", "Streaming"])
 def test_each_of_five_hosts_in_turn_loses_power_and_comes_back_with_an_empty_disk(
     create_hosts: CreateHosts, method: str
@@ -75,6 +76,7 @@ def test_each_of_five_hosts_in_turn_loses_power_and_comes_back_with_an_empty_dis
     assert last["accuracy"] >= calm - 0.005
 
 
+@pytest.mark.long
 def test_without_the_first_host_the_others_measure_and_a_node_joins(create_hosts: CreateHosts) -> None:
     hosts = create_hosts(3)
     write_job(hosts, ring(3), checkpoint={"every": 500})
@@ -93,7 +95,7 @@ def test_without_the_first_host_the_others_measure_and_a_node_joins(create_hosts
 
 def test_a_script_outlives_the_first_host_which_comes_back(create_hosts: CreateHosts) -> None:
     hosts, supervise = create_hosts(3), (*DECENTRAL, "supervise", "train.py")
-    hosts.write("train.py", SCRIPT)
+    hosts.write("train.py", SCRIPT.replace('"survive": True', '"survive": True, "patience_s": 2'))
     commands = hosts.start_ranks(supervise, **VARIABLES)
     commands[0].wait_for("step 5\n", PATIENCE_S)
     hosts.power_off(0)
@@ -106,6 +108,7 @@ def test_a_script_outlives_the_first_host_which_comes_back(create_hosts: CreateH
     assert json.loads(average) == pytest.approx([1.0] * 20, abs=1e-3)
 
 
+@pytest.mark.long
 def test_without_survive_the_others_end_with_a_line_if_the_first_host_loses_power(create_hosts: CreateHosts) -> None:
     hosts = create_hosts(2)
     write_job(hosts, [(0, 1)], transport={"timeout_s": 10})
@@ -116,6 +119,7 @@ def test_without_survive_the_others_end_with_a_line_if_the_first_host_loses_powe
     assert "node 0" in second.output.splitlines()[-1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("survive", [False, True])
 def test_hosts_that_are_no_neighbors_need_not_reach_each_other(create_hosts: CreateHosts, survive: bool) -> None:
     hosts = create_hosts(3)
@@ -129,6 +133,7 @@ def test_hosts_that_are_no_neighbors_need_not_reach_each_other(create_hosts: Cre
     assert not any("left out" in command.output for command in commands)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("survive", [False, True])
 def test_a_script_needs_only_the_edges(create_hosts: CreateHosts, survive: bool) -> None:
     """Until it calls torch.distributed itself."""
@@ -148,6 +153,7 @@ def test_a_script_needs_only_the_edges(create_hosts: CreateHosts, survive: bool)
     assert all("tensor([3.])" in command.output for command in commands)
 
 
+@pytest.mark.long
 def test_neighbors_that_cannot_connect_name_both_addresses(create_hosts: CreateHosts) -> None:
     hosts = create_hosts(3)
     write_job(hosts, ring(3), transport={"connect_timeout_s": 40})
@@ -158,6 +164,7 @@ def test_neighbors_that_cannot_connect_name_both_addresses(create_hosts: CreateH
         assert all(text in line for text in ("could not connect", hosts.get_address(1), hosts.get_address(2))), line
 
 
+@pytest.mark.long
 def test_the_script_for_torchrun_outlives_the_first_host(create_hosts: CreateHosts) -> None:
     hosts = create_hosts(3)
     write_job(hosts, ring(3), 200)

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 import decentral
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(Path(__file__).parents[2])}
+ROOT = Path(__file__).parents[2]
 METHODS_WITH_MEMORY = (
     {"algorithm": "streaming", "topology": "auto"},
     {"algorithm": {"name": "diloco", "every": 5}},
@@ -28,7 +28,9 @@ METHODS_WITH_MEMORY = (
 
 def start(module: str, folder: Path, *cases: str) -> str:
     """Run cases, by default all, and return what the ranks have written to stderr."""
-    command, environment = [*TORCHRUN, "-m", f"tests.integrations.{module}", *cases], os.environ | ENVIRONMENT
+    command = [*TORCHRUN, "-m", f"tests.integrations.{module}", *cases]
+    path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": path}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stderr[-6000:]
     return done.stderr

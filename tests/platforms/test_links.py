@@ -105,6 +105,7 @@ def test_no_module_uses_a_name_that_condas_python_lacks() -> None:
 
 @pytest.mark.long
 @pytest.mark.processes
+@pytest.mark.unforked
 @pytest.mark.parametrize(("imitate", "expected"), SYSTEMS[:2])
 def test_a_killed_rank_comes_back(jobs: Jobs, imitate: Imitate, expected: str) -> None:
     """Without shared memory a node could not come back, since its new links began with a pool of shared frames."""

@@ -9,6 +9,7 @@ AS_WINDOWS = "import runpy, sys; sys.platform = 'win32'; sys.modules.update(fcnt
 
 
 @pytest.mark.processes
+@pytest.mark.unforked
 @pytest.mark.parametrize(
     "program",
     [

@@ -78,6 +78,7 @@ def test_the_training_loop_runs(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.unforked
 def test_the_training_loop_runs_under_torchrun() -> None:
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", str(RELEASED / "uses_api.py")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=110)

@@ -26,6 +26,7 @@ def copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+@pytest.mark.filterwarnings("default::UserWarning")  # the program prints them, as it does for its users
 def test_the_program_runs(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """It resumes all run folders from their last checkpoints, and compares their ends with those of the release."""
     runpy.run_path("uses_api.py", run_name="__main__")

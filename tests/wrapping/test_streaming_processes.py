@@ -7,7 +7,6 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 from subprocess import TimeoutExpired
-from time import sleep
 
 import pytest
 import torch
@@ -16,9 +15,13 @@ from tests import mpirun
 from tests.launch.launchers.slurm_lab import wait_until
 from tests.wrapping.test_supervised_script import LAUNCHERS, PATIENCE_S, TORCHRUN, run, start
 
-pytestmark = [pytest.mark.long, pytest.mark.processes]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
 STARTERS = {"shared-memory": TORCHRUN, "gloo": TORCHRUN, "mpi": mpirun.command(3)}
-PAUSE_S = 10
+
+LONG_PATIENCE_S = 600
+STEPS = 30
+PAUSED_STEPS = 200
+"""While a rank evaluates: at 10 ms each, they take twice the shorter patience."""
 
 RESUMING = """\
 import json, sys, time
@@ -38,13 +41,17 @@ if is_resumed := saved.exists():
     model.load_state_dict(weights)
     decentral.load_state_dict(optimizer, state)
 before = model.weight.detach().clone()
-for _ in range(100 if is_resumed else 2):
+steps = 0
+while steps < 2 or (is_resumed and len([*Path().glob("agrees-*")]) < 3):
     model(torch.randn(4, 300)).sum().backward()
-    time.sleep(0.02)
+    time.sleep(0.01)
     optimizer.step()
+    steps += 1
+    if is_resumed and (model.weight - torch.load("mean")).abs().max() < 1e-5:
+        Path(f"agrees-{rank}").touch()
 state = decentral.state_dict(optimizer)
 torch.save((model.state_dict(), state), saved)
-torch.save((before, model.weight.detach(), decentral.stats(optimizer)["steps"]), f"result-{rank}")
+torch.save((before, model.weight.detach(), decentral.stats(optimizer)["steps"] - steps), f"result-{rank}")
 """
 
 SURVIVING = """\
@@ -54,6 +61,8 @@ import torch
 from torch.nn.functional import cross_entropy
 import decentral
 
+while Path("hold").exists():
+    time.sleep(0.05)
 decentral.init({"name": sys.argv[1], "survive": True, "patience_s": float(sys.argv[2])})
 rank = decentral.rank()
 torch.manual_seed(rank)
@@ -65,7 +74,7 @@ with open(f"steps-{rank}", "a", buffering=1) as log:
         inputs = torch.randn(32, 20)
         optimizer.zero_grad()
         cross_entropy(model(inputs), (inputs.sum(1) > 0).long()).backward()
-        time.sleep(0.03)
+        time.sleep(0.01)
         optimizer.step()
         averages, neighbors = optimizer._rounds.state.mixer.averages, decentral.stats(model)["living_neighbors"]
         print(os.getpid(), averages, neighbors, file=log)
@@ -87,18 +96,20 @@ def test_a_resumed_script_keeps_the_mean_and_comes_to_agree(tmp_path: Path, tran
     for _ in range(2):
         code, log = run(tmp_path, *STARTERS[transport], "train.py", transport)
         assert code == 0, log
-        before, after, steps = zip(*(torch.load(tmp_path / f"result-{rank}") for rank in range(3)), strict=True)
+        before, after, earlier_steps = zip(*(torch.load(tmp_path / f"result-{rank}") for rank in range(3)), strict=True)
         means += [torch.stack(before).mean(0), torch.stack(after).mean(0)]
-    assert steps == (102,) * 3
+        torch.save(means[0], tmp_path / "mean")
+    assert earlier_steps == (2, 2, 2)
     for mean in means[1:]:
         torch.testing.assert_close(mean, means[0], rtol=0, atol=1e-6)
     torch.testing.assert_close(torch.stack(after), means[0].expand(3, -1, -1), rtol=0, atol=1e-4)
 
 
+@pytest.mark.long_except("gloo")
 @pytest.mark.parametrize("transport", STARTERS)
 def test_an_experiment_is_trained_and_resumed(tmp_path: Path, transport: str) -> None:
     (tmp_path / "digits.yaml").write_text(
-        "{nodes: 3, topology: ring, data: digits, model: {name: mlp, hidden: [64]}, least_gradient_s: 0.02, "
+        "{nodes: 3, topology: ring, data: digits, model: {name: mlp, hidden: [64]}, least_gradient_s: 0.005, "
         "optimizer: {lr: 0.1, momentum: 0.9}, algorithm: {name: streaming, bits: 4}, checkpoint: {every: 100}, "
         f"transport: {transport}}}"
     )
@@ -116,18 +127,20 @@ def read_log(folder: Path, rank: int) -> list[tuple[int, ...]]:
     return [(*map(int, line.split()),) for line in (path.read_text() if path.exists() else "").split("\n")[:-1]]
 
 
-def wait_for_averages(folder: Path, ranks: list[int], neighbors: int | None = None) -> None:
-    """Wait until each of these ranks has stepped 30 times more, and averaged fragments meanwhile."""
+def wait_for_averages(folder: Path, ranks: list[int], neighbors: int | None = None, count: int = STEPS) -> None:
+    """Wait until each of these ranks has taken further steps with so many neighbors, and averaged fragments in them."""
     counts = {rank: len(read_log(folder, rank)) for rank in ranks}
 
     def has_gone_on(rank: int) -> bool:
-        steps = [step for step in read_log(folder, rank)[counts[rank] :] if neighbors in (None, step[2])][-30:]
-        return len(steps) == 30 and steps[0][0] == steps[-1][0] and steps[-1][1] > steps[0][1] + 10
+        steps = [step for step in read_log(folder, rank)[counts[rank] :] if neighbors in (None, step[2])]
+        of_process = [step for step in steps if step[0] == steps[-1][0]]
+        return len(of_process) >= count and of_process[-1][1] > of_process[0][1] + 10
 
     wait_until(lambda: all(map(has_gone_on, ranks)), PATIENCE_S, f"ranks {ranks} step and average")
 
 
-@pytest.mark.parametrize(("transport", "patience_s"), [("shared-memory", 3), ("gloo", 3), ("gloo", 600)])
+@pytest.mark.long_except("gloo-1")
+@pytest.mark.parametrize(("transport", "patience_s"), [("shared-memory", 1), ("gloo", 1), ("gloo", LONG_PATIENCE_S)])
 def test_the_others_go_on_while_a_rank_evaluates_is_frozen_or_is_dead(
     tmp_path: Path, transport: str, patience_s: float
 ) -> None:
@@ -136,21 +149,24 @@ def test_the_others_go_on_while_a_rank_evaluates_is_frozen_or_is_dead(
     with start(tmp_path, *LAUNCHERS["alone"], "train.py", transport, patience_s) as job:
         wait_for_averages(tmp_path, [0, 1, 2])
         (tmp_path / "evaluate-0").touch()
-        sleep(PAUSE_S)
-        wait_for_averages(tmp_path, [1, 2], neighbors=2)
+        wait_for_averages(tmp_path, [1, 2], neighbors=2, count=PAUSED_STEPS)
         (tmp_path / "evaluate-0").unlink()
         wait_for_averages(tmp_path, [0, 1, 2], neighbors=2)
 
         os.kill(frozen := read_log(tmp_path, 1)[-1][0], signal.SIGSTOP)
         try:
-            sleep(PAUSE_S)
-            wait_for_averages(tmp_path, [0, 2], neighbors=1 if patience_s < PAUSE_S else 2)
+            if patience_s == LONG_PATIENCE_S:
+                wait_for_averages(tmp_path, [0, 2], neighbors=2, count=PAUSED_STEPS)
+            else:
+                wait_for_averages(tmp_path, [0, 2], neighbors=1)
         finally:
             os.kill(frozen, signal.SIGCONT)
         wait_for_averages(tmp_path, [0, 1, 2], neighbors=2)
 
+        (tmp_path / "hold").touch()
         os.kill(read_log(tmp_path, 2)[-1][0], signal.SIGKILL)
         wait_for_averages(tmp_path, [0, 1], neighbors=1)
+        (tmp_path / "hold").unlink()
         wait_for_averages(tmp_path, [0, 1, 2], neighbors=2)
         (tmp_path / "end").touch()
         with suppress(TimeoutExpired):

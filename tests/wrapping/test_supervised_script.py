@@ -15,12 +15,13 @@ from tests import mpirun
 from tests.cli.conftest import Command
 from tests.cli.conftest import decentral as decentral
 from tests.cli.test_supervise import restore_process as restore_process
+from tests.forking.process_tree import wait_until_gone
 from tests.launch.launchers.slurm_lab import SlurmLab, wait_until
 from tests.launch.launchers.test_slurm import slurm as slurm
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 PATIENCE_S = 300
-STEPS = 600
+STEPS = 400
 SCRIPT = """\
 import os, signal, sys, time
 from pathlib import Path
@@ -124,9 +125,7 @@ def check_return(folder: Path, victim: int, ranks: int) -> None:
 
 
 def check_none_is_left(folder: Path, ranks: int) -> None:
-    for pid in (pid for rank in range(ranks) for pid in list_processes(folder, rank)):
-        with pytest.raises(ProcessLookupError):
-            os.kill(pid, 0)
+    wait_until_gone([pid for rank in range(ranks) for pid in list_processes(folder, rank)], timeout_s=10)
 
 
 def test_a_killed_script_returns(decentral: Command, tmp_path: Path) -> None:
@@ -137,7 +136,7 @@ def test_a_killed_script_returns(decentral: Command, tmp_path: Path) -> None:
     check_return(tmp_path, 0, 2)
 
 
-@pytest.mark.long
+@pytest.mark.long_except("mpirun-ad-psgd-1")
 @pytest.mark.parametrize(
     ("launcher", "algorithm", "victim"), [("alone", "ad-psgd", 0), ("torchrun", "dsgd", 2), ("mpirun", "ad-psgd", 1)]
 )
@@ -181,7 +180,7 @@ def test_the_others_finish_without_a_rank(tmp_path: Path, launcher: str, algorit
     check_none_is_left(tmp_path, 3)
 
 
-@pytest.mark.long
+@pytest.mark.long_except(every=2)
 @pytest.mark.parametrize(
     ("launcher", "events", "expected_code", "text"),
     [

@@ -13,6 +13,8 @@ from contextlib import suppress
 SERVER_VARIABLE = "DECENTRAL_TESTS_FORK_SERVER"
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 PARENT_POLL_S = 0.2
+PROXY_NAME = "proxy-"
+"""Begins the name of a proxy, as `ps` shows it; the id of the forked process follows."""
 
 
 def find_program() -> list[str] | None:
@@ -66,6 +68,8 @@ def wait_for_exit_code(connection: socket.socket, pid: int, parent: int) -> int:
     """Return the exit code of the forked process; a negative one is the signal that has ended it."""
     for number in FORWARDED_SIGNALS:
         signal.signal(number, lambda received, _: send_signal(pid, received))
+    with open("/proc/self/comm", "w") as name:
+        name.write(f"{PROXY_NAME}{pid}")
     connection.settimeout(PARENT_POLL_S)
     while True:
         with suppress(TimeoutError):
