@@ -79,6 +79,9 @@ def preload() -> None:
     atexit.register(spare_modules, spared := [])  # before all others, so that it runs after them
     for name in PRELOADED:
         importlib.import_module(name)
+    registry = importlib.import_module("decentral.config.registry")
+    for method in registry.METHODS:
+        registry.class_of(method)
     importlib.import_module("decentral.interface.fused").warm_up(sys.modules["torch"].float32)
     spared += [name for name in sys.modules if not name.startswith(TORN_DOWN)]
     gc.collect()

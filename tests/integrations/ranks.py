@@ -1,5 +1,6 @@
-"""Runs the cases of a module on two ranks of torchrun, all in one job, since the imports take longer than they."""
+"""Runs the cases of a module on two ranks, in one job that is forked after the imports, which take longer than they."""
 
+import gc
 import os
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from unittest.mock import Mock, patch
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
 import decentral
 
@@ -28,7 +30,7 @@ METHODS_WITH_MEMORY = (
 
 def start(module: str, folder: Path, *cases: str) -> str:
     """Run cases, by default all, and return what the ranks have written to stderr."""
-    command = [*TORCHRUN, "-m", f"tests.integrations.{module}", *cases]
+    command = [sys.executable, "-m", f"tests.integrations.{module}", *cases]
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))
     environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": path}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
@@ -37,7 +39,15 @@ def start(module: str, folder: Path, *cases: str) -> str:
 
 
 def run_cases(cases: Iterable[Callable[[], None]]) -> None:
-    """As a rank, run the cases that the command line names, each in a folder of its own; our warnings are errors."""
+    """Have torchrun's launcher fork two ranks, which run the cases that the command line names."""
+    gc.freeze()  # accelerate collects the garbage whenever a training begins
+    meeting = {"rdzv_backend": "c10d", "rdzv_endpoint": "localhost:0", "run_id": "cases"}
+    config = LaunchConfig(min_nodes=1, max_nodes=1, nproc_per_node=2, max_restarts=0, start_method="fork", **meeting)
+    elastic_launch(config, run_as_rank)(cases)
+
+
+def run_as_rank(cases: Iterable[Callable[[], None]]) -> None:
+    """Run each case in a folder of its own; our warnings are errors."""
     decentral.init(timeout_s=60)
     warnings.filterwarnings("error", ".*decentral")
     named, root = {case.__name__: case for case in cases}, Path.cwd()
@@ -46,6 +56,7 @@ def run_cases(cases: Iterable[Callable[[], None]]) -> None:
         dist.broadcast_object_list(folder)
         os.chdir(folder[0])
         named[name]()
+    decentral.shutdown()
 
 
 def flatten(model: nn.Module) -> Tensor:

@@ -105,7 +105,7 @@ def test_a_resumed_script_keeps_the_mean_and_comes_to_agree(tmp_path: Path, tran
     torch.testing.assert_close(torch.stack(after), means[0].expand(3, -1, -1), rtol=0, atol=1e-4)
 
 
-@pytest.mark.long_except("gloo")
+@pytest.mark.long
 @pytest.mark.parametrize("transport", STARTERS)
 def test_an_experiment_is_trained_and_resumed(tmp_path: Path, transport: str) -> None:
     (tmp_path / "digits.yaml").write_text(

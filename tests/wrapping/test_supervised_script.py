@@ -136,7 +136,7 @@ def test_a_killed_script_returns(decentral: Command, tmp_path: Path) -> None:
     check_return(tmp_path, 0, 2)
 
 
-@pytest.mark.long_except("mpirun-ad-psgd-1")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("launcher", "algorithm", "victim"), [("alone", "ad-psgd", 0), ("torchrun", "dsgd", 2), ("mpirun", "ad-psgd", 1)]
 )

@@ -23,7 +23,7 @@ def list_connections() -> list[socket.socket]:
                 with socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as connection:
                     connection.getpeername()  # which a listener has not
                     count_sent_bytes(connection)  # which only TCP can
-                    connections.append(connection.dup())
+                    connections.append(socket.socket(fileno=connection.detach()))  # `dup` would make it block
     return connections
 
 
