@@ -48,14 +48,20 @@ test-conda:
 	cd "$$folder"; env/bin/decentral speedup quickstart --out run; test -s run/report.html
 
 # The tests with the lowest versions that pyproject.toml allows, before a release. Needs 8 GB of disk.
+# The trainers' packages are pinned to their bounds, since uv would raise one of them to keep another's dependency new.
 LOWEST := .venv-lowest
-test-lowest:
-	$(PYTHON) -m venv $(LOWEST)
-	$(LOWEST)/bin/pip install --quiet --disable-pip-version-check uv
-	$(LOWEST)/bin/uv pip install --python $(LOWEST)/bin/python --resolution lowest-direct -e '.[data,mpi]'
-	$(LOWEST)/bin/uv pip freeze --python $(LOWEST)/bin/python --exclude-editable > $(LOWEST)/versions.txt
-	$(LOWEST)/bin/uv pip install --python $(LOWEST)/bin/python -c $(LOWEST)/versions.txt -e '.[dev]'
+TRAINERS = $(shell grep -oE '(accelerate|lightning|peft|transformers|trl)>=[0-9.]+' pyproject.toml | sed 's/>=/==/')
+test-lowest: $(LOWEST)/installed
 	$(LOWEST)/bin/pytest -n 2 --dist worksteal
+	$(LOWEST)/bin/pytest -n 2 --dist worksteal -m long --no-skips tests/integrations
+
+$(LOWEST)/installed: pyproject.toml
+	$(PYTHON) -m venv $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check uv
+	$(@D)/bin/uv pip install --python $(@D)/bin/python --resolution lowest-direct -e '.[data,mpi]'
+	$(@D)/bin/uv pip freeze --python $(@D)/bin/python --exclude-editable | grep -vE '^(fsspec|packaging)==' > $(@D)/versions.txt
+	$(@D)/bin/uv pip install --python $(@D)/bin/python -c $(@D)/versions.txt -e '.[dev]' $(TRAINERS)
+	touch $@
 
 # The NCCL path, on a machine with two GPUs. pip chooses the torch for them.
 GPU := .venv-gpu
