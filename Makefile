@@ -48,12 +48,13 @@ test-conda:
 	cd "$$folder"; env/bin/decentral speedup quickstart --out run; test -s run/report.html
 
 # The tests with the lowest versions that pyproject.toml allows, before a release. Needs 8 GB of disk.
+# Warnings are no errors here, since old packages warn of each other.
 # The trainers' packages are pinned to their bounds, since uv would raise one of them to keep another's dependency new.
 LOWEST := .venv-lowest
 TRAINERS = $(shell grep -oE '(accelerate|lightning|peft|transformers|trl)>=[0-9.]+' pyproject.toml | sed 's/>=/==/')
 test-lowest: $(LOWEST)/installed
-	$(LOWEST)/bin/pytest -n 2 --dist worksteal
-	$(LOWEST)/bin/pytest -n 2 --dist worksteal -m long --no-skips tests/integrations
+	$(LOWEST)/bin/pytest -n 2 --dist worksteal -W default
+	$(LOWEST)/bin/pytest -n 2 --dist worksteal -W default -m long --no-skips tests/integrations
 
 $(LOWEST)/installed: pyproject.toml
 	$(PYTHON) -m venv $(@D)

@@ -7,12 +7,14 @@ import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from importlib.metadata import version
 from pathlib import Path
 from tempfile import mkdtemp
 from unittest.mock import Mock, patch
 
 import torch
 import torch.distributed as dist
+from packaging.version import Version
 from torch import Tensor, nn
 from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
@@ -57,6 +59,11 @@ def run_as_rank(cases: Iterable[Callable[[], None]]) -> None:
         os.chdir(folder[0])
         named[name]()
     decentral.shutdown()
+
+
+def is_older(package: str, release: str) -> bool:
+    """Whether the installed package is older than a release, as under `make test-lowest`."""
+    return Version(version(package)) < Version(release)
 
 
 def flatten(model: nn.Module) -> Tensor:

@@ -99,12 +99,16 @@ def test_a_trainer_that_needs_every_rank_says_so(package: str, tmp_path: Path) -
 
 @pytest.mark.long
 def test_an_accelerator_that_does_not_know_the_other_ranks_is_refused(tmp_path: Path) -> None:
+    """Without GPUs, newer releases of accelerate overlook the launcher's variables; here all releases must."""
     pytest.importorskip("accelerate")
     (tmp_path / "train.py").write_text(
-        "import os; os.environ['CUDA_VISIBLE_DEVICES'] = ''\n"
+        "import os\n"
+        "from unittest.mock import patch\n"
         "from accelerate import Accelerator\n"
         "from decentral.integrations.accelerate import wrap_accelerator\n"
-        "wrap_accelerator(Accelerator())\n"
+        "with patch.dict(os.environ, CUDA_VISIBLE_DEVICES='', clear=True):\n"
+        "    accelerator = Accelerator()\n"
+        "wrap_accelerator(accelerator)\n"
     )
     code, log = run(tmp_path, *TORCHRUN, "train.py")
     assert code

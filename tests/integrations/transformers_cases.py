@@ -29,12 +29,14 @@ from tests.integrations.ranks import (
     check_shares,
     flatten,
     forbid_collectives,
+    is_older,
     is_same_on_ranks,
     run_cases,
 )
 from tests.integrations.tiny_models import LLAMA, OPTIONS, SAMPLES, TOKENS, build_trainer
 from tests.laws.methods import build_wrap_arguments
 
+IS_BEFORE_5 = is_older("transformers", "5")
 EVERY_FOUR = {"eval_strategy": "steps", "eval_steps": 4, "save_strategy": "steps", "save_steps": 4}
 
 
@@ -135,7 +137,8 @@ def trains_with_every_method_that_has_its_own_pace() -> None:
         trainer = build_trainer(build_wrap_arguments(name, nodes=2), optim="sgd", learning_rate=0.3, **options)
         first = flatten(trainer.model)
         assert trainer.train().global_step == 120, name
-        assert [each["step"] for each in trainer.state.log_history if "eval_loss" in each] == [110, 120], name
+        evaluated = [each["step"] for each in trainer.state.log_history if "eval_loss" in each]
+        assert evaluated == ([110] if IS_BEFORE_5 else [110, 120]), name  # as in the plain Trainer
         assert is_same_on_ranks(flatten(trainer.model)), name
         assert not torch.equal(flatten(trainer.model), first), name
     assert len(names) > 5
@@ -173,7 +176,8 @@ class Reseeding(TrainerCallback):
 def shuffles_without_meeting() -> None:
     data = [{"input_ids": torch.full([8], number), "labels": TOKENS[0]} for number in range(24)]
     unseeded = {"accelerator_config": {"use_seedable_sampler": False}}
-    for options in ({}, unseeded, {"train_sampling_strategy": "group_by_length"}):
+    grouped = {"group_by_length": True} if IS_BEFORE_5 else {"train_sampling_strategy": "group_by_length"}
+    for options in ({}, unseeded, grouped):
         trainer = build_trainer({"algorithm": "dsgd"}, data=data, max_steps=18, **options)
         trainer.add_callback(Reseeding())
         seen: list[int] = []
@@ -222,7 +226,7 @@ def trains_with_trl() -> None:
 def refuses_the_trainers_of_trl_that_gather() -> None:
     names = ["GRPOTrainer", "RLOOTrainer", "DistillationTrainer", "experimental.gmpo.GMPOTrainer"]
     names += ["experimental.gold.GOLDTrainer", "experimental.sdpo.SDPOTrainer", "experimental.iw_opd.IWOPDTrainer"]
-    for name in names:
+    for name in names[:2] if is_older("trl", "1") else names:
         module, _, kind = f"trl.{name}".rpartition(".")
         subclass = type("UsersTrainer", (getattr(import_module(module), kind),), {})
         with pytest.raises(decentral.ConfigError, match=r"found UsersTrainer, which .* as \w+Trainer does") as refusal:
