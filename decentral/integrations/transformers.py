@@ -124,8 +124,11 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
     def _compute_gradients(self, compute: Any, *positional: Any, **named: Any) -> Any:
         if self._job_steps is None or not self._job_steps.is_idle:
             return compute(*positional, **named)
-        self._trainer.accelerator.gradient_state._set_sync_gradients(False)  # so the optimizer takes no step
         return torch.zeros((), device=self._trainer.args.device)
+
+    def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
+        if self._job_steps is not None and self._job_steps.is_idle:
+            self._trainer.accelerator.gradient_state._set_sync_gradients(False)  # so the optimizer takes no step
 
     def _count_epochs(self, count: Any, *positional: Any, **named: Any) -> tuple[Any, ...]:
         """Allow for a rank that has many passes in a step of the job; the Trainer still stops at the last step."""
