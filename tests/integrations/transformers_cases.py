@@ -199,7 +199,7 @@ def build_trl_trainer(kind: str) -> Any:
     tokenizer = Tokenizer(models.WordLevel({"end": 0} | {str(number): number for number in range(1, 64)}, "end"))
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
     words = PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="end", pad_token="end")
-    pairs = [{"prompt": f"{number} ", "chosen": "1 2 3 ", "rejected": "6 5 4 "} for number in range(1, 49)]
+    pairs = [{"prompt": f"{number} ", "chosen": f"{number} 1 2 3 ", "rejected": "6 5 4 "} for number in range(1, 49)]
     data = Dataset.from_dict({"input_ids": TOKENS.tolist()}) if kind == "SFT" else Dataset.from_list(pairs)
     torch.manual_seed(0)
     model = LlamaForCausalLM(LLAMA)
