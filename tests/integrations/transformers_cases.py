@@ -213,7 +213,8 @@ def build_trl_trainer(kind: str) -> Any:
 
 
 def trains_with_trl() -> None:
-    for kind, metric in (("SFT", "mean_token_accuracy"), ("DPO", "rewards/margins"), ("Reward", "margin")):
+    reward_metric = "loss" if is_older("trl", "1") else "margin"
+    for kind, metric in (("SFT", "mean_token_accuracy"), ("DPO", "rewards/margins"), ("Reward", reward_metric)):
         trainer = build_trl_trainer(kind)
         wrap_trainer(trainer, algorithm="streaming")
         before = trainer.evaluate()["eval_loss"]
