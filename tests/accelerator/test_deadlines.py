@@ -15,7 +15,8 @@ from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from queue import Queue
-from threading import Event
+from threading import Barrier, Event
+from time import monotonic
 from typing import Any
 
 import pytest
@@ -137,7 +138,9 @@ def test_a_rank_that_has_joined_answers_one_that_waits_for_its_gpu(
 def test_a_frozen_neighbor_is_named_with_the_round(algorithm: str, monkeypatch: pytest.MonkeyPatch) -> None:
     ignore_headers(monkeypatch)
     monkeypatch.setattr(transfer_watch, "GRACE_S", 0.0)
-    errors, has_ended = [], Event()
+    errors, has_ended, together = [], Event(), Barrier(2)
+    skipped_s = [0.0]
+    monkeypatch.setattr(transfer_watch, "monotonic", lambda: monotonic() + skipped_s[0])
 
     def end_rank(_store: Any, _epoch: int, _rank: int, error: LostNeighborError, _explain: Any) -> None:
         errors.append(str(error))
@@ -146,9 +149,11 @@ def test_a_frozen_neighbor_is_named_with_the_round(algorithm: str, monkeypatch: 
     monkeypatch.setattr(world_module, "end_rank", end_rank)
 
     def work(world: World) -> None:
-        loop = Loop(world, algorithm, timeout_s=2.0)
-        if world.rank == 1:
-            has_ended.wait(PATIENCE_S / 2)
+        loop = Loop(world, algorithm, timeout_s=PATIENCE_S)
+        together.wait(PATIENCE_S)
+        began = monotonic()
+        while world.rank == 1 and not has_ended.wait(0.05) and monotonic() < began + PATIENCE_S / 2:
+            skipped_s[0] += PATIENCE_S
         loop.step()
         loop.session.close()
 

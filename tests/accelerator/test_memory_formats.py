@@ -70,14 +70,11 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int, shift:
     return flat_parameters(model)
 
 
-def mark_long_except(names: Any, quick: tuple[str, ...]) -> list[Any]:
-    return [pytest.param(name, marks=[] if name in quick else [pytest.mark.long]) for name in names]
-
-
 WRAPPED = GROUPED | MORE
 
 
-@pytest.mark.parametrize("name", mark_long_except(WRAPPED, ("tracking adapt-while-communicate", "power-gossip")))
+@pytest.mark.parametrize("name", WRAPPED)
+@pytest.mark.long_except("tracking adapt-while-communicate", "power-gossip")
 def test_a_wrapped_loop_learns_the_same(name: str) -> None:
     algorithm = WRAPPED[name]
 
@@ -165,7 +162,7 @@ EXPERIMENTS = {name: keys for name, keys in VARIATIONS.items() if "model" not in
 rounding chooses the singular vectors of a gradient of low rank."""
 
 
-@pytest.mark.parametrize("name", mark_long_except(EXPERIMENTS, ("together-dpf",)))
+@pytest.mark.parametrize("name", EXPERIMENTS)
 @pytest.mark.long
 def test_an_experiment_learns_resumes_and_exports_the_same(name: str, tmp_path: Path) -> None:
     (tmp_path / "rates.txt").write_text("0.5\n1\n0\n")

@@ -1,5 +1,6 @@
 """Directed schedules, and methods that need them or that tell each neighbor something else: for the tests alone."""
 
+import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
@@ -75,7 +76,9 @@ def directed(name: str) -> Topology:
     """One of DOUBLY or COLUMN."""
     nodes, family = (DOUBLY | COLUMN)[name]
     section = validate_sections(topology={"name": name, "weights": "given" if name in DOUBLY else "column-stochastic"})
-    return build_topology(family(), section.topology, nodes)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".*an edge's weight is what its second node applies")
+        return build_topology(family(), section.topology, nodes)
 
 
 @dataclass(slots=True)

@@ -39,6 +39,8 @@ class MortalNodes(SurvivingMessageSimulator):
 
     def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
         """Run the steps; a living node without one skips the round."""
+        for node in self.dead_nodes & steps.keys():
+            steps[node].close()
         losses = super().advance({i: cast(Step, self._watch(i, steps.get(i))) for i in self.living_nodes}, round)
         while (event := self.cluster.pop_event()) is not None:
             self._process(event)

@@ -54,10 +54,15 @@ GRAPHS: dict[str, tuple[str, int, Mapping[str, Any]]] = {
 }
 """Graphs of the gallery: regular and not, bipartite and not, with odd and even rings."""
 
+LOLLIPOP = "lollipop-5"
+"""A triangle with a tail of two nodes: small, but with a cycle, three degrees, and edges of unequal weights."""
+
 
 @cache
 def graph(name: str) -> Topology:
-    """One of GRAPHS, with Metropolis weights."""
+    """One of GRAPHS or LOLLIPOP, with Metropolis weights."""
+    if name == LOLLIPOP:
+        return Topology.static(name, validate_graph(nx.lollipop_graph(3, 2), 5, name), "metropolis")
     family, nodes, options = GRAPHS[name]
     return shipped(family, nodes, **options)
 

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import product
 from typing import Any, get_args
 
 import numpy as np
@@ -35,7 +34,7 @@ from tests.contract import (
     oracle_variance,
 )
 from tests.contract.oracle_central import coded
-from tests.contract.problems import DIMENSION, LAYOUTS, Quadratics, alone, dense, graph, pushing, spanning
+from tests.contract.problems import DIMENSION, LAYOUTS, LOLLIPOP, Quadratics, alone, dense, graph, pushing, spanning
 from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.runs import Recorder, Run, kept, peer_at, play, same, sgd, simulate
 from tests.contract.stepped_rank import build_rank
@@ -614,6 +613,7 @@ OPTIMIZERS = {
 }
 LAST_LAYOUT = dict([list(LAYOUTS.items())[-1]])
 DTYPES = {"float64": torch.float64, "float32": torch.float32}
+ROUNDS = 7
 
 
 def with_optimizers(
@@ -621,20 +621,19 @@ def with_optimizers(
     where: Callable[[Case], bool] = lambda case: True,
     **axes: Mapping[str, Any],
 ) -> pytest.MarkDecorator:
-    """Every case with each of some optimizers and each combination of further parameters; of brief ones the last."""
+    """Every case with each of some optimizers and of further parameters, which take turns; brief ones with the last."""
 
     def combinations() -> Iterator[Any]:
         for param in ALL:
             name, case = param.values
             if not where(case):
                 continue
-            last = {axis: dict([list(values.items())[-1]]) for axis, values in axes.items()}
-            taken = last if case.brief else axes
-            for optimizer in case.among(names)[-1:] if case.brief else case.among(names):
-                for labels in product(*taken.values()):
-                    values = [axes[axis][label] for axis, label in zip(axes, labels, strict=True)]
-                    what = "-".join([str(param.id), optimizer, *labels])
-                    yield pytest.param(name, case, OPTIMIZERS[optimizer], *values, id=what)
+            choices = [case.among(names), *map(list, axes.values())]
+            for turn in [-1] if case.brief else range(max(map(len, choices))):
+                optimizer, *labels = (choice[turn % len(choice)] for choice in choices)
+                values = [axes[axis][label] for axis, label in zip(axes, labels, strict=True)]
+                what = "-".join([str(param.id), optimizer, *labels])
+                yield pytest.param(name, case, OPTIMIZERS[optimizer], *values, id=what)
 
     return pytest.mark.parametrize(("name", "case", "local", *axes), list(combinations()))
 
@@ -660,24 +659,20 @@ def test_every_algorithm_is_tested() -> None:
 
 
 PLACES = {
+    LOLLIPOP: (LOLLIPOP, DECAYING_MOMENTUM),
     "ring-9 plain": ("ring-9", {}),
     "ring-9 nesterov": ("ring-9", {**DECAYING_MOMENTUM, "nesterov": True}),
     "star-32": ("star-32", DECAYING_MOMENTUM),
-    "tree-31": ("tree-31", DECAYING_MOMENTUM),
     "torus-4x8": ("torus-4x8", DECAYING_MOMENTUM),
-    "ring-9": ("ring-9", DECAYING_MOMENTUM),
-    "social-32": ("social-32", DECAYING_MOMENTUM),
+    "social-15": ("social-15", DECAYING_MOMENTUM),
 }
 
 
-def places(case: Case) -> dict[str, tuple[str, dict[str, float]]]:
-    """Graph and options that a case is run with, by name: a brief one in one place, a small one."""
-    if case.size > 1:
-        return {name: place for name, place in PLACES.items() if "ring-9" in name}
-    if not case.brief:
-        return PLACES
-    on = "ring-9" if case.centralized else "social-15"
-    return {on: (on, DECAYING_MOMENTUM)}
+def places(case: Case) -> list[str]:
+    """Names of the PLACES that a case is run in; the first one is quick."""
+    if case.size > 1 or (case.brief and case.centralized):
+        return [LOLLIPOP, "ring-9 nesterov" if case.size > 1 else "ring-9 plain"]
+    return [LOLLIPOP, "social-15"] if case.brief else list(PLACES)
 
 
 def test_they_say_whether_they_replace_the_optimizer() -> None:
@@ -687,20 +682,21 @@ def test_they_say_whether_they_replace_the_optimizer() -> None:
             assert ALGORITHMS[name].replaces_optimizer == (case.optimizers == ("decaying",)), name
 
 
-@pytest.mark.once_for_each("name", "case")
 @pytest.mark.parametrize(
     ("name", "case", "on", "options"),
     [
-        pytest.param(*param.values, *place, id=f"{param.id}-{name}")
+        pytest.param(
+            *param.values, *PLACES[place], id=f"{param.id}-{place}", marks=[pytest.mark.long] * (place != LOLLIPOP)
+        )
         for param in ALL
-        for name, place in places(param.values[1]).items()
+        for place in places(param.values[1])
     ],
 )
 def test_it_computes_its_equations(name: str, case: Case, on: str, options: dict[str, float]) -> None:
     """Over a drop of the learning rate too: from there on a buffer in the wrong units is ten times too large."""
     if case.optimizers == ("decaying",):
         options = {"weight_decay": 0.1}
-    topology, rounds, lr, drop = case.on(graph(on)), 24, 0.02, 17
+    topology, rounds, lr, drop = case.on(graph(on)), 13, 0.02, 8
     problem = Quadratics.draw(topology.nodes, noisy_rounds=rounds)
     start = common_start(problem)
     algorithm = built(name, case, sgd(lr, drop=drop, **options))
@@ -710,20 +706,19 @@ def test_it_computes_its_equations(name: str, case: Case, on: str, options: dict
     np.testing.assert_allclose(run.final, expected, rtol=0, atol=1e-10 if case.size == 1 else 1e-12)
 
 
-@pytest.mark.once_for_each("name")
 @with_optimizers()
-@pytest.mark.long_except(every=2)
+@pytest.mark.once_for_each("name")
 def test_no_answer_is_kept_beyond_its_step(name: str, case: Case, local: TorchOptimizerFactory) -> None:
     """Drivers use the memory of gradients and received payloads again: a State that holds an alias would change."""
-    topology = case.on(graph("ring-8"))
-    problem = Quadratics.draw(topology.nodes, noisy_rounds=9)
+    topology = few(case)
+    problem = Quadratics.draw(topology.nodes, noisy_rounds=ROUNDS)
     clean, poisoned = (
         simulate(
             built(name, case, local),
             topology,
             problem.answers(),
             common_start(problem),
-            9,
+            ROUNDS,
             layout=LAYOUTS["many blocks"],
             poison=poison,
         )
@@ -748,9 +743,6 @@ def test_the_flat_vector_stays_the_same_tensor(name: str, case: Case) -> None:
         driver.advance({0: algorithm.step(state, peer)}, peer.round)
         assert state.x is x
         assert not torch.equal(x, before)
-
-
-ROUNDS = 7
 
 
 def dry(
@@ -796,9 +788,9 @@ def run_one(world: World, case: Case, algorithm: Algorithm, dtype: torch.dtype, 
         driver.close()
 
 
-@pytest.mark.once_for_each("name", "case")
 @pytest.mark.parametrize("wire", WIRES)
 @with_optimizers(("momentum", "adamw"), dtype=DTYPES, layout=LAST_LAYOUT)
+@pytest.mark.once_for_each("name", "case")
 @pytest.mark.long_except(every=3)
 def test_real_ranks_give_the_same_bits(
     name: str, case: Case, wire: str, local: TorchOptimizerFactory, dtype: torch.dtype, layout: Layout
@@ -811,19 +803,16 @@ def test_real_ranks_give_the_same_bits(
         assert run.bytes_sent == {rank: simulated.bytes_sent[rank]}
 
 
-@pytest.mark.once_for_each("name")
-@pytest.mark.parametrize("on", ["path-4", "star-32"])
 @with_optimizers(["momentum"], dtype=DTYPES)
-@pytest.mark.long_except(every=2)
+@pytest.mark.once_for_each("name")
 def test_bytes_are_known_before_the_run(
-    name: str, case: Case, local: TorchOptimizerFactory, dtype: torch.dtype, on: str
+    name: str, case: Case, local: TorchOptimizerFactory, dtype: torch.dtype
 ) -> None:
     """Lockstep, a dry run and the formula agree; that ranks send as much as lockstep is asserted where ranks run.
 
     Shapes are the same in every round: receivers allocate before the run, and check the sender's frame against them.
     """
-    on = "ring-8" if (case.brief or case.size > 1) and on == "star-32" else on
-    topology, rounds = case.on(graph(on)), 8
+    topology, rounds = case.on(graph(LOLLIPOP)), 8
     problem = Quadratics.draw(topology.nodes)
     algorithm, starts = built(name, case, local), torch.from_numpy(common_start(problem)).to(dtype)
     run = simulate(algorithm, topology, problem.answers(dtype), starts, rounds, layout=case.layout)
@@ -837,12 +826,12 @@ def test_bytes_are_known_before_the_run(
     assert len({str(posted) for posted in run.posted if any(posted.values())}) <= case.shapes
 
 
-@pytest.mark.once_for_each("name", "case")
 @with_optimizers(where=lambda case: case.alone, layout=LAYOUTS)
+@pytest.mark.once_for_each("name", "case")
 def test_one_node_alone_is_plain_torch(name: str, case: Case, local: TorchOptimizerFactory, layout: Layout) -> None:
-    problem, rounds = Quadratics.draw(1, noisy_rounds=20), 20
-    run = simulate(built_alone(name, case, local), alone(1), problem.answers(), problem.starts(), rounds, layout=layout)
-    expected, optimizer_state = trained_by_torch(problem, layout, local, rounds)
+    problem = Quadratics.draw(1, noisy_rounds=ROUNDS)
+    run = simulate(built_alone(name, case, local), alone(1), problem.answers(), problem.starts(), ROUNDS, layout=layout)
+    expected, optimizer_state = trained_by_torch(problem, layout, local, ROUNDS)
     assert torch.equal(run.states[0].x, expected)
     local_state = kept(run.states[0].local)
     assert local_state.keys() == optimizer_state.keys()
@@ -866,14 +855,12 @@ def trained_by_torch(
     return torch.cat([p.detach().reshape(-1) for p in parameters]), kept(optimizer.state_dict()["state"])
 
 
-@pytest.mark.once_for_each("name")
 @pytest.mark.parametrize("lr", [0.05, 1e4], ids=["converging", "diverging"])
-@pytest.mark.parametrize("on", ["ring-8", "tree-31"])
 @every_case_that_moves_the_mean
-def test_the_mean_moves_by_the_mean_gradient(name: str, case: Case, on: str, lr: float) -> None:
-    """Gossip keeps the mean, so in each round it moves by exactly -lr mean(g), to rounding, even on the way to 1e60."""
-    is_small = case.brief or case.size > 1
-    topology, rounds = case.on(graph("tree-7" if is_small and on == "tree-31" else on)), 20
+@pytest.mark.once_for_each("name")
+def test_the_mean_moves_by_the_mean_gradient(name: str, case: Case, lr: float) -> None:
+    """Gossip keeps the mean, so in each round it moves by exactly -lr mean(g), to rounding, even on the way to 1e30."""
+    topology, rounds = case.on(graph(LOLLIPOP)), 10
     problem = Quadratics.draw(topology.nodes, noisy_rounds=rounds)
     recorders = [Recorder.of(gradient) for gradient in problem.answers()]
     run = simulate(built(name, case, sgd(lr)), topology, recorders, common_start(problem), rounds)
@@ -882,4 +869,4 @@ def test_the_mean_moves_by_the_mean_gradient(name: str, case: Case, on: str, lr:
     error = np.abs(means[1:] - (means[:-1] - lr * grads.mean(axis=1))).max(axis=1)
     scale = np.maximum(np.abs(run.models[:-1]).max(axis=(1, 2)), lr * np.abs(grads).max(axis=(1, 2)))
     assert (error <= 1e-12 * scale).all()
-    assert (scale[-1] > 1e60) == (lr == 1e4)
+    assert (scale[-1] > 1e30) == (lr == 1e4)

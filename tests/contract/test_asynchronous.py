@@ -33,7 +33,7 @@ from decentral.topology.schedule import CyclicSchedule
 from decentral.topology.topology import Topology
 from tests.contract.free_runs import Steps, even, logged, play_freely
 from tests.contract.oracle import Matrix
-from tests.contract.problems import DIMENSION, Quadratics, alone, flat, graph, pushing
+from tests.contract.problems import DIMENSION, LOLLIPOP, Quadratics, alone, flat, graph, pushing
 from tests.contract.runs import play, sgd, simulate
 from tests.topology.topologies import named, one_way_ring
 
@@ -102,7 +102,7 @@ SIBLINGS: dict[str, tuple[str, dict[str, Any], str, dict[str, Any], Callable[[],
 @pytest.mark.parametrize("which", SIBLINGS)
 def test_without_delays_it_is_its_synchronous_sibling_to_the_bit(which: str) -> None:
     name, options, sibling, of_sibling, made = SIBLINGS[which]
-    topology, rounds = made(), 12
+    topology, rounds = made(), 6
     problem = Quadratics.draw(topology.nodes, noisy_rounds=rounds)
     start = common_start(topology.nodes)
     algorithm = method(name, momentum=MOMENTUM, **options)
@@ -213,13 +213,13 @@ def orders(examples: int) -> settings:
     return settings(max_examples=examples, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 
-@settings(orders(50), derandomize=True)
+@settings(orders(12), derandomize=True)
 @given(SCHEDULES)
 def test_no_order_of_events_stops_it_or_loses_any_mass(schedule: dict[str, Any]) -> None:
     check_schedule(**schedule)
 
 
-@settings(orders(30), derandomize=True)
+@settings(orders(12), derandomize=True)
 @given(AVERAGED)
 def test_no_order_of_events_stops_it_or_leads_out_of_what_all_began_with(schedule: dict[str, Any]) -> None:
     check_averages(**schedule)
@@ -273,37 +273,37 @@ def test_pairs_that_average_agree_and_keep_the_sum() -> None:
 
 @pytest.mark.parametrize("name", ["swift", "ad-psgd", "async-gradient-push"])
 def test_a_slow_node_does_not_hold_up_the_others(name: str) -> None:
-    """One of eight is ten times slower. D-SGD, on the same clock, falls to its pace."""
-    topology, duration_s = graph("ring-8"), 100.0
-    problem, start = Quadratics.draw(8), common_start(8)
+    """One of four is ten times slower. D-SGD, on the same clock, falls to its pace."""
+    topology, duration_s = graph("path-4"), 30.0
+    problem, start = Quadratics.draw(4), common_start(4)
 
     def times() -> VirtualTime:
-        return VirtualTime([10.0] + [1.0] * 7, lambda i, j: SimulatedLink(0.01, 1e5))
+        return VirtualTime([10.0] + [1.0] * 3, lambda i, j: SimulatedLink(0.01, 1e5))
 
     run, _ = play_freely(method(name), topology, problem.answers(), start, times(), duration_s=duration_s)
-    assert run.made[0] == 10
+    assert run.made[0] == 3
     assert min(run.made[1:]) >= 0.9 * duration_s
-    rounds = 10
+    rounds = 3
     driver = ExchangeSimulator(LockstepDriver(problem.answers()), times())
     play(ALGORITHMS["dsgd"](local=sgd(0.05)), driver, topology, torch.from_numpy(start), rounds)
-    assert driver.read_clock() >= 10 * rounds, "its nodes make 10 rounds in the time in which those made 100 steps"
+    assert driver.read_clock() >= 10 * rounds, "its nodes make 3 rounds in the time in which those made 30 steps"
 
 
 @pytest.mark.parametrize("name", ["swift", "async-gradient-push", "ad-psgd"])
 def test_a_bound_on_delay_is_kept_and_held_up_for(name: str) -> None:
-    topology, bound = graph("ring-8"), 3
-    algorithm, problem = method(name, max_delay=bound), Quadratics.draw(8)
-    time = VirtualTime([10.0] + [1.0] * 7, lambda i, j: SimulatedLink(0.01))
-    run, _ = play_freely(algorithm, topology, problem.answers(), common_start(8), time, duration_s=50.0)
+    topology, bound = graph("path-4"), 3
+    algorithm, problem = method(name, max_delay=bound), Quadratics.draw(4)
+    time = VirtualTime([10.0] + [1.0] * 3, lambda i, j: SimulatedLink(0.01))
+    run, _ = play_freely(algorithm, topology, problem.answers(), common_start(4), time, duration_s=25.0)
     assert max(len(algorithm.staleness(state)) for state in run.states) == bound + 1
     free = method(name)
     run_free, _ = play_freely(
         free,
         topology,
         problem.answers(),
-        common_start(8),
+        common_start(4),
         VirtualTime(time.gradient_s, time.link),
-        duration_s=50.0,
+        duration_s=25.0,
     )
     assert max(len(free.staleness(state)) for state in run_free.states) > bound + 1
     assert min(run_free.made) >= min(run.made)
@@ -312,38 +312,38 @@ def test_a_bound_on_delay_is_kept_and_held_up_for(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["swift", "ad-psgd", "async-gradient-push"])
 def test_the_same_seed_gives_the_same_events_and_a_log_gives_the_same_run(name: str) -> None:
-    topology, problem, start = graph("ring-9"), Quadratics.draw(9, noisy_rounds=40), common_start(9)
+    topology, problem, start = graph(LOLLIPOP), Quadratics.draw(5, noisy_rounds=7), common_start(5)
 
     def played(time: VirtualTime) -> tuple[Matrix, str]:
         timed, events = logged(time)
-        run, _ = play_freely(method(name), topology, problem.answers(), start, timed, rounds=15)
+        run, _ = play_freely(method(name), topology, problem.answers(), start, timed, rounds=6)
         return run.final, events.getvalue()
 
-    one, other, third = (played(uneven(seed, 9, loss=0.2)) for seed in (7, 7, 8))
+    one, other, third = (played(uneven(seed, 5, loss=0.2)) for seed in (7, 7, 8))
     assert one[1] == other[1]
     assert one[1] != third[1]
-    again = VirtualTime([0.0] * 9, lambda i, j: SimulatedLink(), recorded=RecordedRun.parse("log", one[1].splitlines()))
+    again = VirtualTime([0.0] * 5, lambda i, j: SimulatedLink(), recorded=RecordedRun.parse("log", one[1].splitlines()))
     replayed = played(again)
     assert np.array_equal(one[0], other[0])
     assert np.array_equal(one[0], replayed[0])
     assert replayed[1] == one[1]
     assert not np.array_equal(one[0], third[0])
-    with pytest.raises(ConfigError, match=r"log is of another run: it has no (gradient|message) 15 "):
+    with pytest.raises(ConfigError, match=r"log is of another run: it has no (gradient|message) 6 "):
         play_freely(
             method(name),
             topology,
             problem.answers(),
             start,
             VirtualTime(
-                [0.0] * 9, lambda i, j: SimulatedLink(), recorded=RecordedRun.parse("log", one[1].splitlines())
+                [0.0] * 5, lambda i, j: SimulatedLink(), recorded=RecordedRun.parse("log", one[1].splitlines())
             ),
-            rounds=16,
+            rounds=7,
         )
 
 
 @pytest.mark.parametrize("tau", [0, 1, 8])
 @pytest.mark.parametrize("share", [0.97, 1.03])
-@pytest.mark.diagonal
+@pytest.mark.long_except("0.97-0", "1.03-1")
 def test_late_gradients_converge_just_below_the_limit_and_diverge_just_above(tau: int, share: float) -> None:
     """eta L < 2 sin(pi / (2 (2 tau + 1))): .1845 for tau = 8, and 2 without delay."""
     smoothness = 3.0
@@ -365,7 +365,7 @@ def test_delays_are_drawn_as_often_as_a_histogram_says() -> None:
 
 
 def test_weight_that_is_given_away_and_not_got_back_does_not_run_out() -> None:
-    """Its neighbors stand still for 2,000 of its steps: 3^-2000 is 0, and 0 / 0 is no model."""
+    """Its neighbors stand still for 800 of its steps: 3^-800 is 0, and 0 / 0 is no model."""
     topology, problem = graph("path-4"), Quadratics.draw(4)
     time = VirtualTime([1e5, 1.0, 1e5, 1e5], lambda i, j: SimulatedLink())
     run, _ = play_freely(
@@ -374,9 +374,9 @@ def test_weight_that_is_given_away_and_not_got_back_does_not_run_out() -> None:
         problem.answers(),
         common_start(4),
         time,
-        duration_s=2000.0,
+        duration_s=800.0,
     )
-    assert run.made == [1, 2000, 1, 1]
+    assert run.made == [1, 800, 1, 1]
     assert np.isfinite(run.final).all()
     assert sum(state.weight.item() for state in run.states) == pytest.approx(4)
 

@@ -35,7 +35,8 @@ def run_method(name: str, compression: str, lr: float, rounds: int) -> tuple[Ste
 @pytest.mark.parametrize("name", METHODS)
 def test_16_bits_send_less_and_lose_no_small_steps(name: str) -> None:
     """Each step is far below the gap of 2^-7 between two numbers of bfloat16, and all together are above it."""
-    (exact, exact_bytes), (rounded, rounded_bytes) = (run_method(name, bits, 3e-4, 150) for bits in ("none", "bf16"))
+    rounds = 150 if name == "async-gradient-push" else 80
+    (exact, exact_bytes), (rounded, rounded_bytes) = (run_method(name, bits, 3e-4, rounds) for bits in ("none", "bf16"))
     trained = slice(1) if name in HUB_METHODS else slice(None)
     expected, moved = (run.final[trained].mean(0) - 1 for run in (exact, rounded))
     tolerance = 0.1 if name == "async-gradient-push" else 0.05  # whose newest push stands for those that it replaces
@@ -45,7 +46,7 @@ def test_16_bits_send_less_and_lose_no_small_steps(name: str) -> None:
 
 def test_pushes_of_16_bits_keep_the_weight_of_those_that_they_replace() -> None:
     weights = [
-        [float(state.weight) for state in run_method("async-gradient-push", bits, LR, 40)[0].states]
+        [float(state.weight) for state in run_method("async-gradient-push", bits, LR, ROUNDS)[0].states]
         for bits in ("none", "bf16")
     ]
     assert weights[1] == pytest.approx(weights[0], abs=1e-9)

@@ -2,6 +2,7 @@
 slow one who is not told to.
 """
 
+from threading import Event
 from time import sleep
 from typing import Any
 
@@ -27,7 +28,8 @@ pytestmark = pytest.mark.timeout(60)
 
 WAITING: dict[str, dict[str, Any]] = {"swift": {}, "swift max_delay": {"max_delay": 1}}
 CASES = {**CONSERVING, **WAITING}
-NODES, SLOW = 7, 3
+NODES, SLOW, ROUNDS = 4, 1, 6
+PATIENCE_S = 30.0
 
 
 def test_every_method_is_tried() -> None:
@@ -37,16 +39,19 @@ def test_every_method_is_tried() -> None:
 def gossiped(which: str, starts: Matrix, rounds: int, wire: str) -> list[tuple[Tensor, float, list[int]]]:
     """Of each node: its model after nothing but gossip, its weight in sums, and the others' steps when it was through.
 
-    The tree has a node that is slow, with neighbors that have only it.
+    A node of the path is slow; unless the method waits for it, its last step lasts until the others are through.
     """
     name, made = which.split()[0], [0] * NODES
-    topology: Topology = pushing(graph("tree-7"))[0] if name == "async-gradient-push" else graph("tree-7")
+    through = {node: Event() for node in range(NODES) if node != SLOW}
+    topology: Topology = pushing(graph("path-4"))[0] if name == "async-gradient-push" else graph("path-4")
 
     def work(world: World) -> tuple[Tensor, float, list[int]]:
         (still,) = {*flat(NODES)}
 
         def gradient(at: Tensor) -> LossAndGradient:
-            sleep(0.03 if world.rank == SLOW else 0.002)
+            sleep(0.01 if world.rank == SLOW else 0.001)
+            if world.rank == SLOW and made[SLOW] == rounds - 1 and "max_delay" not in which:
+                assert all(event.wait(PATIENCE_S) for event in through.values())
             made[world.rank] += 1
             return still(at)
 
@@ -61,6 +66,8 @@ def gossiped(which: str, starts: Matrix, rounds: int, wire: str) -> list[tuple[T
 
         def served(node: int) -> Any:
             then.extend(made)
+            if node != SLOW:
+                through[node].set()
             return serve(node)
 
         run.serve = served  # type: ignore[method-assign]
@@ -84,7 +91,7 @@ def gossiped(which: str, starts: Matrix, rounds: int, wire: str) -> list[tuple[T
 def test_a_run_on_links_ends_and_loses_nothing(which: str, wire: str) -> None:
     warm_up(torch.float64)
     starts = np.random.default_rng(5).standard_normal((NODES, DIMENSION))
-    found = gossiped(which, starts, 10, wire)
+    found = gossiped(which, starts, ROUNDS, wire)
     final = torch.stack([x for x, _, _ in found]).numpy()
     spread, before = np.ptp(final, axis=0).max(), np.ptp(starts, axis=0).max()
     assert spread <= before  # equal if a busy machine lets a node end before others have sent
@@ -94,4 +101,4 @@ def test_a_run_on_links_ends_and_loses_nothing(which: str, wire: str) -> None:
         np.testing.assert_allclose(weights @ final, starts.sum(0), rtol=0, atol=1e-11 * NODES)
     if "max_delay" not in which:
         for node, (_, _, then) in enumerate(found):
-            assert node == SLOW or then[SLOW] < 10  # who is fast was through before
+            assert node == SLOW or then[SLOW] < ROUNDS  # who is fast was through before

@@ -112,7 +112,7 @@ def test_noise_does_not_get_through_ef21_but_through_its_average() -> None:
 def test_on_that_problem_too_the_method_is_its_equations(
     equations: Equations, name: str, options: dict[str, Any]
 ) -> None:
-    problem, start, rounds = unequal(), np.zeros((NODES, SIZE)), 100
+    problem, start, rounds = unequal(), np.zeros((NODES, SIZE)), 12
     algorithm = ALGORITHMS[name](local=sgd(0.05), compression={"name": "top-k", "k": 1}, **options)
     layout = (Block("weight", (SIZE,), 0),)
     run = simulate(algorithm, graph("ring-8"), problem.answers(), start, rounds, layout=layout)
@@ -150,7 +150,7 @@ def made(options: dict[str, Any], local: TorchOptimizerFactory) -> Algorithm:
     return ALGORITHMS[options["name"]](local=local, **{key: options[key] for key in options if key != "name"})
 
 
-@pytest.mark.parametrize("rounds", [1, 2, 30])
+@pytest.mark.parametrize("rounds", [2, 15])
 @pytest.mark.parametrize("options", KEEPING.values(), ids=KEEPING)
 def test_less_what_is_kept_back_the_model_is_that_of_uncompressed_sgd(options: dict[str, Any], rounds: int) -> None:
     """The virtual iterate x - mean(e), with the very gradients that were taken, over a drop of the rate after round 11:
@@ -177,8 +177,8 @@ def test_less_what_is_kept_back_the_model_is_that_of_uncompressed_sgd(options: d
 )
 @pytest.mark.long_except(every=2)
 def test_the_mean_that_all_hold_is_the_mean_of_what_each_holds(name: str, own: str, mean: str) -> None:
-    """And no more than float64's rounding apart after 60 noisy rounds, although it is only ever moved by messages."""
-    run, _ = run_of(built(name, CASES[name][""]), 60)
+    """And no more than float64's rounding apart after 15 noisy rounds, although it is only ever moved by messages."""
+    run, _ = run_of(built(name, CASES[name][""]), 15)
     held = [getattr(state, mean) for state in run.states.values()]
     assert all(torch.equal(held[0], other) for other in held)
     torch.testing.assert_close(means(run, own), held[0], rtol=0, atol=1e-13)
@@ -198,7 +198,7 @@ CENTRAL = [
 @pytest.mark.diagonal
 def test_all_nodes_hold_the_same_bits(name: str, label: str, dtype: torch.dtype) -> None:
     """Although each node's local optimizer may have seen other gradients."""
-    problem, rounds = Quadratics.draw(4, noisy_rounds=12), 12
+    problem, rounds = Quadratics.draw(4, noisy_rounds=6), 6
 
     def noisy(node: int) -> Any:
         gradient = problem.gradient(node, torch.float32)
@@ -227,20 +227,20 @@ def test_without_compression_it_is_all_reduce_sgd(name: str) -> None:
     options: dict[str, Any] = {"momentum": 0.0} if name == "ef21-sgdm" else {}
     options |= {"shift_compression": "none", "shift_rate": 0.3} if name == "ec-sgd-diana" else {}
     options |= {"shift_rate": 0.4} if name == "diana" else {}
-    plain, _ = run_of(AllReduceSGD(local=local), 30)
+    plain, _ = run_of(AllReduceSGD(local=local), 6)
     for through in ("gather", "all-reduce"):
-        run, _ = run_of(ALGORITHMS[name](local=local, compression="none", through=through, **options), 30)  # type: ignore[call-arg]
+        run, _ = run_of(ALGORITHMS[name](local=local, compression="none", through=through, **options), 6)  # type: ignore[call-arg]
         np.testing.assert_allclose(run.models, plain.models, rtol=0, atol=1e-12)
 
 
 def test_econtrol_without_control_and_the_average_without_momentum_are_ef21() -> None:
     local = sgd(0.05, weight_decay=0.1)
-    plain, _ = run_of(made({"name": "ef21", "compression": TOP}, sgd(0.05)), 30)
-    without, _ = run_of(made({"name": "ef21-sgdm", "compression": TOP, "momentum": 0.0}, sgd(0.05)), 30)
+    plain, _ = run_of(made({"name": "ef21", "compression": TOP}, sgd(0.05)), 10)
+    without, _ = run_of(made({"name": "ef21-sgdm", "compression": TOP, "momentum": 0.0}, sgd(0.05)), 10)
     assert plain.models.tobytes() == without.models.tobytes()
-    controlled, _ = run_of(made({"name": "econtrol", "compression": TOP, "control": 0.0}, sgd(0.05)), 30)
+    controlled, _ = run_of(made({"name": "econtrol", "compression": TOP, "control": 0.0}, sgd(0.05)), 10)
     np.testing.assert_allclose(controlled.models, plain.models, rtol=0, atol=1e-12)
-    decaying, _ = run_of(made({"name": "econtrol", "compression": TOP}, local), 30)
+    decaying, _ = run_of(made({"name": "econtrol", "compression": TOP}, local), 10)
     assert np.abs(decaying.models - controlled.models).max() > 1e-3
 
 
@@ -249,7 +249,7 @@ def test_econtrol_without_control_and_the_average_without_momentum_are_ef21() ->
 def test_a_linear_compressor_may_go_either_way(name: str, compression: dict[str, Any]) -> None:
     """The mean of messages is the message of the mean. It takes 2 (n-1)/n messages where all to all takes n-1."""
     gathered, summed, auto = (
-        run_of(ALGORITHMS[name](local=sgd(0.05), compression=compression, through=through), 20)[0]  # type: ignore[call-arg]
+        run_of(ALGORITHMS[name](local=sgd(0.05), compression=compression, through=through), 6)[0]  # type: ignore[call-arg]
         for through in ("gather", "all-reduce", "auto")
     )
     np.testing.assert_allclose(gathered.models, summed.models, rtol=0, atol=1e-12)

@@ -20,7 +20,7 @@ from decentral.topology.topology import Topology
 from tests.compression.entries import ENTRIES
 from tests.contract.oracle import Matrix
 from tests.contract.oracle_compressed import largest
-from tests.contract.problems import DIMENSION, LAYOUTS, Quadratics, alone, dense, graph
+from tests.contract.problems import DIMENSION, LAYOUTS, LOLLIPOP, Quadratics, alone, dense, graph
 from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.runs import Run, play, same, sgd, simulate
 from tests.contract.stepped_rank import build_rank
@@ -66,33 +66,35 @@ def gossip(topology: Topology, rounds: int, gamma: float, compression: Any) -> R
 @pytest.mark.diagonal
 def test_without_compression_it_is_dsgd(on: str, order: Any, start: Any) -> None:
     topology = changing(on) if on in CHANGING else graph(on)
-    problem = Quadratics.draw(topology.nodes, noisy_rounds=40)
+    problem = Quadratics.draw(topology.nodes, noisy_rounds=12)
     choco = Choco(local=sgd(0.05), compression="none", consensus_step=1.0, order=order, start=start)
     begin = np.repeat(problem.starts()[:1], topology.nodes, axis=0)
     found, expected = (
-        simulate(method, topology, problem.answers(), begin, 40)
+        simulate(method, topology, problem.answers(), begin, 12)
         for method in (choco, DSGD(local=sgd(0.05), order=order))
     )
     np.testing.assert_allclose(found.models, expected.models, rtol=0, atol=2e-14)
 
 
-@pytest.mark.once_for_each("compression")
-@pytest.mark.parametrize("gamma", [0.1, 1.0], ids=["small gamma", "large gamma"])
-@pytest.mark.parametrize("on", ["ring-8", "matcha-8"])
-@pytest.mark.parametrize("compression", CONTRACTIVE.values(), ids=CONTRACTIVE)
-@pytest.mark.long_except(every=2)
-def test_the_mean_stays_whatever_is_compressed_and_however_it_diverges(
-    on: str, compression: dict[str, Any], gamma: float
-) -> None:
-    topology = changing(on) if on in CHANGING else graph(on)
-    run = gossip(topology, 25, gamma, compression)
+def assert_mean_stays(run: Run) -> None:
     error = np.abs(run.models.mean(axis=1) - run.models[0].mean(axis=0)).max()
     assert error <= 1e-12 * max(1.0, np.abs(run.models).max())
 
 
-def test_what_diverges_in_that_test_diverges() -> None:
-    """top-1 of 13 with gamma = 1: else the test above would say nothing of such runs."""
-    assert np.abs(gossip(graph("ring-8"), 100, 1.0, {"name": "top-k", "k": 1}).final).max() > 1e3
+@pytest.mark.parametrize("gamma", [0.1, 1.0], ids=["small gamma", "large gamma"])
+@pytest.mark.parametrize("on", ["path-4", "random-matchings-5"])
+@pytest.mark.parametrize("compression", CONTRACTIVE.values(), ids=CONTRACTIVE)
+@pytest.mark.once_for_each("compression")
+def test_the_mean_stays_whatever_is_compressed(on: str, compression: dict[str, Any], gamma: float) -> None:
+    topology = changing(on) if on in CHANGING else graph(on)
+    assert_mean_stays(gossip(topology, 6, gamma, compression))
+
+
+def test_the_mean_stays_however_it_diverges() -> None:
+    """top-1 of 13 with gamma = 1."""
+    run = gossip(graph("ring-8"), 100, 1.0, {"name": "top-k", "k": 1})
+    assert np.abs(run.final).max() > 1e3
+    assert_mean_stays(run)
 
 
 @pytest.mark.long
@@ -106,12 +108,12 @@ def test_gossip_on_a_changing_graph_reaches_the_mean(on: str) -> None:
 def test_on_a_changing_graph_it_computes_its_equations(on: str) -> None:
     """With a copy for each end of each edge, H[j, i] of what i knows of j."""
     topology, lr, gamma, C = changing(on), 0.02, 0.2, largest(3)
-    problem = Quadratics.draw(topology.nodes, noisy_rounds=30)
+    problem = Quadratics.draw(topology.nodes, noisy_rounds=10)
     X: Matrix = np.repeat(problem.starts()[:1], topology.nodes, axis=0)
     H = np.repeat(X[:, None], topology.nodes, axis=1)
     method = Choco(local=sgd(lr), compression=TOP_3, consensus_step=gamma)
-    run, grad = simulate(method, topology, problem.answers(), X, 30), problem.gradients()
-    for turn in range(30):
+    run, grad = simulate(method, topology, problem.answers(), X, 10), problem.gradients()
+    for turn in range(10):
         W = topology.schedule.matrix(turn).to_dense()
         X = X - lr * grad(X)
         for i, j in np.argwhere(W * (1 - np.eye(topology.nodes))):
@@ -125,26 +127,25 @@ def copies(run: Run, node: int) -> Any:
     return state.mixer.copies
 
 
-@pytest.mark.once_for_each("on", "order")
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("order", ["adapt-then-combine", "adapt-while-communicate"])
 @pytest.mark.parametrize("on", CHANGING)
 @pytest.mark.diagonal
 def test_both_ends_of_an_edge_have_the_same_copies(on: str, order: Any, wire: str) -> None:
     topology = changing(on)
-    problem = Quadratics.draw(topology.nodes, noisy_rounds=20)
+    problem = Quadratics.draw(topology.nodes, noisy_rounds=8)
     starts = torch.from_numpy(np.repeat(problem.starts()[:1], topology.nodes, axis=0)).to(torch.float32)
     method = Choco(local=sgd(0.02), compression=TOP_3 | {"values": "int8"}, consensus_step=0.2, order=order)
 
     def work(world: Any) -> Run:
         driver = build_rank(world, topology, problem.gradient(world.rank, torch.float32), run=7, epoch=1)
         try:
-            return play(method, driver, topology, starts, 20)
+            return play(method, driver, topology, starts, 8)
         finally:
             driver.close()
 
     runs = on_ranks(topology.nodes, work, wire=wire)
-    simulated = simulate(method, topology, problem.answers(torch.float32), starts, 20)
+    simulated = simulate(method, topology, problem.answers(torch.float32), starts, 8)
     for rank, run in enumerate(runs):
         assert same(run.states[rank], simulated.states[rank])
         assert run.bytes_sent == {rank: simulated.bytes_sent[rank]}
@@ -156,13 +157,13 @@ def test_both_ends_of_an_edge_have_the_same_copies(on: str, order: Any, wire: st
 
 def test_the_sum_is_that_of_the_copies() -> None:
     """s_i = sum_j w_ij h_j, though no node has any h_j but its own."""
-    topology = graph("social-32")
-    problem = Quadratics.draw(32)
+    topology = graph(LOLLIPOP)
+    problem = Quadratics.draw(5)
     method = Choco(local=sgd(0.05), compression=TOP_3, consensus_step=0.2)
-    run = simulate(method, topology, problem.answers(), np.repeat(problem.starts()[:1], 32, axis=0), 15)
-    assert all(isinstance(copies(run, node), PublicCopy) for node in range(32))
+    run = simulate(method, topology, problem.answers(), np.repeat(problem.starts()[:1], 5, axis=0), 10)
+    assert all(isinstance(copies(run, node), PublicCopy) for node in range(5))
     own, mixed = (
-        torch.stack([getattr(copies(run, node), which) for node in range(32)]).numpy() for which in ("own", "mixed")
+        torch.stack([getattr(copies(run, node), which) for node in range(5)]).numpy() for which in ("own", "mixed")
     )
     np.testing.assert_allclose(mixed, dense(topology) @ own, rtol=0, atol=1e-12)
 

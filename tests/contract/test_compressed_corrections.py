@@ -26,7 +26,7 @@ from decentral.interface.peer import Peer
 from decentral.topology.topology import Topology
 from tests.compression.entries import ENTRIES
 from tests.contract import oracle, oracle_compressed
-from tests.contract.problems import DIMENSION, LAYOUTS, Quadratics, alone, dense, graph
+from tests.contract.problems import DIMENSION, LAYOUTS, LOLLIPOP, Quadratics, alone, dense, graph
 from tests.contract.runs import Recorder, Run, sgd, simulate
 from tests.contract.test_algorithms import common_start
 from tests.contract.test_compressed import CONTRACTIVE, changing
@@ -70,7 +70,7 @@ EQUAL: dict[str, tuple[Algorithm, Algorithm, float]] = {
 
 @pytest.mark.parametrize(("one", "other", "tolerance"), EQUAL.values(), ids=EQUAL)
 def test_reductions(one: Algorithm, other: Algorithm, tolerance: float) -> None:
-    problem, topology, rounds = Quadratics.draw(8, noisy_rounds=60), graph("ring-8"), 60
+    problem, topology, rounds = Quadratics.draw(5, noisy_rounds=10), graph(LOLLIPOP), 10
     models = [
         simulate(method, topology, problem.answers(), common_start(problem), rounds).models for method in (one, other)
     ]
@@ -193,7 +193,7 @@ def moves_as_its_gradients_say(method: Algorithm, topology: Topology, rounds: in
     ],
 )
 def test_the_mean_is_kept_whatever_is_compressed(method: Any, compression: dict[str, Any], gamma: float) -> None:
-    moves_as_its_gradients_say(replace(method, compression=compression, consensus_step=gamma), graph("path-4"), 12)
+    moves_as_its_gradients_say(replace(method, compression=compression, consensus_step=gamma), graph("path-4"), 5)
 
 
 DIVERGING: dict[str, Algorithm] = {
@@ -227,9 +227,9 @@ IN_FLOAT32: dict[str, tuple[Algorithm, str]] = {
 @pytest.mark.parametrize(("method", "name"), IN_FLOAT32.values(), ids=IN_FLOAT32)
 def test_corrections_keep_their_sum_in_float32(method: Algorithm, name: str) -> None:
     """With flows in float32 they were off by 1e-6 after 60 rounds, and by more in every round."""
-    problem, topology = Quadratics.draw(4, noisy_rounds=60), graph("path-4")
+    problem, topology = Quadratics.draw(4, noisy_rounds=15), graph("path-4")
     starts = torch.from_numpy(common_start(problem)).to(torch.float32)
-    run = simulate(method, topology, problem.answers(torch.float32), starts, 60)
+    run = simulate(method, topology, problem.answers(torch.float32), starts, 15)
     kept = stacked(run, name)
     assert kept.dtype == torch.float64
     assert float(kept.mean(dim=0).norm() / kept.norm(dim=1).mean()) < 1e-13

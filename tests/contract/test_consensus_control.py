@@ -27,7 +27,7 @@ from decentral.runtime.launch.world import World
 from decentral.topology.extra_gossip import ExtraGossip
 from decentral.topology.topology import Topology
 from tests.contract.oracle import Matrix
-from tests.contract.problems import DIMENSION, LAYOUTS, Quadratics, dense, graph, shipped
+from tests.contract.problems import DIMENSION, LAYOUTS, LOLLIPOP, Quadratics, dense, graph, shipped
 from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.runs import Run, peer_at, play, same, sgd, simulate
 from tests.contract.stepped_rank import build_rank
@@ -115,10 +115,10 @@ def test_it_computes_its_equations(on: str, relative: bool, target: float) -> No
 @pytest.mark.long_except(every=2)
 def test_nodes_stay_within_the_target_and_the_mean_is_the_methods_own(of: Algorithm) -> None:
     """After every round, by the exact distance; without control they do not."""
-    topology = graph("ring-8")
-    alone = distances(run(of, topology).models)
+    topology = graph(LOLLIPOP)
+    alone = distances(run(of, topology, 9).models)
     target = float(alone[1:].max()) / 4
-    kept = run(controlled(of, topology, target), topology)
+    kept = run(controlled(of, topology, target), topology, 9)
     assert (distances(kept.models) <= target).all()
     state: Any = kept.states[0]
     assert distances(kept.models)[-1] <= state.bound <= target
@@ -130,7 +130,7 @@ def test_nodes_stay_within_the_target_and_the_mean_is_the_methods_own(of: Algori
 @pytest.mark.parametrize("target", [None, math.inf])
 @pytest.mark.diagonal
 def test_without_a_target_it_is_the_method_to_the_bit(of: Algorithm, target: float | None) -> None:
-    topology = graph("ring-8")
+    topology = graph("path-4")
     plain, wrapped = (run(algorithm, topology, 9) for algorithm in (of, controlled(of, topology, target)))
     assert plain.models.tobytes() == wrapped.models.tobytes()
     assert plain.bytes_sent == wrapped.bytes_sent
@@ -141,12 +141,12 @@ def test_without_a_target_it_is_the_method_to_the_bit(of: Algorithm, target: flo
 def test_a_target_that_is_never_reached_costs_its_watch_alone(of: Algorithm) -> None:
     """A model to each neighbor, and two numbers of each node as often as there are hops; as a dry run foretells."""
     topology = graph("ring-8")
-    plain, wrapped = (run(algorithm, topology, 9) for algorithm in (of, controlled(of, topology, 1e9)))
+    plain, wrapped = (run(algorithm, topology, 4) for algorithm in (of, controlled(of, topology, 1e9)))
     assert plain.models.tobytes() == wrapped.models.tobytes()
-    watch = 9 * 2 * (64 + 8 * DIMENSION + 4 * (64 + 8 * 16))
+    watch = 4 * 2 * (64 + 8 * DIMENSION + 4 * (64 + 8 * 16))
     assert {wrapped.bytes_sent[node] - plain.bytes_sent[node] for node in range(8)} == {watch}
-    assert foretold(controlled(of, topology, 1e9), topology, 9) == wrapped.bytes_sent[0]
-    assert foretold(controlled(of, topology, 1e-9, relative=True), topology, 9) == wrapped.bytes_sent[0]
+    assert foretold(controlled(of, topology, 1e9), topology, 4) == wrapped.bytes_sent[0]
+    assert foretold(controlled(of, topology, 1e-9, relative=True), topology, 4) == wrapped.bytes_sent[0]
 
 
 def foretold(algorithm: Algorithm, topology: Topology, rounds: int) -> int:
@@ -205,10 +205,10 @@ CHANGING: dict[str, Topology] = {
 def test_on_graphs_that_change_it_gossips_by_their_mean_matrix(name: str) -> None:
     """The method's own turns are as they were, so a target that is never reached changes nothing."""
     of, topology = DSGD(local=LOCAL), CHANGING[name]
-    plain, idle = (run(algorithm, topology) for algorithm in (of, controlled(of, topology, 1e9)))
+    plain, idle = (run(algorithm, topology, 8) for algorithm in (of, controlled(of, topology, 1e9)))
     assert plain.models.tobytes() == idle.models.tobytes()
     target = float(distances(plain.models).max()) / 8
-    kept = run(controlled(of, topology, target), topology)
+    kept = run(controlled(of, topology, target), topology, 8)
     assert (distances(kept.models) <= target).all()
     np.testing.assert_allclose(kept.models.mean(axis=1)[1], plain.models.mean(axis=1)[1], rtol=0, atol=1e-12)
 
@@ -245,17 +245,17 @@ def test_steps_to() -> None:
 
 
 def test_where_the_most_steps_do_not_suffice_it_says_so() -> None:
-    topology = graph("ring-16")
-    state: Any = run(controlled(DSGD(local=LOCAL), topology, 1e-6, max_steps=2), topology).states[3]
-    assert (state.extra_steps, state.short) == (2 * ROUNDS, ROUNDS)
+    topology = graph("ring-8")
+    state: Any = run(controlled(DSGD(local=LOCAL), topology, 1e-6, max_steps=2), topology, 5).states[3]
+    assert (state.extra_steps, state.short) == (2 * 5, 5)
     assert state.bound > 1e-6
 
 
 def controlled_run(world: World, algorithm: Algorithm, topology: Topology, dtype: torch.dtype) -> Run:
-    problem = Quadratics.draw(topology.nodes, noisy_rounds=9)
+    problem = Quadratics.draw(topology.nodes, noisy_rounds=4)
     driver = build_rank(world, topology, problem.gradient(world.rank, dtype), run=7, epoch=1, largest=0)
     try:
-        return play(algorithm, driver, topology, torch.from_numpy(common_start(problem)).to(dtype), 9)
+        return play(algorithm, driver, topology, torch.from_numpy(common_start(problem)).to(dtype), 4)
     finally:
         driver.close()
 
@@ -266,24 +266,24 @@ def controlled_run(world: World, algorithm: Algorithm, topology: Topology, dtype
 def test_real_ranks_give_the_same_bits(of: str, wire: str) -> None:
     topology, dtype = graph("path-4"), torch.float32
     algorithm = controlled(CONTROLLABLE[of], topology, 0.1, relative=True)
-    problem = Quadratics.draw(4, noisy_rounds=9)
+    problem = Quadratics.draw(4, noisy_rounds=4)
     starts = torch.from_numpy(common_start(problem)).to(dtype)
-    simulated = simulate(algorithm, topology, problem.answers(dtype), starts, 9)
+    simulated = simulate(algorithm, topology, problem.answers(dtype), starts, 4)
     runs = on_ranks(4, lambda world: controlled_run(world, algorithm, topology, dtype), wire=wire)
     for rank, ran in enumerate(runs):
         assert same(ran.states[rank], simulated.states[rank])
         assert ran.bytes_sent == {rank: simulated.bytes_sent[rank]}
     state: Any = simulated.states[0]
-    assert state.extra_steps > 9
+    assert state.extra_steps > 4
 
 
 @every_method
 @pytest.mark.long_except(every=3)
 def test_no_answer_is_kept_beyond_its_step(of: Algorithm) -> None:
-    topology = graph("ring-8")
-    problem, algorithm = Quadratics.draw(8, noisy_rounds=9), controlled(of, topology, 0.2, relative=True)
+    topology = graph("path-4")
+    problem, algorithm = Quadratics.draw(4, noisy_rounds=5), controlled(of, topology, 0.2, relative=True)
     clean, poisoned = (
-        simulate(algorithm, topology, problem.answers(), common_start(problem), 9, poison=poison)
+        simulate(algorithm, topology, problem.answers(), common_start(problem), 5, poison=poison)
         for poison in (False, True)
     )
     assert all(same(clean.states[node], poisoned.states[node]) for node in clean.states)

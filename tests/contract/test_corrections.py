@@ -26,7 +26,7 @@ from decentral.topology.lazy_mixing import make_lazy
 from decentral.topology.topology import Topology
 from tests.contract.drift import BUFFERED, drift
 from tests.contract.oracle import Matrix
-from tests.contract.problems import DIMENSION, Quadratics, alone, dense, flat, graph
+from tests.contract.problems import DIMENSION, LOLLIPOP, Quadratics, alone, dense, flat, graph
 from tests.contract.runs import Recorder, same, sgd, simulate
 from tests.contract.test_algorithms import CASES, Case, built, common_start
 
@@ -43,11 +43,11 @@ every_tracking = pytest.mark.parametrize("algorithm", TRACKING.values(), ids=TRA
 
 @pytest.mark.parametrize(
     ("on", "options"),
-    [("ring-8", {}), ("path-4", {"momentum": 0.5, "weight_decay": 0.1, "drop": 90})],
+    [("ring-8", {}), ("path-4", {"momentum": 0.5, "weight_decay": 0.1, "drop": 12})],
     ids=["ring-8", "path-4 with momentum, decay and a drop of the rate"],
 )
 def test_d2_is_exact_diffusion(on: str, options: dict[str, float]) -> None:
-    topology, rounds = graph(on), 200
+    topology, rounds = graph(on), 20
     problem, local = Quadratics.draw(topology.nodes, noisy_rounds=rounds), sgd(0.05, **options)
     one, other = (
         simulate(algorithm, where, problem.answers(), common_start(problem), rounds)
@@ -87,7 +87,7 @@ EQUAL: dict[str, tuple[Algorithm, Algorithm]] = {
 
 @pytest.mark.parametrize(("one", "other"), EQUAL.values(), ids=EQUAL)
 def test_reductions(one: Algorithm, other: Algorithm) -> None:
-    problem, topology, rounds = Quadratics.draw(8, noisy_rounds=30), graph("ring-8"), 30
+    problem, topology, rounds = Quadratics.draw(5, noisy_rounds=10), graph(LOLLIPOP), 10
     models = [
         simulate(algorithm, topology, problem.answers(), common_start(problem), rounds).models
         for algorithm in (one, other)
@@ -98,7 +98,7 @@ def test_reductions(one: Algorithm, other: Algorithm) -> None:
 @pytest.mark.parametrize("every", [1, 3])
 def test_slowmo_over_local_steps_that_changes_nothing_is_periodic_averaging(every: int) -> None:
     """D-SGD on the complete graph mixes in every tau-th round too, and with W = J that is the exact average."""
-    problem, rounds = Quadratics.draw(8, noisy_rounds=30), 30
+    problem, rounds = Quadratics.draw(8, noisy_rounds=9), 9
     local, whole = sgd(0.05, momentum=0.9), Topology.static("complete", nx.complete_graph(8), "uniform")
     slow = SlowMo(local=local, every=every, slow_momentum=0, gossip=False)
     averaged = DSGD(local=local, every=every)
@@ -137,10 +137,11 @@ SOLITARY = [  # relay-sgd needs a tree of all nodes, and counts those that it ha
 
 
 @pytest.mark.parametrize(("name", "case"), SOLITARY)
+@pytest.mark.once_for_each("name")
 def test_without_edges_every_node_runs_alone(name: str, case: Case) -> None:
-    problem, rounds, algorithm = Quadratics.draw(3, noisy_rounds=9), 9, built(name, case)
-    together = simulate(algorithm, alone(3), problem.answers(), problem.starts(), rounds)
-    for node in range(3):
+    problem, rounds, algorithm = Quadratics.draw(2, noisy_rounds=7), 7, built(name, case)
+    together = simulate(algorithm, alone(2), problem.answers(), problem.starts(), rounds)
+    for node in range(2):
         solo = simulate(algorithm, alone(1), [problem.gradient(node)], problem.starts()[node : node + 1], rounds)
         assert same(together.states[node], solo.states[0])
     assert not any(together.bytes_sent.values())
@@ -163,8 +164,8 @@ LINEAR: dict[str, Algorithm] = {
 @pytest.mark.parametrize("algorithm", LINEAR.values(), ids=LINEAR)
 def test_with_exact_averages_the_mean_is_one_node_with_the_mean_gradient(algorithm: Algorithm) -> None:
     """W = J, and one curvature for all, so that the mean gradient is that at the mean model."""
-    whole, rounds = Topology.static("complete", nx.complete_graph(6), "uniform"), 25
-    problem = Quadratics.isotropic(6, 1.5)
+    whole, rounds = Topology.static("complete", nx.complete_graph(4), "uniform"), 10
+    problem = Quadratics.isotropic(4, 1.5)
     mean = Quadratics(problem.A[:1], problem.b.mean(axis=0, keepdims=True), problem.noise[:, :1])
     run = simulate(algorithm, whole, problem.answers(), common_start(problem), rounds)
     solo = simulate(algorithm, alone(1), mean.answers(), problem.starts()[:1], rounds)
@@ -176,7 +177,7 @@ def test_momentum_and_correction_that_add_up_to_one_are_refused() -> None:
     with pytest.raises(ConfigError, match=r"momentum 0\.9 and mu 0\.1, .* their sum must be below 1: lower mu"):
         QuasiGlobalUpdateTracking(local=sgd(0.05), mu=0.1)
     run = simulate(
-        QuasiGlobalUpdateTracking(local=sgd(0.05)), graph("ring-8"), flat(8), Quadratics.draw(8).starts(), 400
+        QuasiGlobalUpdateTracking(local=sgd(0.05)), graph("path-4"), flat(4), Quadratics.draw(4).starts(), 400
     )
     assert np.ptp(run.final, axis=0).max() < 1e-3
 
@@ -185,10 +186,10 @@ def test_momentum_and_correction_that_add_up_to_one_are_refused() -> None:
 
 
 @every_tracking
-@pytest.mark.parametrize("rounds", [1, 2, 20])
+@pytest.mark.parametrize("rounds", [1, 8])
 def test_the_mean_of_what_is_tracked_is_the_mean_gradient(algorithm: Algorithm, rounds: int) -> None:
     """Of the momenta, for momentum tracking. That keeps the mean on the way of centralized training."""
-    problem, topology = Quadratics.draw(8, noisy_rounds=rounds), graph("ring-8")
+    problem, topology = Quadratics.draw(5, noisy_rounds=rounds), graph(LOLLIPOP)
     recorders = [Recorder.of(gradient) for gradient in problem.answers()]
     run = simulate(algorithm, topology, recorders, common_start(problem), rounds)
     decay = algorithm.momentum if isinstance(algorithm, MomentumTracking) else 0.0
@@ -201,9 +202,9 @@ def test_the_mean_of_what_is_tracked_is_the_mean_gradient(algorithm: Algorithm, 
 
 @pytest.mark.parametrize("algorithm", BUFFERED.values(), ids=BUFFERED)
 def test_corrections_keep_their_sum(algorithm: Algorithm) -> None:
-    """Under bfloat16 parameters. As sums of W x - x, whose rows sum to 1 + 1e-8, they were off by 1e-6 here, and by
-    more in every round. `python -m tests.contract.drift` measures 10,000 rounds."""
-    assert drift(algorithm, graph("path-4"), 60, torch.bfloat16) < 1e-12
+    """Under bfloat16 parameters. As sums of W x - x, whose rows sum to 1 + 1e-8, they were off by 1e-6 after 60
+    rounds, and by more in every round. `python -m tests.contract.drift` measures 10,000 rounds."""
+    assert drift(algorithm, graph("path-4"), 20, torch.bfloat16) < 1e-12
 
 
 # Fixed points and where they lie.

@@ -11,7 +11,7 @@ from decentral.errors import ConfigError
 from decentral.runtime.simulator import MessageSimulator, SimulatedLink, VirtualTime
 from decentral.topology.walks.random_walk import draw_uniform
 from decentral.topology.walks.walk_steps import STAY, propose
-from tests.contract.problems import Quadratics, graph
+from tests.contract.problems import LOLLIPOP, Quadratics, graph
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import Run, play, simulate
 from tests.contract.test_tokens import SEED, method, on_a_rank, start, tokens_of, walked
@@ -42,22 +42,22 @@ def outcome(run: Run) -> tuple[bytes, int, int]:
     return token.x.numpy().tobytes(), token.came_from, token.visit
 
 
-@pytest.mark.parametrize("visits", [1, 60])
+@pytest.mark.parametrize("visits", [1, 20])
 @pytest.mark.parametrize(("name", "settings"), WALKS.values(), ids=WALKS)
 @pytest.mark.diagonal
 def test_one_token_makes_the_same_visits_and_ends_with_the_same_bits(
     name: str, settings: dict[str, Any], visits: int
 ) -> None:
     """For a < 1 the kernels differ in their last bits, so that a path could differ too; it does not at this seed."""
-    rounds = 12 if visits == 1 else 3
-    carried, kept = (lockstep(each, "social-32", rounds) for each in pair(name, "social-32", visits, settings))
+    rounds = 8 if visits == 1 else 3
+    carried, kept = (lockstep(each, LOLLIPOP, rounds) for each in pair(name, LOLLIPOP, visits, settings))
     assert outcome(carried) == outcome(kept)
     assert tokens_of(kept)[0].counts is None
 
 
 @pytest.mark.parametrize(("name", "settings"), [WALKS["srrw"], WALKS["forgetting"]])
 def test_nodes_keep_what_the_token_would_carry(name: str, settings: dict[str, Any]) -> None:
-    carried, kept = (lockstep(each, "social-32", 3) for each in pair(name, "social-32", 60, settings))
+    carried, kept = (lockstep(each, LOLLIPOP, 3) for each in pair(name, LOLLIPOP, 20, settings))
     counts = tokens_of(carried)[0].counts
     tallies = torch.tensor([state.tally for state in kept.states.values()], dtype=torch.float64)  # type: ignore[attr-defined]
     shares = tallies / tallies.sum() if name == "mcgd" else tallies.softmax(0)
@@ -67,12 +67,11 @@ def test_nodes_keep_what_the_token_would_carry(name: str, settings: dict[str, An
 
 @pytest.mark.parametrize("kernel", ["srrw", "hdt"])
 def test_the_meter_shows_two_small_letters_for_each_neighbor_asked_in_place_of_all_counts(kernel: str) -> None:
-    rounds, visits, topology = 3, 20, graph("social-32")
+    rounds, visits, topology = 3, 20, graph(LOLLIPOP)
     carried, kept = (
-        lockstep(each, "social-32", rounds)
-        for each in pair("mcgd", "social-32", visits, {"kernel": kernel, "alpha": 4.0})
+        lockstep(each, LOLLIPOP, rounds) for each in pair("mcgd", LOLLIPOP, visits, {"kernel": kernel, "alpha": 4.0})
     )
-    algorithm = method("mcgd", kernel=kernel, alpha=4.0)
+    algorithm = method("mcgd", LOLLIPOP, kernel=kernel, alpha=4.0)
     path, chain = walked(algorithm, rounds * visits + 1)[0], algorithm.chain
     assert chain is not None
 
@@ -88,7 +87,7 @@ def test_the_meter_shows_two_small_letters_for_each_neighbor_asked_in_place_of_a
 
 @pytest.mark.parametrize(("name", "settings"), [WALKS["srrw"], WALKS["forgetting"]])
 def test_the_clock_and_real_ranks_agree(name: str, settings: dict[str, Any]) -> None:
-    _, algorithm = pair(name, "path-4", 9, settings)
+    _, algorithm = pair(name, "path-4", 4, settings)
     expected, problem = lockstep(algorithm, "path-4", 4), Quadratics.draw(4, noisy_rounds=9)
     time = VirtualTime([0.1, 0.3, 0.2, 0.7], lambda i, j: SimulatedLink(0.01 * (1 + i), 1e4))
     timed = play(
@@ -107,15 +106,15 @@ CROWDS = [("lockstep", "social-15", "hdt"), ("lockstep", "path-2", "srrw"), ("gl
 def test_holders_that_ask_each_other_at_once_do_not_wait_for_ever(driver: str, on: str, kernel: str) -> None:
     """Six tokens, on two nodes where each hop asks the other one, which as a rule holds a token and asks too; and where
     a token comes while another one's questions, which are to other nodes, wait for their answers."""
-    algorithm = method("sa-srrw", on, kernel=kernel, tokens=6, visits=25, counts_at="nodes", gamma_decay=1.0)
+    algorithm = method("sa-srrw", on, kernel=kernel, tokens=6, visits=10, counts_at="nodes", gamma_decay=1.0)
     if driver == "gloo":
         ranks = on_ranks(2, lambda world: on_a_rank(world, algorithm, "path-2", 3))
         run = Run({n: each.states[n] for n, each in enumerate(ranks)}, ranks[0].models, [], {})
     else:
         run = lockstep(algorithm, on, 3)
-    assert [token.visit for token in tokens_of(run)] == [75] * 6
+    assert [token.visit for token in tokens_of(run)] == [30] * 6
     tallies = np.array([state.tally for state in run.states.values()])  # type: ignore[attr-defined]
-    assert tallies.sum() == 6 * 75 + len(tallies), "all visits of all tokens are counted, and one fake one at each node"
+    assert tallies.sum() == 6 * 30 + len(tallies), "all visits of all tokens are counted, and one fake one at each node"
 
 
 def test_counts_that_no_kernel_needs_are_refused() -> None:

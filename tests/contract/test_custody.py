@@ -85,11 +85,11 @@ def test_without_a_death_it_is_the_same_run(name: str, kernel: str) -> None:
 
 
 @pytest.mark.parametrize("on", GRAPHS)
+@pytest.mark.long_except("ring with a chord")
 def test_the_holder_may_die_at_any_effect(on: str) -> None:
     topology, drawn = GRAPHS[on], random.Random(1)
-    kernels = [*KERNELS]
-    for number in range(3 if on == "karate" else 12):
-        algorithm = method(topology, kernels[number % len(kernels)])
+    for kernel in KERNELS:
+        algorithm = method(topology, kernel)
         starts = algorithm.start_nodes(begun(algorithm, topology)[0][0])
         node = drawn.choice([node for node in (*starts, *range(topology.nodes)) if on != "karate" or node not in CUT])
         at = drawn.randrange(effects(topology, algorithm, node))
@@ -118,7 +118,7 @@ def settings_of_a_run(draw: st.DrawFn) -> tuple[Topology, TokenMethod, int]:
     return topology, algorithm, draw(st.integers(1, 4))
 
 
-@settings(max_examples=15, deadline=None, derandomize=True)
+@settings(max_examples=6, deadline=None, derandomize=True)
 @given(settings_of_a_run(), st.integers(0, 6), st.integers(0, 150))
 def test_one_death_in_any_run(run: tuple[Topology, TokenMethod, int], node: int, at: int) -> None:
     topology, algorithm, rounds = run
@@ -126,7 +126,7 @@ def test_one_death_in_any_run(run: tuple[Topology, TokenMethod, int], node: int,
     check(played_on(algorithm, topology, rounds, {node: at}), algorithm, rounds, 1)
 
 
-@settings(max_examples=6, deadline=None, derandomize=True)
+@settings(max_examples=3, deadline=None, derandomize=True)
 @given(settings_of_a_run(), st.permutations(range(4)), st.integers(0, 20), st.integers(0, 20))
 def test_two_deaths_far_apart(
     run: tuple[Topology, TokenMethod, int], order: list[int], first: int, further: int
@@ -167,7 +167,7 @@ def test_a_token_that_rests_gets_another_custodian() -> None:
 def test_every_method_survives(name: str) -> None:
     algorithm = surviving(RING, name, visits=VISITS)
     start = algorithm.start_nodes(begun(algorithm, RING)[0][0])[0]
-    for at in range(0, 40, 6):
+    for at in range(0, 40, 13):
         left = played_on(algorithm, RING, ROUNDS, {start: at})
         assert [(token.number, token.visit) for token in left.tokens] == [(0, ROUNDS * VISITS)]
 

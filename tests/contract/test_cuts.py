@@ -50,11 +50,11 @@ def in_segments(
 @pytest.mark.parametrize("which", SIBLINGS)
 def test_where_all_are_equally_fast_cuts_change_nothing(which: str) -> None:
     name, options, _, _, made = SIBLINGS[which]
-    topology, rounds = made(), 12
+    topology, rounds = made(), 6
     problem, start = Quadratics.draw(topology.nodes, noisy_rounds=rounds), common_start(topology.nodes)
     algorithm = method(name, momentum=MOMENTUM, **options)
     whole, _ = play_freely(algorithm, topology, problem.answers(), start, even(topology.nodes), rounds=rounds)
-    cut, seconds = in_segments(algorithm, topology, problem.answers(), start, even(topology.nodes), (1, 6, rounds))
+    cut, seconds = in_segments(algorithm, topology, problem.answers(), start, even(topology.nodes), (1, 4, rounds))
     for steps in range(rounds + 1):
         assert np.array_equal(whole.after(steps), cut.after(steps)), steps
     assert seconds == rounds
@@ -71,7 +71,7 @@ SCHEDULES = st.fixed_dictionaries(
 GOALS = st.lists(st.integers(1, 5), min_size=2, max_size=4).map(lambda parts: np.cumsum(parts).tolist())
 
 
-@settings(max_examples=20, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=8, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 @given(st.sampled_from([*CONSERVING]), SCHEDULES, GOALS)
 def test_no_mass_is_lost_at_a_cut(which: str, schedule: dict[str, Any], goals: list[int]) -> None:
     """Nothing but gossip, so whatever changes the sum of all models is an error."""

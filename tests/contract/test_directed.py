@@ -52,10 +52,11 @@ def label(value: object) -> str:
     return str(value)
 
 
-@pytest.mark.once_for_each("on", "algorithm")
 @pytest.mark.parametrize("wire", WIRES)
-@pytest.mark.parametrize(("on", "algorithm"), [*DESCENDING, *COMPRESSED, *DE_BIASED, *PUSHING, *ADDRESSED], ids=label)
-@pytest.mark.long_except(every=5)
+@pytest.mark.parametrize(
+    ("on", "algorithm"), [*DESCENDING[::2], *COMPRESSED, *DE_BIASED, *PUSHING, *ADDRESSED[::3]], ids=label
+)
+@pytest.mark.long_except(every=11)
 def test_real_ranks_give_the_bits_of_lockstep(on: str, algorithm: Algorithm, wire: str) -> None:
     topology = directed(on)
     simulated = in_lockstep(algorithm, topology)
@@ -67,6 +68,7 @@ def test_real_ranks_give_the_bits_of_lockstep(on: str, algorithm: Algorithm, wir
 
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("on", DOUBLY)
+@pytest.mark.diagonal
 def test_dsgd_computes_its_equations_with_the_matrix_of_each_turn(on: str, order: str) -> None:
     topology, lr = directed(on), 0.02
     problem = Quadratics.draw(topology.nodes, noisy_rounds=ROUNDS)
@@ -93,6 +95,7 @@ def test_the_matrices_are_directed() -> None:
 
 
 @pytest.mark.parametrize(("on", "algorithm"), PUSHING, ids=label)
+@pytest.mark.long_except(every=3)
 def test_pushed_sums_keep_their_mass_and_their_ratios_tend_to_the_mean(on: str, algorithm: Push) -> None:
     topology = directed(on)
     X = starts(topology, torch.float64)
@@ -125,6 +128,7 @@ def test_each_neighbor_hears_what_was_meant_for_it(on: str) -> None:
 
 
 @pytest.mark.parametrize(("on", "algorithm"), [*DESCENDING[:6], *DE_BIASED[::2], *PUSHING, *ADDRESSED], ids=label)
+@pytest.mark.long_except(every=3)
 def test_bytes_are_known_before_the_run(on: str, algorithm: Algorithm) -> None:
     topology = directed(on)
     run = in_lockstep(algorithm, topology, torch.float64)

@@ -18,8 +18,6 @@ from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.contract import oracle_distillation as oracle
 from tests.contract.test_experiment import NODES, on_processes, prepared, simulated
 
-pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
-
 ROUNDS, LR, UNLABELED = 10, 0.1, 40
 TREE: dict[str, Any] = {
     "nodes": NODES,

@@ -107,10 +107,9 @@ VARIATIONS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.once_for_each("variation")
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("variation", VARIATIONS.values(), ids=VARIATIONS)
-@pytest.mark.long_except(every=4)
+@pytest.mark.long_except("atc-gloo", "adamw-shared-memory", "awc bf16-colored", "groups of two by leaders-gloo")
 def test_simulation_and_real_ranks_leave_the_same_bits(variation: dict[str, Any], wire: str, tmp_path: Path) -> None:
     ready, run = prepared(tmp_path, DIGITS, variation)
     (alike, observed), (real, observed_too) = simulated(ready), on_processes(ready, run, wire)
@@ -129,29 +128,19 @@ def test_simulation_and_real_ranks_leave_the_same_bits(variation: dict[str, Any]
 @pytest.mark.parametrize("model", [{"name": "mlp", "hidden": [32]}, {"name": "cnn", "channels": 4}], ids=["mlp", "cnn"])
 def test_all_reduce_agrees_up_to_the_order_of_its_sums(model: dict[str, Any], wire: str, tmp_path: Path) -> None:
     """Over shared memory the order is the simulator's, too."""
-    ready, run = prepared(tmp_path, DIGITS, {"algorithm": "allreduce", "model": model})
+    ready, run = prepared(tmp_path, DIGITS, {"algorithm": "allreduce", "model": model, "rounds": 5})
     (alike, _), (real, _) = simulated(ready), on_processes(ready, run, wire)
     for one, other in zip(alike, real, strict=True):
         torch.testing.assert_close(one, other, rtol=0, atol=1e-6 if wire == "gloo" else 0)
     assert all(torch.equal(models[0], model) for models in (alike, real) for model in models)
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        "ef21",
-        "diana",
-        *(
-            pytest.param(name, marks=pytest.mark.long)
-            for name in ("ef14", "ef21-sgdm", "econtrol", "dqsgd", "ec-sgd-diana")
-        ),
-    ],
-)
+@pytest.mark.parametrize("name", ["ef21", "diana", "ef14", "ef21-sgdm", "econtrol", "dqsgd", "ec-sgd-diana"])
 @pytest.mark.long_except("diana")
 def test_centralized_methods_with_compressed_messages_leave_the_same_bits(name: str, tmp_path: Path) -> None:
     """Each at its defaults."""
     optimizer = {"lr": 0.1, "weight_decay": 1e-4} if name == "econtrol" else DIGITS["optimizer"]
-    changed = {"algorithm": name, "optimizer": optimizer, "rounds": 40}
+    changed = {"algorithm": name, "optimizer": optimizer, "rounds": 20, "evaluate_every": 20}
     ready, run = prepared(tmp_path, DIGITS, changed)
     (alike, observed), (real, observed_too) = simulated(ready), on_processes(ready, run)
     assert all(torch.equal(alike[0], model) for model in (*alike, *real))

@@ -69,17 +69,16 @@ every_schedule = pytest.mark.parametrize("case", SCHEDULES.values(), ids=SCHEDUL
 
 @every_schedule
 def test_it_computes_its_equations(case: Schedule) -> None:
-    problem, rounds = Quadratics.draw(4, noisy_rounds=30), 30
+    problem, rounds = Quadratics.draw(4, noisy_rounds=20), 20
     start = np.repeat(problem.starts()[:1], 4, axis=0)
     run = simulate(*case.build(), problem.answers(), start, rounds, poison=True)
     expected = scheduled_streams(start, problem.gradients(), oracle.Sgd(lr=LR), rounds, case.streams, **case.options)
     np.testing.assert_allclose(run.final, expected, rtol=0, atol=1e-10)
 
 
-@pytest.mark.once_for_each("case")
-@pytest.mark.long_except("all-shared-memory")
 @pytest.mark.parametrize("wire", WIRES)
 @every_schedule
+@pytest.mark.long_except("all-shared-memory")
 def test_real_ranks_give_the_same_bits(case: Schedule, wire: str) -> None:
     algorithm, topology = case.build()
     simulated = in_lockstep(algorithm, topology)

@@ -194,7 +194,7 @@ def test_a_buffer_for_all_of_nodes_that_are_equally_fast_is_fedavg_to_the_bit(ev
 
 @pytest.mark.parametrize("rule", ["constant", "mishchenko", "koloskova"])
 @pytest.mark.parametrize("share", [0.97, 1.03])
-@pytest.mark.diagonal
+@pytest.mark.long_except("0.97-constant", "1.03-koloskova")
 def test_with_equally_fast_nodes_it_converges_just_below_the_exact_limit_and_diverges_just_above(
     share: float, rule: str
 ) -> None:

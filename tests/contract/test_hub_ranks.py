@@ -32,7 +32,7 @@ def served(which: str, wire: str, **until: Any) -> Steps:
         answer = problem.gradient(world.rank)
 
         def gradient(at: Tensor) -> LossAndGradient:
-            sleep(0.02 if world.rank == SLOW else 0.002)
+            sleep(0.01 if world.rank == SLOW else 0.001)
             return answer(at)
 
         driver = build_rank(world, topology, gradient, run=1, epoch=0, waits=False)

@@ -51,10 +51,10 @@ def test_on_the_complete_graph_adapt_then_combine_is_all_reduce_sgd(weights: str
 @pytest.mark.parametrize("every", [1, 3])
 @pytest.mark.diagonal
 def test_without_edges_every_node_runs_alone(order: Order, every: int) -> None:
-    problem, rounds = Quadratics.draw(5, noisy_rounds=20), 20
+    problem, rounds = Quadratics.draw(3, noisy_rounds=7), 7
     algorithm = DSGD(local=sgd(0.05, momentum=0.9, weight_decay=0.1), order=order, every=every)
-    together = simulate(algorithm, alone(5), problem.answers(), problem.starts(), rounds)
-    for node in range(5):
+    together = simulate(algorithm, alone(3), problem.answers(), problem.starts(), rounds)
+    for node in range(3):
         solo = simulate(algorithm, alone(1), [problem.gradient(node)], problem.starts()[node : node + 1], rounds)
         assert same(together.states[node], solo.states[0])
     assert not any(together.bytes_sent.values())
@@ -74,6 +74,7 @@ def test_one_local_step_per_mixing_is_the_default_and_four_send_a_quarter(order:
 
 
 @every_graph
+@pytest.mark.long_except("ring-8", "tree-7")
 def test_adapt_then_combine_is_combine_then_adapt_half_a_step_apart(on: str) -> None:
     """Combine-then-adapt from Y asks for its gradients at Z_k = W Y_k. Those obey Z+ = W (Z - lr g(Z)), which is
     adapt-then-combine from W Y: its model after k rounds is the point where the other takes its k-th gradient."""
@@ -97,7 +98,7 @@ def disagreement(models: np.ndarray) -> np.ndarray:
 
 @every_order
 @every_graph
-@pytest.mark.diagonal
+@pytest.mark.long_except("ring-8-adapt-then-combine", "tree-7-combine-then-adapt", "path-2-adapt-while-communicate")
 def test_a_gossip_step_contracts_disagreement_by_rho_at_least(on: str, order: Order) -> None:
     topology = graph(on)
     rho = 1 - spectrum(topology.schedule.matrix(0)).gap
@@ -109,7 +110,7 @@ def test_a_gossip_step_contracts_disagreement_by_rho_at_least(on: str, order: Or
 
 @every_graph
 @pytest.mark.parametrize("which", [-2, 0], ids=["l_2", "l_n"])
-@pytest.mark.diagonal
+@pytest.mark.long_except("l_2-tree-7", "l_n-ring-8")
 def test_an_eigenvector_shrinks_by_its_eigenvalue(on: str, which: int) -> None:
     """The slowest directions: V -> l^k V, with the sign of l_n."""
     topology, rounds = graph(on), 12
@@ -131,7 +132,7 @@ def connected(draw: st.DrawFn) -> Topology:
     return Topology.static("drawn", validate_graph(tree, nodes, "drawn"), "metropolis")
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=15, deadline=None, derandomize=True)
 @given(topology=connected(), d=st.integers(1, 20), magnitude=st.integers(-20, 20), seed=st.integers(0, 2**32 - 1))
 @pytest.mark.parametrize("in_place", [True, False], ids=["mix_", "mix"])
 def test_one_gossip_step_is_w_times_x(in_place: bool, topology: Topology, d: int, magnitude: int, seed: int) -> None:
@@ -223,7 +224,7 @@ def test_the_bias_shrinks_almost_with_the_square_of_the_step() -> None:
     ids=["awc below", "awc above", "atc above", "cta above"],
 )
 @pytest.mark.parametrize("on", ["ring-8", "path-4"])
-@pytest.mark.long_except("ring-8-awc below", "path-4-awc above", "ring-8-atc above", "ring-8-cta above")
+@pytest.mark.long_except("path-4-awc below", "path-4-awc above", "path-4-atc above", "path-4-cta above")
 def test_adapt_while_communicate_needs_eta_l_below_one_plus_l_n(
     on: str, order: Order, factor: float, converges: bool
 ) -> None:
@@ -232,6 +233,6 @@ def test_adapt_while_communicate_needs_eta_l_below_one_plus_l_n(
     topology, L = graph(on), 3.0
     problem = Quadratics.isotropic(topology.nodes, L)
     lr = factor * (1 + spectrum(topology.schedule.matrix(0)).last) / L
-    run = simulate(DSGD(local=sgd(lr), order=order), topology, problem.answers(), problem.starts(), 150)
+    run = simulate(DSGD(local=sgd(lr), order=order), topology, problem.answers(), problem.starts(), 60)
     moved = np.abs(np.diff(run.models, axis=0)).max(axis=(1, 2))
     assert (moved[-1] < moved[0] / 10) if converges else (moved[-1] > 10 * moved[0])

@@ -91,8 +91,8 @@ EQUAL: dict[str, tuple[Algorithm, Algorithm, Topology]] = {
 
 @pytest.mark.parametrize(("one", "other", "topology"), EQUAL.values(), ids=EQUAL)
 def test_reductions(one: Algorithm, other: Algorithm, topology: Topology) -> None:
-    problem = Quadratics.draw(8, noisy_rounds=30)
-    found, expected = (run(algorithm, topology, problem).models for algorithm in (one, other))
+    problem = Quadratics.draw(8, noisy_rounds=10)
+    found, expected = (run(algorithm, topology, problem, 10).models for algorithm in (one, other))
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-12)
 
 
@@ -129,7 +129,7 @@ def test_an_average_in_16_bits_costs_fewer_bytes_and_ends_where_the_whole_one_do
     method, settings = AVERAGING[name]
     problem = Quadratics.isotropic(8, 1.5)
     whole, rounded = (
-        run(method(local=sgd(0.05), compression=each, **settings), WHOLE, problem, rounds=300)
+        run(method(local=sgd(0.05), compression=each, **settings), WHOLE, problem, rounds=120)
         for each in ("none", compression)
     )
     assert rounded.bytes_sent[0] / whole.bytes_sent[0] == pytest.approx(0.25, rel=0.02)

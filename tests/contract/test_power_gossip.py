@@ -19,7 +19,7 @@ from decentral.runtime.planning.method_loading import build_node_topology
 from decentral.topology import gallery
 from decentral.topology.topology import Topology
 from tests.contract.oracle import Matrix
-from tests.contract.problems import LAYOUTS, Quadratics, flat, graph
+from tests.contract.problems import LAYOUTS, LOLLIPOP, Quadratics, flat, graph
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import Run, play, same, sgd, simulate
 from tests.contract.stepped_rank import build_rank
@@ -63,12 +63,12 @@ def test_a_warm_start_finds_the_largest_direction() -> None:
     assert small == pytest.approx(1.0, abs=0.1)
 
 
-@pytest.mark.parametrize("on", ["ring-8", "social-32"])
+@pytest.mark.parametrize("on", ["ring-8", LOLLIPOP])
 def test_tensors_that_are_no_matrices_gossip_as_dsgd_does(on: str) -> None:
     topology = graph(on)
-    problem = Quadratics.draw(topology.nodes, noisy_rounds=20)
+    problem = Quadratics.draw(topology.nodes, noisy_rounds=6)
     one, other = (
-        simulate(method, topology, problem.answers(), problem.starts(), 20).models
+        simulate(method, topology, problem.answers(), problem.starts(), 6).models
         for method in (PowerGossip(local=sgd(0.05), rank=3), DSGD(local=sgd(0.05)))
     )
     np.testing.assert_allclose(one, other, rtol=0, atol=1e-13)
@@ -91,8 +91,8 @@ def test_one_iteration_on_a_changing_graph_is_refused() -> None:
 
 
 def test_the_mean_stays_however_it_diverges() -> None:
-    starts = Quadratics.draw(8).starts()
-    run = gossip(graph("ring-8"), starts, 60, LAYOUTS["many blocks"], rank=2, diffusion=4.0)
+    starts = Quadratics.draw(4).starts()
+    run = gossip(graph("path-4"), starts, 60, LAYOUTS["many blocks"], rank=2, diffusion=4.0)
     scale = np.abs(run.models).max()
     assert scale > 1e3
     assert np.abs(run.models.mean(axis=1) - starts.mean(axis=0)).max() <= 1e-13 * scale

@@ -12,12 +12,11 @@ from decentral.algorithms import ALGORITHMS
 from decentral.algorithms.rising_rate import Rescaling
 from decentral.interface.optimizer import TorchOptimizerFactory
 from tests.contract import oracle
-from tests.contract.problems import Quadratics, graph
+from tests.contract.problems import LOLLIPOP, Quadratics, graph
 from tests.contract.runs import simulate
 from tests.contract.test_algorithms import CASES, Case, built, common_start
 
 RATES = [0.0005] * 3 + [0.001 * (k + 1) for k in range(8)] + [0.03] * 4
-TOPOLOGY = "ring-9"
 RESCALING = [
     pytest.param(name, case, id=f"{name} {which}")
     for name, method in ALGORITHMS.items()
@@ -34,13 +33,13 @@ class RisingSgd(oracle.Sgd):
 def run_method(name: str, case: Case, problem: Quadratics, options: Mapping[str, Any]) -> oracle.Matrix:
     local = TorchOptimizerFactory(torch.optim.SGD, {"lr": 1.0}, RATES.__getitem__)
     algorithm = built(name, replace(case, settings={**case.settings, **options}), local)
-    topology = case.on(graph(TOPOLOGY))
+    topology = case.on(graph(LOLLIPOP))
     return simulate(algorithm, topology, problem.answers(), common_start(problem), len(RATES), layout=case.layout).final
 
 
 @pytest.mark.parametrize(("name", "case"), RESCALING)
 def test_without_rescaling_it_computes_the_equations_of_its_paper(name: str, case: Case) -> None:
-    problem, W = Quadratics.draw(9, noisy_rounds=len(RATES)), case.matrix(graph(TOPOLOGY))
+    problem, W = Quadratics.draw(5, noisy_rounds=len(RATES)), case.matrix(graph(LOLLIPOP))
     expected = case.equations(common_start(problem), W, problem.gradients(), RisingSgd(lr=1.0), len(RATES))
     np.testing.assert_allclose(run_method(name, case, problem, {"rescale": False}), expected, rtol=0, atol=1e-9)
 
@@ -48,7 +47,7 @@ def test_without_rescaling_it_computes_the_equations_of_its_paper(name: str, cas
 @pytest.mark.parametrize(("name", "case"), [each for each in RESCALING if each.values[0] != "lead-lsvrg"])
 def test_it_is_its_paper_at_the_rate_1_with_gradients_times_the_rate(name: str, case: Case) -> None:
     """So its buffers are in units of parameters. lead-lsvrg takes LEAD's step, but keeps a gradient over rounds."""
-    problem, W = Quadratics.draw(9, noisy_rounds=len(RATES)), case.matrix(graph(TOPOLOGY))
+    problem, W = Quadratics.draw(5, noisy_rounds=len(RATES)), case.matrix(graph(LOLLIPOP))
     gradients, rates = problem.gradients(), iter(RATES)
     unit_rate = oracle.Sgd(lr=1.0)
     expected = case.equations(common_start(problem), W, lambda X: next(rates) * gradients(X), unit_rate, len(RATES))

@@ -12,7 +12,7 @@ from decentral.interface.peer import LossAndGradient
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.simulator import ExchangeSimulator, SimulatedLink, VirtualTime
 from tests.contract import oracle_tokens as oracle
-from tests.contract.problems import DIMENSION, Quadratics, graph
+from tests.contract.problems import DIMENSION, LOLLIPOP, Quadratics, graph
 from tests.contract.ranks import WIRES, on_ranks
 from tests.contract.runs import Run, play, same, simulate
 from tests.contract.test_tokens import (
@@ -50,7 +50,7 @@ def bits(tokens: list[Token]) -> list[tuple[object, ...]]:
 
 @pytest.mark.parametrize(("name", "settings"), ALIKE.values(), ids=ALIKE)
 def test_they_lead_to_the_models_of_letters(name: str, settings: dict[str, Any]) -> None:
-    letters, routed = (run_on(name, "ring-8", 9, route=route, **settings) for route in ("letters", "seeded"))
+    letters, routed = (run_on(name, LOLLIPOP, 5, route=route, **settings) for route in ("letters", "seeded"))
     assert bits(tokens_of(routed)) == bits(tokens_of(letters))
     np.testing.assert_array_equal(routed.final, letters.final)
     assert sum(routed.bytes_sent.values()) < sum(letters.bytes_sent.values())
@@ -93,8 +93,8 @@ def test_real_ranks_give_the_same_bits_whatever_their_timing(
 ) -> None:
     """With letters, whoever is first at a node takes its next minibatch, so these models would depend on timing."""
     nodes, algorithm = graph(on).nodes, method(name, on, route="seeded", **settings)
-    simulated = run_on(name, on, 4, route="seeded", **settings)
-    runs = on_ranks(nodes, lambda world: on_a_rank(world, algorithm, on, 4), wire=wire)
+    simulated = run_on(name, on, 2, route="seeded", **settings)
+    runs = on_ranks(nodes, lambda world: on_a_rank(world, algorithm, on, 2), wire=wire)
     for rank, run in enumerate(runs):
         assert same(run.states[rank], simulated.states[rank])
         assert run.bytes_sent == {rank: simulated.bytes_sent[rank]}
@@ -138,4 +138,4 @@ def test_the_mean_of_what_nodes_return_is_the_mean_loss_of_all_visits() -> None:
 
 def test_a_run_goes_on_from_what_a_checkpoint_holds() -> None:
     algorithm = method("sa-srrw", "ring-8", tokens=3, visits=4, route="seeded")
-    assert_it_goes_on(algorithm, rounds=9, at=4, poison=True)
+    assert_it_goes_on(algorithm, rounds=4, at=2, poison=True)

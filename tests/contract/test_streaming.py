@@ -64,6 +64,7 @@ ORACLES: dict[str, tuple[dict[str, Any], Callable[..., Matrix], tuple[float, ...
 
 @pytest.mark.parametrize("name", STREAMING_METHODS)
 @pytest.mark.parametrize("bits", [16, 8])
+@pytest.mark.diagonal
 def test_on_a_fast_network_a_method_follows_its_equations(name: str, bits: int) -> None:
     options, oracle, settings = ORACLES[name]
     problem, starts = Quadratics.draw(4, noisy_rounds=STEPS), np.ones((4, DIMENSION))

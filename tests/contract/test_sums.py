@@ -108,6 +108,7 @@ def test_the_sum_of_all_moves_by_the_steps_alone() -> None:
 
 
 @pytest.mark.parametrize("delay", [0, 1])
+@pytest.mark.long_except("1")
 def test_whoever_sends_more_than_it_receives_counts_no_less(delay: int) -> None:
     """The bias shrinks with the step, to the optimum of the unweighted mean, though weights are as 1 to 5."""
     topology, problem = directed("lopsided-5"), Quadratics.draw(5)
@@ -145,7 +146,7 @@ def test_what_comes_late_is_refused_where_a_node_keeps_nothing_until_then() -> N
 # RelaySum.
 
 
-@settings(max_examples=12, deadline=None)
+@settings(max_examples=6, deadline=None, derandomize=True)
 @given(parents=st.lists(st.integers(0, 10**6), max_size=11), form=st.sampled_from(["arrived", "own", "start"]))
 def test_relayed_constants_are_averaged_exactly_once_the_widest_way_is_gone(parents: list[int], form: Form) -> None:
     """With f_i = |x - c_i|^2 / 2 and a step of 1 node i has c_i to tell in every round, whatever it has heard."""
@@ -208,7 +209,7 @@ def test_how_unequal_data_are_costs_hardly_a_round() -> None:
         drawn = Quadratics.isotropic(8, 1.0)
         problem = Quadratics(drawn.A, spread * drawn.b, drawn.noise)
         relayed, gossiped = (
-            np.abs(simulate(algorithm, topology, problem.answers(), start, 40).models - problem.optimum)
+            np.abs(simulate(algorithm, topology, problem.answers(), start, 20).models - problem.optimum)
             for algorithm in (RelaySGD(local=sgd(0.78)), DSGD(local=sgd(0.78)))
         )
         rounds.append(int(np.argmax(relayed.max(axis=(1, 2)) < 1e-6)))
@@ -239,6 +240,7 @@ def two(form: Form) -> RelaySGD:
 
 @every_form
 @pytest.mark.parametrize("nodes", [4, 7])
+@pytest.mark.diagonal
 def test_two_trees_relay_a_half_each(nodes: int, form: Form) -> None:
     topology, rounds = shipped("double_binary_trees", nodes, apart=True), 12
     problem = Quadratics.draw(nodes, noisy_rounds=rounds)

@@ -211,6 +211,7 @@ def test_further_schedules(name: str, case: Case) -> None:
 
 
 @select_cases("beer", "motef", "lead", "dcd", "ecd", "sgp", "delayed-dsgd", "gasloc", "noloco", "sparseloco")
+@pytest.mark.once_for_each("name")
 def test_without_faults_a_surviving_run_is_the_plain_one(name: str, case: Case) -> None:
     topology, problem = case.on(named("star", 4)), Quadratics.draw(4)
     start = np.repeat(problem.starts()[:1], 4, axis=0)
@@ -221,6 +222,7 @@ def test_without_faults_a_surviving_run_is_the_plain_one(name: str, case: Case) 
 
 
 @every_surviving_case
+@pytest.mark.once_for_each("name")
 def test_nodes_go_on_from_the_model_that_they_have_taken(name: str, case: Case) -> None:
     """Outer steps started from the initial model, and delayed messages were zeros: both undid part of the training."""
     topology, drawn = case.on(named("ring", 3)), Quadratics.draw(3)

@@ -9,6 +9,7 @@ import pytest
 
 from decentral.algorithms import ALGORITHMS
 from decentral.errors import ConfigError
+from decentral.interface.algorithm import Algorithm
 from decentral.runtime.planning.method_loading import build_node_topology
 from decentral.topology.topology import Topology
 from tests.contract import oracle
@@ -71,12 +72,7 @@ ELSEWHERE = ("choco", "sparseloco", "epidemic")
 
 METHODS = [name for name in ALGORITHMS if not next(iter(CASES[name].values())).centralized and name not in ELSEWHERE]
 ROUNDS = 12
-COMBINATIONS = [
-    # A method that runs does so on every third family, and on the others in `make test-long`.
-    pytest.param(on, method, marks=() if method in refusals or (i + j) % 3 == 0 else pytest.mark.long)
-    for i, (on, (_, _, refusals)) in enumerate(FAMILIES.items())
-    for j, method in enumerate(METHODS)
-]
+RUNNING = [(on, method) for on, (_, _, refusals) in FAMILIES.items() for method in METHODS if method not in refusals]
 
 
 @cache
@@ -141,15 +137,22 @@ OF_TURNS: dict[str, Equations] = {"sgp": push, "gradient-tracking": tracking, "m
 """Where those for one W leave open which turn's it is."""
 
 
-@pytest.mark.parametrize(("on", "method"), COMBINATIONS)
-def test_it_runs_with_the_matrix_of_each_turn_or_says_why_not(on: str, method: str) -> None:
-    graph, refusals = family(on), FAMILIES[on][2]
-    case = next(iter(CASES[method].values()))
-    algorithm = built(method, case, sgd(0.02, weight_decay=0.1))
-    if method in refusals:
-        with pytest.raises(ConfigError, match=refusals[method]):
-            build_node_topology(algorithm, graph, ())
-        return
+def build(method: str) -> Algorithm:
+    return built(method, next(iter(CASES[method].values())), sgd(0.02, weight_decay=0.1))
+
+
+@pytest.mark.parametrize("on", FAMILIES)
+def test_methods_that_cannot_run_say_why(on: str) -> None:
+    for method, reason in FAMILIES[on][2].items():
+        if method in METHODS:
+            with pytest.raises(ConfigError, match=reason):
+                build_node_topology(build(method), family(on), ())
+
+
+@pytest.mark.parametrize(("on", "method"), RUNNING)
+@pytest.mark.diagonal
+def test_it_runs_with_the_matrix_of_each_turn(on: str, method: str) -> None:
+    graph, algorithm, case = family(on), build(method), next(iter(CASES[method].values()))
     topology = build_node_topology(algorithm, graph, ())
     problem = Quadratics.draw(topology.nodes, noisy_rounds=ROUNDS)
     run = simulate(algorithm, topology, problem.answers(), common_start(problem), ROUNDS)

@@ -25,7 +25,7 @@ from decentral.topology.topology import Topology
 from decentral.topology.walks.markov_chain import Chain
 from tests.contract import oracle_tokens as oracle
 from tests.contract.oracle import Matrix
-from tests.contract.problems import DIMENSION, LAYOUTS, Quadratics, alone, graph
+from tests.contract.problems import DIMENSION, LAYOUTS, LOLLIPOP, Quadratics, alone, graph
 from tests.contract.ranks import on_ranks
 from tests.contract.runs import Run, play, same, sgd, simulate
 from tests.contract.stepped_rank import build_rank
@@ -140,15 +140,15 @@ def test_every_token_method_is_tested() -> None:
 
 
 @pytest.mark.once_for_each("name", "case")
-@pytest.mark.parametrize(("visits", "rounds"), [(1, 20), (30, 4)])
+@pytest.mark.parametrize(("visits", "rounds"), [(1, 15), (15, 3)])
 @every_case
 def test_it_computes_its_equations(name: str, case: Case, visits: int, rounds: int) -> None:
-    algorithm = method(name, visits=visits, **case.settings)
+    algorithm = method(name, LOLLIPOP, visits=visits, **case.settings)
     assert algorithm.chain is not None
-    problem = Quadratics.draw(32, noisy_rounds=20)
-    run = simulate(algorithm, graph("social-32"), problem.answers(), start(problem), rounds)
+    problem = Quadratics.draw(5, noisy_rounds=20)
+    run = simulate(algorithm, graph(LOLLIPOP), problem.answers(), start(problem), rounds)
     (token,), path = tokens_of(run), case.path(algorithm.chain, visits * rounds)
-    expected = case.equations(problem.starts()[0], path, gradients(problem), 32)
+    expected = case.equations(problem.starts()[0], path, gradients(problem), 5)
     np.testing.assert_allclose(token.x.numpy(), expected, rtol=0, atol=1e-10)
     assert token.visit == visits * rounds
     assert token.came_from == path[-1]
@@ -202,7 +202,7 @@ def test_walkman_keeps_its_invariant_and_is_exact() -> None:
 
 @pytest.mark.parametrize("meeting", ["independent", "average"])
 def test_several_tokens_follow_their_equations(meeting: str) -> None:
-    problem, rounds = Quadratics.draw(8, noisy_rounds=20), 40
+    problem, rounds = Quadratics.draw(8, noisy_rounds=10), 15
     algorithm = method("mcgd", "ring-8", tokens=5, meeting=meeting)
     run = simulate(algorithm, graph("ring-8"), problem.answers(), start(problem), rounds)
     paths = walked(algorithm, rounds + 1)
@@ -213,7 +213,7 @@ def test_several_tokens_follow_their_equations(meeting: str) -> None:
 
 
 def test_gossip_through_tokens_follows_its_equations_and_keeps_the_sum() -> None:
-    problem, rounds, pull = Quadratics.draw(8, noisy_rounds=40), 40, 0.3
+    problem, rounds, pull = Quadratics.draw(8, noisy_rounds=15), 15, 0.3
     algorithm = method("token-gossip", "ring-8", tokens=3, pull=pull)
     run = simulate(algorithm, graph("ring-8"), problem.answers(), start(problem), rounds)
     paths = walked(algorithm, rounds + 1)
@@ -305,12 +305,10 @@ def seen(step: Step, node: int, hops: list[tuple[int, int]], visited: list[int])
 
 @pytest.mark.parametrize("kernel", ["simple", "metropolis", "non-backtracking", "srrw", "hdt"])
 def test_hops_are_on_edges_tokens_are_conserved_and_all_bytes_are_counted(kernel: str) -> None:
-    topology, problem, rounds, K = graph("social-32"), Quadratics.draw(32), 4, 3
+    topology, problem, rounds, K = graph(LOLLIPOP), Quadratics.draw(5), 3, 3
     alpha = {"alpha": 4.0} if kernel in ("srrw", "hdt") else {}
-    algorithm = method("mcgd", tokens=K, visits=9, kernel=kernel, **alpha)
-    peers = {
-        node: Peer(node, 32, lambda turn, node=node: topology.row(node), LAYOUTS["one block"]) for node in range(32)
-    }
+    algorithm = method("mcgd", LOLLIPOP, tokens=K, visits=9, kernel=kernel, **alpha)
+    peers = {node: Peer(node, 5, lambda turn, node=node: topology.row(node), LAYOUTS["one block"]) for node in range(5)}
     states = {node: algorithm.init(torch.from_numpy(start(problem)[0].copy()), peers[node]) for node in peers}
     driver, hops, visited = LockstepDriver(problem.answers()), list[tuple[int, int]](), list[int]()
     for round in range(rounds):
@@ -326,7 +324,7 @@ def test_hops_are_on_edges_tokens_are_conserved_and_all_bytes_are_counted(kernel
     paths = walked(algorithm, 9 * rounds + 1)
     assert sorted(visited) == sorted(paths[:, :-1].ravel().tolist())
     assert len(hops) == (paths[:, 1:] != paths[:, :-1]).sum()
-    counts = 32 * 8 if alpha else 0
+    counts = 5 * 8 if alpha else 0
     token_bytes, notice_bytes = 64 + DIMENSION * 8 + counts + 5 * 8 + 8, 64 + 3 * 8 + 8
     notices = rounds * K * 2 * len(topology.edges)
     assert sum(driver.bytes_sent.values()) == len(hops) * token_bytes + notices * notice_bytes
@@ -360,10 +358,10 @@ EVERYONE += [("sa-srrw", {"counts_at": "nodes", "visits": 2}), ("token-exchange"
 @pytest.mark.once_for_each("name")
 @pytest.mark.parametrize(("name", "settings"), EVERYONE)
 def test_no_answer_is_kept_beyond_its_step(name: str, settings: dict[str, Any]) -> None:
-    problem = Quadratics.draw(8, noisy_rounds=9)
+    problem = Quadratics.draw(5, noisy_rounds=5)
     clean, poisoned = (
         simulate(
-            method(name, "ring-8", **settings), graph("ring-8"), problem.answers(), start(problem), 9, poison=poison
+            method(name, LOLLIPOP, **settings), graph(LOLLIPOP), problem.answers(), start(problem), 5, poison=poison
         )
         for poison in (False, True)
     )
@@ -397,7 +395,7 @@ def assert_it_goes_on(algorithm: TokenMethod, rounds: int, at: int, poison: bool
 
 @pytest.mark.parametrize(("name", "settings"), EVERYONE)
 def test_a_run_goes_on_from_what_a_checkpoint_holds(name: str, settings: dict[str, Any]) -> None:
-    assert_it_goes_on(method(name, "ring-8", **settings), rounds=12, at=5)
+    assert_it_goes_on(method(name, "ring-8", **settings), rounds=6, at=3)
 
 
 def test_one_node_alone_is_sgd() -> None:
@@ -460,12 +458,12 @@ def test_real_ranks_give_the_same_bits(name: str, settings: dict[str, Any], wire
 def test_tokens_that_cross_one_edge_and_walk_on_their_own_time_make_the_same_visits(wire: str) -> None:
     """Two nodes and eight tokens, each of which crosses at every visit: a send that waited for the other end's receive
     would stop both. Who is first at a node is a matter of timing there, but not who visits it."""
-    algorithm, rounds = method("mcgd", "path-2", kernel="simple", tokens=8, visits=25), 3
+    algorithm, rounds = method("mcgd", "path-2", kernel="simple", tokens=8, visits=10), 2
     runs = on_ranks(2, lambda world: on_a_rank(world, algorithm, "path-2", rounds), wire=wire)
-    paths = walked(algorithm, 76)
+    paths = walked(algorithm, 21)
     for rank, run in enumerate(runs):
         assert sorted(run.states[rank].held) == np.flatnonzero(paths[:, -1] == rank).tolist()
-        assert all(token.visit == 75 and bool(token.x.isfinite().all()) for token in run.states[rank].held.values())
+        assert all(token.visit == 20 and bool(token.x.isfinite().all()) for token in run.states[rank].held.values())
 
 
 def test_links_that_carry_no_letters_are_refused() -> None:

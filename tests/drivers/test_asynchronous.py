@@ -155,6 +155,7 @@ def test_who_serves_nobody_does_not_hold_up_the_end_with_letters_that_it_does_no
     assert on_drivers(2, work, wire, timeout_s=10) == [5, 5]
 
 
+@pytest.mark.long_except("gloo")
 def test_models_are_looked_at_between_steps_as_often_by_all_and_waits_end_with_the_time(wire: str) -> None:
     """Node 0 waits for something that nobody pushes, and still ends in time, with as many looks as the others."""
 

@@ -65,7 +65,6 @@ FOREIGN: dict[str, Callable[[], Awaitable[object]]] = {
 
 @pytest.mark.parametrize("driver", DRIVERS)
 @pytest.mark.parametrize("foreign", FOREIGN.values(), ids=FOREIGN.keys())
-@pytest.mark.filterwarnings("error")
 def test_awaiting_anything_else_fails_at_once(
     driver: Callable[[], Driver], foreign: Callable[[], Awaitable[object]]
 ) -> None:

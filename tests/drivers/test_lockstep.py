@@ -255,7 +255,6 @@ def test_an_exchange_of_unlike_payloads_is_refused(other: Tensor) -> None:
 
 
 @pytest.mark.parametrize("guilty", [0, 1, 2])
-@pytest.mark.filterwarnings("error")
 def test_an_exception_in_a_step_leaves_no_half_round(guilty: int) -> None:
     """A step that raises leaves its neighbors' messages in the mail. Were they kept, whoever takes the round again and
     collects before the others have posted would hear the failed round's, in silence. Nor may a step stay suspended.

@@ -350,7 +350,7 @@ def test_a_mixed_vector_stays_the_same_tensor_and_moves_where_neighbors_read_it(
         x, addresses = starts[world.rank].clone(), set()
         for round in range(rounds):
             if round % 4 == world.rank:
-                sleep(0.05)
+                sleep(0.01)
             advance(wired, step(x, world.rank), round)
             addresses.add(x.data_ptr())
         wired.close()

@@ -44,7 +44,6 @@ def test_a_trace_has_the_rounds_that_only_accumulate_and_changes_no_bit(tmp_path
     assert [counts[name] for name in ("round", "forward", "backward", "local step")] == [6, 6, 6, 2]
 
 
-@pytest.mark.filterwarnings("ignore::UserWarning")
 def test_parameters_that_the_loss_does_not_use_get_one_line(tmp_path: Path) -> None:
     ready = prepare(tmp_path, algorithm="ddp", model=f"{__name__}:build_with_unused_layer")
     with pytest.raises(ConfigError, match="DDP cannot train this model"):

@@ -11,7 +11,7 @@ from torch import nn
 
 from decentral.config.loading import validate_sections
 from decentral.config.registry import METHODS, class_of
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, Notice
 from decentral.integrations.loop.arguments.plans import Planner
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
@@ -22,8 +22,6 @@ from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.contract.ranks import on_ranks
 from tests.laws.methods import IN_OWN_LOOPS, NODES, build_settings, prepare_run
-
-pytestmark = pytest.mark.filterwarnings("ignore")
 
 CHANGES: dict[str, dict[str, Any]] = {
     "momentum": {"optimizer": {"lr": 0.1, "momentum": 0.9}},
@@ -53,6 +51,7 @@ def find_refused_key(plan: Callable[[dict[str, Any]], object], settings: dict[st
 
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.long_except(every=3)
+@pytest.mark.filterwarnings("ignore:.* steps in place of SGD", "ignore:.* may drive nodes apart")
 def test_experiments_and_loops_refuse_the_same_methods(change: str) -> None:
     refused = {}
     for name in IN_OWN_LOOPS:
@@ -63,6 +62,18 @@ def test_experiments_and_loops_refuse_the_same_methods(change: str) -> None:
     assert any(refused.values())
 
 
+def test_a_method_says_that_it_steps_in_place_of_the_optimizer() -> None:
+    with pytest.warns(Notice, match="steps in place of SGD, with its momentum=0.9"):
+        plan_for_loop({"algorithm": "qg-dsgdm", "topology": "ring", **CHANGES["momentum"]})
+
+
+def test_much_outer_momentum_on_links_that_change_gets_a_warning() -> None:
+    algorithm = {"name": "gasloc", "outer_momentum": 0.9}
+    with pytest.warns(UserWarning, match="outer_momentum 0.9 may drive nodes apart"):
+        plan_for_loop({"algorithm": algorithm, "optimizer": {"lr": 0.1}, **CHANGES["directed"]})
+
+
+@pytest.mark.filterwarnings("ignore:streaming steps", "ignore:.* shrinks the learning rate")
 def test_a_class_is_refused_like_its_name() -> None:
     names = [name for name in METHODS if name != "ddp" and name not in IN_OWN_LOOPS]  # DDP has no class to give
     for name in names:
@@ -85,7 +96,7 @@ def test_wrap_gives_the_driver_its_frame_size(dtype: torch.dtype, monkeypatch: p
         with closing(Session(world)) as session:
             model = nn.Linear(15, 4, dtype=dtype)
             _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1))
-            model(torch.ones(15, dtype=dtype)).sum().backward()
+            model(torch.full((15,), 1.0 + world.rank, dtype=dtype)).sum().backward()
             optimizer.step()
             return session.find_wrapped(model).driver.bytes_sent[world.rank]
 
