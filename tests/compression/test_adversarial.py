@@ -76,14 +76,15 @@ def test_valid_messages_with_a_few_bytes_changed(name: str, data: st.DataObject,
 
 
 @pytest.mark.parametrize("name", ENTRIES)
-@TRIED
-@given(content=st.binary(max_size=200))
-def test_bytes_of_any_length(name: str, content: bytes) -> None:
-    compressor = made(name, 7)
-    tried(compressor, as_message(content))
-    if len(content) != compressor.message_bytes:
-        with pytest.raises(MalformedMessageError, match=f"required: a message of {compressor.message_bytes} bytes"):
-            compressor.read(as_message(content), KEY)
+def test_bytes_of_any_length(name: str) -> None:
+    compressor, random = made(name, 7), np.random.default_rng(0)
+    required = compressor.message_bytes
+    for length in (0, 1, required - 1, required, required + 1, 2 * required, 200):
+        message = as_message(random.bytes(length))
+        tried(compressor, message)
+        if length != required:
+            with pytest.raises(MalformedMessageError, match=f"required: a message of {required} bytes"):
+                compressor.read(message, KEY)
 
 
 def changed(change: Callable[[Compressor, Tensor], None], name: str, size: int = 300) -> tuple[Compressor, Tensor]:

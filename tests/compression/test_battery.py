@@ -147,7 +147,8 @@ def test_delta_and_omega_are_as_stated(name: str, size: int) -> None:
     layout = tuple(LAYOUT_1500) if size == 1500 else ()
     compressor = build_compressor(ENTRIES[name], Space(size, torch.float64, layout))
     x = drawn(size, torch.float64, seed=2)
-    rounds = [decoded(compressor, x, RandomKey(1, round, 0)) for round in range(TRIALS)]
+    trials = TRIALS if name in RANDOM else 2  # of the others all rounds are alike
+    rounds = [decoded(compressor, x, RandomKey(1, round, 0)) for round in range(trials)]
     errors = torch.stack([(y - x).square().sum() / x.square().sum() for y in rounds])
     mean, slack = float(errors.mean()), 5 * float(errors.std()) / sqrt(TRIALS) + 1e-12
     assert compressor.contraction is not None or compressor.variance is not None

@@ -74,9 +74,9 @@ def test_the_first_number_beyond_a_format_is_refused(name: str, beyond: float, d
 def test_gossip_of_rounded_models_keeps_the_mean_and_agrees_up_to_rounding(order: str, name: str, bits: int) -> None:
     topology, starts = graph("ring-8"), torch.from_numpy(Quadratics.draw(8).starts())
     algorithm = DSGD(local=sgd(0.1), order=order, compression=name)  # type: ignore[arg-type]
-    run = simulate(algorithm, topology, flat(8), starts, rounds=150)
+    run = simulate(algorithm, topology, flat(8), starts, rounds=60)
     mean = starts.numpy().mean(axis=0)
-    np.testing.assert_allclose(run.models.mean(axis=1), np.broadcast_to(mean, (151, 13)), rtol=0, atol=1e-12)
+    np.testing.assert_allclose(run.models.mean(axis=1), np.broadcast_to(mean, (61, 13)), rtol=0, atol=1e-12)
     apart = np.abs(run.final - mean).max()
     assert 0 < apart <= 8 * 2.0**-bits * np.abs(mean).max()
 

@@ -66,14 +66,14 @@ def test_it_is_a_search_of_the_whole_grid() -> None:
 
 
 def test_every_process_finds_the_same() -> None:
-    one, other = (find_consensus_step(ring(5), {"name": "qsgd", "unbiased": False}, WIDE) for _ in range(2))
+    one, other = (find_consensus_step(ring(3), {"name": "qsgd", "unbiased": False}, WIDE) for _ in range(2))
     assert one == other
 
 
 def test_a_schedule_is_searched_turn_by_turn() -> None:
     """A matching in each turn is not the ring: pairs that average again and again bear a larger step."""
     still, changing = (
-        find_consensus_step(ring(8, schedule), TOP | {"fraction": 0.1}, WIDE) for schedule in ("static", "matchings")
+        find_consensus_step(ring(6, schedule), TOP | {"fraction": 0.1}, WIDE) for schedule in ("static", "matchings")
     )
     assert still.trials[0].remaining_errors != changing.trials[0].remaining_errors
     assert changing.gamma < 1

@@ -34,6 +34,8 @@ def test_so_do_all_for_float64_and_for_accelerators_without_cuda() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_triton_is_not_imported_for_main_memory_and_missed_where_it_is_needed() -> None:
     program = """
 import sys

@@ -243,6 +243,8 @@ def test_choco_over_kernels_has_the_models_of_main_memory(compression: str) -> N
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_all_kernels_compile_and_round_each_operation_by_itself(tmp_path: Path) -> None:
     """The interpreter takes what the compiler refuses, such as a global name in a kernel's annotations."""
     settings = {name: value for name, value in os.environ.items() if name != "TRITON_INTERPRET"}
