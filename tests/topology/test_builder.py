@@ -203,11 +203,12 @@ def test_faults_of_a_schedule_of_the_users_own(tmp_path: Path, body: str, messag
     ("built", "message"),
     [
         ("[nx.cycle_graph(nodes), nx.star_graph(nodes - 1)]", "build returned 2 graphs, and the first alone is used"),
-        ("nx.DiGraph(nx.cycle_graph(nodes))", "build returned a directed graph, but schedule returns pairs"),
+        ("nx.cycle_graph(nodes, nx.DiGraph)", "build returned a directed graph, but schedule returns pairs"),
     ],
 )
 def test_a_build_that_does_not_go_with_its_schedule(tmp_path: Path, built: str, message: str) -> None:
-    text = OWN.format(body="return [(0, 1)]").replace("nx.circulant_graph(nodes, [1, far])", built)
+    body = "return [(turn % nodes, (turn + 1) % nodes)]"
+    text = OWN.format(body=body).replace("nx.circulant_graph(nodes, [1, far])", built)
     (tmp_path / "mine.py").write_text(text)
     with pytest.warns(UserWarning, match=message):
         load("mine.py", 8, tmp_path)

@@ -3,6 +3,7 @@
 import networkx as nx
 import pytest
 
+from decentral.errors import Notice
 from decentral.topology.analysis.compatibility import Compatibility, assess_methods
 from decentral.topology.analysis.summary import analyze_topology
 from decentral.topology.topology import Topology
@@ -19,7 +20,8 @@ def emptied() -> Topology:
     turns = [nx.DiGraph(), nx.DiGraph()]
     turns[0].add_weighted_edges_from([(0, 1, 1.0)])
     turns[1].add_weighted_edges_from([(1, 0, 0.5)])
-    return of(turns, "given")
+    with pytest.warns(Notice, match="an edge's weight is what its second node applies"):
+        return of(turns, "given")
 
 
 @pytest.mark.parametrize(
@@ -33,7 +35,7 @@ def emptied() -> Topology:
         (of([nx.path_graph(1)]), {"D-SGD", "D2", "CHOCO", "push-sum", "RelaySum"}),
         (named("star", 6, schedule="matchings"), {"D-SGD", "CHOCO", "push-sum"}),
         (one_peer_exponential(8), {"D-SGD", "push-sum"}),
-        (random_matchings(8), {"D-SGD", "CHOCO", "push-sum"}),
+        (random_matchings(6), {"D-SGD", "CHOCO", "push-sum"}),
         (lopsided(8), {"push-sum"}),
         (named("double_binary_trees", 8, apart=True), {"D-SGD", "CHOCO", "push-sum", "RelaySum"}),
         (emptied(), set()),
@@ -73,7 +75,7 @@ def test_who_may_run(topology: Topology, admitted: set[str]) -> None:
         (named("star", 8), "RelaySum", "what a node sends reaches all others after 2 rounds"),
         (named("double_binary_trees", 8, apart=True), "RelaySum", "relay-sgd with trees: 2"),
         (named("star", 6, schedule="matchings"), "RelaySum", "turn 0 of star does not connect all nodes"),
-        (random_matchings(8), "RelaySum", "draws its links anew"),
+        (random_matchings(6), "RelaySum", "draws its links anew"),
         (one_peer_exponential(8), "RelaySum", "needs undirected links, found 1 -> 0 alone in turn 0"),
     ],
 )

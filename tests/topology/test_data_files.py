@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from decentral.config.loading import validate_sections
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, Notice
 from decentral.topology import gallery
 
 SQUARE = np.array([[0, 1, 0, 1], [1, 0, 1, 0], [0, 1, 0, 1], [1, 0, 1, 0]])
@@ -40,8 +40,10 @@ def test_one_square_in_every_format(tmp_path):
     nx.write_graphml(square, tmp_path / "a.graphml")
     (tmp_path / "a.csv").write_text("source,target\n0,1\n1,2\n2,3\n3,0\n")
     (tmp_path / "a.json").write_text(json.dumps(nx.node_link_data(square)))
-    for suffix in ("npy", "gml", "graphml", "csv", "json"):
-        topology = load(tmp_path, f"a.{suffix}", 4)
+    topologies = [load(tmp_path, f"a.{suffix}", 4) for suffix in ("npy", "gml", "graphml", "json")]
+    with pytest.warns(Notice, match="a.csv: 4 edges, undirected"):
+        topologies.append(load(tmp_path, "a.csv", 4))
+    for topology in topologies:
         assert topology.edges == ((0, 1), (0, 3), (1, 2), (2, 3))
         assert topology.row(0).weights == pytest.approx({0: 1 / 3, 1: 1 / 3, 3: 1 / 3})
 
@@ -56,8 +58,11 @@ def test_an_edge_lets_its_source_send_to_its_target(tmp_path):
     np.save(tmp_path / "a.npy", ROUND)
     (tmp_path / "a.json").write_text(node_link((0, 1), (1, 2), (2, 0), directed=True))
     nx.write_gml(nx.DiGraph([(0, 1), (1, 2), (2, 0)]), tmp_path / "a.gml")
-    for name in ("a.npy", "a.json", "a.gml"):
-        row = load(tmp_path, name, 3, "column-stochastic").row(1)
+    topologies = [load(tmp_path, name, 3, "column-stochastic") for name in ("a.json", "a.gml")]
+    with pytest.warns(Notice, match="a.npy: 3 edges, directed"):
+        topologies.append(load(tmp_path, "a.npy", 3, "column-stochastic"))
+    for topology in topologies:
+        row = topology.row(1)
         assert (row.to, row.sources) == ((2,), (0,))
 
 

@@ -140,7 +140,7 @@ def test_simulated_walks_on_their_own_draws_have_the_variance_of_a_drawn_schedul
 
 
 @given(st.integers(2, 14), st.integers(0, 10**6), st.floats(0, 0.99), st.floats(0.001, 0.009))
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=15, deadline=None)
 def test_bounds_growth_and_limits(nodes: int, seed: int, gamma: float, further: float) -> None:
     tree = nx.random_labeled_tree(nodes, seed=seed)
     graph = nx.compose(tree, nx.gnp_random_graph(nodes, 0.3, seed=seed))

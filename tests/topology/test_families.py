@@ -1,5 +1,6 @@
 """What the files of the gallery say of their graphs, beyond what every one of them must hold."""
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import networkx as nx
@@ -7,7 +8,7 @@ import numpy as np
 import pytest
 
 from decentral.config.loading import validate_sections
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, Notice
 from decentral.topology import gallery
 from decentral.topology.analysis.summary import analyze_topology
 
@@ -214,4 +215,6 @@ def test_positions_are_kept_only_where_they_are_sound(tmp_path):
             "import networkx as nx\n\ndef build(nodes):\n    graph = nx.path_graph(nodes)\n"
             f"    nx.set_node_attributes(graph, {{i: {pos} for i in graph}}, 'pos')\n    return graph\n"
         )
-        assert all("pos" in data for _, data in load("mine.py", 4, tmp_path).graph.nodes(data=True)) == kept
+        with nullcontext() if kept else pytest.warns(Notice, match="`pos` are not used"):
+            graph = load("mine.py", 4, tmp_path).graph
+        assert all("pos" in data for _, data in graph.nodes(data=True)) == kept

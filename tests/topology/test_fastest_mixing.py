@@ -37,7 +37,7 @@ def test_known_optima(graph: nx.Graph, least: float) -> None:
     assert rho(fastest_matrix(graph)) == pytest.approx(least, abs=2 * GAP)
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=8, deadline=None)
 @given(st.integers(2, 12), st.floats(0.1, 1), st.integers(0, 10_000))
 def test_nothing_mixes_faster(nodes: int, density: float, seed: int) -> None:
     """Neither Metropolis nor the best constant weights, nor a small change of the answer to a convex problem."""

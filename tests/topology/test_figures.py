@@ -108,20 +108,21 @@ def test_a_schedule_is_a_strip_of_its_turns(matrix):
 
 
 def test_of_a_long_or_drawn_schedule_the_first_turns_are_shown():
-    assert titles(draw_topology(drawn_anew())) == [f"turn {turn}" for turn in range(MAX_FRAMES)]
-    assert heading(draw_topology(drawn_anew()))[1] == (
-        "6 nodes, 15 edges, drawn anew in every turn; the first 8 are shown"
-    )
-    assert titles(draw_topology(one_peer(5), frames=2)) == ["turn 0", "turn 1"]
-    assert "5 turns over and over; the first 2 are shown" in heading(draw_topology(one_peer(5), frames=2))[1]
+    drawn = draw_topology(drawn_anew())
+    assert titles(drawn) == [f"turn {turn}" for turn in range(MAX_FRAMES)]
+    assert heading(drawn)[1] == ("6 nodes, 15 edges, drawn anew in every turn; the first 8 are shown")
+    shortened = draw_topology(one_peer(5), frames=2)
+    assert titles(shortened) == ["turn 0", "turn 1"]
+    assert "5 turns over and over; the first 2 are shown" in heading(shortened)[1]
 
 
 def test_the_matrix_shows_what_each_node_applies_to_what_it_receives():
     topology = one_peer(2)
-    images = [axes.images[0].get_array() for axes in draw_topology(topology, matrix=True).axes if axes.images]
+    figure = draw_topology(topology, matrix=True)
+    images = [axes.images[0].get_array() for axes in figure.axes if axes.images]
     for turn, image in enumerate(images):
         np.testing.assert_allclose(np.nan_to_num(image.filled(0)), topology.schedule.matrix(turn).to_dense())
-    first = draw_topology(topology, matrix=True).axes[0]
+    first = figure.axes[0]
     assert (first.get_ylabel(), first.get_xlabel()) == ("receiving node", "sending node")
     assert images[0][1, 0] == 0.5  # node 1 receives from node 0
     assert first.get_ylim()[0] > first.get_ylim()[1]
@@ -138,7 +139,7 @@ def test_a_large_graph_is_drawn_as_its_matrix():
 
 
 @pytest.mark.parametrize(("name", "matrix"), [(name, i % 2 == 0) for i, name in enumerate(gallery.list_names())])
-@pytest.mark.long_except(every=3)
+@pytest.mark.long_except(every=7)
 def test_all_words_lie_within_the_picture(name, matrix):
     nodes = {"davis": 32, "florentine": 15, "karate": 34, "les_miserables": 77}.get(name, 16)
     with matplotlib.rc_context(RC_PARAMS):
@@ -154,10 +155,11 @@ def test_an_inline_picture_is_the_same_each_time_and_takes_the_pages_ink():
         with matplotlib.rc_context(RC_PARAMS):
             return render_svg(draw_topology(one_peer(2), matrix), "a", "Two <turns>")
 
-    assert drawing(False) == drawing(False)
-    root = ElementTree.fromstring(drawing(False))
+    svg = drawing(False)
+    assert drawing(False) == svg
+    root = ElementTree.fromstring(svg)
     assert (root.get("role"), root.get("aria-label")) == ("img", "Two <turns>")
-    assert INK not in drawing(False)
+    assert INK not in svg
     ids = [element.get("id") for element in root.iter() if element.get("id")]
     assert len(set(ids)) == len(ids)
     links = [element.get("href") for element in ElementTree.fromstring(drawing(True)).iter() if element.get("href")]

@@ -7,9 +7,8 @@ import numpy as np
 import pytest
 
 from decentral.config.loading import validate_sections
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, Notice
 from decentral.topology import gallery
-from tests.combinations import for_each
 
 AT = ("topology",)
 SIZES = (1, 2, 3, 4, 8, 9, 16, 31, 32)
@@ -51,8 +50,13 @@ def written(folder, name, text):
 
 
 @pytest.mark.parametrize("name", gallery.list_names())
-@for_each(nodes=SIZES)
-def test_every_shipped_file(name, nodes):
+@pytest.mark.parametrize("sizes", [(1, 2, 9, 16), pytest.param((3, 4, 8, 31, 32), marks=pytest.mark.long)], ids=str)
+def test_every_shipped_file(name, sizes):
+    for nodes in sizes:
+        check_shipped_file(name, nodes)
+
+
+def check_shipped_file(name, nodes):
     if nodes in NOT_FOR.get(name, ()):
         assert f"nodes={nodes}" in str(refused(name, nodes))
         return
@@ -199,8 +203,10 @@ def test_two_files_of_one_name_do_not_meet(tmp_path):
 def test_data_files_take_no_options(tmp_path):
     nx.write_graphml(nx.cycle_graph(8), tmp_path / "ring.graphml")
     nx.write_edgelist(nx.cycle_graph(8), tmp_path / "ring.txt", data=False)
+    assert load("ring.graphml", 8, tmp_path).edges == load("ring", 8).edges
+    with pytest.warns(Notice, match="ring.txt: 8 edges, undirected"):
+        assert load("ring.txt", 8, tmp_path).edges == load("ring", 8).edges
     for name in ("ring.graphml", "ring.txt"):
-        assert load(name, 8, tmp_path).edges == load("ring", 8).edges
         error = refused(name, 8, tmp_path, degree=3)
         known = {"ring.graphml": "ring.graphml is a data file and takes no options", "ring.txt": "known: directed"}
         assert str(error) == f"unknown key; {known[name]}"
@@ -255,7 +261,8 @@ def test_weights_that_are_no_name(tmp_path):
 
 def test_given_weights_from_a_file(tmp_path):
     written(tmp_path, "pair.edgelist", "0 1 0.25\n")
-    assert load("pair.edgelist", 2, tmp_path, weights="given").row(0).weights == {0: 0.75, 1: 0.25}
+    with pytest.warns(Notice, match="pair.edgelist: 1 edge, undirected"):
+        assert load("pair.edgelist", 2, tmp_path, weights="given").row(0).weights == {0: 0.75, 1: 0.25}
     written(tmp_path, "loop.edgelist", "0 1 0.25\n1 1 -0.75\n")
     message = str(refused("loop.edgelist", 2, tmp_path, weights="given"))
     assert "edge 1-1 of loop.edgelist has weight -0.75" in message

@@ -124,7 +124,8 @@ def test_entities_and_dtds_are_refused_before_they_are_expanded(tmp_path, bomb):
         GRAPHML.format("").encode(),
         GRAPHML.format('<graph edgedefault="undirected"><edge source="0"/></graph>').encode(),
         GRAPHML.format('<graph edgedefault="undirected"><hyperedge/></graph>').encode(),
-        b"<a>" * 200_000 + b"</a>" * 200_000,
+        pytest.param(b"<a>" * 20_000 + b"</a>" * 20_000, id="deep"),
+        pytest.param(b"<a>" * 200_000 + b"</a>" * 200_000, id="very deep", marks=pytest.mark.long),
     ],
 )
 def test_malformed_graphml(tmp_path, content):

@@ -157,6 +157,8 @@ def told(turns: tuple[int, ...]) -> dict[int, str]:
 
 
 @pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_two_processes_draw_the_same_in_whatever_order() -> None:
     one, other = told((0, 1, 2, 500)), told((500, 2, 0, 1))
     assert one == other

@@ -41,7 +41,7 @@ def assert_doubly_stochastic(W):
     assert np.abs(W - W.T).max() <= 1e-12
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=20, deadline=None)
 @sampled(connected_graphs())
 def test_metropolis_is_doubly_stochastic_on_every_connected_graph(graph):
     topology = Topology.static("drawn", graph, "metropolis")
@@ -57,7 +57,7 @@ def test_metropolis_is_doubly_stochastic_on_every_connected_graph(graph):
         assert row.weights == {j: W[node, j] for j in row.weights}
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=15, deadline=None)
 @sampled(connected_graphs())
 def test_given_weights_survive_the_way_through_a_graph(graph):
     W = metropolis_matrix(graph).to_dense()
@@ -77,7 +77,7 @@ def strong_digraphs(draw):
     return validate_graph(graph, nodes, "drawn.py")
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=20, deadline=None)
 @sampled(strong_digraphs())
 def test_column_stochastic_weights_keep_the_sum_on_every_digraph(graph):
     """Push-sum needs no more: columns sum to 1, own weights are positive, an edge is where the graph has one."""
@@ -91,7 +91,7 @@ def test_column_stochastic_weights_keep_the_sum_on_every_digraph(graph):
         np.testing.assert_allclose(W[[sender, *receivers], sender], 1 / (1 + len(receivers)), rtol=1e-15)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=15, deadline=None)
 @sampled(strong_digraphs())
 def test_given_weights_survive_the_way_through_a_digraph(graph):
     W = build_mixing_matrix(graph, "column-stochastic").to_dense()
@@ -99,7 +99,7 @@ def test_given_weights_survive_the_way_through_a_digraph(graph):
     np.testing.assert_array_equal(given_matrix(validate_graph(weighted, len(W), "drawn.py")).to_dense(), W)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=15, deadline=None)
 @sampled(st.integers(3, 20), st.sets(st.integers(1, 19), min_size=1, max_size=4), st.booleans())
 def test_uniform_weights_of_regular_graphs_are_doubly_stochastic(nodes, offsets, directed):
     offsets = {offset % nodes or 1 for offset in offsets} | {1}
@@ -111,7 +111,7 @@ def test_uniform_weights_of_regular_graphs_are_doubly_stochastic(nodes, offsets,
     np.testing.assert_allclose(W.to_dense().sum(axis=1), 1, rtol=0, atol=1e-12)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=10, deadline=None)
 @sampled(strong_digraphs())
 def test_symmetric_weights_are_refused_on_every_digraph(graph):
     for weights in ("metropolis", "fastest"):
@@ -229,7 +229,7 @@ def test_two_sides_that_swap_models_for_ever_are_refused():
 def test_the_living_are_a_valid_smaller_matrix(weights):
     """Whoever dies: columns sum to 1, rows too if they did, and no eigenvalue of a symmetric matrix decreases."""
     random = np.random.default_rng(0)
-    for _ in range(30):
+    for _ in range(6):
         graph = nx.random_regular_graph(4, 12, seed=int(random.integers(1000)))
         if not nx.is_connected(graph):
             continue

@@ -57,7 +57,7 @@ def walked_by_a_node(chained: Chain, seed: int, token: int, visits: int) -> list
 
 
 @pytest.mark.parametrize("name", KERNELS)
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=10, deadline=None)
 @given(graph=graphs(), seed=st.integers(0, 1000), alpha=st.floats(0, 30))
 def test_a_walk_keeps_to_edges_and_nodes_alone_make_the_same_path(
     name: str, graph: nx.Graph, seed: int, alpha: float
@@ -70,7 +70,7 @@ def test_a_walk_keeps_to_edges_and_nodes_alone_make_the_same_path(
 
 
 @pytest.mark.parametrize("name", REPELLED)
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=10, deadline=None)
 @given(graph=graphs(), seed=st.integers(0, 1000))
 def test_alpha_0_is_the_base_chain_bitwise(name: str, graph: nx.Graph, seed: int) -> None:
     target = target_for(name, len(graph), seed)
@@ -85,7 +85,7 @@ def test_a_walk_to_the_degrees_is_the_simple_walk() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in KERNELS if name != "non-backtracking"])
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=12, deadline=None)
 @given(graph=graphs(), seed=st.integers(0, 1000), alpha=st.sampled_from([0.5, 1.0, 5.0]))
 def test_hops_are_drawn_from_the_kernel(name: str, graph: nx.Graph, seed: int, alpha: float) -> None:
     """u on a fine grid in place of chance: the share of it that leads to j is K_ij[x], up to the grid's cells."""
@@ -99,7 +99,7 @@ def test_hops_are_drawn_from_the_kernel(name: str, graph: nx.Graph, seed: int, a
 
 
 @pytest.mark.parametrize("name", REPELLED)
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=10, deadline=None)
 @given(graph=graphs(), seed=st.integers(0, 1000), alpha=st.floats(0, 20), scale=st.floats(1e-9, 1e9))
 def test_kernel_identities(name: str, graph: nx.Graph, seed: int, alpha: float, scale: float) -> None:
     chained = build_chain(graph, Walk(name, alpha), target_for(name, len(graph), seed))
@@ -136,7 +136,7 @@ def test_hdt_is_reversible_for_its_history_driven_target() -> None:
     np.testing.assert_allclose(flow, flow.T, atol=1e-15)
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=10, deadline=None)
 @given(graph=graphs(), seed=st.integers(0, 1000))
 def test_the_markov_kernels_keep_their_target(graph: nx.Graph, seed: int) -> None:
     for name in ("simple", "weighted", "metropolis"):

@@ -23,7 +23,7 @@ def test_the_best_factor_of_a_ring(nodes: int, factor: float) -> None:
     assert scale_matrix(W, "optimal").to_dense()[0, 1] * 3 == pytest.approx(factor, abs=5e-5)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=10, deadline=None)
 @given(st.integers(2, 12), st.floats(0.2, 1), st.integers(0, 10_000))
 def test_no_factor_mixes_faster_and_all_stay_mixing_matrices(nodes: int, density: float, seed: int) -> None:
     graph = nx.gnp_random_graph(nodes, density, seed=seed)

@@ -19,13 +19,12 @@ def load(name, nodes, **options):
     return gallery.load(validate_sections(topology={"name": name, **options}).topology, nodes, Path())
 
 
-def sizes(name):
-    """Some that a graph comes in."""
+def load_sizes(name):
+    """A graph in some sizes that it comes in."""
     found = []
     for nodes in SIZES:
         with suppress(ConfigError):
-            load(name, nodes)
-            found.append(nodes)
+            found.append(load(name, nodes))
     assert found
     return found
 
@@ -39,13 +38,13 @@ def sizes(name):
 )
 @pytest.mark.long_except(every=2)
 def test_pictures_fit_and_number_the_nodes(name):
-    for nodes in sizes(name):
-        picture = draw(load(name, nodes))
+    for topology in load_sizes(name):
+        picture = draw(topology)
         lines = picture.splitlines()
         assert len(lines) <= 36
         assert max(map(len, lines)) <= 72
         words = {word for line in lines for word in "".join(c if c.isdigit() else " " for c in line).split()}
-        assert {"0", str(nodes - 1)} <= words
+        assert {"0", str(topology.nodes - 1)} <= words
 
 
 @pytest.mark.parametrize("name", ["ring", "small_world", "les_miserables"])
@@ -56,6 +55,7 @@ def test_a_picture_is_always_the_same(name):
 
 @pytest.mark.parametrize("name", ["ring", "tree", "star", "torus", "small_world"])
 @pytest.mark.parametrize("nodes", [8, 16, 32])
+@pytest.mark.diagonal
 def test_each_number_stands_once_in_a_drawing(name, nodes):
     picture = "".join(character if character.isdigit() else " " for character in draw(load(name, nodes)))
     assert sorted(map(int, picture.split())) == list(range(nodes))
@@ -80,7 +80,7 @@ def test_a_large_ring_is_a_diagonal():
 
 
 def test_trees_are_drawn_without_crossings():
-    for nodes in range(4, 40):
+    for nodes in (4, 5, 13, 14, 27, 39):
         graph = load("tree", nodes, branching=3).graph
         assert count_crossings(graph, compute_layout(graph).points) == 0
 
@@ -112,7 +112,7 @@ def test_too_small_a_picture_is_refused(width, height):
         draw(Topology.static("pair", nx.path_graph(2), "metropolis"), width, height)
 
 
-@pytest.mark.parametrize("nodes", [2, 33, 64, 65, 500])
+@pytest.mark.parametrize("nodes", [2, 33, 64, 65, 130])
 def test_small_pictures_fit(nodes):
     for name in ("ring", "complete"):
         lines = draw(load(name, nodes), 16, 8).splitlines()

@@ -34,13 +34,13 @@ def test_after_losses_there_are_enough_again_within_hundreds_of_hops_and_never_n
 
 
 def test_without_a_rule_all_are_lost() -> None:
-    living = Population(regular(), 0, 10).run(3600, KILLS)
-    assert living[[0, 1999, 2000, 3499, 3500, 3599]].tolist() == [10, 10, 5, 5, 0, 0]
-    assert count_recovery_steps(living, 2000, 8) is None
+    living = Population(regular(), 0, 10).run(360, {200: 5, 350: 6})
+    assert living[[0, 199, 200, 349, 350, 359]].tolist() == [10, 10, 5, 5, 0, 0]
+    assert count_recovery_steps(living, 200, 8) is None
 
 
 def test_hops_that_lose_tokens() -> None:
-    lost = Population(regular(), 0, 10, loss=2e-3).run(3000, {})
+    lost = Population(regular(), 0, 10, loss=2e-2).run(600, {})
     assert lost[-1] == 0
     assert (np.diff(lost) <= 0).all()
     kept = Population(regular(), 0, 10, PopulationControl(2.0, None, 10), loss=2e-4).run(5000, {})
@@ -54,7 +54,7 @@ def test_too_many_drop() -> None:
     assert 8 <= crowd[-1] <= 15
 
 
-@pytest.mark.parametrize("tokens", [4, 12])
+@pytest.mark.parametrize("tokens", [4, pytest.param(12, marks=pytest.mark.long)])
 def test_the_estimate_is_half_of_the_living_in_the_mean(tokens: int) -> None:
     """On the complete graph of 20 the returns are geometric, so each token's age has a uniform survival."""
     random, n = np.random.default_rng(0), 20

@@ -40,7 +40,7 @@ def test_the_closed_form_of_the_reference(alpha: float, variance: float) -> None
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("alpha", [0, 1, 5, 10, 20])
+@pytest.mark.parametrize("alpha", [0.0, 1.0, 5.0, 10.0, 20.0])
 def test_the_variance_law_of_the_self_repellent_walk(alpha: float) -> None:
     """400 tokens: the standard error of the sum over nodes is about 3 %. `python -m tests.topology.variance_law` has
     4000, and the variance of one function.
@@ -50,7 +50,7 @@ def test_the_variance_law_of_the_self_repellent_walk(alpha: float) -> None:
     )
 
 
-@pytest.mark.parametrize("alpha", [1, 5])
+@pytest.mark.parametrize("alpha", [1.0, 5.0])
 @pytest.mark.long
 def test_hdt_divides_the_variance_by_2_alpha_plus_1(alpha: float) -> None:
     """At 6000 visits it still lies up to 10 % above its limit."""
@@ -75,7 +75,7 @@ def test_the_variance_of_a_reversible_chain_by_the_linear_system_too() -> None:
 def test_memory_helps_more_the_more_of_it() -> None:
     finals = [
         simulate_walks(build_chain(KARATE, Walk("srrw", alpha)), 2000, [2000], 60, seed=1).distances.mean()
-        for alpha in (0, 1, 5, 20)
+        for alpha in (0.0, 1.0, 5.0, 20.0)
     ]
     assert finals == sorted(finals, reverse=True)
     assert finals[-1] < 0.2 * finals[0]

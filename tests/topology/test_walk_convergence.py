@@ -14,7 +14,7 @@ KARATE = nx.karate_club_graph()
 
 
 def srrw(alpha: float) -> Chain:
-    return build_chain(KARATE, Walk("srrw", alpha))
+    return build_chain(KARATE, Walk("srrw", float(alpha)))  # numba would compile all loops again for an int
 
 
 @pytest.mark.parametrize(("alpha", "a", "visits"), [(0, 0.8, 300), (5, 0.8, 800), (3, 0.3, 5000)])

@@ -1,6 +1,8 @@
 """Topologies that the tests of the analysis share."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from random import Random
 
@@ -10,6 +12,7 @@ import numpy as np
 from decentral.config.loading import validate_sections
 from decentral.topology import gallery
 from decentral.topology.builder import RawTopology, build_topology
+from decentral.topology.schedule import AperiodicSchedule
 from decentral.topology.topology import Topology
 
 
@@ -46,15 +49,17 @@ def two_cliques(size: int) -> Topology:
     return of([graph])
 
 
+@cache
 def random_matchings(nodes: int) -> Topology:
-    """Pairs drawn anew in every turn."""
+    """Pairs drawn anew in every turn; the matrices are kept, since each analysis asks for hundreds."""
 
     def turn(number: int) -> list[tuple[int, int]]:
         order = list(range(nodes))
         Random(number).shuffle(order)
         return list(zip(order[::2], order[1::2], strict=False))
 
-    return of([nx.complete_graph(nodes)], turn=turn)
+    topology = of([nx.complete_graph(nodes)], turn=turn)
+    return replace(topology, schedule=AperiodicSchedule(cache(topology.schedule.matrix), topology.schedule.kind))
 
 
 def random_shifts(nodes: int) -> Topology:
