@@ -30,7 +30,7 @@ def test_only_who_knows_the_secret_is_linked(wire: str, stranger: int | None, mo
         links.close()
         return "linked"
 
-    outcomes = on_ranks(8, link, timeout_s=3.0, wire=wire)
+    outcomes = on_ranks(8, link, wire=wire)
     if stranger is None:
         assert outcomes == ["linked"] * 8
         return

@@ -66,6 +66,7 @@ def test_frames_share_the_lines_of_both_ends_but_a_heartbeat_passes(monkeypatch:
 
 
 @pytest.mark.long
+@pytest.mark.processes
 def test_methods_and_ddp_get_the_same_models_and_tables_say_that_links_are_emulated(tmp_path: Path) -> None:
     def compare(name: str, *options: str) -> tuple[Any, str]:
         rivals = ["ddp", "{name: ddp, compression: low-rank}", "allreduce", "sa-srrw", "ef21"]

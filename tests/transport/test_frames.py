@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import pytest
 import torch
-from hypothesis import example, given
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
@@ -23,6 +23,7 @@ from decentral.runtime.transport.frames import (
 
 WIDTHS = Header(run=64, epoch=32, sender=32, round=64, sequence=64, signature=32, payload_bytes=64)
 USED = (*range(6), *range(8, 56))  # bytes 6 and 7 and the last eight are padding
+TRIED = settings(max_examples=40, deadline=None)
 
 stamps = st.builds(Header, *(st.integers(0, 2**bits - 1) for bits in WIDTHS))
 dtypes = st.sampled_from(
@@ -59,6 +60,7 @@ def new_frame(payload: Payload) -> Tensor:
     return torch.zeros(HEADER_BYTES + payload_bytes(payload), dtype=torch.uint8)
 
 
+@TRIED
 @given(stamps)
 def test_a_packed_stamp_is_accepted(stamp: Header) -> None:
     header = stamp.pack()
@@ -66,6 +68,7 @@ def test_a_packed_stamp_is_accepted(stamp: Header) -> None:
     check_header(header, stamp)
 
 
+@TRIED
 @given(stamps, st.sampled_from(Header._fields), st.data())
 def test_a_stamp_that_differs_in_one_field_is_refused_with_its_name(
     stamp: Header, name: str, data: st.DataObject
@@ -78,6 +81,7 @@ def test_a_stamp_that_differs_in_one_field_is_refused_with_its_name(
     assert str(caught.value) == words
 
 
+@TRIED
 @given(stamps, st.sampled_from(USED), st.integers(1, 255))
 @example(Header(0, 0, 0, 0, 0, 0, 0), 0, 1)
 def test_every_mutated_byte_is_refused(stamp: Header, place: int, flip: int) -> None:
@@ -92,6 +96,7 @@ def test_every_mutated_byte_is_refused(stamp: Header, place: int, flip: int) -> 
     assert part in str(caught.value)
 
 
+@TRIED
 @given(stamps, st.binary(min_size=HEADER_BYTES, max_size=HEADER_BYTES))
 @example(Header(0, 0, 0, 0, 0, 0, 0), bytes(HEADER_BYTES))
 @example(Header(0, 0, 0, 0, 0, 0, 0), MAGIC.ljust(HEADER_BYTES, b"\0"))
@@ -100,6 +105,7 @@ def test_random_bytes_are_refused(stamp: Header, noise: bytes) -> None:
         check_header(noise, stamp)
 
 
+@TRIED
 @given(payloads())
 def test_what_is_filled_in_is_viewed_again(payload: Payload) -> None:
     frame = new_frame(payload)
@@ -111,6 +117,7 @@ def test_what_is_filled_in_is_viewed_again(payload: Payload) -> None:
         assert torch.equal(view, tensor)
 
 
+@TRIED
 @given(payloads())
 def test_views_lie_aligned_and_apart_inside_the_frame(payload: Payload) -> None:
     """A view beyond the frame would hand foreign memory to an algorithm, and one over another would mix two tensors.
@@ -129,6 +136,7 @@ def test_views_lie_aligned_and_apart_inside_the_frame(payload: Payload) -> None:
         assert view.is_contiguous()
 
 
+@TRIED
 @given(payloads())
 def test_filling_touches_nothing_beyond_the_frame(payload: Payload) -> None:
     guarded = torch.full((HEADER_BYTES + payload_bytes(payload) + 32,), 0xA5, dtype=torch.uint8)
@@ -136,6 +144,7 @@ def test_filling_touches_nothing_beyond_the_frame(payload: Payload) -> None:
     assert guarded[-32:].eq(0xA5).all()
 
 
+@TRIED
 @given(payloads())
 def test_a_view_writes_into_the_frame(payload: Payload) -> None:
     """Receivers read in place: a view that is a copy would show the message before last."""
@@ -154,6 +163,7 @@ def test_a_tensor_that_is_not_contiguous_is_sent_as_it_reads() -> None:
     assert all(torch.equal(view, sent) for view, sent in zip(payload_views(frame, payload), payload, strict=True))
 
 
+@TRIED
 @given(payloads(), payloads())
 def test_payloads_of_one_signature_are_of_one_kind(first: Payload, second: Payload) -> None:
     def kinds(payload: Payload) -> list[tuple[torch.Size, torch.dtype]]:

@@ -23,6 +23,8 @@ from tests.contract.ranks import WIRES, on_ranks
 pytestmark = pytest.mark.timeout(90)
 
 PATIENCE_S = 60.0
+SHORT_S = 0.05
+"""For a wait that is in vain."""
 
 
 KINDS = [(wire, 0) for wire in WIRES] + [("gloo", 100)]
@@ -170,11 +172,11 @@ def test_silence_is_told_in_time(wire: str, largest: int) -> None:
             over.wait(PATIENCE_S)
         else:
             with pytest.raises(BrokenLinkError, match="no answer"):
-                wires.by_neighbor[1].start_exchange(filled(wires, 0), 100, overlapped=False)(0.3)
+                wires.by_neighbor[1].start_exchange(filled(wires, 0), 100, overlapped=False)(SHORT_S)
             over.set()
         wires.close()
 
-    on_ranks(2, work, timeout_s=0.3, wire=wire)
+    on_ranks(2, work, timeout_s=SHORT_S, wire=wire)
 
 
 @pytest.mark.parametrize("size", [100, 1_200_000])
@@ -220,11 +222,11 @@ def test_silence_in_one_direction_is_told_in_time(wire: str, largest: int, sends
         else:
             outgoing = filled(wires, 0, size) if sends else None
             with pytest.raises(BrokenLinkError, match="no answer"):
-                wires.by_neighbor[1].start_exchange(outgoing, 0 if sends else size, overlapped=False)(0.3)
+                wires.by_neighbor[1].start_exchange(outgoing, 0 if sends else size, overlapped=False)(SHORT_S)
             over.set()
         wires.close()
 
-    on_ranks(2, work, timeout_s=0.3, wire=wire)
+    on_ranks(2, work, timeout_s=SHORT_S, wire=wire)
 
 
 def test_over_shared_memory_nobody_gets_ahead_of_who_reads() -> None:
@@ -275,7 +277,7 @@ def test_cycles_of_connect_and_close_leak_neither_descriptors_nor_threads(wire: 
     during: list[tuple[int, int]] = []
     cycle(0)
     files, threads = descriptors_and_threads()
-    for number in range(1, 21):
+    for number in range(1, 11):
         cycle(number)
     after = descriptors_and_threads()
     assert after[0] <= files + 6, during

@@ -17,6 +17,8 @@ from decentral.runtime.transport.media.gloo import GlooLink, GuardedGlooLink, ab
 from decentral.runtime.transport.store.timed_store import resolve_future
 
 LARGE = 1 << 27
+WATCHED = LARGE // 16
+"""The byte whose arrival shows that a frame is on its way; memory that no byte reaches is never touched."""
 SENDER, RECEIVER = 0, 1
 
 every_kind = pytest.mark.parametrize("kind", [GlooLink, GuardedGlooLink])
@@ -32,16 +34,17 @@ def connect(kind: type[GlooLink]) -> list[GlooLink]:
 def break_off_frame(kind: type[GlooLink], end: int, event: str) -> BaseException | None:
     """Return the error of an end's wait for a frame; None if the frame was faster than the event."""
     links, outcome = connect(kind), Future[Any]()
-    arriving = torch.zeros(LARGE, dtype=torch.uint8)
+    leaving, arriving = (torch.empty(LARGE, dtype=torch.uint8) for _ in range(2))
+    leaving[WATCHED], arriving[WATCHED] = 1, 0
     links[RECEIVER]._buffers.release(arriving)
     finishes = (
-        links[SENDER].start_exchange(torch.ones(LARGE, dtype=torch.uint8), 0, False),
+        links[SENDER].start_exchange(leaving, 0, False),
         links[RECEIVER].start_exchange(None, LARGE, False),
     )
     waiter = threading.Thread(target=resolve_future, args=(outcome, partial(finishes[end], FOR_EVER_S)), daemon=True)
     if event != "has died":
         waiter.start()
-    while not arriving[LARGE // 16]:
+    while not arriving[WATCHED]:
         sleep(0.001)
     links[end].close() if event == "is closed" else abort_gloo_group(links[1 - end]._group)
     if event == "has died":

@@ -28,11 +28,14 @@ from decentral.runtime.transport.media.process_group_links import StreamGroup, c
 from decentral.topology.topology import Topology
 from tests.contract.ranks import on_ranks
 from tests.contract.stepped_rank import build_rank
+from tests.drivers.test_rank import patient
 from tests.transport.messages import both_ways
 
 pytestmark = pytest.mark.timeout(90)
 
 PATIENCE_S = 60.0
+SHORT_S = 0.1
+"""For a wait that is in vain."""
 LOSS = torch.zeros(())
 
 
@@ -62,6 +65,9 @@ class LateSide(BlockingStream):
         self.notes_of.append("enter")
         yield
         self.notes_of.append("leave")
+
+    def wait_for_work(self, work: Any, timeout_s: float) -> None:
+        super().wait_for_work(work, PATIENCE_S)  # only marks are late
 
     def record_event(self) -> StreamEvent:
         self.notes_of.append("mark")
@@ -131,6 +137,7 @@ GRAPHS = {
 
 
 @pytest.mark.parametrize("graph", GRAPHS.values(), ids=GRAPHS)
+@pytest.mark.long_except("ring-3", "complete-4", "star-6")
 def test_no_rank_waits_for_ever_however_its_neighbors_are_ordered(graph: nx.Graph) -> None:
     """Each exchange blocks until both directions of one edge are through, so on an odd ring every order of edges that
     is not the same for all ranks can be a circle of waiting. Neighbors are named in an order of the rank's own.
@@ -163,6 +170,7 @@ def test_no_rank_waits_for_ever_however_its_neighbors_are_ordered(graph: nx.Grap
 
 
 @pytest.mark.parametrize("graph", GRAPHS.values(), ids=GRAPHS)
+@pytest.mark.long_except("ring-5", "complete-4")
 def test_no_rank_waits_for_ever_whatever_directions_are_used(graph: nx.Graph) -> None:
     """In each exchange some edges carry both directions, some one, and some none, as all ranks know."""
     nodes, rounds = len(graph), 6
@@ -198,7 +206,8 @@ def test_an_order_of_each_ranks_own_would_wait_for_ever() -> None:
     """What the order is good for: three ranks that each begin with the next one on the ring, over the same links."""
 
     def work(world: World) -> str:
-        wires = world.build_connector(epoch=0).connect([other for other in range(3) if other != world.rank])
+        others = [other for other in range(3) if other != world.rank]
+        wires = patient(world, SHORT_S).build_connector(epoch=0).connect(others)
         frame = wires.groups[0].frame_pool.acquire(100)
         try:
             for neighbor in ((world.rank + 1) % 3, (world.rank + 2) % 3):
@@ -209,7 +218,7 @@ def test_an_order_of_each_ranks_own_would_wait_for_ever() -> None:
             wires.close()
         return "went through"
 
-    assert "went through" not in on_ranks(3, work, timeout_s=1.0, wire="colored")
+    assert "went through" not in on_ranks(3, work, wire="colored")
 
 
 def test_links_are_begun_color_by_color() -> None:
@@ -309,7 +318,7 @@ def test_a_header_is_checked_once_it_is_there_and_names_its_own_round() -> None:
 def test_the_host_runs_two_exchanges_ahead_and_no_further() -> None:
     def work(world: World) -> float:
         side = LateSide()
-        wires = on(world, stream=side).build_connector(epoch=0).connect([1 - world.rank])
+        wires = on(patient(world, SHORT_S), stream=side).build_connector(epoch=0).connect([1 - world.rank])
         link = wires.by_neighbor[1 - world.rank]
         side.done = False
         for round in range(3):
@@ -320,13 +329,13 @@ def test_the_host_runs_two_exchanges_ahead_and_no_further() -> None:
         wires.close()
         return monotonic() - began
 
-    assert all(waited_s >= 0.5 for waited_s in on_ranks(2, work, timeout_s=0.5, wire="colored"))
+    assert all(waited_s >= SHORT_S for waited_s in on_ranks(2, work, wire="colored"))
 
 
 def test_a_host_that_only_sends_runs_two_exchanges_ahead_and_no_further() -> None:
     def work(world: World) -> None:
         side = LateSide()
-        wires = on(world, stream=side).build_connector(epoch=0).connect([1 - world.rank])
+        wires = on(patient(world, SHORT_S), stream=side).build_connector(epoch=0).connect([1 - world.rank])
         link = wires.by_neighbor[1 - world.rank]
         side.done = False
         for _ in range(3):
@@ -343,14 +352,16 @@ def test_a_host_that_only_sends_runs_two_exchanges_ahead_and_no_further() -> Non
                 link.synchronize(0.1)
         wires.close()
 
-    on_ranks(2, work, timeout_s=0.5, wire="colored")
+    on_ranks(2, work, wire="colored")
 
 
-@pytest.mark.parametrize("ask", ["exchange", "all-reduce"])
-def test_what_never_arrives_is_told_by_the_deadline_of_the_evaluation(ask: str) -> None:
+@pytest.mark.parametrize(("ask", "timeout_s"), [("exchange", SHORT_S), ("all-reduce", 0.5)])
+def test_what_never_arrives_is_told_by_the_deadline_of_the_evaluation(ask: str, timeout_s: float) -> None:
+    """gloo's own sum has the same timeout, and must get through."""
+
     def work(world: World) -> str:
         side = LateSide()
-        driver = driver_of(on(world, stream=side), nx.path_graph(2))
+        driver = driver_of(on(patient(world, timeout_s), stream=side), nx.path_graph(2))
         side.done = False
 
         async def step() -> Tensor:
@@ -367,9 +378,9 @@ def test_what_never_arrives_is_told_by_the_deadline_of_the_evaluation(ask: str) 
         driver.close()
         return str(caught.value)
 
-    for rank, said in enumerate(on_ranks(2, work, timeout_s=0.5, wire="colored")):
+    for rank, said in enumerate(on_ranks(2, work, wire="colored")):
         whom = f"node {1 - rank}" if ask == "exchange" else "all nodes"
-        assert said.startswith(f"node {rank} waited 0.5 s for {whom} in round 0")
+        assert said.startswith(f"node {rank} waited {timeout_s} s for {whom} in round 0")
         assert "gloo, colored)" in said
 
 
@@ -401,12 +412,14 @@ def test_a_neighbor_that_is_gone_is_named() -> None:
 
 def test_ranks_that_share_a_gpu_are_refused_with_both_names() -> None:
     def work(world: World) -> str:
+        if world.rank == 0:  # it waits in vain for the two that refuse
+            world = replace(world, transport=world.transport.model_copy(update={"connect_timeout_s": SHORT_S}))
         placed = on(world, memory_id="GPU-7" if world.rank in (1, 2) else f"GPU-{world.rank}")
         with pytest.raises((MissingEnvironmentError, LostNeighborError)) as caught:
             placed.build_connector(epoch=0).connect([other for other in range(3) if other != world.rank])
         return str(caught.value)
 
-    found = on_ranks(3, work, timeout_s=2.0, wire="colored")
+    found = on_ranks(3, work, wire="colored")
     for rank, other in ((1, 2), (2, 1)):
         assert found[rank] == (
             f"transport: nccl, but nodes {rank} and {other} share the GPU GPU-7, which NCCL refuses; use auto, which "

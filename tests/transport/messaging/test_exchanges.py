@@ -56,18 +56,23 @@ def test_in_one_direction_tickets_may_be_collected_in_a_later_round(wire: str) -
 @pytest.mark.parametrize("wire", ["gloo", "shared-memory"])
 @pytest.mark.diagonal
 def test_whoever_waits_in_one_direction_names_both_ends(wire: str, silent: int) -> None:
-    over = Event()
+    has_sent, over = Event(), Event()
+    payload = (torch.zeros(250_000),)
+
+    async def send() -> Tensor:
+        ticket = await Post(one_way(0, payload))
+        has_sent.set()
+        await Collect(ticket)
+        return LOSS
 
     def work(world: World) -> str:
-        driver = rank_driver(world, ONE_WAY, timeout_s=1.0)
-        payload = (torch.zeros(1_000_000),)
+        driver = rank_driver(world, ONE_WAY, timeout_s=0.1 if world.rank == 1 else PATIENCE_S)
         try:
-            if world.rank == silent:
-                over.wait(PATIENCE_S)
-            elif world.rank == 1:
+            if world.rank == 1:
+                assert silent == 0 or has_sent.wait(PATIENCE_S)
                 return lost(lambda: perform(driver, Exchange(one_way(1, payload)), round=3))
-            elif silent == 2:
-                perform(driver, Exchange(one_way(0, payload)), round=3)
+            if (world.rank, silent) == (0, 2):
+                advance(driver, send(), round=3)
             else:
                 over.wait(PATIENCE_S)
             return ""
@@ -79,7 +84,7 @@ def test_whoever_waits_in_one_direction_names_both_ends(wire: str, silent: int) 
     name = "shared memory" if wire == "shared-memory" else wire
     assert (
         on_ranks(3, work, wire=wire)[1]
-        == f"node 1 waited 1.8 s for node {silent} in round 3 (Exchange, 4.0 MB, {name})"
+        == f"node 1 waited 0.3 s for node {silent} in round 3 (Exchange, 1.0 MB, {name})"
     )
 
 

@@ -140,7 +140,7 @@ def test_who_waits_in_vain_says_so(wire: str) -> None:
     over = Event()
 
     def work(world: World) -> str:
-        driver = rank_driver(world, PAIR, timeout_s=0.5)
+        driver = rank_driver(world, PAIR, timeout_s=0.1)
         try:
             if world.rank:
                 over.wait(PATIENCE_S)
@@ -151,7 +151,7 @@ def test_who_waits_in_vain_says_so(wire: str) -> None:
             driver.close()
 
     told = on_ranks(2, work, wire=wire)[0]
-    assert told.startswith("node 0 waited 0.5 s for a message from any of its neighbors in round 3 (Receive, ")
+    assert told.startswith("node 0 waited 0.1 s for a message from any of its neighbors in round 3 (Receive, ")
     assert "transport.timeout_s" in told
 
 

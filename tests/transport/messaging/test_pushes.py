@@ -1,5 +1,6 @@
 """Pushes over real links, ranks as threads: the newest wins, sums lose nothing, and who pushes never waits."""
 
+import re
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -179,9 +180,9 @@ def test_a_neighbor_that_fails_is_noticed_at_the_next_push_or_poll(wire: str) ->
         return [told, lost(partial(push, driver, 1, full(1))), lost(partial(poll, driver))]
 
     waited, pushing, polling = on_drivers(2, work, wire)[0]
-    assert waited.startswith("node 0 lost node 1 in round 0 after 0.0 s: connection closed (Poll, ")
-    assert pushing.startswith("node 0 lost node 1 in round 0 after 0.0 s: connection closed (Push, ")
-    assert polling == waited
+    assert re.match(r"node 0 lost node 1 in round 0 after \d+\.\d s: connection closed \(Poll, ", waited)
+    assert re.match(r"node 0 lost node 1 in round 0 after \d+\.\d s: connection closed \(Push, ", pushing)
+    assert re.sub(r"after \S+", "", polling) == re.sub(r"after \S+", "", waited)
 
 
 def test_a_farewell_in_peace_is_no_fault_of_who_goes_on(wire: str) -> None:
@@ -197,7 +198,7 @@ def test_a_farewell_in_peace_is_no_fault_of_who_goes_on(wire: str) -> None:
             assert numbers(until(driver, 1, 3)) == {7.0}
             push(driver, 1, full(1))
 
-    on_drivers(2, work, wire, timeout_s=5.0)
+    on_drivers(2, work, wire)
 
 
 def test_who_waits_in_vain_says_so(wire: str) -> None:
@@ -212,8 +213,8 @@ def test_who_waits_in_vain_says_so(wire: str) -> None:
         finally:
             over.set()
 
-    told = on_drivers(2, work, wire, timeout_s=0.3)[0]
-    assert told.startswith("node 0 waited 0.3 s for a push from any of its neighbors: no answer (Poll, ")
+    told = on_drivers(2, work, wire, timeout_s=0.1)[0]
+    assert told.startswith("node 0 waited 0.1 s for a push from any of its neighbors: no answer (Poll, ")
 
 
 def test_what_no_node_could_tell_apart_is_refused(wire: str) -> None:

@@ -58,7 +58,7 @@ def test_a_fault_of_the_neighbor_is_named(fault: str, line: str) -> None:
 
     def work(world: World) -> str:
         node, is_impatient = world.rank, fault == "silence" and world.rank == 0
-        driver = rank_driver(world, nx.path_graph(2), timeout_s=1.0 if is_impatient else PATIENCE_S)
+        driver = rank_driver(world, nx.path_graph(2), timeout_s=0.1 if is_impatient else PATIENCE_S)
         x, said = torch.ones(8 + 2 * node * (fault == "size")), ""
         if node == 0 or fault in ("size", "round"):
             said = lost(lambda: advance(driver, mix(x, node), node * (fault == "round")))

@@ -222,10 +222,10 @@ def test_exchanges_that_outlive_a_round_end_with_their_link(wire: str, late: str
 
 
 def test_a_node_that_lags_is_waited_for_if_that_is_asked_for() -> None:
-    job = Job(RING, "shared-memory", {"late": "wait", "patience_s": 0.1}, last_round=10)
+    job = Job(RING, "shared-memory", {"late": "wait", "patience_s": 0.05}, last_round=10)
 
     def stall(round: int, now: str) -> None:
-        sleep(0.7 * ((round, now) == (3, "before it sends")))
+        sleep(0.35 * ((round, now) == (3, "before it sends")))
 
     job.run(lambda world: job.average(job.link(world), 0, *[stall] * (world.rank == 2)))
     assert job.lines == []
@@ -234,13 +234,16 @@ def test_a_node_that_lags_is_waited_for_if_that_is_asked_for() -> None:
 
 @pytest.mark.parametrize("waits_in", ["an exchange", "an evaluation", "a poll"])
 def test_a_process_that_does_not_respond_is_left_out(waits_in: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(activity, "RESPONSE_S", 0.5)
-    job, together, x = Job(nx.path_graph(2), "gloo", {"patience_s": 0.2}), Barrier(2), torch.ones(3)
+    monkeypatch.setattr(activity, "RESPONSE_S", 0.2)
+    job, together, x = Job(nx.path_graph(2), "gloo", {"patience_s": 0.1}), Barrier(2), torch.ones(3)
+    is_frozen = Event()
 
     def live(world: World) -> None:
         driver = job.link(world)
+        assert world.rank or is_frozen.wait(PATIENCE_S)
         if world.rank:
             with freeze(driver):
+                is_frozen.set()
                 together.wait(PATIENCE_S)
             wait_until(lambda: driver.is_left_out)
         elif waits_in == "an exchange":
@@ -274,6 +277,9 @@ WRONG: dict[str, tuple[torch.Tensor, str]] = {
 
 @every_wire
 @pytest.mark.parametrize("wrong", [*WRONG, "round"])
+@pytest.mark.long_except(
+    *(f"{wrong}-shared-memory" for wrong in [*WRONG, "round"]), "nan-gloo", "short-gloo", "long-gloo"
+)
 def test_a_wrong_message_is_refused_and_its_sender_named(wrong: str, wire: str) -> None:
     job, together, x = Job(COMPLETE, wire), Barrier(4), torch.ones(6)
 
