@@ -16,7 +16,7 @@ import pytest
 from tests.cli.conftest import Command
 from tests.launch.conftest import NETLAB, netlab
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(150), pytest.mark.usefixtures("machine")]
+pytestmark = [pytest.mark.processes, pytest.mark.unforked, pytest.mark.timeout(150), pytest.mark.usefixtures("machine")]
 
 RATE = 20e6
 TINY = """\

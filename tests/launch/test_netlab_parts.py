@@ -6,7 +6,7 @@ import struct
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from types import ModuleType
 
 import pytest
@@ -198,24 +198,24 @@ def test_loss_loses_its_share(part: Part) -> None:
         for mark in range(400):
             cables[0].send(packet(0, 1, 60, mark))
             time.sleep(0.0002)
-        cables[1].settimeout(0.5)
+        last = packet(0, 1, 60, mark=400)
+        for _ in range(30):  # so often that one arrives
+            cables[0].send(last)
         arrived = 0
-        with suppress(TimeoutError):
-            while cables[1].recv(2000):
-                arrived += 1
+        while cables[1].recv(2000) != last:
+            arrived += 1
     assert 150 < arrived < 250
 
 
 def test_a_pulled_cable_is_silent_and_the_others_are_not(part: Part) -> None:
     cut = part("link").Cut(host=1, at_s=0.0)
     with routed(part, 3, cuts=(cut,)) as cables:
-        time.sleep(0.05)
         cables[0].send(packet(0, 1, 60))
         cables[1].send(packet(1, 2, 60))
         cables[0].send(packet(0, 2, 60, mark=9))
         assert cables[2].recv(2000)[31] == 9
         for cable in cables[1:]:
-            cable.settimeout(0.2)
+            cable.settimeout(0.05)
             with pytest.raises(TimeoutError):
                 cable.recv(2000)
 

@@ -68,7 +68,7 @@ def test_another_number_of_ranks_than_nodes_is_refused_before_they_meet() -> Non
 @pytest.mark.long_except("1")
 def test_a_rank_that_nobody_meets_gives_up(meeting: str, rank: int) -> None:
     with pytest.raises(MissingEnvironmentError) as caught:
-        join(rank, 2, timeout_s=1.0)
+        join(rank, 2, timeout_s=0.2 if rank else 1.0)  # rank 0 has to start the store in that time
     assert f"rank {rank} cannot meet the others at 127.0.0.1:{meeting}" in str(caught.value)
     assert "check MASTER_ADDR, MASTER_PORT" in str(caught.value)
 

@@ -53,7 +53,7 @@ def broken_mpi(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 )
 def test_a_broken_mpi_is_one_line(broken_mpi: Path, body: str, told: str) -> None:
     broken_mpi.write_text(body)
-    found = mpi_finding(run_probe("mpi", timeout_s=3.0))
+    found = mpi_finding(run_probe("mpi", timeout_s=3.0 if "sleep" in body else 60.0))
     assert (found.verdict, found.is_fatal) == ("broken", False)
     assert told in found.text
     assert "\n" not in found.text

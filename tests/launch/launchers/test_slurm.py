@@ -163,6 +163,7 @@ with start_slurm() as lab:
 """
 
 
+@pytest.mark.unforked
 def test_a_cluster_ends_with_the_process_that_started_it(slurm: SlurmLab) -> None:
     process = subprocess.Popen([sys.executable, "-c", HELD], cwd=ROOT, stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None

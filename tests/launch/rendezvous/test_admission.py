@@ -87,6 +87,7 @@ def test_auto_takes_nccl_and_mpi_only_without_survive(survive: bool, monkeypatch
 
 @pytest.mark.long
 @pytest.mark.processes
+@pytest.mark.unforked
 def test_tls_that_is_missing_or_has_no_key_is_one_line(small: Path) -> None:
     process = start(small.parent, "train", str(small), GLOO_DEVICE_TRANSPORT="TCP_TLS")
     (line,) = process.communicate()[1].splitlines()

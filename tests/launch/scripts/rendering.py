@@ -18,12 +18,10 @@ ODD_FILE = "a $(touch pwned) 'b\" \\;é &.yaml"
 ODD_OVERRIDES = ("topology={name: './my graph.py', hub: 2}", "name=$HOME", "x='\"$$(y)`z`\\", "y=$(A)$$$(B)", "-z=* ~")
 CONTAINERS = ("kubernetes", "kubernetes-mpi")
 EXPERIMENT = "# $(PATH) $$ é\nnodes: 4\n\n  odd: 'x'\t# end \n"
-STUB = """#!/usr/bin/env python3
-import os, pathlib, sys
-with pathlib.Path(os.environ["SAID"]).open("ab") as file:
-    file.write("\\0".join([os.path.basename(sys.argv[0]), *sys.argv[1:]]).encode() + b"\\0\\n")
-if os.path.basename(sys.argv[0]) == "scontrol":
-    print("first-host\\nsecond-host")
+STUB = r"""#!/bin/sh
+name=${0##*/}
+{ printf '%s\0' "$name" "$@"; echo; } >> "$SAID"
+[ "$name" != scontrol ] || printf 'first-host\nsecond-host\n'
 """
 
 

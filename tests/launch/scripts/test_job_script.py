@@ -20,11 +20,11 @@ from decentral.config.shipped import find_shipped_folder
 from decentral.errors import ConfigError
 from decentral.runtime.launch.scripts.job_script import (
     LAUNCHERS,
-    _environment,
     count_gpus,
     resolve_launcher,
     to_literal_yaml,
 )
+from tests.launch.scripts.conftest import get_environment
 from tests.launch.scripts.rendering import (
     EXPERIMENT,
     HERE,
@@ -46,7 +46,7 @@ PARTS = {"parts.j2", "sbatch.j2"}
 
 @pytest.mark.parametrize("template", TEMPLATES)
 def test_every_template_is_sound_and_used(template: str) -> None:
-    assert _environment().get_template(template)
+    assert get_environment().get_template(template)
     assert template in PARTS or any(template in launcher.files for launcher in LAUNCHERS.values())
 
 

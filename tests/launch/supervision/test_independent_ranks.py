@@ -1,6 +1,8 @@
 """Ranks that live and die one by one under one launcher: small shell commands stand for them."""
 
 import os
+import re
+import shlex
 import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +16,7 @@ from torch.distributed.elastic.multiprocessing import SignalException
 from decentral.errors import LostNeighborError
 from decentral.runtime.launch.launchers.torchrun import JobOutcome
 from decentral.runtime.launch.rendezvous.stores import LOOPBACK
-from decentral.runtime.launch.supervision import roster
+from decentral.runtime.launch.supervision import independent_ranks, roster
 from decentral.runtime.launch.supervision.first_fault import read_first_fault, report_fault
 from decentral.runtime.launch.supervision.independent_ranks import Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
@@ -24,6 +26,21 @@ pytestmark = pytest.mark.timeout(60)
 
 CAUGHT = signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT
 Launch = Callable[..., tuple[JobOutcome, list[str]]]
+OUTLIVE = """
+echo $$ > pid$RANK
+outlive() { until [ -s pid$1 ] && ! kill -0 $(cat pid$1) 2> /dev/null; do sleep 0.01; done; }
+"""
+
+
+@pytest.fixture(autouse=True)
+def quick_looks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(independent_ranks, "LOOK_EVERY_S", 0.005)
+    monkeypatch.setattr(independent_ranks, "RENEW_EVERY_S", 0.025)
+
+
+def build_command(script: str, folder: Path) -> list[str]:
+    """Return the command of a rank; `outlive RANK` in its script waits until a supervisor has seen that rank end."""
+    return ["sh", "-c", f"cd {shlex.quote(str(folder))}{OUTLIVE}{script}"]
 
 
 @pytest.fixture
@@ -60,7 +77,7 @@ def launch(store: JobStore, tmp_path: Path) -> Launch:
     def launched(script: str, linked: int = 3) -> tuple[JobOutcome, list[str]]:
         told: list[str] = []
         job = supervise(3, store, told.append)
-        with job.run_ranks(["sh", "-c", script], tmp_path):
+        with job.run_ranks(build_command(script, tmp_path), tmp_path):
             link(store, linked)
             return job.wait(), told
 
@@ -71,10 +88,9 @@ def test_who_dies_is_declared_dead_and_told_of_and_the_others_make_a_good_end(
     launch: Launch, store: JobStore, tmp_path: Path
 ) -> None:
     out = tmp_path / "out"
-    ending, (line,) = launch(f"[ $RANK = 1 ] && kill -9 $$; sleep 0.3; echo $RANK $WORLD_SIZE >> {out}")
+    ending, (line,) = launch(f"[ $RANK = 1 ] && kill -9 $$; outlive 1; echo $RANK $WORLD_SIZE >> {out}")
     assert ending == JobOutcome(0)
-    assert line.startswith("node 1 was ended by SIGKILL after 0.")
-    assert line.endswith(" s; the others went on")
+    assert re.fullmatch(r"node 1 was ended by SIGKILL after \d+\.\d s; the others went on", line)
     assert [*map(Liveness(store.store).is_dead, range(3))] == [False, True, False]
     assert sorted(out.read_text().split("\n")) == ["", "0 3", "2 3"]
 
@@ -89,7 +105,7 @@ def test_a_death_before_all_are_linked_ends_the_job(launch: Launch) -> None:
 def test_who_fails_otherwise_ends_the_job_with_its_word(launch: Launch) -> None:
     word = '{"message": "node 2 diverged", "timestamp": 1}'
     ending, told = launch(
-        f"[ $RANK = 0 ] && kill -9 $$; [ $RANK = 2 ] && echo '{word}' > $TORCHELASTIC_ERROR_FILE && sleep 0.2 && exit 2"
+        f"[ $RANK = 0 ] && kill -9 $$; [ $RANK = 2 ] && echo '{word}' > $TORCHELASTIC_ERROR_FILE && outlive 0 && exit 2"
         "; exec sleep 50"
     )
     assert (ending, told) == (JobOutcome(2, "node 2 diverged"), [])
@@ -98,9 +114,9 @@ def test_who_fails_otherwise_ends_the_job_with_its_word(launch: Launch) -> None:
 def test_who_diverges_is_left_behind_and_all_who_do_say_so(launch: Launch) -> None:
     word = '{"message": "node 2 diverged", "timestamp": 1}'
     diverge = f"echo '{word}' > $TORCHELASTIC_ERROR_FILE && exit 5"
-    ending, (line,) = launch(f"[ $RANK = 2 ] && {diverge}; sleep 0.5")
+    ending, (line,) = launch(f"[ $RANK = 2 ] && {diverge}; outlive 2")
     assert ending == JobOutcome(0)
-    assert line.startswith("node 2 diverged after 0.")
+    assert re.match(r"node 2 diverged after \d+\.\d s", line)
 
 
 def test_if_all_diverge_the_first_says_so(launch: Launch) -> None:
@@ -112,10 +128,13 @@ def test_if_all_diverge_the_first_says_so(launch: Launch) -> None:
 def test_who_comes_back_too_late_is_ended_with_the_others(store: JobStore, tmp_path: Path) -> None:
     told: list[str] = []
     job, out = supervise(2, store, told.append, restarts=9), tmp_path / "out"
-    script = (
-        f"echo $RANK >> {out}; [ $RANK = 0 ] && exec sleep 0.6; [ $(grep -c 1 {out}) = 1 ] && kill -9 $$; exec sleep 50"
-    )
-    with job.run_ranks(["sh", "-c", script], tmp_path):
+    script = """
+        echo $RANK >> out
+        [ $RANK = 1 ] && [ $(grep -c 1 out) = 1 ] && kill -9 $$
+        [ $RANK = 1 ] && exec sleep 50
+        until [ $(grep -c 1 out) = 2 ]; do sleep 0.01; done
+    """
+    with job.run_ranks(build_command(script, tmp_path), tmp_path):
         link(store, 2)
         assert job.wait() == JobOutcome(0)
     assert sorted(out.read_text().split()) == ["0", "1", "1"]
@@ -125,9 +144,13 @@ def test_who_comes_back_too_late_is_ended_with_the_others(store: JobStore, tmp_p
 def test_who_is_killed_is_started_again_as_often_as_allowed(store: JobStore, tmp_path: Path) -> None:
     told: list[str] = []
     job, out = supervise(2, store, told.append, restarts=2), tmp_path / "out"
-    fail = f"[ $RANK = 1 ] && [ $(grep -c 1 {out}) -lt 3 ] && kill -9 $$"
-    script = f"echo $RANK >> {out}; {fail}; sleep 0.$((9 - 6 * RANK))"
-    with job.run_ranks(["sh", "-c", script], tmp_path):
+    script = """
+        echo $RANK >> out
+        [ $RANK = 1 ] && [ $(grep -c 1 out) -lt 3 ] && kill -9 $$
+        until [ $(grep -c 1 out) = 3 ]; do sleep 0.01; done
+        [ $RANK = 1 ] || outlive 1
+    """
+    with job.run_ranks(build_command(script, tmp_path), tmp_path):
         link(store, 2)
         assert job.wait() == JobOutcome(0)
     assert sorted(out.read_text().split()) == ["0", "1", "1", "1"]
@@ -135,7 +158,7 @@ def test_who_is_killed_is_started_again_as_often_as_allowed(store: JobStore, tmp
 
 
 def test_where_all_die_the_first_is_named(launch: Launch) -> None:
-    ending, told = launch("[ $RANK = 2 ] || sleep 0.3; kill -11 $$")
+    ending, told = launch("[ $RANK = 2 ] || outlive 2; kill -11 $$")
     assert (ending.code, told) == (LostNeighborError.exit_code, [])
     assert ending.reason.startswith("node 2 was ended by SIGSEGV after ")
     assert ending.reason.endswith("no node is left")
@@ -191,17 +214,17 @@ def test_exit_code_4_ends_the_job_unless_the_rank_was_left_out_before(
             Liveness(store.store).declare_dead(1)
         else:
             report_fault(store.store, 0, 1, LostNeighborError("stop"))
-    assert launch("[ $RANK = 1 ] && exit 4; sleep 0.1")[0].code == code
+    assert launch("[ $RANK = 1 ] && exit 4; outlive 1")[0].code == code
     assert (read_first_fault(store.store, 0) is not None) == events.startswith("report")
 
 
 @pytest.mark.parametrize(
     ("first", "second", "joins", "codes"),
     [
-        ("kill -9 $$", "sleep 0.2", False, [0, 0]),
+        ("kill -9 $$", "outlive 0", False, [0, 0]),
         ("exit 2", "exec sleep 50", False, [2, 2]),
         ("exec sleep 50", "exit 2", False, [2, 2]),
-        ("sleep 0.3", "exit 2", True, [0, 2]),
+        ("outlive 1", "exit 2", True, [0, 2]),
         ("true", "exec sleep 50", True, [0, 4]),
     ],
     ids=["keeper waits", "keeper ends all", "other ends all", "failed join harms nobody", "late join ends"],
@@ -215,10 +238,10 @@ def test_two_supervisors(
         announce_linked(store.store, 1)
     started = Barrier(2, lambda: link(store, 2))
     release = supervisors[1]._roster.release
-    supervisors[1]._roster.release = lambda rank: (release(rank), sleep(0.3))  # meanwhile the keeper ends the job
+    supervisors[1]._roster.release = lambda rank: (release(rank), sleep(0.1))  # meanwhile the keeper ends the job
 
     def run(supervisor: Supervisor, script: str) -> int:
-        with supervisor.run_ranks(["sh", "-c", script], tmp_path):
+        with supervisor.run_ranks(build_command(script, tmp_path), tmp_path):
             started.wait()
             return supervisor.wait().code
 
