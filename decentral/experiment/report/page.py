@@ -1,11 +1,12 @@
 """The report of a comparison: one self-contained HTML file, built from its run folder."""
 
+from functools import cache
 from importlib import resources
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from jinja2 import Environment, StrictUndefined
+from jinja2 import Environment, StrictUndefined, Template
 from markupsafe import Markup
 
 from decentral.errors import ConfigError
@@ -89,18 +90,24 @@ def write_page(folder: Path, template: str, **values: Any) -> Path:
     Raises:
         ConfigError: the page cannot be written.
     """
+    path, page = folder / "report.html", _compile_template(template).render(**values)
+    try:
+        write_atomically(path, page.encode())
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot be written ({error.strerror}); make room or give it permission") from error
+    return path
+
+
+@cache
+def _compile_template(template: str) -> Template:
+    """Compile a template of this package, which has the style sheet as `style`."""
     environment = Environment(autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True)
     environment.filters["printable"] = to_printable
     source, style = (
         resources.files("decentral.experiment.report").joinpath(name).read_text(encoding="utf-8")
         for name in (template, "report.css")
     )
-    path, page = folder / "report.html", environment.from_string(source).render(style=Markup(style), **values)
-    try:
-        write_atomically(path, page.encode())
-    except OSError as error:
-        raise ConfigError(f"{path}: cannot be written ({error.strerror}); make room or give it permission") from error
-    return path
+    return environment.from_string(source, globals={"style": Markup(style)})
 
 
 def _curves(comparison: Comparison, series: list[Series]) -> list[dict[str, str]]:
