@@ -8,8 +8,9 @@ from pathlib import Path
 
 @contextmanager
 def forget_modules_of(folder: Path) -> Iterator[None]:
-    """Remove the modules imported from a folder at the end of the context."""
+    """Remove the modules imported from a folder within the context, at its end."""
+    before = sys.modules.copy()
     yield
     for name, module in [*sys.modules.items()]:
-        if (getattr(module, "__file__", None) or "").startswith(f"{folder}/"):
+        if module is not before.get(name) and (getattr(module, "__file__", None) or "").startswith(f"{folder}/"):
             del sys.modules[name]

@@ -33,6 +33,8 @@ HANDLER = "logging.getLogger('decentral').addHandler(logging.StreamHandler())"
         ("logging.disable()", []),
     ],
 )
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_an_event_is_told_once(setup: str, expected: list[str]) -> None:
     done = subprocess.run(
         [sys.executable, "-c", SCRIPT.format(setup=setup)], capture_output=True, text=True, check=True

@@ -56,6 +56,8 @@ def test_an_old_package_does_not_hide_the_function_of_its_name() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_a_moved_program_runs_by_its_old_path() -> None:
     command = [sys.executable, "-m", "decentral.launch.probes", "torch"]
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout.startswith("{")

@@ -1,6 +1,7 @@
 """Imports follow allowed edges; what no module may do; and what the light commands do not load."""
 
 import ast
+import gc
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
@@ -63,12 +64,13 @@ class Module:
     path: Path
 
     @cached_property
-    def tree(self) -> ast.Module:
-        return ast.parse(self.path.read_bytes())
+    def nodes(self) -> list[ast.AST]:
+        """All of its syntax tree."""
+        return [*ast.walk(ast.parse(self.path.read_bytes()))]
 
     @cached_property
     def import_statements(self) -> list[ast.AST]:
-        return [node for node in ast.walk(self.tree) if isinstance(node, ast.Import | ast.ImportFrom)]
+        return [node for node in self.nodes if isinstance(node, ast.Import | ast.ImportFrom)]
 
     def imports(self) -> Iterator[tuple[str, int]]:
         """What it imports anywhere, under TYPE_CHECKING and inside functions too, with the line."""
@@ -113,6 +115,14 @@ def imports_of(folder: str, modules: Iterable[str]) -> list[str]:
     ]
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _without_collection() -> Iterator[None]:
+    """Keep the garbage collector from searching the syntax trees again and again while they grow."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
 def test_there_are_modules_to_read() -> None:
     assert len(MODULES) > 50
     assert {
@@ -155,7 +165,7 @@ def test_no_code_outside_the_algorithms_tests_the_class_of_a_method() -> None:
         f"{name}:{node.lineno}"
         for name, module in MODULES.items()
         if not inside(name, "decentral.algorithms")
-        for node in ast.walk(module.tree)
+        for node in module.nodes
         if isinstance(node, ast.Compare)
         or (isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("isinstance", "issubclass"))
         if any(isinstance(part, ast.Name) and part.id in methods for part in ast.walk(node))
@@ -196,9 +206,9 @@ OBJECT_COLLECTIVES = (
 )
 
 
-def offenses(tree: ast.AST) -> Iterator[tuple[int, str]]:
+def offenses(nodes: Iterable[ast.AST]) -> Iterator[tuple[int, str]]:
     """Ways for foreign bytes to become running code: pickle in all its names, and Python's own."""
-    for node in ast.walk(tree):
+    for node in nodes:
         match node:
             case ast.Import(names=names):
                 yield from ((node.lineno, a.name) for a in names if a.name.split(".")[0] in FORBIDDEN_MODULES)
@@ -212,8 +222,8 @@ def offenses(tree: ast.AST) -> Iterator[tuple[int, str]]:
                 yield node.lineno, name
             case ast.Attribute(attr=name) if name in OBJECT_COLLECTIVES or name == "exec_module":
                 yield node.lineno, name
-            case ast.Attribute() if ast.unparse(node) in FORBIDDEN_METHODS:
-                yield node.lineno, ast.unparse(node)
+            case ast.Attribute(value=ast.Name(id=owner), attr=name) if f"{owner}.{name}" in FORBIDDEN_METHODS:
+                yield node.lineno, f"{owner}.{name}"
             case ast.keyword(arg="weights_only" | "allow_pickle", value=value):
                 yield value.lineno, f"{node.arg}={ast.unparse(value)}"
 
@@ -222,7 +232,7 @@ def test_no_foreign_byte_becomes_code() -> None:
     """A peer that may send pickle runs code here: torch's object collectives and torch.load are pickle underneath.
     The gallery executes the user's own topology file, which is code by promise; nothing else does.
     """
-    found = [(name, line, what) for name, module in MODULES.items() for line, what in offenses(module.tree)]
+    found = [(name, line, what) for name, module in MODULES.items() for line, what in offenses(module.nodes)]
     executed = [(name, what) for name, _, what in found if name in MAY_EXECUTE_USER_FILES]
     assert executed == [(name, "exec_module") for name in MAY_EXECUTE_USER_FILES]
     assert not [f"{name}:{line}: {what}" for name, line, what in found if name not in MAY_EXECUTE_USER_FILES]
@@ -248,7 +258,7 @@ def test_no_foreign_byte_becomes_code() -> None:
     ],
 )
 def test_the_reader_of_syntax_trees_sees(text: str) -> None:
-    assert list(offenses(ast.parse(text)))
+    assert list(offenses(ast.walk(ast.parse(text))))
 
 
 def loaded_by(program: str) -> set[str]:
@@ -285,6 +295,8 @@ LIGHT_COMMANDS = (
 """Help is asked for often, and torch takes seconds to import."""
 
 
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_help_loads_nothing_that_computes_or_draws() -> None:
     heavy = {"torch", "matplotlib", "numpy", "networkx", "decentral.config.section"}
     program = "".join(
@@ -295,12 +307,16 @@ def test_help_loads_nothing_that_computes_or_draws() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_graphs_are_listed_without_torch_and_shown_without_matplotlib() -> None:
     assert "torch" not in loaded_by(run_as("topology", "list"))
     assert "matplotlib" not in loaded_by(run_as("topology", "show", "ring"))  # which draws with characters
 
 
 @pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_an_experiment_imports_the_methods_that_it_names_alone() -> None:
     """`launch FILE` checks the options of `algorithm:`, which a method's class declares, and that needs torch."""
     experiment = str(PACKAGE.parent / "launch" / "quickstart.yaml")
@@ -309,6 +325,8 @@ def test_an_experiment_imports_the_methods_that_it_names_alone() -> None:
     assert not [name for name in loaded if inside(name, "decentral.algorithms.tokens") or name.endswith(".choco")]
 
 
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_a_short_simulation_loads_what_it_needs(tmp_path: Path) -> None:
     """numba takes a second, torch._dynamo as long as torch, and the others a part of a second each."""
     (tmp_path / "tiny.yaml").write_text(EXPERIMENT)
@@ -318,6 +336,8 @@ def test_a_short_simulation_loads_what_it_needs(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_the_lowest_layers_load_no_torch() -> None:
     """The syntax trees see our own imports; this sees what those import in turn."""
     names = [name for name in MODULES if package_of(name) in TORCH_FREE]

@@ -6,7 +6,7 @@ from itertools import product
 
 import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decentral.seeding import build_generator, build_turn_generator, derive_seed
@@ -31,6 +31,8 @@ def test_streams_are_the_same_for_ever(key: Key, first: list[int], integer: int)
 
 
 @pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_streams_do_not_depend_on_the_process() -> None:
     """Python salts `hash` of texts in each process: a purpose hashed with it gave every rank other batches."""
     program = "from decentral.seeding import derive_seed; print(derive_seed(0, 0, 'batches'))"
@@ -42,6 +44,7 @@ def test_streams_do_not_depend_on_the_process() -> None:
 
 
 @given(keys, keys)
+@settings(deadline=None)
 def test_streams_are_equal_only_for_equal_keys(one: Key, other: Key) -> None:
     same = (
         build_generator(*one).integers(2**63, size=2).tolist()
@@ -63,6 +66,7 @@ def test_streams_of_neighboring_nodes_are_not_correlated() -> None:
 
 
 @given(keys)
+@settings(deadline=None)
 def test_an_integer_seed_is_what_torch_takes(key: Key) -> None:
     assert 0 <= derive_seed(*key) < 2**63
 

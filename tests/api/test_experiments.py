@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 import decentral
 from decentral.cli.main import app
+from tests.report.conftest import blank_curves as blank_curves
 
 SMALL: dict[str, Any] = {
     "nodes": 4,
@@ -129,6 +130,7 @@ def test_a_run_resumes_from_its_checkpoint() -> None:
     np.testing.assert_array_equal(resumed.curves["accuracy"], whole.curves["accuracy"])
 
 
+@pytest.mark.usefixtures("blank_curves")
 def test_a_comparison_has_a_table_and_all_runs() -> None:
     compared = decentral.speedup(SMALL, simulated=True, seeds=[0, 1], compare=[{"topology": "complete"}], baselines=[])
     assert [len(runs) for runs in compared.runs.values()] == [2, 2]
@@ -176,6 +178,7 @@ def test_jobs_run_from_any_thread_and_leave_the_process_as_it_was() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.processes
 def test_a_failure_of_the_job_becomes_its_error(tmp_path: Path) -> None:
     with pytest.raises(decentral.ConfigError, match="digts"):
         decentral.train(SMALL, data="digts")

@@ -9,11 +9,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from typer.main import get_command
 
-from decentral.cli.main import run
+from decentral.cli import main
 from decentral.runtime.planning.method_loading import EQUAL_WEIGHTING_NOTICE
 from decentral.topology import gallery
 from tests.own_modules import forget_modules_of
+from tests.report.conftest import blank_curves as blank_curves
 
 SMALL = """\
 nodes: 4
@@ -55,11 +57,15 @@ class Result:
 
 Command = Callable[..., Result]
 
+PARSER = get_command(main.app)
+"""What typer would build anew for every call, which takes longer than most commands."""
+
 
 @pytest.fixture
 def decentral(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Command]:
     """`decentral("check", "a.yaml")` in an empty folder of its own."""
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(main, "app", PARSER)
 
     def call(*arguments: str) -> Result:
         monkeypatch.setattr(sys, "argv", ["decentral", *arguments])
@@ -67,7 +73,7 @@ def decentral(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatc
             warnings.simplefilter("default", UserWarning)  # the command prints them, so they are part of the result
             warnings.simplefilter("default", RuntimeWarning)
             with pytest.raises(SystemExit) as ended:
-                run()
+                main.run()
         captured = capsys.readouterr()
         return Result(int(ended.value.code or 0), captured.out, captured.err)
 

@@ -35,6 +35,7 @@ transport: {{patience_s: 1}}
         pytest.param("async-gradient-push", "auto", "kill", marks=pytest.mark.long),
     ],
 )
+@pytest.mark.unforked  # the faults would hit proxies
 def test_a_node_with_a_fault_comes_back(algorithm: str, transport: str, fault: str, tmp_path: Path) -> None:
     (tmp_path / "run.yaml").write_text(FILE.format(rounds=1000, algorithm=algorithm))
     kinds = ["--freezes", "1" if fault == "freeze" else "0", "--frozen", "4"]

@@ -41,14 +41,16 @@ def test_it_draws(decentral: Command, small: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("file", "words"),
+    ("file", "smaller", "words"),
     [
-        ("quadratics", "The targets are numbers: there are no classes to count"),
-        ("characters", "pydoc_data.topics: sha256 "),
+        ("quadratics", (), "The targets are numbers: there are no classes to count"),
+        ("characters", ("-s", "model.width=8", "-s", "data.context=16"), "pydoc_data.topics: sha256 "),
     ],
 )
-def test_it_shows_shipped_experiments_of_other_kinds(decentral: Command, file: str, words: str) -> None:
-    shown = decentral("data", "show", str(find_shipped_folder("launch") / f"{file}.yaml"))
+def test_it_shows_shipped_experiments_of_other_kinds(
+    decentral: Command, file: str, smaller: tuple[str, ...], words: str
+) -> None:
+    shown = decentral("data", "show", str(find_shipped_folder("launch") / f"{file}.yaml"), *smaller)
     assert shown.code == 0
     assert words in shown.out
     assert "heterogeneity zeta^2" in shown.out

@@ -35,6 +35,8 @@ def test_incomplete_variables_of_a_launcher_are_a_finding(decentral: Command, mo
 
 
 @pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_this_machine(decentral: Command) -> None:
     """All that a run needs is here, or no other test could pass."""
     result = decentral("doctor", "--json")

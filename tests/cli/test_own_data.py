@@ -72,6 +72,7 @@ def test_what_the_file_says_is_not_repeated(own, targets: str, read: str) -> Non
     assert (result.err, result.json["targets"]) == ("", read)
 
 
+@pytest.mark.usefixtures("blank_curves")
 def test_runs_say_it_once_and_record_it(own, tmp_path: Path) -> None:  # type: ignore[no-untyped-def]
     said = "decentral: targets of mine:load are read as 3 classes, from one-hot rows (target: 0.9 is an accuracy)\n"
     result = own("speedup", "one-hot", "--simulated", "--out", "all")

@@ -33,6 +33,7 @@ def read_rows(run: str) -> list[dict[str, Any]]:
     return [loads(line) for line in Path(run, "metrics.jsonl").read_text().splitlines()]
 
 
+@pytest.mark.usefixtures("blank_curves")
 def test_a_score_stands_beside_accuracy_in_all_results(scored: Path, decentral: Command) -> None:
     options = ["-s", "metric={name: scores:error, better: lower}", "--simulated", "--out", "both"]
     done = decentral("speedup", scored.name, *options, "--json")

@@ -60,6 +60,7 @@ def test_a_run_states_what_explain_predicts_and_records_nothing_exact(private: C
     assert not (tmp_path / "run" / "data.json").exists()
 
 
+@pytest.mark.usefixtures("blank_curves")
 def test_tables_have_epsilon_beside_the_accuracy(private: Command, decentral: Command, tmp_path: Path) -> None:
     result = private("speedup", "--simulated", "--out", "a", "-s", "seeds=[0, 1]")
     for text in (" ".join(result.out.split()), (tmp_path / "a" / "report.html").read_text()):
@@ -73,6 +74,7 @@ def test_tables_have_epsilon_beside_the_accuracy(private: Command, decentral: Co
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("blank_curves")
 def test_tuning_voids_the_claim(private: Command) -> None:
     result = private("speedup", "--simulated", "--tune", "-s", "tune={lr: [0.1, 1], seed: 0}")
     assert "epsilon not claimed: the learning rate was chosen by" in " ".join(result.out.split())

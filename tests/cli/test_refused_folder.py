@@ -13,6 +13,8 @@ from decentral.experiment.results.run_folder import create_run_folder, lock_run_
 from tests.cli.conftest import Command
 from tests.mpirun import command, environment
 
+BRIEF = ("-s", "rounds=1", "-s", "diagnostics=[]")
+
 
 def begin(folder: Path, *names: str) -> Path:
     """Create a run folder, and files in it."""
@@ -81,7 +83,7 @@ def test_a_command_is_refused_alone(decentral: Command, small: Path, words: str)
     refused = decentral(*words.split(), "--out", "run")
     assert refused.code == 2
     assert "--out" not in refused.err
-    assert decentral("simulate", small.name, "--out", "run").code == 0
+    assert decentral("simulate", small.name, *BRIEF, "--out", "run").code == 0
 
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
@@ -108,5 +110,5 @@ def test_a_command_is_refused_under_a_launcher(
 
     assert refused.returncode != 0
     assert "mcgd takes the local step itself" in refused.stderr
-    corrected = decentral("simulate", small.name, "--out", "run")
+    corrected = decentral("simulate", small.name, *BRIEF, "--out", "run")
     assert corrected.code == 0, corrected.err

@@ -35,6 +35,13 @@ OWN = ("-s", "algorithm=signaled:Signaled")
 
 
 @pytest.fixture
+def small(small: Path) -> Path:
+    """The experiment of seconds, without the diagnostics that take a quarter of its time."""
+    small.write_text(f"{small.read_text()}diagnostics: []\n")
+    return small
+
+
+@pytest.fixture
 def signaled(small: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str, int], None]:
     """`signaled("SIGTERM", 7)`: from now on, round 7 sends that signal to this process."""
     (small.parent / "signaled.py").write_text(SIGNALED)

@@ -31,9 +31,9 @@ def test_a_simulated_run_leaves_a_whole_record(decentral: Command, small: Path) 
 
 def test_explain_foretells_the_bytes_that_a_run_counts(decentral: Command, small: Path) -> None:
     """A dry run of too few rounds once foretold 0 bytes for a method that mixes in every 100th round."""
-    every = {"algorithm.every=1": 12, "algorithm.every=100": 250, "algorithm.order=adapt-while-communicate": 12}
+    every = {"algorithm.every=1": 12, "algorithm.every=100": 150, "algorithm.order=adapt-while-communicate": 12}
     for override, rounds in every.items():
-        overrides = ("-s", override, "-s", f"rounds={rounds}", "-s", "evaluate_every=1000", "--json")
+        overrides = ("-s", override, "-s", f"rounds={rounds}", "-s", "evaluate_every=1000", "-s", "nodes=3", "--json")
         plan = decentral("explain", str(small), *overrides).json
         run = decentral("simulate", str(small), *overrides).json
         foretold = plan["methods"][0]["bytes_per_round_busiest_node"] * plan["rounds"]
@@ -100,6 +100,7 @@ def test_ddp_has_no_simulated_nodes(decentral: Command, small: Path) -> None:
     assert not (small.parent / "runs").exists()
 
 
+@pytest.mark.usefixtures("blank_curves")
 def test_a_comparison_on_simulated_nodes(decentral: Command, small: Path) -> None:
     """The gossip run is `simulate`'s, to the bit; DDP is left out, and no seconds are told."""
     options = ["-s", "compare=[{topology: complete}]", "-s", "seeds=[1, 0]"]

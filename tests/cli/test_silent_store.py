@@ -8,7 +8,7 @@ import pytest
 
 from tests.cli.test_returning_processes import TRAIN, Jobs, find_port, jobs  # noqa: F401  a fixture
 
-pytestmark = [pytest.mark.long, pytest.mark.processes]
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.unforked]  # SIGSTOP would stop only a proxy
 
 
 @pytest.mark.parametrize("wire", ["shared-memory", "gloo"])

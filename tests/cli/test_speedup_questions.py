@@ -43,6 +43,7 @@ def by_name(document: Any) -> dict[str, Any]:
     return {method["name"]: method for method in document["methods"]}
 
 
+@pytest.mark.usefixtures("blank_curves")
 def test_a_method_that_blocks_takes_the_rounds_that_fit_and_is_charged_a_merge(
     speedup: Command, tmp_path: Path
 ) -> None:
@@ -56,11 +57,12 @@ def test_a_method_that_blocks_takes_the_rounds_that_fit_and_is_charged_a_merge(
 
 def test_on_a_free_network_all_reduce_has_the_efficiency_1(speedup: Command) -> None:
     free = ("-s", "clock.rates=null", "-s", "algorithm=allreduce", "-s", "baselines=[]", "-s", "limit=true")
-    result = speedup(*free, "--json")
+    result = speedup(*free, "-s", "evaluate_every_s=0.2", "--json")
     assert result.json["methods"][0]["over_limit"]["median"] == pytest.approx(1, abs=1e-3)
 
 
 @pytest.mark.parametrize("model", ["merged", "every-node"])
+@pytest.mark.usefixtures("blank_curves")
 def test_both_times_to_the_target_are_given_and_one_leads(speedup: Command, model: str) -> None:
     slow = (
         "-s",
@@ -76,6 +78,7 @@ def test_both_times_to_the_target_are_given_and_one_leads(speedup: Command, mode
     assert found["seconds_to_target"] == found[f"seconds_to_{model.replace('-', '_')}"]
 
 
+@pytest.mark.usefixtures("blank_curves")
 def test_without_the_slow_node_all_rounds_fit(speedup: Command, tmp_path: Path) -> None:
     fewer = "baselines=[{algorithm: allreduce, nodes: 3}]"
     run = by_name(speedup("-s", fewer, "--out", "a", "--json").json)["allreduce on 3 nodes"]["per_seed"][0]
@@ -90,10 +93,11 @@ def test_real_processes_leave_no_node_out(decentral: Command, tmp_path: Path) ->
     assert "found `nodes` in local, but all processes train" in result.line
 
 
+@pytest.mark.usefixtures("blank_curves")
 def test_a_search_is_resumed_and_only_what_has_changed_runs_again(
     speedup: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tune = ("--tune", "-s", "tune={trials: 4, seed: 5, only: {streaming auto: [lr]}}")
+    tune = ("--tune", "-s", "tune={trials: 4, seed: 5, only: {streaming auto: [lr]}}", "-s", "budget_s=0.1")
     first = speedup(*tune, "--out", "a", "--json").json
     ours, local = (each["tuning"] for each in first["methods"])
     assert all(not each["options"] for each in ours["candidates"])
@@ -134,6 +138,7 @@ def test_mistakes_take_one_line(speedup: Command, options: str, told: str) -> No
     assert told in result.line
 
 
+@pytest.mark.usefixtures("blank_curves")
 def test_the_verdict_names_the_score_that_it_gives(speedup: Command, tmp_path: Path) -> None:
     """It called a loss of 0.359 an accuracy of 35.9 %."""
     done = speedup("-s", "metric=loss", "-s", "baselines=[]", "--out", "a", "--json")
@@ -156,6 +161,7 @@ run()
 
 @pytest.mark.long
 @pytest.mark.processes
+@pytest.mark.usefixtures("blank_curves")
 def test_the_first_rank_keeps_its_store_for_a_slow_one(decentral: Command, tmp_path: Path) -> None:
     """With all runs finished, nothing made rank 0 wait, and the others failed to read its results."""
     (tmp_path / "e.yaml").write_text(
@@ -171,6 +177,7 @@ def test_the_first_rank_keeps_its_store_for_a_slow_one(decentral: Command, tmp_p
 
 @pytest.mark.long
 @pytest.mark.processes
+@pytest.mark.usefixtures("blank_curves")
 def test_real_processes_search_end_a_hopeless_trial_and_resume(decentral: Command, tmp_path: Path) -> None:
     """A higher loss counts as better here, so that the search tries a rate that is too low."""
     text = "metric: {name: loss, better: higher, target: 9}\n" + BUDGET.partition("algorithm")[0].replace(

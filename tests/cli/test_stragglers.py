@@ -156,6 +156,7 @@ def test_nobody_waits_for_a_slow_process(file: Path) -> None:
 
 @pytest.mark.processes
 @pytest.mark.long
+@pytest.mark.unforked
 def test_a_process_that_gets_a_tenth_of_a_core_holds_up_nobody_and_leaves_no_group(file: Path) -> None:
     asked = ("nodes=2", "algorithm=swift", "duration_s=4", "diagnostics=[]", "evaluate_every_s=2")
     options = [word for setting in asked for word in ("-s", setting)]

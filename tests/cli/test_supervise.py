@@ -29,6 +29,8 @@ def restore_process() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("script", [["record.py"], ["-m", "record"], ["--", "./record.sh"]])
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_ranks_get_their_arguments_untouched_and_one_secret(decentral: Command, script: list[str]) -> None:
     Path("record.py").write_text(RECORD)
     Path("record.sh").write_text('#!/bin/sh\necho $WORLD_SIZE $DECENTRAL_SECRET "$@" > rank-$RANK\n')

@@ -136,6 +136,7 @@ def test_tables_of_documents(name: str, capsys: pytest.CaptureFixture[str]) -> N
     "explain long.yaml",
     "report run other",
 )
+@pytest.mark.usefixtures("blank_curves")
 def test_tables_of_commands(command: str, decentral: Command, tmp_path: Path) -> None:
     (tmp_path / "long.yaml").write_text(f"{SMALL}compare: [{{label: '{LONG}', topology: complete}}]\n")
     for folder in ("run", "other") if "report" in command else ():

@@ -8,6 +8,7 @@ import pytest
 from tests.cli.conftest import Command
 
 WALK = ("topology", "walk", "davis", "--nodes", "32", "--tokens", "20", "--steps", "2000")
+BRIEF = ("--steps", "500")
 
 
 def test_the_table_sets_the_walk_beside_its_base_and_the_simple_walk(decentral: Command) -> None:
@@ -42,7 +43,7 @@ def test_the_document(decentral: Command) -> None:
 
 def test_a_target_of_ones_own(decentral: Command, tmp_path: Path) -> None:
     (tmp_path / "target.txt").write_text("# shares\n1\n2.5\n\n3  # the third\n1e0\n")
-    document = decentral("topology", "walk", "ring", "--nodes", "4", "--target", "target.txt", "--json").json
+    document = decentral("topology", "walk", "ring", "--nodes", "4", "--target", "target.txt", *BRIEF, "--json").json
     assert document["target"] == pytest.approx([1 / 7.5, 2.5 / 7.5, 3 / 7.5, 1 / 7.5])
     assert document["walks"][0]["share_of_visits"] == pytest.approx(document["target"], abs=0.01)
     assert document["walks"][0]["on_target"]
@@ -70,7 +71,7 @@ def test_the_picture(decentral: Command, tmp_path: Path, nodes: int, graphs: int
     assert {"srrw, alpha 10", "metropolis", "simple", "total variation to the target"} <= set(texts)
     decentral(*arguments, "again.svg")
     assert (tmp_path / "again.svg").read_bytes() == (tmp_path / "visits.svg").read_bytes()
-    decentral(*arguments, "visits.png")
+    decentral(*arguments, "visits.png", "--kernel", "simple")
     assert (tmp_path / "visits.png").read_bytes().startswith(b"\x89PNG")
 
 

@@ -7,6 +7,8 @@ import pytest
 
 from tests.cli.conftest import Command
 
+pytestmark = pytest.mark.usefixtures("blank_curves")
+
 GRID = ("-s", "tune={lr: [1.0e+9, 0.2, 0.01], rounds: 8}")
 COMPARED = (*GRID, "-s", "compare=[{algorithm: qg-dsgdm, optimizer: {lr: 7}}]", "-s", "optimizer={lr: 5}")
 

@@ -208,6 +208,8 @@ def test_later_errors_are_placed_by_the_document() -> None:
         raise ConfigError("3 is odd", (*section.path, "rows"))
 
 
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_loading_imports_no_torch() -> None:
     code = "import sys, decentral.config.loading, decentral.config.resolved_methods; sys.exit('torch' in sys.modules)"
     root = Path(__file__).parents[2]

@@ -154,6 +154,7 @@ BOMB = ["a: &a [x, x]", *[f"{b}: &{b} [*{a}, *{a}, *{a}]" for a, b in pairwise("
         ("a: [1, 2", "1:9: while parsing a flow sequence, expected ',' or ']', but got '<stream end>'"),
         ("a: b: c", "1:5: mapping values are not allowed here"),
     ],
+    ids=lambda text: text[:40],
 )
 def test_whatever_is_outside_the_subset_is_one_located_line(content: str | bytes, expected: str) -> None:
     assert refusal(content) == expected

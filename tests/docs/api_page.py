@@ -3,6 +3,7 @@
 import ast
 import re
 import textwrap
+from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -52,13 +53,18 @@ where an example calls `init` or uses a trainer.
 Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 
 
+@cache
+def parse_module(name: str) -> ast.Module:
+    return ast.parse(Path(find_spec(name).origin).read_text())
+
+
 def list_definitions(path: str) -> list[tuple[str, ast.Module, Definition]]:
     """Return the public functions and then the classes of an import path, each with its module's name and tree."""
     names = PUBLIC[path].split() if PUBLIC[path] else {*import_module(path).__all__} - {*decentral._OLD_NAMES}
     found = []
     for name in sorted(names, key=lambda name: (name[0].isupper(), name)):
         module = path if path.startswith("decentral.integrations") else getattr(import_module(path), name).__module__
-        tree = ast.parse(Path(find_spec(module).origin).read_text())
+        tree = parse_module(module)
         found += [(module, tree, each) for each in tree.body if getattr(each, "name", None) == name]
     return found
 

@@ -18,14 +18,21 @@ EXAMPLES = {name: text for name, (_, each) in DEFINITIONS.items() if ">>>" in (t
 SLOW = {"train", "wrap_trainer", "wrap_accelerator", "GossipStrategy"}
 
 
+def choose_marks(name: str) -> list[pytest.MarkDecorator]:
+    if name == "train":
+        return [pytest.mark.long, pytest.mark.processes]
+    if name == "load_encoding":  # a run says how it has read a table
+        return [pytest.mark.filterwarnings("ignore:./patients.csv", "ignore:targets of ./patients.csv")]
+    return [pytest.mark.long] if name in SLOW else []
+
+
 def test_every_function_has_an_example() -> None:
     functions = {name for name, (_, each) in DEFINITIONS.items() if isinstance(each, ast.FunctionDef)}
     assert functions - EXAMPLES.keys() == set()
 
 
 @pytest.mark.usefixtures("without_launcher")
-@pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.long] * (name in SLOW)) for name in EXAMPLES])
+@pytest.mark.parametrize("name", [pytest.param(name, marks=choose_marks(name)) for name in EXAMPLES])
 def test_an_example_runs(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     module = DEFINITIONS[name][0]
     if name in SLOW - {"train"} and find_spec(extra := module.rpartition(".")[2]) is None:

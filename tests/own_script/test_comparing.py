@@ -26,7 +26,14 @@ from decentral.experiment.scripts.variants import Variant, parse_variant
 from decentral.integrations.loop.measurement.printed_values import watch_stream
 from tests.cli.conftest import Command, decentral  # noqa: F401
 
-STAND_IN = [sys.executable, str(Path(__file__).with_name("stand_in.py"))]
+STAND_IN = [sys.executable, "-S", str(Path(__file__).with_name("stand_in.py"))]
+WAITS_FOR_A_FILE = "import os, sys, time\nwhile not os.path.exists(sys.argv[1]): time.sleep(0.005)"
+
+
+@pytest.fixture(autouse=True)
+def _frequent_looks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Notice the end of a run soon: the stand-in takes far less than the time between two looks."""
+    monkeypatch.setattr(running, "LOOK_S", 0.005)
 
 
 def compare(folder: Path, **options: Any) -> tuple[Any, list[str]]:
@@ -37,6 +44,8 @@ def compare(folder: Path, **options: Any) -> tuple[Any, list[str]]:
     return comparer.write(), [line.partition(":")[0].partition(" failed")[0] for line in lines]
 
 
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_a_gossip_script_is_compared_with_ddp_in_turns(tmp_path: Path) -> None:
     found, order = compare(tmp_path)
     assert order[:6] == ["script 0", "ddp 0", "ddp 1", "script 1", "script 2", "ddp 2"]
@@ -48,6 +57,8 @@ def test_a_gossip_script_is_compared_with_ddp_in_turns(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_a_target_counts_the_seconds_until_it_is_reached(tmp_path: Path) -> None:
     variants = [parse_variant(text) for text in ("script", "ddp", "late={algorithm: dsgd, lr: 0.1}")]
     found, _ = compare(tmp_path, variants=variants, target=Target.parse("accuracy=0.45"))
@@ -57,6 +68,8 @@ def test_a_target_counts_the_seconds_until_it_is_reached(tmp_path: Path) -> None
 
 
 @pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_each_variant_gets_the_rate_at_which_it_arrives_first(tmp_path: Path) -> None:
     target = Target.parse("accuracy=0.9")
     found, order = compare(tmp_path, target=target, rates=["0.5", "3", "2"], repetitions=1)
@@ -70,6 +83,8 @@ def test_each_variant_gets_the_rate_at_which_it_arrives_first(tmp_path: Path) ->
     assert [trial.arrived_s for trial in found.variants[0].trials] == [None, 0.3, 0.5]
 
 
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_a_search_moves_the_rate_and_the_options_of_a_named_method(tmp_path: Path) -> None:
     variants = [parse_variant(text) for text in ("script", "rare={algorithm: {name: dsgd, every: 4}, lr: 2}")]
     found, _ = compare(tmp_path, variants=variants, target=Target.parse("accuracy=0.9"), trials=3, repetitions=1)
@@ -83,6 +98,8 @@ def test_a_search_moves_the_rate_and_the_options_of_a_named_method(tmp_path: Pat
     ]
 
 
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_a_variant_that_fails_is_reported_and_the_others_go_on(tmp_path: Path) -> None:
     variants = [parse_variant(text) for text in ("none", "ddp", "dsgd")]
     found, order = compare(tmp_path, variants=variants, repetitions=2)
@@ -102,11 +119,15 @@ def test_a_variant_that_fails_is_reported_and_the_others_go_on(tmp_path: Path) -
     ],
     ids=["reported", "printed"],
 )
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_a_value_that_never_comes_is_told(target: Target, told: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=re.escape(told)):
         compare(tmp_path, target=target)
 
 
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_the_output_is_searched_for_a_pattern(tmp_path: Path) -> None:
     target = Target.parse("acc=0.9", "acc: ([0-9.]+)")
     outcome = run_command(STAND_IN, {"DECENTRAL_MEASUREMENT": measure(tmp_path)}, tmp_path, target)
@@ -114,10 +135,18 @@ def test_the_output_is_searched_for_a_pattern(tmp_path: Path) -> None:
     assert outcome.error is None
 
 
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_a_command_that_does_not_train_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(running, "HINT_S", 0.0)
     lines: list[str] = []
-    run_command([sys.executable, "-c", "import time; time.sleep(0.5)"], {}, tmp_path, None, lines.append)
+    told = tmp_path / "told"
+
+    def log(line: str) -> None:
+        lines.append(line)
+        told.touch()
+
+    run_command([sys.executable, "-c", WAITS_FOR_A_FILE, str(told)], {}, tmp_path, None, log)
     (line,) = lines
     assert line.startswith("no call of decentral.wrap in 0 s, so nothing is measured yet")
 
@@ -218,6 +247,8 @@ def test_variants(text: str, variant: Variant) -> None:
     assert parse_variant(text) == variant
 
 
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_notes_say_when_the_machine_is_too_busy(tmp_path: Path) -> None:
     found, _ = compare(tmp_path, repetitions=2)
     for variant in found.variants:
@@ -252,6 +283,8 @@ def test_mistakes_take_one_line(options: tuple[str, ...], told: str, decentral: 
     assert result.line.startswith(told)
 
 
+@pytest.mark.processes
+@pytest.mark.unforked
 def test_the_command_prints_a_table_or_a_document_and_writes_a_page(decentral: Command, tmp_path: Path) -> None:  # noqa: F811
     result = decentral("compare", "--out", "a", "--repetitions", "2", "--steps", "500", "--", *STAND_IN)
     assert result.code == 0, result.err

@@ -41,8 +41,13 @@ def predicted(folder: Path, gradient_s: list[float]) -> Comparison:
     return found
 
 
-def test_by_the_clock_it_ran_by_a_run_is_predicted_without_error(tmp_path: Path) -> None:
-    found = predicted(tmp_path, CLOCK["gradient_s"])
+@pytest.fixture(scope="module")
+def found(tmp_path_factory: pytest.TempPathFactory) -> Comparison:
+    """A comparison that is predicted by the clock it ran by."""
+    return predicted(tmp_path_factory.mktemp("same-clock"), CLOCK["gradient_s"])
+
+
+def test_by_the_clock_it_ran_by_a_run_is_predicted_without_error(found: Comparison) -> None:
     assert found.predicted is not None
     assert [method.name for method in found.predicted] == ["swift ring", "dsgd ring", "ddp"]
     assert found.predicted[0].per_seed == found.methods[0].per_seed
@@ -51,8 +56,7 @@ def test_by_the_clock_it_ran_by_a_run_is_predicted_without_error(tmp_path: Path)
         assert pace.measured
 
 
-def test_ddp_is_predicted_as_all_reduce(tmp_path: Path) -> None:
-    found = predicted(tmp_path, CLOCK["gradient_s"])
+def test_ddp_is_predicted_as_all_reduce(found: Comparison) -> None:
     assert found.predicted is not None
     ddp = found.predicted[2]
     assert ddp.algorithm == "allreduce"

@@ -182,7 +182,7 @@ CASES: dict[str, dict[str, Any]] = {
         for case in CASES
     ],
 )
-@pytest.mark.long_except("usual", "no baseline", "a method failed", "regression")
+@pytest.mark.long_except("no baseline", "a method failed", "regression")
 def test_page_and_terminal_say_every_number(case: str, tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, **CASES[case])
     page = checked(tmp_path, comparison)
@@ -211,6 +211,7 @@ def printed(comparison: Comparison, width: int) -> str:
     return Text.from_ansi(shown.getvalue()).plain
 
 
+@pytest.mark.usefixtures("blank_curves")
 def test_the_network_lab_stands_above_the_numbers_that_it_made(tmp_path: Path) -> None:
     link = {"hosts": 16, "rate_bit_s": 1e8, "latency_s": 0.01, "jitter_s": None, "loss": 0.001}
     comparison = write_comparison(tmp_path / "lab", network=link)
@@ -219,7 +220,10 @@ def test_the_network_lab_stands_above_the_numbers_that_it_made(tmp_path: Path) -
     assert build_comparison_table(comparison).heading == f"network lab: {told}"
 
 
-def test_what_was_measured_between_nodes_is_drawn_and_nothing_else(tmp_path: Path) -> None:
+def test_what_was_measured_between_nodes_is_drawn_and_nothing_else(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("decentral.experiment.report.page._curves", lambda *_: [])
     comparison = write_comparison(tmp_path, [GOSSIP[0], ALLREDUCE])
     for metrics in tmp_path.glob("*/metrics.jsonl"):
         further = {"heterogeneity": 0.5, "disagreement": 0.1}
@@ -286,6 +290,7 @@ def test_methods_stand_in_the_order_in_which_they_reached_the_target(tmp_path: P
     assert [row.name for row in build_rows(untimed)] == ["dear", "late", "never", "less", "ddp", "allreduce"]
 
 
+@pytest.mark.usefixtures("blank_curves")
 def test_torn_last_line_is_tolerated_and_nothing_else(tmp_path: Path) -> None:
     write_comparison(tmp_path)
     metrics = tmp_path / "0-seed0" / "metrics.jsonl"
@@ -380,6 +385,7 @@ def test_a_difference_is_claimed_only_where_the_seeds_show_one(tmp_path: Path) -
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("blank_curves")
 def test_the_caption_says_how_exactly_a_target_s_round_is_known(tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, evaluate_every=10)
     note = "Models are evaluated every 10 rounds: a target may have been reached up to 9 earlier."
