@@ -204,6 +204,7 @@ except KeyboardInterrupt:
 
 @pytest.mark.processes
 @pytest.mark.long
+@pytest.mark.unforked
 def test_an_interrupt_ends_all_processes_of_a_script(tmp_path: Path) -> None:
     script = SCRIPT.format(settings={**SMALL, "nodes": 2})
     process = subprocess.Popen(
