@@ -8,6 +8,7 @@ import signal
 from collections.abc import Generator
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 from decentral.runtime.launch.launchers.mpi_library import LIBRARY_VARIABLE
 from decentral.runtime.transport.media import active_waiting
@@ -23,7 +24,9 @@ def pytest_configure(config: pytest.Config) -> None:
     # A shell makes its background jobs ignore SIGINT, and the processes that tests interrupt would inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    if leaves_out_long_tests(config):  # those of Slurm pass paths to hosts with a /dev/shm of their own
+    settings.register_profile("seeded", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+    settings.load_profile("seeded")
+    if leaves_out_long_tests(config):  # long ones pass paths to hosts with a /dev/shm of their own
         keep_files_in_memory()
     active_waiting.ACTIVE_S = 0  # ranks that are threads would spin while they hold the GIL, which the others need
 

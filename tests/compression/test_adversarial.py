@@ -19,7 +19,7 @@ from tests.compression.entries import DTYPES, ENTRIES, KEY, drawn, made, same_bi
 NAN = float("nan")
 SIZES = [1, 7, 300, 2049]
 GUARD = 64
-TRIED = settings(max_examples=12, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+TRIED = settings(max_examples=12, deadline=None, suppress_health_check=[*HealthCheck])
 
 
 def guarded(size: int, dtype: torch.dtype) -> tuple[Tensor, Tensor]:

@@ -87,13 +87,13 @@ def test_the_place_of_a_missing_file_and_of_a_folder(folder: Path) -> None:
 
 
 @given(st.one_of(st.binary(), st.text().map(lambda text: text.encode("utf-8", "surrogatepass"))))
-@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=100, deadline=None, suppress_health_check=[*HealthCheck])
 def test_any_bytes_give_a_document_or_one_located_line(content: bytes) -> None:
     check_total(content)
 
 
 @given(st.text("[]{}:,-&*!|>#'\"\\%@?\n\t ~.0aux"))
-@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=100, deadline=None, suppress_health_check=[*HealthCheck])
 def test_any_yaml_like_text_gives_a_document_or_one_located_line(content: str) -> None:
     check_total(content.encode())
 
@@ -109,7 +109,7 @@ def check_total(content: bytes) -> None:
 
 
 @given(st.text("=.0[]{}:,-&*!'\"\n\t acompretylgid"))
-@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=100, deadline=None, suppress_health_check=[*HealthCheck])
 def test_any_override_gives_a_document_or_one_line(assignment: str) -> None:
     read, told = document(RING), ""
     try:

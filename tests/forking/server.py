@@ -242,6 +242,7 @@ def skip_static_destructors() -> None:
 
 def run_program(request: Request) -> None:
     os.setsid()
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # which the server lacks in a shell's background job
     skip_static_destructors()
     enter_place(request.pid)
     take_files(request)
