@@ -29,6 +29,9 @@ EXPERIMENT: dict[str, Any] = {
     "topology": "ring",
 }
 
+MORE_OFTEN = {"local-descent": {"algorithm": {"name": "local-descent", "every": 4}}}
+"""Keys for the methods that would not communicate within five rounds."""
+
 IN_REAL_SECONDS = {"every_s": 0.03, "weights": "identical"}
 """For a hub that updates at fixed times, in `wrap`. Its other weights grow with the time that a job takes."""
 
@@ -38,7 +41,7 @@ IN_OWN_LOOPS = [name for name in METHODS if name in {*WRAPPABLE, *CONTROLLERS, *
 
 def build_settings(name: str, **settings: Any) -> dict[str, Any]:
     """Return the keys of a short experiment in which a method communicates; `settings` replace some."""
-    return EXPERIMENT | choose_settings(name) | settings
+    return EXPERIMENT | choose_settings(name) | MORE_OFTEN.get(name, {}) | settings
 
 
 def prepare_run(settings: Mapping[str, Any]) -> PreparedRun:

@@ -1,5 +1,6 @@
 """A method with other parts than its paper's is refused in one line, or obeys the laws that all methods obey."""
 
+import warnings
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -34,10 +35,14 @@ from tests.laws.combinations import (
 )
 from tests.laws.methods import build_settings, prepare_run
 from tests.wrapping.every_method import in_sessions
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 from tests.wrapping.state.test_saved_state import write_and_read
 from tests.wrapping.test_whole_registry import ROUNDS, SAVED_AT, WIRE, Script
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [
+    IGNORE_NOTICES_OF_METHODS,
+    pytest.mark.filterwarnings("ignore:going on from round", "ignore:.* lag behind the models"),
+]
 LONG = pytest.mark.long
 
 QUICK_DRAWS, LONG_DRAWS = 3, 60
@@ -206,6 +211,12 @@ def test_gasloc_warns_of_its_default_momentum_with_a_mixer_that_lags(mixer: Sect
     """With few local steps it diverges, where momentum 0.5 or exact gossip converges."""
     with pytest.warns(UserWarning, match="lag behind the models"):
         prepare_run(build_combination({"name": "gasloc", **mixer}))
+
+
+@pytest.mark.xfail(strict=True, raises=UserWarning, reason="pydantic warns when it writes the section of this mixer")
+def test_scheduled_streams_are_prepared_without_a_warning_of_pydantic() -> None:
+    warnings.filterwarnings("error", "Pydantic serializer warnings")  # until the end of this test
+    prepare_run(build_combination({"name": "dsgd", "mixer": "scheduled-streams"}))
 
 
 RULES: dict[str, dict[str, Any]] = {

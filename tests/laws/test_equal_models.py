@@ -13,11 +13,13 @@ import torch
 from torch import Tensor, nn
 
 from decentral.config.registry import class_of
+from decentral.errors import Notice
 from decentral.experiment.run import simulate
 from decentral.integrations.loop.session import Session
 from tests.experiment.checkpoint.test_resume import VARIATIONS
 from tests.laws.methods import IN_OWN_LOOPS, build_settings, build_wrap_arguments, prepare_run, run_in_sessions
 from tests.local_training.methods import SIMULATED
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
 LONG = pytest.mark.long
 
@@ -109,7 +111,7 @@ def train_in_own_loop(session: Session, name: str, gain: float) -> set[str]:
 
 
 def run_experiments(gain: float) -> dict[str, set[str]]:
-    return {name: train_in_experiment(name, gain) for name in SIMULATED}
+    return {name: train_in_experiment(name, gain, rounds=6) for name in SIMULATED}
 
 
 def run_further_options(gain: float) -> dict[str, set[str]]:
@@ -125,7 +127,13 @@ def run_own_loops(gain: float) -> dict[str, set[str]]:
     return {name: set().union(*by_rank) for name, by_rank in results.items()}
 
 
-@pytest.mark.filterwarnings("ignore")
+def test_a_method_that_takes_all_samples_says_what_the_batch_size_is_for() -> None:
+    with pytest.warns(Notice, match="batch_size changes nothing for diff2, which takes all samples"):
+        prepare_run(build_settings("diff2"))
+
+
+@IGNORE_NOTICES_OF_METHODS
+@pytest.mark.filterwarnings("ignore:the learning rate's schedule has")
 @pytest.mark.parametrize(
     "gain", [pytest.param(1.0, id="a layer without gradient"), pytest.param(0.0, id="no gradient", marks=LONG)]
 )

@@ -16,8 +16,9 @@ from torch import Tensor, nn
 
 from decentral.integrations.loop.session import Session
 from tests.laws.methods import IN_OWN_LOOPS, NODES, build_wrap_arguments, run_in_sessions
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = IGNORE_NOTICES_OF_METHODS
 
 GAP = 2.0**-7
 """Between two numbers near each of STARTS."""

@@ -17,16 +17,14 @@ from torch import Tensor
 from decentral.errors import Notice
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.state import start_agreement
-from decentral.runtime.launch import step_counts
 from tests.laws.wrapped_cases import CASES, NODES, has_own_loop, is_asynchronous, run_on_ranks, take_steps
 from tests.wrapping.every_method import Loop
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
 GOOD = torch.linspace(0.9, 1.1, 48).view(4, 12)
 """Weights near the best ones, which are all 1."""
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:.*(exchanged nothing|steps SGD without|no paper)", "error:.*has loaded weights"
-)
+pytestmark = IGNORE_NOTICES_OF_METHODS
 
 
 def load(loop: Loop, weights: Tensor) -> None:
@@ -69,11 +67,12 @@ def check_that_training_recovers(loop: Loop, name: str) -> None:
     assert (loop.weights - GOOD).abs().max() < 0.1
 
 
-@pytest.mark.parametrize("name", CASES)
-def test_loaded_weights_hold_and_are_a_new_start(name: str) -> None:
+@pytest.mark.once_for_each("name")
+@pytest.mark.parametrize(("name", "train"), [(name, train) for name in CASES for train in list_loops(name)])
+def test_loaded_weights_hold_and_are_a_new_start(name: str, train: Callable[[Loop, int], object]) -> None:
     have_diverged = Barrier(NODES)
 
-    def diverge_and_go_back(loop: Loop, train: Callable[[Loop, int], object]) -> None:
+    def diverge_and_go_back(loop: Loop) -> None:
         load(loop, GOOD * 1e4)
         train(loop, 3)
         if train is train_until_break:  # after which ranks differ in their steps, and need a common place
@@ -82,13 +81,12 @@ def test_loaded_weights_hold_and_are_a_new_start(name: str) -> None:
 
     def work(session: Session) -> None:
         loop = Loop.start(session, CASES[name], lr=1e-3)
-        for train in list_loops(name):
-            diverge_and_go_back(loop, train)
-            check_that_weights_hold(loop)
-            check_that_training_recovers(loop, name)
-            diverge_and_go_back(loop, train)
-            check_that_training_recovers(loop, name)
-        diverge_and_go_back(loop, train)
+        diverge_and_go_back(loop)
+        check_that_weights_hold(loop)
+        check_that_training_recovers(loop, name)
+        diverge_and_go_back(loop)
+        check_that_training_recovers(loop, name)
+        diverge_and_go_back(loop)
         session.unwrap(loop.model)
         torch.testing.assert_close(loop.weights, GOOD)
 
@@ -124,11 +122,10 @@ def test_nothing_stays_of_weights_that_were_not_finite(name: str) -> None:
     run_on_ranks(work)
 
 
+@pytest.mark.usefixtures("looks_often")
 @pytest.mark.parametrize("others", ["train on", "wait for it"])
 def test_one_rank_of_an_asynchronous_method_may_load_alone(others: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(start_agreement, "STANDSTILL_S", 0.1 if others == "wait for it" else 100.0)
-    monkeypatch.setattr(start_agreement, "LOOK_S", 0.01)
-    monkeypatch.setattr(step_counts, "LOOK_S", 0.01)
     has_gone_on = Event()
 
     def work(session: Session) -> None:

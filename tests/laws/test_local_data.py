@@ -17,10 +17,12 @@ from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.data.test_sites import write_sites
 from tests.laws.methods import NODES, build_settings
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
 
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore")
+@IGNORE_NOTICES_OF_METHODS
+@pytest.mark.filterwarnings(r"ignore:.*site-\{node\}\.csv")  # how its columns are read, which tests/data asserts
 @pytest.mark.parametrize("name", [name for name in METHODS if name != "ddp"])
 def test_a_method_needs_no_row_of_another_node(name: str, tmp_path: Path) -> None:
     write_sites(tmp_path)

@@ -29,8 +29,9 @@ from decentral.experiment.run import simulate
 from decentral.integrations.loop.session import Session
 from decentral.optim.schedules import Schedule
 from tests.laws.methods import IN_OWN_LOOPS, build_settings, build_wrap_arguments, prepare_run, run_in_sessions
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = IGNORE_NOTICES_OF_METHODS
 
 EXCEPTIONS = {"ddp": "it is not simulated; its steps are those of torch's optimizer, as allreduce's are"}
 

@@ -19,8 +19,9 @@ from decentral.integrations.loop.session import Session
 from tests.laws.combinations import WITH_ANY_MIXER, Section, build_combination, describe, draw
 from tests.laws.test_half_precision import GAP, SIZE, Loop, draw_rare_steps
 from tests.wrapping.every_method import in_sessions
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = IGNORE_NOTICES_OF_METHODS
 
 START, LOADED = 1.5, 1.625
 ALLOWED: Section = {"order": "adapt-then-combine", "average": "none", "between": "leaders", "every": 2}
@@ -49,6 +50,7 @@ class DistanceWatch(TorchDispatchMode):
         return result
 
 
+@pytest.mark.once_for_each("section")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 @pytest.mark.parametrize("section", list_sections(), ids=describe)
 def test_the_vector_holds_a_model_after_each_operation(section: Section, dtype: torch.dtype) -> None:

@@ -17,8 +17,9 @@ from tests.contract.ranks import on_ranks
 from tests.laws.combinations import CHOICES, Section, build_combination, describe
 from tests.laws.methods import prepare_run
 from tests.wrapping.every_method import Loop
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = IGNORE_NOTICES_OF_METHODS
 
 MESSAGES: list[Section] = [{}, {"compression": "bf16"}, {"compression": "sign", "consensus_step": 0.4}]
 GROUPS = [

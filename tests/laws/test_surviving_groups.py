@@ -24,8 +24,9 @@ from tests.contract.ranks import on_ranks
 from tests.contract.runs import sgd
 from tests.laws.combinations import build_combination
 from tests.laws.methods import prepare_run
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = IGNORE_NOTICES_OF_METHODS
 
 MIXERS = ["pairwise", "newest-value"]
 GROUPS, ROUNDS, LR, EPOCH = 4, 12, 0.05, 6
@@ -62,7 +63,9 @@ def test_a_simulated_experiment_goes_on_without_a_leader(mixer: str) -> None:
     clock = {"gradient_s": 1.0, "crashes": [{"node": 0, "from_s": 4.5}]}
     settings = {"duration_s": 20, "evaluate_every_s": 5, "optimizer": {"lr": 0.2}, "transport": {"survive": True}}
     evaluations: list[Evaluation] = []
-    simulate(prepare_run(build_combination(section, clock=clock, **settings)), evaluations.append)
+    with pytest.warns(UserWarning, match="`between: leaders` needs every member, so under survive all ranks exchange"):
+        run = prepare_run(build_combination(section, clock=clock, **settings))
+    simulate(run, evaluations.append)
     assert (evaluations[-1].node_test_loss[1] or 9) < 0.9 * (evaluations[1].node_test_loss[1] or 0)
 
 
@@ -115,6 +118,7 @@ def run_script(world: World, mixer: str, group: int, dies: bool, is_back: dict[i
 
 
 @pytest.mark.long
+@pytest.mark.filterwarnings("ignore:.* the same first gradient")  # unit vectors have the same sum and norm
 @pytest.mark.parametrize("mixer", MIXERS)
 @pytest.mark.parametrize(
     ("group", "killed", "returning"),

@@ -17,18 +17,20 @@ from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.state import start_agreement
 from tests.laws.wrapped_cases import CASES, NODES, has_own_loop, is_asynchronous, run_on_ranks
 from tests.wrapping.every_method import Loop
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 from tests.wrapping.state.test_saved_state import write_and_read
 
 ASYNCHRONOUS = [name for name in CASES if is_asynchronous(name)]
 ASYNCHRONOUS_GOSSIP = [name for name in ASYNCHRONOUS if has_own_loop(name)]
 """Without methods with a hub, whose loops always end with nothing in flight. Other methods have common rounds."""
+FURTHER_STREAMS = ("streaming, auto", "streaming, 2 bits")
+"""They begin and end their loops as `streaming` does."""
 WAIT_S = 30.0
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:.*(exchanged nothing|steps SGD without|no paper)", "error:.*of other weights"
-)
+pytestmark = IGNORE_NOTICES_OF_METHODS
 
 
+@pytest.mark.long_except(*(name for name in ASYNCHRONOUS_GOSSIP if name not in FURTHER_STREAMS))
 @pytest.mark.parametrize("name", ASYNCHRONOUS_GOSSIP)
 def test_a_rank_saves_alone_and_the_job_resumes_from_such_states(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each rank saves while the later ones have yet to train, so that its messages are in flight."""
@@ -60,6 +62,7 @@ def test_a_rank_saves_alone_and_the_job_resumes_from_such_states(name: str, monk
     assert (models - models.mean(0)).abs().max() < 0.2  # they began 1 apart
 
 
+@pytest.mark.long_except(*(name for name in ASYNCHRONOUS if name not in FURTHER_STREAMS))
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_all_ranks_go_on_from_one_step_after_one_has_left_a_loop(name: str) -> None:
     """The last rank has two minibatches for each epoch of 10 steps."""
@@ -106,17 +109,18 @@ def test_ranks_that_all_leave_a_loop_go_on_from_the_latest_step(budget: dict[str
     assert max(last_steps) + 5 <= end <= 8 + 5  # the mean rank has taken 8 steps
 
 
-@pytest.mark.filterwarnings("ignore:.*without optimizer.step", "error:.*is at learning rate")
+@pytest.mark.filterwarnings("ignore:.*without optimizer.step")
 @pytest.mark.parametrize("name", CASES)
 def test_a_loop_may_skip_a_bad_minibatch(name: str) -> None:
     """The last rank finds each second gradient not finite, and then steps neither the optimizer nor the scheduler."""
+    steps = 6 if has_own_loop(name) else 12  # a hub may collect several results for its first update
 
     def work(session: Session) -> tuple[torch.Tensor, float]:
         loop = Loop.start(session, CASES[name])
         optimizer: Any = loop.optimizer
-        scheduler = CosineAnnealingLR(optimizer, 24)
+        scheduler = CosineAnnealingLR(optimizer, 2 * steps)
         named = scheduler if not has_own_loop(name) else None  # there a rank may have no pass at all
-        for number, step in enumerate(optimizer.steps(12, scheduler=named)):
+        for number, step in enumerate(optimizer.steps(steps, scheduler=named)):
             if session.world.rank == NODES - 1 and number % 2:
                 (loop.model(torch.ones(12)).sum() * torch.nan).backward()
                 continue
@@ -150,6 +154,7 @@ def test_ranks_that_wait_for_each_other_save_together(
     run_on_ranks(work)
 
 
+@pytest.mark.usefixtures("looks_often")
 @pytest.mark.parametrize("is_named", [True, False])
 def test_a_rank_that_joins_after_a_loop_steps_at_the_rates_of_the_others(is_named: bool) -> None:
     def work(session: Session) -> torch.Tensor:

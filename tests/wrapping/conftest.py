@@ -9,9 +9,11 @@ import decentral
 from decentral.config import Transport
 from decentral.integrations.loop.optimizers.step_guard import _HOOK
 from decentral.integrations.loop.session import Session
+from decentral.integrations.loop.state import start_agreement
 from decentral.integrations.loop.state.distributed_checkpoint import CHECKPOINTED
+from decentral.runtime.launch import step_counts
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.messaging import small_vectors
+from decentral.runtime.transport.messaging import processor_budget, small_vectors
 
 
 @pytest.fixture(autouse=True)
@@ -29,9 +31,22 @@ def _moving_vectors(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
+def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let streams that have used up their processor's budget pause only briefly: the end of a loop waits for that."""
+    monkeypatch.setattr(processor_budget, "LONGEST_PAUSE_S", 1.2 * processor_budget.LEAST_PAUSE_S)
+
+
+@pytest.fixture(autouse=True)
 def _no_earlier_checkpointed_model() -> None:
     """The planners of distributed checkpoints would take the world of a model that an earlier test has left open."""
     CHECKPOINTED.clear()
+
+
+@pytest.fixture
+def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let ranks that wait for each other learn of the others' steps within milliseconds."""
+    for module in (step_counts, start_agreement):
+        monkeypatch.setattr(module, "LOOK_S", 0.01)
 
 
 @pytest.fixture

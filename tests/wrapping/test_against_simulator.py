@@ -36,6 +36,9 @@ from tests.wrapping.methods import (
     Drifting,
     TwoGradients,
 )
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
+
+pytestmark = IGNORE_NOTICES_OF_METHODS
 
 NODES = 4
 
@@ -119,7 +122,6 @@ BARE = {"lr": 0.05, "weight_decay": 1e-4}
 MORE = CORRECTED | CONTROLLED | OWNING | COMPRESSED | SUMMED | SLOW | LITTLE | CENTRAL
 
 
-@pytest.mark.filterwarnings("ignore:.*D2 needs all above")
 @pytest.mark.parametrize(
     "algorithm",
     # Every other one in `make test`: tests/contract runs all of them on ranks.

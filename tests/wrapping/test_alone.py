@@ -47,19 +47,19 @@ def compared(feature: Feature, session: Session, algorithm: Mapping[str, Any]) -
 @pytest.mark.parametrize(
     ("feature", "algorithm"),
     [
-        # Each feature with every third method, and with the others in `make test-long`.
-        pytest.param(feature, algorithm, id=f"{what}-{name}", marks=() if (i + j) % 3 == 0 else pytest.mark.long)
-        for i, (what, feature) in enumerate(FEATURES.items())
-        for j, (name, algorithm) in enumerate(METHODS.items())
+        pytest.param(feature, algorithm, id=f"{what}-{name}")
+        for what, feature in FEATURES.items()
+        for name, algorithm in METHODS.items()
         # Of the reducing ones LBFGS is refused, and their mean gradient is dense, which adds a row in another order.
         if algorithm["name"] not in REDUCING or (feature.optimizer is not lbfgs and feature.model is not Embedded)
     ],
 )
-@pytest.mark.long_except(every=2)
+@pytest.mark.diagonal
 def test_a_wrapped_loop_is_the_plain_loop(feature: Feature, algorithm: Mapping[str, Any], session: Session) -> None:
     compared(feature, session, algorithm)
 
 
+@pytest.mark.diagonal
 @pytest.mark.parametrize("algorithm", (MORE := CORRECTED | SUMMED).values(), ids=MORE)
 @pytest.mark.parametrize("feature", ["ordinary", "unused parameters, zeroed in place", "bfloat16"])
 def test_so_it_is_where_steps_are_corrected_or_sums_passed_on(

@@ -15,7 +15,10 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.transport.survival.liveness import Liveness
 from tests.contract.ranks import on_ranks
 from tests.laws.methods import build_wrap_arguments
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 from tests.wrapping.test_survival import SURVIVING
+
+pytestmark = IGNORE_NOTICES_OF_METHODS
 
 KEEP_THEIR_LINKS = {"relay-sgd", "epidemic", "sgp", "async-gradient-push"}
 """They have trees, or links that change or have one direction; token methods have their walks."""

@@ -8,6 +8,7 @@ import torch
 
 from decentral.algorithms.mixers.streams.pass_watch import PERIOD_STEPS, PassWatch
 from decentral.integrations.loop.session import Session
+from decentral.runtime.transport.messaging import processor_budget
 from tests.wrapping.every_method import in_sessions
 
 MODEL_FRAGMENTS = 100
@@ -33,13 +34,15 @@ def test_long_passes_get_one_warning_unless_a_link_is_the_limit() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*steps SGD without")
-def test_streams_warn_when_their_budget_is_used_up() -> None:
+def test_streams_warn_when_their_budget_is_used_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(processor_budget, "LONGEST_PAUSE_S", 0.25)  # many steps
+
     def work(session: Session) -> None:
-        model = torch.nn.Linear(200, 200)
+        model = torch.nn.Linear(40, 40)
         algorithm = {"name": "streaming", "budget": 1e-4, "fragment": 16}
         _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), 0.1), algorithm=algorithm)
         for _ in range(3 * PERIOD_STEPS):
-            model(torch.randn(200)).sum().backward()
+            model(torch.randn(40)).sum().backward()
             optimizer.step()
             sleep(0.001)
 

@@ -15,6 +15,7 @@ from decentral.errors import ConfigError
 from decentral.integrations.loop.session import Session
 from tests.wrapping.every_method import CASES, in_sessions
 from tests.wrapping.features import batches, mlp
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 from tests.wrapping.state.test_saved_state import write_and_read
 
 
@@ -58,6 +59,7 @@ def test_several_dtypes_have_the_bits_of_a_plain_loop(algorithm: str, middle: to
     assert [each.dtype for each in model.parameters()] == [each.dtype for each in plain.parameters()]
 
 
+@IGNORE_NOTICES_OF_METHODS
 @pytest.mark.parametrize(
     "case", [name if name in ("choco", "allreduce") else pytest.param(name, marks=pytest.mark.long) for name in CASES]
 )

@@ -4,6 +4,7 @@ import copy
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from threading import Event
 from typing import Any
 
 import networkx as nx
@@ -113,6 +114,7 @@ def test_running_statistics_that_stay_local_are_told_once() -> None:
     assert len([one for one in told if "running_mean" in str(one.message)]) == 1
 
 
+@pytest.mark.filterwarnings("ignore:nodes exchanged nothing in")
 @pytest.mark.parametrize("algorithm", METHODS.values(), ids=METHODS)
 def test_an_overflow_at_one_node_does_not_stop_the_others(algorithm: Mapping[str, Any]) -> None:
     """GradScaler skips the step of an optimizer whose gradients are infinite. The neighbors wait for this node all the
@@ -184,6 +186,7 @@ CHECKPOINTED: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.filterwarnings("ignore:nodes exchanged nothing in")
 @pytest.mark.parametrize("algorithm", CHECKPOINTED.values(), ids=CHECKPOINTED)
 @pytest.mark.long_except(every=4)
 def test_a_resumed_run_is_the_uninterrupted_one(algorithm: Mapping[str, Any]) -> None:
@@ -212,7 +215,7 @@ def test_a_resumed_run_is_the_uninterrupted_one(algorithm: Mapping[str, Any]) ->
 
 def test_a_lost_neighbor_ends_the_step_of_those_that_wait_for_it() -> None:
     def loop(world: World, session: Session, model: nn.Module, optimizer: Optimizer) -> str:
-        for number, (inputs, targets) in enumerate(batches()):
+        for number, (inputs, targets) in enumerate(batches(seed=world.rank)):
             if world.rank == 2 and number == 3:
                 return "gone"
             mse_loss(model(inputs), targets).backward()  # type: ignore[no-untyped-call]
@@ -243,7 +246,11 @@ def test_ranks_that_wrap_differently_are_told() -> None:
     ]
 
     def wrapped(one: dict[str, Any], other: dict[str, Any]) -> list[str]:
+        has_first_ended = Event()
+
         def work(world: World) -> str:
+            if world.rank == 3:  # so that node 0's arguments are there, however short the timeout is
+                assert has_first_ended.wait(60)
             session = Session(world)
             model = FEATURES["ordinary"].model()
             try:
@@ -253,9 +260,11 @@ def test_ranks_that_wrap_differently_are_told() -> None:
                 return str(error)
             finally:
                 session.close()
+                if world.rank == 0:
+                    has_first_ended.set()
             return ""
 
-        return on_ranks(NODES, work, timeout_s=3.0)
+        return on_ranks(NODES, work, timeout_s=0.2)
 
     with ThreadPoolExecutor(len(differences)) as pool:  # at once, since each waits for the timeout
         for told in pool.map(lambda difference: wrapped(*difference), differences):

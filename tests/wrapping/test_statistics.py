@@ -26,6 +26,7 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.statistics import build_statistics
 from tests.contract.ranks import on_ranks
 from tests.local_training.methods import choose_settings
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -152,7 +153,7 @@ def read_after_exchange(nodes: int, rate: float, steps: int, survive: bool = Fal
     return run(nodes, train, survive=survive)
 
 
-@pytest.mark.filterwarnings("ignore")
+@IGNORE_NOTICES_OF_METHODS
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.long] * (name not in QUICK)) for name in NAMES])
 def test_every_method_has_the_keys_and_the_true_distance(name: str) -> None:
     kind = None if name == "none" else class_of(name)
@@ -184,7 +185,7 @@ def test_every_method_has_the_keys_and_the_true_distance(name: str) -> None:
         assert numbers["neighbors"] == numbers["living_neighbors"] == neighbors
 
 
-@pytest.mark.filterwarnings("ignore")
+@IGNORE_NOTICES_OF_METHODS
 @pytest.mark.parametrize(
     "arguments",
     [

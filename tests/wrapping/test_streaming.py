@@ -11,8 +11,13 @@ from torch import nn
 from decentral.algorithms import STREAMING_METHODS
 from decentral.integrations.loop.session import Session
 from tests.wrapping.every_method import NODES, in_sessions
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
-pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:streaming steps")]
+pytestmark = [
+    pytest.mark.long,
+    IGNORE_NOTICES_OF_METHODS,
+    pytest.mark.filterwarnings("ignore:.* the same first gradient"),
+]
 
 
 def wrap_still_model(session: Session, name: str) -> tuple[nn.Module, Any]:

@@ -17,7 +17,10 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.transport.survival.liveness import Liveness
 from tests.contract.ranks import on_ranks
 from tests.laws.methods import build_wrap_arguments
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 from tests.wrapping.test_whole_registry import REFUSALS
+
+pytestmark = IGNORE_NOTICES_OF_METHODS
 
 SURVIVING = [name for name in METHODS if name not in {"ddp", *REFUSALS} and class_of(name).survives]
 SETTINGS = {"qg-dadam": {"algorithm": {"name": "qg-dadam", "variant": "sum"}}}

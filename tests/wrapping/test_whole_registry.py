@@ -21,9 +21,14 @@ from decentral.integrations.loop.session import Session
 from decentral.runtime.transport.messaging import small_vectors
 from tests.laws.methods import IN_REAL_SECONDS, NODES, build_settings, prepare_run
 from tests.wrapping.every_method import in_sessions
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 from tests.wrapping.state.test_saved_state import write_and_read
 
+pytestmark = IGNORE_NOTICES_OF_METHODS
+
 SAVED_AT, ROUNDS = 5, 12
+ROUNDS_OF_EQUAL_BITS = 8
+"""For methods with common rounds. Each of them communicates before SAVED_AT and after it."""
 WIRE = "shared-memory"  # whose all-reduce adds in the order of the simulator
 NEEDS_SAMPLES, NEEDS_SERVER = "needs more of the samples", "needs a server"
 REFUSALS = {
@@ -37,12 +42,12 @@ ELSEWHERE = {"ddp": "needs torch's default process group, which threads cannot h
 
 
 def choose_settings(name: str) -> dict[str, Any]:
-    settings = build_settings(name, rounds=ROUNDS)
+    settings = build_settings(name, rounds=ROUNDS if class_of(name).is_asynchronous else ROUNDS_OF_EQUAL_BITS)
     if isinstance(settings["algorithm"], dict) and settings["algorithm"].get("visits", 1) > 1:
         settings["algorithm"] = settings["algorithm"] | {"tokens": 1}  # which of several comes first is up to timing
     if isinstance(settings["algorithm"], dict) and "every_s" in settings["algorithm"]:  # real seconds in `wrap`
         settings |= {"algorithm": settings["algorithm"] | IN_REAL_SECONDS, "clock": {"gradient_s": 0.01}}
-    schedule = {"name": "cosine", "rounds": ROUNDS + 1}
+    schedule = {"name": "cosine", "rounds": settings["rounds"] + 1}
     unwrappable = ("participation", "order", "regularizers", "sparsity", "batch_policy")
     settings = {key: value for key, value in settings.items() if key not in unwrappable}
     return settings | {"optimizer": {"lr": 0.05, "weight_decay": 0.01, "schedule": schedule}}
@@ -99,14 +104,14 @@ def train_with_a_restart(prepared: PreparedRun, settings: dict[str, Any]) -> lis
         loaded = flat_parameters(script.model)
         script.train(1)  # which is skipped
         assert torch.equal(flat_parameters(script.model), loaded)
-        script.train(ROUNDS - 1)
+        script.train(settings["rounds"] - 1)
         return flat_parameters(script.model), script.average(), script.scheduler.last_epoch
 
     with patch.object(small_vectors, "SMALL_BYTES", 1 << 20):  # the first job has mixed as large models do
         return in_sessions(second_job, NODES, wire=WIRE)
 
 
-@pytest.mark.filterwarnings("error:.*state of other weights", "ignore:.*so it is skipped")
+@pytest.mark.filterwarnings("ignore:.*so it is skipped")
 @pytest.mark.parametrize("name", [name for name in METHODS if name not in REFUSALS | ELSEWHERE])
 def test_a_method_trains_saves_and_resumes_as_in_an_experiment(name: str) -> None:
     settings = choose_settings(name)
@@ -114,7 +119,7 @@ def test_a_method_trains_saves_and_resumes_as_in_an_experiment(name: str) -> Non
     simulated = simulate(prepared, lambda *_: None)
     expected = [flat_parameters(simulated[node]) for node in range(NODES)]
     models, averages, steps = zip(*train_with_a_restart(prepared, settings), strict=True)
-    assert set(steps) == {ROUNDS}
+    assert set(steps) == {settings["rounds"]}
     assert all(torch.equal(average, averages[0]) for average in averages)
     if not class_of(name).is_asynchronous:
         assert all(map(torch.equal, models, expected))

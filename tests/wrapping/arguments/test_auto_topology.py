@@ -46,7 +46,13 @@ def test_streams_are_those_of_the_plan_but_an_all_reduce_stays_one(algorithm: st
     assert [stream.members for stream in mixer.streams] == groups
 
 
+def test_an_all_reduce_says_that_it_does_not_keep_to_the_graph() -> None:
+    with pytest.warns(UserWarning, match="an all-reduce links all nodes, so Streaming DiLoCo does not keep to path"):
+        prepare_run(EXPERIMENT | {"algorithm": "streaming-diloco", "topology": "path", "clock": {"gradient_s": 0.01}})
+
+
 @pytest.mark.long
+@pytest.mark.processes
 def test_an_experiment_resumes_with_its_plan_on_another_network(tmp_path: Path) -> None:
     (tmp_path / "auto.yaml").write_text(json.dumps(EXPERIMENT))
     shown = run(tmp_path, "decentral", "topology", "plan", "auto.yaml", "-o", "shown.yaml")
@@ -62,6 +68,7 @@ def test_an_experiment_resumes_with_its_plan_on_another_network(tmp_path: Path) 
 
 
 @pytest.mark.long
+@pytest.mark.processes
 def test_a_loop_resumes_with_the_plan_in_its_file(tmp_path: Path) -> None:
     (tmp_path / "loop.py").write_text(SCRIPT)
     start = ("torch.distributed.run", "--standalone", "--nproc-per-node", "3", "loop.py")

@@ -3,6 +3,7 @@
 import sys
 import warnings
 from collections.abc import Callable
+from threading import Event
 from typing import Any
 
 import pytest
@@ -23,7 +24,10 @@ Loop = Callable[[World, Session, nn.Module, Optimizer], Any]
 
 
 def told_on_ranks(
-    loop: Loop, made: Callable[[nn.Module, int], Optimizer] = lambda model, _: sgd(model), **arguments: Any
+    loop: Loop,
+    made: Callable[[nn.Module, int], Optimizer] = lambda model, _: sgd(model),
+    timeout_s: float = 20.0,
+    **arguments: Any,
 ) -> list[str]:
     """Whatever two ranks that run `loop` are warned about; arguments of `wrap` may be functions of the rank."""
     models = [drawn("ordinary", 0) for _ in range(2)]
@@ -38,7 +42,7 @@ def told_on_ranks(
 
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always")
-        on_ranks(2, work, timeout_s=3.0)
+        on_ranks(2, work, timeout_s)
     return [str(one.message) for one in told if issubclass(one.category, UserWarning)]
 
 
@@ -159,7 +163,11 @@ def test_nodes_that_exchange_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     ids=["synchronize", "samples"],
 )
 def test_arguments_that_differ(arguments: dict[str, Any], told: str) -> None:
+    has_first_ended = Event()
+
     def work(world: World) -> str:
+        if world.rank == 1:  # so that node 0's arguments are there, however short the timeout is
+            assert has_first_ended.wait(60)
         session, model = Session(world), mlp()
         try:
             session.wrap(model, sgd(model), **{name: value(world.rank) for name, value in arguments.items()})
@@ -167,9 +175,10 @@ def test_arguments_that_differ(arguments: dict[str, Any], told: str) -> None:
             return str(error)
         finally:
             session.close()
+            has_first_ended.set()
         return ""
 
-    _, refused = on_ranks(2, work, timeout_s=1.0)
+    _, refused = on_ranks(2, work, timeout_s=0.1)
     assert refused == f"node 1 calls decentral.wrap with {told}; every rank must give the same"
 
 
@@ -224,7 +233,7 @@ def test_an_average_that_one_node_alone_asks_for() -> None:
         with pytest.raises(LostNeighborError, match="AllReduce"):
             trained(model, optimizer, seed=world.rank)
 
-    told_on_ranks(loop, algorithm="allreduce")
+    told_on_ranks(loop, timeout_s=3.0, algorithm="allreduce")
 
 
 class Heavier(Algorithm):

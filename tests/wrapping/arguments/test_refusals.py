@@ -273,7 +273,8 @@ class Replacing(Algorithm):
 
 def test_what_an_algorithm_must_not_do(session: Session) -> None:
     model = mlp()
-    _, optimizer = session.wrap(model, sgd(model), algorithm=Unsavable)
+    with pytest.warns(UserWarning, match="Unsavable: a checkpoint cannot hold"):
+        _, optimizer = session.wrap(model, sgd(model), algorithm=Unsavable)
     with pytest.raises(ConfigError, match=r"cannot hold state\.graph, of type Graph"):
         session.find_wrapped(optimizer).state_dict()
     model = mlp()
@@ -302,6 +303,7 @@ def test_a_wrapped_optimizer_cannot_be_copied(session: Session) -> None:
         copy.deepcopy(optimizer)
 
 
+@pytest.mark.filterwarnings("ignore:.* D2 needs all above")
 @pytest.mark.parametrize(
     ("algorithm", "optimizer", "told"),
     [

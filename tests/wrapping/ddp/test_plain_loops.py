@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import nullcontext
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -28,7 +29,15 @@ def _group() -> Iterator[None]:
     dist.destroy_process_group()
 
 
+QUICK_WITHOUT_MESSAGES = ("ordinary", "closure that is evaluated again", "accumulation", "scaler", "sparse gradients")
+"""`none` has the rounds of `ddp`, which is quick with every feature."""
+
+
 @pytest.mark.filterwarnings("ignore:.*found no gradient")
+@pytest.mark.long_except(
+    *(f"{what}-ddp" for what, feature in FEATURES.items() if feature.model is not Embedded),
+    *(f"{what}-none" for what in QUICK_WITHOUT_MESSAGES),
+)
 @pytest.mark.parametrize(
     ("feature", "algorithm"),
     [
@@ -120,11 +129,13 @@ def test_a_factor_multiplies_the_rates_that_a_scheduler_sets(algorithm: str, ses
         optimizer = SGD(model.parameters(), lr=rate)
         schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.5**step)
         _, stepped = session.wrap(model, optimizer, algorithm=algorithm, rate_factor=factor)
-        for inputs, targets in batches():
-            stepped.zero_grad()
-            (model(inputs) - targets).square().mean().backward()
-            stepped.step()
-            schedule.step()
+        # A method that takes the step itself never steps the optimizer that this scheduler watches.
+        with pytest.warns(UserWarning, match=r"before `optimizer.step") if algorithm == "qg-dsgdm" else nullcontext():
+            for inputs, targets in batches():
+                stepped.zero_grad()
+                (model(inputs) - targets).square().mean().backward()
+                stepped.step()
+                schedule.step()
         assert optimizer.param_groups[0]["lr"] == rate * 0.5**6
         models.append(model.state_dict())
     assert same(*models)

@@ -1,6 +1,5 @@
 """Parameters that accelerators want aligned: copies of the vector's blocks, with which a node learns the same."""
 
-import warnings
 from copy import deepcopy
 from pathlib import Path
 from typing import Any, get_args
@@ -18,6 +17,7 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.parameter_views import ALIGNMENT
 from tests.contract.ranks import on_ranks
 from tests.wrapping.methods import COMPRESSED, CORRECTED, OWNING, TwoGradients
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 from tests.wrapping.test_against_simulator import NODES, prepared
 
 STEPS = 4
@@ -56,11 +56,10 @@ def train(algorithm: Any) -> list[tuple[Tensor, Tensor, bool]]:
         session.close()
         return flat_parameters(model), average, all(aligned)
 
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        return on_ranks(NODES, work)
+    return on_ranks(NODES, work)
 
 
+@IGNORE_NOTICES_OF_METHODS
 @pytest.mark.parametrize("algorithm", CHOSEN.values(), ids=CHOSEN)
 @pytest.mark.long_except(every=2)
 def test_a_wrapped_loop_learns_the_same(algorithm: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,18 +1,21 @@
 """A model that counts as large gives the same bits as in one piece."""
 
 import copy
+from itertools import cycle
 from typing import Any
 
 import pytest
 import torch
 from torch import Tensor
 
+from decentral.errors import Notice
 from decentral.integrations.loop.session import Session
 from decentral.runtime import pieces
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.transport.messaging.exchanges import Exchanges
 from tests.wrapping.every_method import CASES, Loop, in_sessions
 from tests.wrapping.features import normalized
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
 
 def make_small(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -20,13 +23,14 @@ def make_small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pieces, "PIECE_BYTES", 40)
 
 
-QUICK = {("dsgd", "gloo"), ("gradient-tracking", "shared-memory")}
-RUNS = [(case, wire) for case in CASES for wire in ("gloo", "shared-memory")]
+QUICK = {"dsgd": "gloo", "gradient-tracking": "shared-memory"}
+WIRES = dict(zip(CASES, cycle(("gloo", "shared-memory")))) | QUICK
+"""The methods take turns on the transports."""
 
 
-@pytest.mark.parametrize(
-    ("case", "wire"), [run if run in QUICK else pytest.param(*run, marks=pytest.mark.long) for run in RUNS]
-)
+@IGNORE_NOTICES_OF_METHODS
+@pytest.mark.long_except(*QUICK)
+@pytest.mark.parametrize(("case", "wire"), WIRES.items(), ids=WIRES)
 def test_pieces_change_no_bit(case: str, wire: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def work(session: Session) -> tuple[Tensor, Tensor]:
         own = (loop := Loop.start(session, CASES[case])).train(range(7))
@@ -67,7 +71,8 @@ def test_the_first_model_and_the_merge_go_in_pieces(monkeypatch: pytest.MonkeyPa
         torch.testing.assert_close(model.state_dict(), first, rtol=0, atol=1e-4)
         assert torch.equal(model[3].weight, first["3.weight"])
 
-    in_sessions(work, 2)
+    with pytest.warns(Notice, match="Streaming steps SGD without momentum"):
+        in_sessions(work, 2)
 
 
 @pytest.mark.parametrize("is_large", [False, True])
@@ -81,7 +86,7 @@ def test_of_the_first_model_only_what_differs_is_sent(is_large: bool, monkeypatc
 
     def work(session: Session) -> None:
         model = models[session.world.rank]
-        session.wrap(model, torch.optim.SGD(model.parameters()))
+        session.wrap(model, torch.optim.SGD(model.parameters()), buffers="average")
 
     in_sessions(work, 3)
     torch.testing.assert_close(models[2].state_dict(), first.state_dict(), rtol=0, atol=0)

@@ -7,14 +7,15 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, Notice
 from decentral.experiment.run import simulate
 from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from tests.laws.methods import NODES, build_settings, prepare_run
 from tests.wrapping.every_method import Loop, in_sessions
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = IGNORE_NOTICES_OF_METHODS
 
 Options = dict[str, Any]
 Train = Callable[[Options, str, Options], Tensor]
@@ -48,7 +49,9 @@ both_ways = pytest.mark.parametrize("train", [train_in_experiment, train_in_own_
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_sgd_sets_momentum_and_nesterov(train: Train, nesterov: bool) -> None:
     options = {"momentum": 0.7, "nesterov": nesterov}
-    assert torch.equal(train(MOMENTUM, "SGD", options), train(MOMENTUM | options, "SGD", {}))
+    with pytest.warns(Notice, match=f"steps in place of SGD, with its momentum=0.7, nesterov={nesterov}"):
+        by_sgd = train(MOMENTUM, "SGD", options)
+    assert torch.equal(by_sgd, train(MOMENTUM | options, "SGD", {}))
 
 
 @both_ways

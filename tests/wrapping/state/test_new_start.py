@@ -5,6 +5,7 @@ DiLoCo and others kept the weights of the time of `wrap` as their anchor, and to
 
 import copy
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -15,21 +16,18 @@ from torch import Tensor, nn
 
 from decentral.errors import ConfigError, LostNeighborError
 from decentral.integrations.loop.session import Session
-from decentral.integrations.loop.state import start_agreement
-from decentral.runtime.launch import step_counts
 from tests.wrapping.every_method import CASES, EVERY, Loop, in_sessions
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*(exchanged nothing|needs one start)")
+pytestmark = [
+    pytest.mark.usefixtures("looks_often"),
+    IGNORE_NOTICES_OF_METHODS,
+    pytest.mark.filterwarnings("ignore:.*needs one start"),
+]
 DILOCO = CASES["diloco"]
 NEAR_BEST = 0.9
 QUICK = ("diloco", "sparseloco", "gradient-tracking", "choco, overlapped")
 """One case of each kind of state, for `make test`; the others are long."""
-
-
-@pytest.fixture(autouse=True)
-def _look_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (step_counts, start_agreement):
-        monkeypatch.setattr(module, "LOOK_S", 0.01)
 
 
 def load(loop: Loop, weights: float | Tensor) -> None:
@@ -76,8 +74,11 @@ def train_after_unequal_loads(name: str, steps_before: int, weights_by_rank: dic
     return in_sessions(work)
 
 
-def describe(name: str) -> Any:
-    return in_sessions(lambda session: Loop.start(session, CASES[name]).wrapped.rounds)[0]
+@cache
+def describe(name: str) -> tuple[bool, bool]:
+    """Return whether a method needs equal models, and whether it needs one start."""
+    rounds = in_sessions(lambda session: Loop.start(session, CASES[name]).wrapped.rounds)[0]
+    return rounds.needs_equal_models, rounds.needs_one_start
 
 
 @pytest.mark.long
@@ -93,13 +94,13 @@ def test_ranks_may_load_different_weights(name: str, steps_before: int) -> None:
 @pytest.mark.parametrize("steps_before", [0, 4])
 def test_one_rank_may_load_weights(name: str, steps_before: int) -> None:
     """Its neighbors move towards it, as from different first models; or all take its weights; or it is refused."""
-    rounds = describe(name)
-    if steps_before and rounds.needs_equal_models:
+    needs_equal_models, needs_one_start = describe(name)
+    if steps_before and needs_equal_models:
         with pytest.raises(ConfigError, match="load them on every rank"):
             train_after_unequal_loads(name, steps_before, {0: 1.0})
         return
     models = torch.stack(train_after_unequal_loads(name, steps_before, {0: 1.0}))
-    if rounds.needs_one_start and not steps_before:
+    if needs_one_start and not steps_before:
         assert (models - 1).abs().max() < 0.01
     else:
         assert -3 < models.mean() < 0  # the mean was -5/3; RelaySGD and robust rules do not keep it

@@ -15,6 +15,9 @@ from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Peer
 from decentral.runtime.state_serialization import pack, unpack
 from tests.wrapping.every_method import CASES, SPARSE, Loop, in_sessions
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
+
+pytestmark = IGNORE_NOTICES_OF_METHODS
 
 ORDERS = list(permutations(range(3)))
 

@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
+from decentral.errors import Notice
 from decentral.experiment.training.objective import flat_parameters
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.steps.batch_agreement import agree_between_steps
@@ -17,8 +18,6 @@ from decentral.seeding import GLOBAL_GENERATOR_LOCK
 from tests.contract.ranks import on_ranks
 from tests.experiment.checkpoint.test_resume import Place
 from tests.local_training.test_batch_sizes import AGREED, BASE, FOLLOWS, prepare, run
-
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
 
 @pytest.mark.parametrize(
@@ -31,7 +30,9 @@ pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
     ],
 )
 def test_a_loop_equals_the_simulator(tmp_path: Path, algorithm: Any, wire: str) -> None:
-    ready = prepare(Place(tmp_path, **BASE), adaptive_batch=AGREED, optimizer=FOLLOWS, algorithm=algorithm, rounds=8)
+    place = Place(tmp_path, **BASE)
+    with pytest.warns(Notice, match=r"the learning rate is lr \* \(batch size"):
+        ready = prepare(place, adaptive_batch=AGREED, optimizer=FOLLOWS, algorithm=algorithm, rounds=8)
     rows, models = run(ready)
 
     def work(world: World) -> tuple[torch.Tensor, int]:

@@ -16,6 +16,8 @@ from decentral.runtime.launch import step_counts
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 
+pytestmark = pytest.mark.usefixtures("looks_often")
+
 STEPS = (5, 7, 4, 6)
 RATE = 0.1
 
@@ -32,7 +34,7 @@ def wrap_linear(session: Session) -> tuple[nn.Module, GossipOptimizer]:
     return session.wrap(model, torch.optim.SGD(model.parameters(), lr=RATE), topology="ring")
 
 
-def run_on_ranks(loop: Callable[[World, Session], object], timeout_s: float = 20.0) -> list[object]:
+def run_on_ranks(loop: Callable[[World, Session], object]) -> list[object]:
     def work(world: World) -> object:
         session = Session(world)
         try:
@@ -40,7 +42,7 @@ def run_on_ranks(loop: Callable[[World, Session], object], timeout_s: float = 20
         finally:
             session.close()
 
-    return on_ranks(len(STEPS), work, timeout_s)
+    return on_ranks(len(STEPS), work)
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 0.02])
@@ -89,19 +91,19 @@ def test_several_models_are_joined_together() -> None:
 
 def test_who_evaluates_while_others_train_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     """All would wait for each other until the timeout."""
-    monkeypatch.setattr(model_average, "ALLOWED_LAG_S", 0.5)
+    monkeypatch.setattr(model_average, "ALLOWED_LAG_S", 0.1)
 
     def loop(world: World, session: Session) -> str:
         model, optimizer = wrap_linear(session)
         try:
             for _ in range(STEPS[world.rank]):
                 take_step(model, optimizer, world.rank)
-            with session.find_wrapped(model).use_average(1.0):
+            with session.find_wrapped(model).use_average(20.0):
                 return "evaluated"
         except LostNeighborError as error:
             return str(error)
 
-    told = run_on_ranks(loop, timeout_s=3.0)
+    told = run_on_ranks(loop)
     assert (
         "node 2 is in decentral.evaluate_averaged after 4 steps, and another node takes more; take the same" in told[2]
     )  # type: ignore[operator]
@@ -128,7 +130,7 @@ def test_a_long_wait_is_told_once(monkeypatch: pytest.MonkeyPatch, capsys: pytes
 
 
 def test_who_waits_for_a_node_that_has_ended_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(model_average, "ALLOWED_LAG_S", 0.5)
+    monkeypatch.setattr(model_average, "ALLOWED_LAG_S", 0.1)
 
     def loop(world: World, session: Session) -> str:
         model, optimizer = wrap_linear(session)
@@ -137,7 +139,7 @@ def test_who_waits_for_a_node_that_has_ended_is_told(monkeypatch: pytest.MonkeyP
             if world.rank == 0:
                 session.join([model])
             if world.rank == 1:
-                with session.find_wrapped(model).use_average(1.0):
+                with session.find_wrapped(model).use_average(20.0):
                     pass
         except LostNeighborError as error:
             return str(error)

@@ -13,6 +13,7 @@ from decentral.errors import ConfigError, Notice
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.steps.joining import join
 from tests.wrapping.every_method import NODES, Loop, in_sessions
+from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 
 ASYNCHRONOUS = [name for name in METHODS if name != "ddp" and class_of(name).is_asynchronous]
 AD_PSGD = {"algorithm": "ad-psgd"}
@@ -40,6 +41,7 @@ def test_calls_follow_each_other_and_skip_what_a_load_has_done(algorithm: str, s
     assert take(second, 5) == [5, 6]
 
 
+@IGNORE_NOTICES_OF_METHODS
 @pytest.mark.parametrize("name", [name for name in ASYNCHRONOUS if class_of(name).survives])  # hubs wait for results
 def test_fast_ranks_spend_the_budget_while_one_stands_still(name: str) -> None:
     spent = Event()
