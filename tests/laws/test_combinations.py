@@ -1,6 +1,5 @@
 """A method with other parts than its paper's is refused in one line, or obeys the laws that all methods obey."""
 
-import warnings
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -213,9 +212,8 @@ def test_gasloc_warns_of_its_default_momentum_with_a_mixer_that_lags(mixer: Sect
         prepare_run(build_combination({"name": "gasloc", **mixer}))
 
 
-@pytest.mark.xfail(strict=True, raises=UserWarning, reason="pydantic warns when it writes the section of this mixer")
 def test_scheduled_streams_are_prepared_without_a_warning_of_pydantic() -> None:
-    warnings.filterwarnings("error", "Pydantic serializer warnings")  # until the end of this test
+    """It warned of the int that was the default of a float."""
     prepare_run(build_combination({"name": "dsgd", "mixer": "scheduled-streams"}))
 
 

@@ -13,7 +13,6 @@ IGNORE_NOTICES_OF_METHODS = pytest.mark.filterwarnings(
     "ignore:.* needs every member, so under survive",  # tests/laws/test_surviving_groups.py
     "ignore:batch_size changes nothing for",  # tests/laws/test_equal_models.py
     "ignore:.* in proportion to their degrees",  # tests/experiment/test_token_runs.py
-    "ignore:Pydantic serializer warnings",  # tests/laws/test_combinations.py
     "ignore:nodes exchanged nothing in",  # arguments/test_oversights.py
     "ignore:node . averages its model only once in",  # test_long_passes.py; it depends on timing
 )

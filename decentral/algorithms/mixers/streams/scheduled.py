@@ -50,7 +50,7 @@ class ScheduledStreams(StreamMixer):
     limits: ClassVar[Limits] = {Guarantee.NEW_NEIGHBORS: "has a fixed schedule of its streams"}
     sends_whole_model: ClassVar[bool] = False
 
-    fragments_per_step: FragmentsPerStep = 2
+    fragments_per_step: FragmentsPerStep = 2.0
     """Fragments that each stream begins in a step; 0.25 is one in every fourth step."""
     delay: Delay = 4
     """Steps from the snapshot of a fragment to its change, during which its messages travel."""
