@@ -85,7 +85,7 @@ def digest_user_files(folder: Path, further: Iterable[Path] = ()) -> dict[str, s
     bases = [folder.resolve(), Path.cwd()]
     below = tuple(f"{base}/" for base in bases)
     files = [path.resolve() for path in further]
-    for name, module in [*sys.modules.items()]:
+    for name, module in sys.modules.copy().items():  # another thread may import meanwhile
         source = getattr(module, "__file__", None) or ""
         is_decentral = name.partition(".")[0] in ("decentral", "__main__")
         if source.startswith(below) and not is_installed(source) and not is_decentral:
