@@ -7,6 +7,7 @@ import pytest
 from decentral.experiment.checkpoint.store import CheckpointStore
 from tests.experiment.checkpoint.test_asynchronous_resume import STEPS, VARIATIONS
 from tests.experiment.checkpoint.test_resume import Place, models
+from tests.experiment.notices import BIASED, ignore
 
 
 @pytest.mark.parametrize("on", ["simulate", "on_ranks"])
@@ -30,6 +31,7 @@ def test_rounds_given_by_the_user_decide_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["swift", "async-sgd"])
+@ignore(BIASED)
 def test_an_asynchronous_run_does_not_pause_for_them(name: str, tmp_path: Path) -> None:
     place = Place(tmp_path, **{**STEPS, **VARIATIONS[name]})
     assert CheckpointStore(place.simulate("run", checkpoint={"interval_s": 1e-9})).list_rounds() == []

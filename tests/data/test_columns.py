@@ -11,6 +11,7 @@ from decentral.data import data_files
 from decentral.data.readers import text_tables
 from decentral.errors import MissingEnvironmentError, find_memory_error
 from tests.data.files import fault, load
+from tests.experiment.notices import COLUMNS, ignore
 
 ROWS = 200
 RNG = np.random.default_rng(0)
@@ -42,6 +43,7 @@ def replace_cells(table, column, rows, value):
     return table.assign(**{column: cells})
 
 
+@ignore(COLUMNS)
 def test_a_table_over_4_mb_keeps_its_whole_numbers(tmp_path):
     """Its labels became numbers to predict and its ids an input, since a second reader made floats of everything."""
     noise = ",".join(["0.12345678901234567"] * 100)
@@ -61,6 +63,7 @@ def test_all_formats_give_the_same_samples(tmp_path, missing):
         assert data.encoding.columns == first.encoding.columns
 
 
+@ignore(COLUMNS)
 def test_rows_that_are_numbered_across_two_files_or_without_a_header(tmp_path):
     table = TABLE.assign(case=RNG.permutation(ROWS))
     table[150:].to_csv(tmp_path / "test.csv", index=False)
@@ -173,6 +176,7 @@ def test_excluded_columns_of_parquet_are_not_converted(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["parts.parquet", "parts"])
+@ignore(COLUMNS)
 def test_a_folder_of_parts_is_one_table(tmp_path, name):
     (folder := tmp_path / name).mkdir()
     (folder / "_SUCCESS").touch()
@@ -183,6 +187,7 @@ def test_a_folder_of_parts_is_one_table(tmp_path, name):
     assert "has the column 'x'; all parts must" in fault(load, tmp_path, f"./{name}")
 
 
+@ignore(COLUMNS)
 def test_folders_of_parts_give_their_columns_and_splits_are_not_joined(tmp_path):
     TABLE.to_parquet(tmp_path / "parts", partition_cols=["town", "label"])
     data = load(tmp_path, "./parts")
@@ -227,6 +232,7 @@ def test_whole_prices_are_predicted(tmp_path, labels, classes):
     assert data.read_as.is_given is False
 
 
+@ignore(COLUMNS)
 def test_round_prices_are_classes_if_the_user_says_so(tmp_path):
     TABLE.assign(label=5000 * (np.arange(ROWS) % 150)).to_csv(tmp_path / "table.csv", index=False)
     assert load(tmp_path, "table.csv", targets="classes").classes == 150

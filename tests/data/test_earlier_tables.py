@@ -13,6 +13,7 @@ from decentral.experiment.training.task import build_task
 from tests.cli.conftest import decentral  # noqa: F401
 from tests.data.earlier_tables import TABLES
 from tests.data.files import fault
+from tests.experiment.notices import COLUMNS, TARGETS, ignore
 from tests.released.test_4489214 import RELEASED
 
 FINGERPRINTS = {
@@ -29,6 +30,7 @@ FINGERPRINTS = {
 
 
 @pytest.mark.parametrize("name", TABLES)
+@ignore(COLUMNS, "targets of table.csv are read as", "table.csv. id rises from each row")
 def test_the_samples_are_those_of_the_release(tmp_path, name):
     (tmp_path / "table.csv").write_text(TABLES[name]())
     for dtype, fingerprint in zip(("float32", "float64"), FINGERPRINTS[name], strict=True):
@@ -46,6 +48,7 @@ def released(tmp_path, monkeypatch):
     return tmp_path
 
 
+@ignore(COLUMNS, TARGETS, ".*rises from each row to the next")
 def test_row_numbers_stay_an_input_however_often_a_run_is_resumed(released):
     before, loaded = api.RunResult("run").encoding, api.load("numbered.yaml")
     for rounds in (40, 60):
@@ -56,6 +59,7 @@ def test_row_numbers_stay_an_input_however_often_a_run_is_resumed(released):
 
 @pytest.mark.long
 @pytest.mark.processes
+@ignore(COLUMNS, TARGETS, ".*rises from each row to the next")
 def test_it_is_resumed_on_processes(released):
     assert api.train("numbered.yaml", resume="run").encoding.sample_shape == (3,)
 

@@ -10,9 +10,11 @@ import torch
 from safetensors.torch import load_file
 
 import decentral as api
+from decentral.data.encoding import ColumnNotice
 from decentral.experiment.results.recorded_encoding import save_encoding
 from tests.cli.conftest import decentral  # noqa: F401
 from tests.data.files import fault, load
+from tests.experiment.notices import COLUMNS, SAME_SAMPLES, TARGETS, ignore
 
 RNG = np.random.default_rng(0)
 TABLE = pandas.DataFrame(
@@ -40,7 +42,8 @@ def load_recorded(folder, section):
 def data(tmp_path_factory):
     folder = tmp_path_factory.mktemp("table")
     TABLE.to_csv(folder / "table.csv", index=False, sep=";", decimal=",", encoding="cp1250")
-    return load_recorded(folder, {"name": "table.csv", "test": "table.csv", "encoding": "cp1250"})
+    with pytest.warns(UserWarning, match="are training samples too"), pytest.warns(ColumnNotice, match=r"table\.csv: "):
+        return load_recorded(folder, {"name": "table.csv", "test": "table.csv", "encoding": "cp1250"})
 
 
 @pytest.mark.parametrize(
@@ -79,6 +82,7 @@ def test_a_new_file_is_read_as_the_table_was(data, tmp_path):
     assert torch.equal(data.encoding.encode(tmp_path / "new.csv"), data.encoding.encode(row))
 
 
+@ignore(COLUMNS)
 def test_a_file_may_have_a_single_column(tmp_path):
     TABLE[["pressure", "label"]].to_csv(tmp_path / "table.csv", index=False)
     encoding = load_recorded(tmp_path, "table.csv").encoding
@@ -114,6 +118,7 @@ def test_wrong_rows_are_refused(data, rows, message):
     assert message in fault(data.encoding.encode, rows)
 
 
+@ignore(COLUMNS, SAME_SAMPLES)
 def test_images_and_classes_that_are_numbers(tmp_path):
     images, labels = RNG.integers(256, size=(8, 5, 6, 3), dtype=np.uint8), np.resize([-1, 4], 8)
     np.savez(tmp_path / "a.npz", x_train=images, y_train=labels, x_test=images[:2], y_test=labels[:2])
@@ -123,6 +128,7 @@ def test_images_and_classes_that_are_numbers(tmp_path):
     assert "found outputs of shape (3, 3); required: (rows, 2)" in fault(data.encoding.decode, torch.eye(3))
 
 
+@ignore(COLUMNS, SAME_SAMPLES, TARGETS)
 def test_a_model_applies_to_raw_rows_without_its_table(tmp_path, monkeypatch, decentral):  # noqa: F811
     """Means, deviations and categories were in neither the run folder nor the exported file."""
     monkeypatch.chdir(tmp_path)
@@ -149,6 +155,7 @@ def mean_error(outputs, targets):
 
 
 @pytest.mark.parametrize("unit", [1e-5, 1, 1e6])
+@ignore(COLUMNS, SAME_SAMPLES, TARGETS)
 def test_prices_are_learned_and_reported_in_their_units(tmp_path, unit):
     """Targets in the hundreds diverged with the default learning rate, since they were not scaled."""
     table = TABLE[["age"]].assign(price=unit * (3.3 * TABLE.age + 100 + RNG.normal(size=120)))
@@ -176,6 +183,7 @@ def test_check_and_a_run_say_once_what_became_of_each_column(tmp_path, monkeypat
     assert [column["kind"] for column in columns[::5]] == ["unused", "targets"]
 
 
+@ignore(COLUMNS)
 def test_true_and_false_are_returned_as_booleans(tmp_path):
     """As text they equaled no value of the DataFrame that the table came from, and "False" counted as true."""
     TABLE.to_csv(tmp_path / "table.csv", index=False)

@@ -143,7 +143,7 @@ def origins(count: int = 6):
 def data(nodes: int = 2):
     x, v = torch.from_numpy(X), torch.from_numpy(V)
     return Data(x, v, x, v, half, None, shards=tuple(torch.arange(6).chunk(nodes)), optimum=torch.zeros(2))
-def tokens(): return torch.arange(12).view(6, 2), Y, torch.arange(12).view(6, 2), Y
+def tokens(): return torch.arange(12).view(6, 2), Y, torch.arange(12).view(2, 6).T, Y
 
 def nothing(): return None
 def three(): return X, Y, X

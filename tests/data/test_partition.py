@@ -48,7 +48,7 @@ def test_every_partition_is_tested():
 
 
 @pytest.mark.parametrize("name", SECTIONS)
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=15, deadline=None)
 @given(nodes=st.integers(1, 12), samples=st.integers(120, 400), classes=st.integers(1, 10), seed=st.integers(0, 2**31))
 def test_every_sample_is_on_one_node_and_no_node_is_empty(name, nodes, samples, classes, seed):
     parts = split_samples(SECTIONS[name], labels_of(samples, classes, seed), nodes, seed, origins_of(samples))

@@ -12,6 +12,7 @@ from PIL import Image
 from decentral.data.readers.pictures import Picture, load_pictures
 from decentral.errors import MissingEnvironmentError, Notice
 from tests.data.files import fault, load
+from tests.experiment.notices import COLUMNS, ignore
 
 
 def save(path, mode="RGB", size=(6, 4), color=100, **options):
@@ -60,7 +61,8 @@ def test_what_is_no_picture_is_named(tmp_path):
     with pytest.warns(Notice, match=r"not used: files that are no pictures: 1, such as rose/notes\.md"):
         load(tmp_path, "./flowers")
     (tmp_path / "flowers" / "tulip" / "2.png").write_bytes(b"\x89PNG\r\n\x1a\n broken")
-    assert "tulip/2.png: no readable picture" in fault(load, tmp_path, "./flowers")
+    with pytest.warns(Notice, match="not used: files that are no pictures"):
+        assert "tulip/2.png: no readable picture" in fault(load, tmp_path, "./flowers")
 
 
 def test_other_folders_say_what_they_hold(tmp_path):
@@ -113,6 +115,7 @@ def test_grey_pictures_among_colored_ones_get_three_channels():
         assert sorted(found[:, :, 0, 0].tolist()) == [[1, 2, 3], [9, 9, 9]]
 
 
+@ignore(COLUMNS)
 def test_pictures_in_a_parquet_file_are_decoded(tmp_path):
     """As Hugging Face offers its data sets for download."""
     import pyarrow as pa

@@ -11,8 +11,7 @@ from sklearn import datasets
 
 from decentral.data.encoding import UnitWarning
 from tests.data.test_sites import meet, open_sites, write_sites
-
-pytestmark = pytest.mark.filterwarnings("ignore")
+from tests.experiment.notices import COLUMNS, ignore
 
 
 def write_columns(folder: Path, inputs: Sequence[ArrayLike], labels: Sequence[ArrayLike] = ()) -> None:
@@ -53,6 +52,7 @@ def test_another_unit_is_reported_with_column_and_nodes(tmp_path, mean, deviatio
     assert "at node 1, but " in warning
 
 
+@ignore(COLUMNS)
 def test_each_site_warns_though_it_reads_its_own_file_only(tmp_path):
     values = np.random.default_rng(0).normal(3200, 600, (3, 50))
     write_columns(tmp_path, values / [[1], [1], [1000]])

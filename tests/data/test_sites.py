@@ -16,10 +16,13 @@ import torch
 
 from decentral.config import TableFile
 from decentral.data.dataset import Data
+from decentral.data.encoding import ColumnNotice
 from decentral.data.site_data import Sites
 from decentral.errors import ConfigError
+from tests.experiment.notices import COLUMNS, LACKING_CLASS, ignore
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = ignore(COLUMNS, LACKING_CLASS)
+
 Rows = list[dict[str, Any]]
 
 
@@ -98,7 +101,9 @@ def test_scales_are_those_of_all_training_rows(tmp_path: Path) -> None:
 
 def test_a_site_holds_its_own_rows_with_the_bits_of_a_simulation_and_sends_none(tmp_path: Path) -> None:
     write_sites(tmp_path)
-    whole, (held, sent) = open_sites(tmp_path).load_all(), meet(open_sites(tmp_path))
+    with pytest.warns(ColumnNotice, match=r"node \d has no row of class odd"):
+        whole = open_sites(tmp_path).load_all()
+    held, sent = meet(open_sites(tmp_path))
     assert whole.shards is not None
     for node, data in enumerate(held):
         assert (data.encoding, data.checksum) == (whole.encoding, whole.checksum)

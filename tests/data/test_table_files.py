@@ -10,6 +10,7 @@ import torch
 
 from decentral.errors import Notice
 from tests.data.files import fault, load
+from tests.experiment.notices import COLUMNS, SAME_SAMPLES, ignore
 
 ROWS = 60
 
@@ -151,6 +152,7 @@ def test_wrong_options_are_refused(tmp_path, options, message):
     assert message in refuse(tmp_path, build_table(), **options)
 
 
+@ignore(COLUMNS)
 def test_columns_without_names_have_numbers(tmp_path):
     build_table().to_csv(tmp_path / "iris.data", index=False, header=False)
     assert "set label to the number of one: 0 (" in fault(load, tmp_path, "iris.data")
@@ -175,6 +177,7 @@ def test_an_empty_column_is_not_used(tmp_path):
     )
 
 
+@ignore(COLUMNS)
 def test_parquet_is_read_like_text(tmp_path):
     table = build_table()
     table.index = table.index[::-1]
@@ -212,6 +215,7 @@ CLASSES = np.arange(20) % 4
     ],
     ids=["keras", "capitals", "X y", "data labels", "medmnist", "text"],
 )
+@ignore(COLUMNS, SAME_SAMPLES)
 def test_arrays_are_found_by_their_usual_names(tmp_path, arrays, shape, tests):
     np.savez_compressed(tmp_path / "arrays.npz", **arrays)
     data = load(tmp_path, "arrays.npz")
@@ -220,6 +224,7 @@ def test_arrays_are_found_by_their_usual_names(tmp_path, arrays, shape, tests):
 
 
 @pytest.mark.parametrize("ignored", [255, -100])
+@ignore(COLUMNS)
 def test_arrays_may_have_a_class_for_each_pixel(tmp_path, ignored):
     masks = (GREY % 2).astype(np.int64)
     masks[:, 0] = ignored
@@ -280,6 +285,7 @@ def save_dataset(folder, columns, features, parts=2):
 KINDS = {"label": {"names": ["cat", "dog"], "_type": "ClassLabel"}}
 
 
+@ignore(COLUMNS, SAME_SAMPLES)
 def test_saved_data_sets_of_hugging_face_are_read(tmp_path):
     columns = {"x": [[1.0, number] for number in range(20)], "z": [3, 7, 4, 4] * 5, "label": [0, 1] * 10}
     save_dataset(tmp_path / "saved", columns, KINDS)

@@ -9,6 +9,7 @@ from decentral.data.readers import text_cells
 from decentral.data.readers.text_tables import read_text_table
 from decentral.errors import Notice
 from tests.data.files import fault
+from tests.experiment.notices import ignore
 
 PLAIN = "a,b,kind\n1,2.5,x\n3,4,y\n5,6,x\n"
 EXPECTED = {"a": [1, 3, 5], "b": [2.5, 4, 6], "kind": ["x", "y", "x"]}
@@ -107,6 +108,7 @@ def test_a_header_is_told_from_a_sample(tmp_path, content, names):
         ('a,b\n"u,v",0\n"w\nz",0\n"say ""hi""",0\n', ["u,v", "w\nz", 'say "hi"']),
     ],
 )
+@ignore(".*save it without separators of thousands")
 def test_numbers_and_text_of_a_column(tmp_path, content, expected):
     np.testing.assert_equal(read(tmp_path, content)["a"], expected)
 

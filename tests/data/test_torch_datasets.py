@@ -111,6 +111,7 @@ def is_running(process: int) -> bool:
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
+@pytest.mark.unforked
 def test_workers_end_with_a_process_that_is_killed():
     done = subprocess.run([sys.executable, "-c", ORPHANS], stdout=subprocess.PIPE, text=True, check=False)
     assert done.returncode == -signal.SIGKILL

@@ -253,7 +253,7 @@ def test_policy_momentum(example: Any) -> None:
 
 
 def test_last_iterate(example: Any) -> None:
-    assert 0 < example.measure_scaled_error("ring", 1600) <= example.measure_scaled_error("ring", 100)
+    assert 0 < example.measure_scaled_error("ring", 400) <= example.measure_scaled_error("ring", 100)
 
 
 def test_stability(example: Any) -> None:

@@ -17,9 +17,8 @@ from decentral.integrations.loop.session import Session
 from decentral.runtime.launch.world import World
 from tests.contract.test_distillation import FEDDF, TRUST
 from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics, models
+from tests.experiment.notices import BATCH_NORM, TARGETS, ignore
 from tests.own_modules import forget_modules_of
-
-pytestmark = pytest.mark.filterwarnings("ignore")
 
 METHODS = {"trust-distillation": TRUST | {"trust": "static"}, "feddf": FEDDF, "alone": "alone"}
 MIXED: dict[str, Any] = {"unlabeled": 40, "model": ["linear", "mlp", "linear"], "algorithm": TRUST}
@@ -69,6 +68,7 @@ def place(tmp_path: Path) -> Iterator[Place]:
 
 @pytest.mark.parametrize("name", SEPARATE_MODELS_METHODS)
 @pytest.mark.long_except(every=3)
+@ignore(BATCH_NORM)
 def test_a_resumed_run_is_the_one_that_never_stopped(name: str, place: Place) -> None:
     place.changes |= {
         "algorithm": METHODS[name],
@@ -124,6 +124,7 @@ TEXT = {
         {"shift": {"name": "images", "rotation": 20, "test": True}},
     ],
 )
+@ignore(TARGETS)
 def test_other_kinds_of_samples_are_distilled(changes: dict[str, Any], place: Place) -> None:
     place.changes |= changes
     for method, without in ((TRUST, {"strength": 0}), (FEDDF, {"steps": 0})):
@@ -133,6 +134,7 @@ def test_other_kinds_of_samples_are_distilled(changes: dict[str, Any], place: Pl
         assert metrics(taught)[-1]["test_loss"] < metrics(taught)[0]["test_loss"]
 
 
+@ignore(TARGETS)
 def test_a_stream_and_a_method_of_the_users_own_are_refused(place: Place) -> None:
     with pytest.raises(ConfigError, match="the data is a stream"):
         place.simulate("run", data="distilled:stream", partition="iid")

@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -14,16 +15,22 @@ from decentral.errors import ConfigError, Notice
 from decentral.runtime import pieces, stored_vectors
 from decentral.runtime.stored_vectors import page_out, store_copy
 from tests.experiment.checkpoint.test_resume import Place, metrics
+from tests.experiment.notices import LATER_CHECKPOINTS, STREAMING, ignore
 from tests.wrapping.model.test_pieces import make_small
+
+LARGE_BYTES = 512
+"""A fifth of the model."""
+BRIEF: dict[str, Any] = {"rounds": 9, "evaluate_every": 4}
 
 
 @pytest.mark.parametrize("algorithm", ["dsgd", {"name": "streaming", "schedule": {"delay": 2}}], ids=str)
+@ignore(LATER_CHECKPOINTS, STREAMING)
 def test_a_resumed_run_ends_as_that_of_a_small_model(
     algorithm: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place = Place(tmp_path, algorithm=algorithm, transport={"survive": algorithm == "dsgd"})
+    place = Place(tmp_path, **BRIEF, algorithm=algorithm, transport={"survive": algorithm == "dsgd"})
     whole = place.simulate("whole")
-    monkeypatch.setattr(pieces, "LARGE_BYTES", 64)
+    monkeypatch.setattr(pieces, "LARGE_BYTES", LARGE_BYTES)
     first = min((place.simulate("large") / "checkpoints").iterdir())
     resumed = place.simulate("large", resume=first.name)
     for path in (whole / "models").iterdir():
@@ -36,9 +43,9 @@ def test_a_resumed_run_ends_as_that_of_a_small_model(
 
 
 def test_evaluations_of_real_ranks_change_no_bit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place(tmp_path)
+    place = Place(tmp_path, **BRIEF)
     small = place.on_ranks("small")
-    monkeypatch.setattr(pieces, "LARGE_BYTES", 64)
+    monkeypatch.setattr(pieces, "LARGE_BYTES", LARGE_BYTES)
     large = place.on_ranks("large") / "models" / "node-1.safetensors"
     torch.testing.assert_close(load_file(large), load_file(small / "models" / large.name), rtol=0, atol=0)
 
@@ -80,6 +87,7 @@ MEMORY = """
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+@pytest.mark.unforked
 def test_the_peak_memory_of_a_rank(tmp_path: Path) -> None:
     (tmp_path / "memory.yaml").write_text(MEMORY)
     command = [sys.executable, "-m", "decentral", "bench", "memory", "memory.yaml", "--json"]

@@ -17,8 +17,7 @@ from decentral.experiment.results.run_folder import create_run_folder, move_run_
 from decentral.experiment.scoring.privacy_claims import EXACT_GRADIENTS, INCOMPLETE
 from decentral.experiment.setup.preparation import prepare_main_method
 from tests.experiment.checkpoint.test_resume import Place, models
-
-pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
+from tests.experiment.notices import ALL_SAMPLES, NO_EPSILON, NOTHING_LEFT, ignore
 
 
 def build_place(folder: Path, **algorithm: Any) -> Place:
@@ -33,6 +32,7 @@ def read_privacy(run: Path) -> Privacy:
 
 
 @pytest.mark.parametrize("name", PRIVATE_METHODS)
+@ignore(ALL_SAMPLES, NO_EPSILON)
 def test_seeded_runs_agree_resumed_in_virtual_time_and_on_ranks(name: str, tmp_path: Path) -> None:
     place = build_place(tmp_path, name=name, noise=1, randomness="seed")
     whole = models(place.simulate("whole"))
@@ -44,6 +44,11 @@ def test_seeded_runs_agree_resumed_in_virtual_time_and_on_ranks(name: str, tmp_p
     assert read_privacy(ranks) == read_privacy(tmp_path / "whole") == read_privacy(tmp_path / "stopped")
     predicted = dry_run(prepare_main_method(place.experiment()), 0)[0].bytes_sent
     assert read_metrics(ranks / "metrics.jsonl")[-1].bytes_sent == [predicted] * 3
+
+
+def test_a_method_that_takes_all_samples_says_what_the_batch_size_sets(tmp_path: Path) -> None:
+    with pytest.warns(Notice, match="batch_size changes nothing for diff2, which takes all samples"):
+        prepare_main_method(build_place(tmp_path, name="diff2", noise=1).experiment())
 
 
 def test_further_rounds_are_charged_with_their_own_noise(tmp_path: Path) -> None:
@@ -58,13 +63,15 @@ def test_further_rounds_are_charged_with_their_own_noise(tmp_path: Path) -> None
 def test_repeated_rounds_are_charged_again(tmp_path: Path) -> None:
     place = build_place(tmp_path, noise=2)
     run = place.simulate("run")
-    found = read_privacy(place.simulate("run", resume="round-2"))
+    with pytest.warns(Notice, match="removes the checkpoints of rounds 4"):
+        found = read_privacy(place.simulate("run", resume="round-2"))
     assert found.epsilon == compute_epsilon({Release(found.sampling_rate, 2): 6}, 1e-5, "replace")
     move_run_aside(run)  # as --continue does without a checkpoint
     create_run_folder(run, "run")
     assert read_privacy(place.simulate("run")).rounds == 10
 
 
+@ignore(NO_EPSILON, NOTHING_LEFT)
 def test_resuming_forgets_neither_exact_gradients_nor_a_damaged_ledger(tmp_path: Path) -> None:
     place = build_place(tmp_path, noise=2)
     run = place.simulate("run", diagnostics=["gradients"])
@@ -75,7 +82,8 @@ def test_resuming_forgets_neither_exact_gradients_nor_a_damaged_ledger(tmp_path:
 
 
 def test_exact_curvature_voids_the_claim(tmp_path: Path) -> None:
-    found = read_privacy(build_place(tmp_path, noise=2).simulate("run", rounds=1, diagnostics=["sharpness"]))
+    with pytest.warns(Notice, match="no epsilon will be claimed: evaluations record the exact curvature"):
+        found = read_privacy(build_place(tmp_path, noise=2).simulate("run", rounds=1, diagnostics=["sharpness"]))
     assert found.epsilon is None
     assert ["leave sharpness out" in reason for reason in found.voided_by] == [True]
 

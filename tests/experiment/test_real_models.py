@@ -17,8 +17,10 @@ from decentral.experiment.training.objective import flat_parameters
 from decentral.experiment.training.task import Task, build_task
 from tests.cli.conftest import Command
 from tests.cli.conftest import decentral as command  # noqa: F401
+from tests.experiment.notices import TARGETS, ignore
 
-pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
+pytestmark = ignore(TARGETS)
+
 PROSE = load_pydoc_topics()["assignment"][:4000]
 SETTINGS = {"nodes": 2, "rounds": 12, "evaluate_every": 6, "batch_size": 4, "algorithm": "dsgd", "topology": "ring"}
 SETTINGS |= {"optimizer": {"name": "adamw", "lr": 0.02}, "diagnostics": [], "data": "./corpus.txt", "model": "gru"}

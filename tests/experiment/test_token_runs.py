@@ -20,6 +20,7 @@ from decentral.experiment.run import simulate
 from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.training.objective import flat_parameters
 from tests.contract.test_experiment import DIGITS, prepared
+from tests.experiment.notices import STARVING_DECAY, ignore
 
 WALK: dict[str, Any] = {
     "algorithm": {"name": "mcgd", "visits": 10},
@@ -68,6 +69,7 @@ FORETOLD += [{"name": "sa-srrw", "visits": 4, "tokens": 2, "route": "seeded"}]
 
 
 @pytest.mark.parametrize("algorithm", FORETOLD)
+@ignore(STARVING_DECAY)
 def test_bytes_are_known_before_the_run(algorithm: dict[str, Any], tmp_path: Path) -> None:
     ready, _ = prepared(tmp_path, DIGITS, WALK, {"algorithm": algorithm})
     _, seen = ran(ready)
@@ -163,6 +165,7 @@ def test_a_weighted_walk_goes_by_the_weights(tmp_path: Path) -> None:
         prepared(tmp_path, DIGITS, WALK, given)
 
 
+@ignore(STARVING_DECAY)
 def test_labels_say_how_many_walk_and_how(tmp_path: Path) -> None:
     ready, _ = prepared(tmp_path, DIGITS, WALK, {"algorithm": {"name": "sa-srrw", "tokens": 3}})
     assert ready.label == "sa-srrw ring srrw alpha=5 tokens=3"

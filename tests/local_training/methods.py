@@ -1,10 +1,13 @@
 """Settings with which each method of the registry runs, and communicates within a few rounds."""
 
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, TypeVar
 
 from decentral.algorithms import HUB_METHODS
 from decentral.config.registry import METHODS, class_of
 from tests.experiment.checkpoint.test_resume import VARIATIONS, methods_of
+
+T = TypeVar("T")
 
 SIMULATED = [name for name in METHODS if name != "ddp"]
 PRIVATE = ("dp-sgd", "diff2")
@@ -32,3 +35,9 @@ def choose_settings(name: str, **options: Any) -> dict[str, Any]:
     settings |= {"topology": "star"} if name in HUB_METHODS else {}
     settings |= {"clock": {"gradient_s": 1.0}} if kind.is_asynchronous else {}
     return settings | {"optimizer": {"lr": 0.05}, "diagnostics": [], "evaluate_every": 7}
+
+
+def take_in_turn(name: str, choices: Sequence[T], count: int = 1) -> list[T]:
+    """Return a method's share of some choices: those after the share of the method before it."""
+    first = count * SIMULATED.index(name)
+    return [choices[number % len(choices)] for number in range(first, first + count)]

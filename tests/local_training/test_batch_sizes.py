@@ -2,6 +2,7 @@
 
 import json
 import os
+from contextlib import nullcontext
 from copy import deepcopy
 from math import ceil
 from pathlib import Path
@@ -21,9 +22,10 @@ from decentral.experiment.training.objective import flat_parameters
 from tests.combinations import for_each
 from tests.data.datasets import Points, Stream
 from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics
+from tests.experiment.notices import BATCH_NORM, LAST_STEPS, OF_SOME_METHODS, SCALED_RATE, SMALL_NODES, TARGETS, ignore
 from tests.local_training.methods import SIMULATED, choose_settings
 
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+pytestmark = ignore(SCALED_RATE)
 
 NORM = {"name": "norm-test", "eta": 0.7, "max_size": 64}
 AGREED = NORM | {"agree_every": 3}
@@ -63,7 +65,9 @@ def build_normed() -> nn.Module:
 @pytest.mark.parametrize("every", [None, 2])
 def test_gossip_follows_the_equations(place: Place, every: int | None) -> None:
     section, optimizer = NORM | {"agree_every": every}, FOLLOWS | {"schedule": "linear"}
-    ready = prepare(place, adaptive_batch=section, optimizer=optimizer, nodes=6, rounds=5, dtype="float64", clock=CLOCK)
+    place.changes |= {"nodes": 6, "rounds": 5, "dtype": "float64", "clock": CLOCK}
+    with nullcontext() if every else pytest.warns(Notice, match="nodes with larger batches take longer steps"):
+        ready = prepare(place, adaptive_batch=section, optimizer=optimizer)
     model, batches = deepcopy(ready.task.initial_model), [ready.task.build_batches(i) for i in range(6)]
     x, wanted = ready.task.initial_vector().repeat(6, 1), torch.full((6,), 4)
     sizes, samples, seconds = wanted.clone(), torch.zeros(6), torch.zeros(6)
@@ -96,6 +100,7 @@ def test_gossip_follows_the_equations(place: Place, every: int | None) -> None:
     assert rows[-1].bytes_sent[0] == dry_run(ready, 0)[0].bytes_sent == sent
 
 
+@ignore(BATCH_NORM)
 def test_measuring_and_counting_change_no_bit(place: Place) -> None:
     sections = (None, "none", NORM | {"eta": 1000})
     plain, *others = (
@@ -137,13 +142,18 @@ RESUMED: dict[str, dict[str, Any]] = {
     "stream": STREAM,
     "stored": {"data": f"{__name__}:load_stored", "partition": None},
     "participation": {"adaptive_batch": AGREED, "participation": 0.75},
-    "models": {"algorithm": "trust-distillation", "unlabeled": 20, "model": ["linear", {"name": "mlp", "hidden": [4]}]},
+    "models": {
+        "algorithm": {"name": "trust-distillation", "warmup": 2, "every": 2},
+        "unlabeled": 20,
+        "model": ["linear", {"name": "mlp", "hidden": [4]}],
+    },
     "asynchronous": {"algorithm": "swift", "clock": CLOCK},
     "bf16": {"precision": "bf16"},
 }
 
 
 @pytest.mark.parametrize("name", [n if n == "agreed" else pytest.param(n, marks=pytest.mark.long) for n in RESUMED])
+@ignore(TARGETS)
 def test_a_run_resumes_within_an_epoch(place: Place, name: str) -> None:
     place.changes |= {"adaptive_batch": DIVE} | RESUMED[name]
     whole = place.simulate("whole")
@@ -178,6 +188,7 @@ REFUSED: dict[str, dict[str, Any]] = {
 
 
 @for_each(reason=REFUSED)
+@ignore(LAST_STEPS, SMALL_NODES, TARGETS)
 def test_refusals(place: Place, reason: str) -> None:
     with pytest.raises(ConfigError, match=reason):
         prepare(place, **REFUSED[reason])
@@ -191,6 +202,7 @@ NO_RATE |= {"async-sgd", "ringmaster", "dc-asgd"}
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", SIMULATED)
+@ignore(*OF_SOME_METHODS, ".*nodes with larger batches take longer steps")
 def test_every_method_grows_its_batches_or_is_refused(place: Place, name: str) -> None:
     place.changes |= choose_settings(name) | {"clock": CLOCK, "rounds": 10, "evaluate_every": 10, **BASE}
     section, plain = NORM | {"eta": 0.01, "max_size": 12}, prepare(place)

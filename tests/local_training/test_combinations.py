@@ -15,11 +15,13 @@ from decentral.experiment.results.run_folder import method_folder_name
 from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.integrations.loop.model.module_hooks import ModuleHooks
 from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics, models
+from tests.experiment.notices import BATCH_NORM, LONG_CURRICULUM, SCALED_RATE, ignore
 from tests.local_training.cases import REGULARIZERS, SECTIONS, build_place
 from tests.local_training.test_sparsity import assert_deployed
 
 
 @pytest.mark.long
+@ignore(LONG_CURRICULUM, SCALED_RATE)
 def test_all_parts_act_at_once_and_resume(tmp_path: Path) -> None:
     place = build_place(tmp_path, "together-matched")
     place.changes |= {"regularizers": REGULARIZERS, "rounds": 8}
@@ -54,6 +56,7 @@ def build_tied() -> nn.Module:
 
 
 @pytest.mark.parametrize("changes", [{}, {"sparsity": "dpf", "weight_matching": "evaluation"}], ids=str)
+@ignore(BATCH_NORM)
 def test_a_checkpoint_exports_the_names_of_the_state_dict(changes: dict[str, str], tmp_path: Path) -> None:
     run = Place(tmp_path, model=f"{__name__}:build_tied", rounds=5, **changes).simulate("run")
     for which in ("average", "node=1"):

@@ -15,7 +15,10 @@ from decentral.experiment.training.task import Task
 from decentral.interface.peer import FullGradient
 from tests.combinations import for_each
 from tests.experiment.checkpoint.test_resume import Place, assert_same, models
+from tests.experiment.notices import BATCH_NORM, LAST_STEPS, LATER_CHECKPOINTS, OF_SOME_METHODS, TARGETS, ignore
 from tests.local_training.methods import PRIVATE, choose_settings
+
+pytestmark = ignore(LATER_CHECKPOINTS, TARGETS)
 
 PACED = {"name": "curriculum", "batches": 12, "teacher_steps": 3}
 ORDERS = ["with-replacement", "random-reshuffling", "single-shuffle", PACED, PACED | {"name": "anti-curriculum"}]
@@ -109,6 +112,7 @@ def test_default_is_as_without_the_key(data: str, tmp_path: Path) -> None:
         ({"order": PACED | {"teacher_lr": 1e30}}, "diverged"),
     ]
 )
+@ignore(LAST_STEPS)
 def test_refusals(case: tuple[dict[str, Any], str], tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=case[1]):
         build_task(tmp_path, **{"order": "single-shuffle", "optimizer": {}, **case[0]}).build_batches(0)
@@ -142,6 +146,7 @@ def test_a_curriculum_resumes_and_cannot_change(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", [name for name in METHODS if name not in (*PRIVATE, "ddp")])
+@ignore(*OF_SOME_METHODS)
 def test_every_method_follows_and_resumes(name: str, tmp_path: Path) -> None:
     options = {"sample_order": "all", "client_order": "easy-first", "client_rounds": 4} if name == "curriculum" else {}
     assert_followed_and_resumed(Place(tmp_path, **choose_settings(name, **options)))
@@ -156,5 +161,6 @@ def test_every_method_follows_and_resumes(name: str, tmp_path: Path) -> None:
         {"transport": {"survive": True}, "clock": {"gradient_s": 0.1}},
     ],
 )
+@ignore(BATCH_NORM)
 def test_with_other_keys(changes: dict[str, Any], tmp_path: Path) -> None:
     assert_followed_and_resumed(Place(tmp_path, **changes))

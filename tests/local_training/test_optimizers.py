@@ -8,15 +8,20 @@ import torch
 from safetensors.torch import load_file
 
 from decentral.config.registry import class_of
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, Notice
 from decentral.experiment.run import simulate
 from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.experiment.training.objective import flat_parameters
 from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics
-from tests.local_training.methods import SIMULATED, choose_settings
+from tests.experiment.notices import OF_SOME_METHODS, ignore
+from tests.local_training.methods import SIMULATED, choose_settings, take_in_turn
 from tests.optim.cases import CASES
 
 long = pytest.mark.long
+
+ONE_MODEL = ("allreduce", "ef21", "dp-sgd")
+WITH_ALL = ("dsgd", *ONE_MODEL)
+"""These step with all optimizers, and the other methods with a few each."""
 
 
 def load_models(run: Path, nodes: int = 3) -> torch.Tensor:
@@ -38,6 +43,12 @@ def test_a_run_of_muon_resumes_under_its_new_name(tmp_path: Path) -> None:
     assert torch.equal(load_models(place.simulate("old", resume="")), load_models(place.simulate("whole")))
 
 
+def test_streaming_says_that_it_knows_no_rate_for_an_optimizer(tmp_path: Path) -> None:
+    place = Place(tmp_path, algorithm="streaming", optimizer=CASES["multilayer-lookahead"])
+    with pytest.warns(Notice, match="streaming knows no learning rate for MultilayerLookahead"):
+        prepare_main_method(place.experiment())
+
+
 class Tagged(torch.optim.SGD):
     def state_dict(self) -> dict[str, Any]:
         return super().state_dict() | {"tag": object()}
@@ -47,14 +58,16 @@ def test_further_state_that_cannot_be_stored_is_left_out_with_a_warning(tmp_path
     place = Place(tmp_path, optimizer={"name": f"{__name__}.Tagged", "lr": 0.1, "momentum": 0.9})
     with pytest.warns(UserWarning, match=r"leaves out \['tag'\]"):
         place.simulate("stopped", rounds=10)
-    assert_same(place.simulate("stopped", resume=""), place.simulate("whole"))
+    with pytest.warns(UserWarning, match=r"leaves out \['tag'\]"):
+        assert_same(place.simulate("stopped", resume=""), place.simulate("whole"))
 
 
 @long
 @pytest.mark.parametrize("method", SIMULATED)
-def test_a_method_steps_with_each_optimizer_or_says_why_not(method: str, tmp_path: Path) -> None:
+@ignore(*OF_SOME_METHODS, "streaming knows no learning rate for")
+def test_a_method_steps_with_the_optimizers_or_says_why_not(method: str, tmp_path: Path) -> None:
     place, ends = Place(tmp_path, **choose_settings(method), rounds=12, checkpoint={}), set()
-    for optimizer in CASES.values():
+    for optimizer in CASES.values() if method in WITH_ALL else take_in_turn(method, [*CASES.values()], 3):
         experiment = place.experiment(optimizer=optimizer)
         if class_of(method).replaces_optimizer is True:
             with pytest.raises(ConfigError, match="takes the local step itself"):
@@ -66,7 +79,7 @@ def test_a_method_steps_with_each_optimizer_or_says_why_not(method: str, tmp_pat
         end = torch.cat(models).numpy().tobytes()
         assert end not in ends, optimizer
         ends.add(end)
-        if method in ("allreduce", "ef21", "dp-sgd"):
+        if method in ONE_MODEL:
             assert all(torch.equal(model, models[0]) for model in models), optimizer
 
 

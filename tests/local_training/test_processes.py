@@ -10,11 +10,12 @@ import torch
 
 from tests.accelerator.device import can_build
 from tests.experiment.checkpoint.test_resume import metrics
+from tests.experiment.notices import LONG_CURRICULUM, SCALED_RATE, TARGETS, ignore
 from tests.local_training.cases import CASES, FOR_DDP, OPTIMIZERS, build_place
 from tests.local_training.test_optimizers import load_models
 from tests.local_training.test_sparsity import SECTIONS, assert_deployed, export
 
-pytestmark = [pytest.mark.long, pytest.mark.processes]
+pytestmark = [pytest.mark.long, pytest.mark.processes, ignore(LONG_CURRICULUM, SCALED_RATE, TARGETS)]
 
 
 def run_program(name: str, folder: Path, ranks: int | None = None) -> Path:

@@ -15,6 +15,7 @@ from decentral.experiment.setup.same_inputs import compute_fingerprints
 from decentral.optim.schedules import Norm, Schedule, refine_schedule
 from tests.combinations import for_each
 from tests.experiment.checkpoint.test_resume import NODES, Place, assert_same, metrics, models
+from tests.experiment.notices import LATER_CHECKPOINTS, OF_SOME_METHODS, ignore
 from tests.local_training.methods import PRIVATE, SIMULATED, choose_settings
 from tests.local_training.test_data_order import PACED
 
@@ -85,6 +86,7 @@ def test_a_file_is_stretched_and_warmed_up(tmp_path: Path) -> None:
     assert_same(read, place.simulate("linear", optimizer={"schedule": {"name": "linear", "rounds": 8, "warmup": 2}}))
 
 
+@ignore(LATER_CHECKPOINTS)
 def test_a_run_resumes_only_with_the_same_factors(tmp_path: Path) -> None:
     place, path = Place(tmp_path, optimizer={"schedule": "rates.txt"}), tmp_path / "rates.txt"
     Schedule((0.5, 1, 0)).save(path)
@@ -101,6 +103,7 @@ def test_a_run_resumes_only_with_the_same_factors(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", SIMULATED)
+@ignore(*OF_SOME_METHODS)
 def test_every_method_follows_the_schedule_of_its_pilot(name: str, tmp_path: Path) -> None:
     """The last rate is 0, and some methods divide by the rate."""
     place = Place(tmp_path, **choose_settings(name), checkpoint={})

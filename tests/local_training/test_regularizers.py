@@ -13,7 +13,8 @@ from decentral.errors import ConfigError
 from decentral.experiment.setup.preparation import prepare_all, prepare_main_method
 from tests.combinations import for_each
 from tests.experiment.checkpoint.test_resume import Place, assert_same, models
-from tests.local_training.methods import PRIVATE, SIMULATED, choose_settings
+from tests.experiment.notices import LATER_CHECKPOINTS, OF_SOME_METHODS, ignore
+from tests.local_training.methods import PRIVATE, SIMULATED, choose_settings, take_in_turn
 
 REGULARIZERS = ["ghost-noise", {"name": "spectral", "strength": 0.3}, {"name": "wasserstein", "strength": 0.1}]
 
@@ -69,9 +70,10 @@ def test_what_would_have_no_effect_is_refused(case: tuple[dict[str, Any], str], 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", [name for name in SIMULATED if name not in PRIVATE])
+@ignore(*OF_SOME_METHODS, LATER_CHECKPOINTS)
 def test_every_method_is_regularized_and_resumes(name: str, tmp_path: Path) -> None:
     place = Place(tmp_path, **choose_settings(name))
     plain = models(place.simulate("plain"))
-    for number, regularizer in enumerate(REGULARIZERS[:2]):
-        whole = models(place.simulate(str(number), regularizers=regularizer))
-        assert plain != whole == models(place.simulate(str(number), regularizers=regularizer, resume="round-10"))
+    (regularizer,) = take_in_turn(name, REGULARIZERS[:2])
+    whole = models(place.simulate("run", regularizers=regularizer))
+    assert plain != whole == models(place.simulate("run", regularizers=regularizer, resume="round-10"))

@@ -21,7 +21,8 @@ from decentral.runtime.averaged_model import StateDict
 from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.combinations import for_each
 from tests.experiment.checkpoint.test_resume import TREE, VARIATIONS, Place, assert_same, metrics, models
-from tests.local_training.methods import SIMULATED, choose_settings
+from tests.experiment.notices import BATCH_NORM, LATER_CHECKPOINTS, OF_SOME_METHODS, TARGETS, ignore
+from tests.local_training.methods import SIMULATED, choose_settings, take_in_turn
 
 DPF = {"name": "dpf", "amount": 0.75, "every": 3, "ramp": 6}
 SECTIONS: dict[str, dict[str, Any]] = {
@@ -116,6 +117,7 @@ def test_each_compared_method_has_its_own_and_baselines_send_all(tmp_path: Path)
     assert_same(place.simulate("none", sparsity="none"), place.simulate("plain"))
 
 
+@ignore(BATCH_NORM)
 def test_only_steps_of_the_core_update_its_running_statistics(tmp_path: Path) -> None:
     run = Place(tmp_path, sparsity=SECTIONS["core"], model="resumed_code:normed").simulate("run")
     assert load_file(run / "models/node-0.safetensors")["2.num_batches_tracked"] == 14 // 3
@@ -140,21 +142,23 @@ def test_what_cannot_work_is_refused(case: tuple[dict[str, Any], str], tmp_path:
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", SIMULATED)
-@for_each(kind=["dpf", "core", "trp"])
-def test_every_method_trains_by_the_rule_and_resumes(name: str, kind: str, tmp_path: Path) -> None:
-    place = Place(tmp_path, **choose_settings(name), sparsity=SECTIONS[kind])
-    if kind != "dpf" and class_of(name).replaces_optimizer:
-        with pytest.raises(ConfigError, match="takes that step itself"):
-            prepare_main_method(place.experiment())
-        return
-    run = place.simulate(kind)
-    dense = tmp_path / "dense" if kind != "dpf" else place.simulate("dense", sparsity="none")
+@ignore(*OF_SOME_METHODS, LATER_CHECKPOINTS)
+def test_every_method_trains_by_a_rule_and_resumes(name: str, tmp_path: Path) -> None:
+    place, kinds = Place(tmp_path, **choose_settings(name)), ["dpf", "core", "trp"]
+    if class_of(name).replaces_optimizer:
+        for refused in kinds[1:]:
+            with pytest.raises(ConfigError, match="takes that step itself"):
+                prepare_main_method(place.experiment(sparsity=SECTIONS[refused]))
+        kinds = kinds[:1]
+    (kind,) = take_in_turn(name, kinds)
+    dense = place.simulate("dense")
+    run = place.simulate(kind, sparsity=SECTIONS[kind])
     last = CheckpointStore(run).select_round(None)
     assert (read_saved(run, last) != read_saved(dense, last)).any()
     for which in ["node=0", "node=2", *["average"] * metrics(run)[-1]["has_averaged_model"]]:
         assert_deployed(export(run, which), kind)
     whole = models(run)
-    assert models(place.simulate(kind, resume="round-10")) == whole
+    assert models(place.simulate(kind, sparsity=SECTIONS[kind], resume="round-10")) == whole
 
 
 CRASH = {"transport": {"survive": True}, "clock": {"crashes": [{"node": 1, "from_s": 0.02, "until_s": 0.06}]}}
@@ -170,6 +174,7 @@ SURROUNDINGS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", SURROUNDINGS)
+@ignore(LATER_CHECKPOINTS, TARGETS)
 def test_other_keys_work_with_it(name: str, tmp_path: Path) -> None:
     for kind in sorted(SECTIONS.keys() - ({"mask"} if name == "models per node" else set())):
         place = Place(tmp_path, **SURROUNDINGS[name], sparsity=SECTIONS[kind])

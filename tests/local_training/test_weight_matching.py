@@ -29,9 +29,10 @@ from decentral.runtime.drivers.driver import Simulator
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.combinations import for_each
 from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics, models
+from tests.experiment.notices import BATCH_NORM, LAST_STEPS, OF_SOME_METHODS, TARGETS, ignore
 from tests.local_training.methods import SIMULATED, choose_settings
 
-pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+pytestmark = ignore(BATCH_NORM)
 
 DRIFTING: dict[str, Any] = {
     "optimizer": {"name": "torch.optim.Adam", "lr": 0.5},
@@ -156,6 +157,7 @@ def test_nodes_match_to_the_next_one_while_the_first_is_down(tmp_path: Path) -> 
     assert all(row.moved_units and row.test_loss for row in rows[1:])
 
 
+@ignore(LAST_STEPS)
 def test_what_cannot_be_matched_is_refused(tmp_path: Path) -> None:
     cases: dict[str, dict[str, Any]] = {
         "no units": {"model": "linear"},
@@ -173,6 +175,7 @@ def test_what_cannot_be_matched_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", SIMULATED)
+@ignore(*OF_SOME_METHODS)
 def test_every_method_trains_as_without_matched_evaluations(tmp_path: Path, name: str) -> None:
     options = {"aggregation": "mean", "attack": {"name": "dissensus", "nodes": [0]}} if name == "robust" else {}
     place = Place(tmp_path, **choose_settings(name, **options), rounds=8)
@@ -188,6 +191,7 @@ def test_every_method_trains_as_without_matched_evaluations(tmp_path: Path, name
 
 @pytest.mark.long
 @for_each(data=("stored", "stream"))
+@ignore(TARGETS)
 def test_data_that_is_not_in_memory(tmp_path: Path, data: str) -> None:
     (tmp_path / "matched_data.py").write_text(DATA)
     run = Place(tmp_path, data=f"matched_data:{data}", partition=None).simulate(data, weight_matching="mixing")

@@ -20,6 +20,7 @@ from decentral.experiment.setup.preparation import PreparedRun, prepare_main_met
 from decentral.runtime.averaged_model import StateDict, average_buffers
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from tests.contract.ranks import on_ranks
+from tests.experiment.notices import BIASED, ignore
 
 MODEL = """
 from torch import nn
@@ -30,7 +31,7 @@ def build():
 BASE: dict[str, Any] = {
     "nodes": 4,
     "rounds": 12,
-    "evaluate_every": 6,
+    "evaluate_every": 12,
     "batch_size": 16,
     "data": "digits",
     "partition": {"name": "shards", "per_node": 3},
@@ -55,6 +56,12 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.fixture(autouse=True)
+def _own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep checkpoints from listing all test modules as the user's code."""
+    monkeypatch.chdir(tmp_path)
+
+
 def ready_in(folder: Path, changes: dict[str, Any]) -> PreparedRun:
     (folder / "running_statistics.py").write_text(MODEL)
     (folder / "run.yaml").write_text(yaml.safe_dump(BASE | changes))
@@ -71,6 +78,7 @@ def scored(ready: PreparedRun, model: StateDict) -> tuple[float, float]:
 @pytest.mark.filterwarnings("ignore:model running_statistics")
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.long_except(every=2)
+@ignore(BIASED)
 def test_every_exported_model_scores_what_was_recorded(case: str, tmp_path: Path) -> None:
     """The average was evaluated with node 0's running statistics alone, and exported with the mean of all."""
     ready, run = ready_in(tmp_path, CASES[case]), tmp_path / "run"
@@ -87,6 +95,7 @@ def test_every_exported_model_scores_what_was_recorded(case: str, tmp_path: Path
 
 
 @pytest.mark.filterwarnings("ignore:model running_statistics")
+@ignore(BIASED)
 def test_a_hub_has_the_others_statistics_in_folders_without_a_copy(tmp_path: Path) -> None:
     ready, run = ready_in(tmp_path, CASES["a hub"]), tmp_path / "run"
     simulate_main_method(ready, run, "", lambda *_: None)

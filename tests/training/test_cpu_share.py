@@ -92,6 +92,7 @@ def test_what_is_missing_is_named(tmp_path: Path, missing: str) -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.unforked
 def test_a_real_process_is_held_up_and_nothing_is_left() -> None:
     try:
         with create_cgroup(0.2):

@@ -60,7 +60,11 @@ def ready(folder: Path, **more: Any) -> PreparedRun:
             "found momentum=0.9; decentlam takes the local step itself",
             ("optimizer",),
         ),
-        ({"algorithm": "decentlam", "optimizer": {"name": "torch.optim.AdamW"}}, "found AdamW;", ("optimizer",)),
+        (
+            {"algorithm": "decentlam", "optimizer": {"name": "torch.optim.AdamW", "lr": 0.001}},
+            "found AdamW;",
+            ("optimizer",),
+        ),
         ({"algorithm": "gut", "optimizer": {"maximize": True}}, "found maximize=True", ("optimizer",)),
         (
             {"algorithm": "d2", "topology": {"name": "ring", "schedule": "matchings"}},

@@ -77,7 +77,8 @@ def test_a_right_method_passes(run: Callable[..., None], text: str) -> None:
         ("return loss", "return loss, gradient", "Own.step returned a tuple; it must return the minibatch loss"),
         ("async def", "def", "own_slip.py:9: SyntaxError: 'await' outside async function; write `async def`"),
         ("= await", "=", "own_slip.py:9: TypeError: cannot unpack non-iterable coroutine object; write `await` before"),
-        ("await peer.mix_(state.x)", "await peer.exchange(state.x)", "takes a tuple of tensors, such as (x,), and got"),
+        ("await peer.mix_(state.x)", "_ = await peer.exchange(state.x)", "takes a tuple of tensors, such as (x,), and "
+         "got"),
         ("state.local.step(gradient)", "state.x = state.x - gradient", "Own gives state.x a new tensor"),
         ("(frozen=True, kw_only=True)", "", "TypeError: cannot inherit non-frozen dataclass from a "
          "frozen one; write @dataclass(frozen=True, kw_only=True)"),

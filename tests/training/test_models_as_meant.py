@@ -19,7 +19,10 @@ from decentral.experiment.training.pass_size import choose_pass_size
 from tests.combinations import for_each
 from tests.contract.ranks import on_ranks
 from tests.experiment.checkpoint.test_resume import Place
+from tests.experiment.notices import LONG_CURRICULUM, OF_SOME_METHODS, TARGETS, ignore
 from tests.local_training.methods import SIMULATED, choose_settings
+
+pytestmark = ignore(TARGETS)
 
 PASSES: list[tuple[int, bool, bool]] = []
 """Of each forward pass: its samples, whether it has gradients, and whether dropout is on."""
@@ -60,10 +63,10 @@ def large(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("large")
-@pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
     "names", [WITH_FURTHER_PASSES, pytest.param(SIMULATED, marks=pytest.mark.long)], ids=["some", "all"]
 )
+@ignore(*OF_SOME_METHODS)
 def test_every_method_trains_with_dropout_and_keeps_to_the_batch_size(names: list[str], tmp_path: Path) -> None:
     """A model from `from_pretrained` trained without dropout, and other passes took up to 1024 samples."""
     for name in names:
@@ -84,6 +87,7 @@ def test_ddp_trains_with_dropout(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@ignore(LONG_CURRICULUM)
 def test_diagnostics_keep_to_the_batch_size_with_the_same_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

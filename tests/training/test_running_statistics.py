@@ -10,9 +10,10 @@ from torch import Tensor, nn
 from decentral.config.registry import METHODS, class_of
 from decentral.experiment.exporting.export import load_run_models, select_model
 from tests.experiment.checkpoint.test_resume import Place
+from tests.experiment.notices import BATCH_NORM, OF_SOME_METHODS, TARGETS, ignore
 from tests.local_training.methods import choose_settings
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = ignore(BATCH_NORM, TARGETS)
 
 WALKING = [name for name in METHODS if name != "ddp" and class_of(name).model_walks]
 ASYNCHRONOUS = [name for name in METHODS if name != "ddp" and class_of(name).is_asynchronous is True]
@@ -43,6 +44,8 @@ def build_place(folder: Path, case: str) -> Place:
 
 
 @pytest.mark.parametrize("case", [pytest.param(case, marks=[pytest.mark.long] * (case not in QUICK)) for case in CASES])
+@ignore("--model best. round 4 was not evaluated")
+@ignore(*OF_SOME_METHODS)
 def test_a_model_that_no_node_has_followed_has_the_statistics_of_the_data(case: str, tmp_path: Path) -> None:
     """A token's model had the mean statistics of nodes that had seen three batches each: 76 % in place of 96 %."""
     run = build_place(tmp_path, case).simulate("run")

@@ -7,6 +7,7 @@ import pytest
 from decentral.config.loading import load_experiment
 from decentral.errors import ConfigError, Notice
 from decentral.experiment.training.task import build_task
+from tests.experiment.notices import TARGETS, ignore
 
 SPLIT = """\
 import torch
@@ -81,6 +82,7 @@ CLASSES = "data={name: MODULE:load, targets: classes}"
         (["data.loss=float"], "the loss of data MODULE:load is a float; a tensor with one number is required"),
     ],
 )
+@ignore(TARGETS)
 def test_a_model_that_does_not_fit_the_data_is_refused(tmp_path: Path, overrides: list[str], told: str) -> None:
     """Two outputs for one target ended in `RuntimeError: shape '[2, 2]' is invalid for input of size 2`."""
     module = f"fits_not_{abs(hash(tuple(overrides)))}"

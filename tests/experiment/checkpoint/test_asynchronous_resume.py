@@ -10,10 +10,11 @@ import pytest
 from safetensors.torch import load_file
 
 from decentral.algorithms import ASYNCHRONOUS_METHODS, HUB_METHODS
-from decentral.errors import ConfigError, PreemptedError
+from decentral.errors import ConfigError, Notice, PreemptedError
 from decentral.experiment.checkpoint.store import CheckpointStore
 from decentral.experiment.setup.simulator_setup import EVENT_LOG_FILE
 from tests.experiment.checkpoint.test_resume import NODES, Place, models
+from tests.experiment.notices import BATCH_NORM, BIASED, LATER_CHECKPOINTS, NOTHING_LEFT, ignore
 
 CLOCK: dict[str, Any] = {
     "gradient_s": [0.5, 0.125, 0.2],
@@ -87,6 +88,7 @@ def test_everyone_is_stopped_and_resumed() -> None:
 
 @pytest.mark.parametrize("variation", VARIATIONS.values(), ids=VARIATIONS)
 @pytest.mark.long_except("ad-psgd", "async-sgd", "fedbuff")
+@ignore(BATCH_NORM, BIASED, LATER_CHECKPOINTS, NOTHING_LEFT)
 def test_it_goes_on_with_the_same_bits(variation: dict[str, Any], tmp_path: Path) -> None:
     """From its first checkpoint, and its last, where nothing is left to do: models, metrics and all events."""
     place = Place(tmp_path, **STEPS | variation)
@@ -138,7 +140,9 @@ def test_a_signal_cuts_the_run_where_all_end_their_steps(tmp_path: Path, monkeyp
 
 def test_a_job_of_more_steps_than_lie_between_cuts_comes_to_its_end(tmp_path: Path) -> None:
     job = {"name": "fedasync", "every": 7}
-    run = Place(tmp_path, **STEPS, topology="star", algorithm=job).simulate("run", checkpoint={"every": 3})
+    run = Place(tmp_path, **STEPS, topology="star", algorithm=job, partition="iid").simulate(
+        "run", checkpoint={"every": 3}
+    )
     rows = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
     assert [row["bytes_sent"][1] > 0 for row in rows] == [False, True, True, True, True]
     assert sum(rows[-1]["free_run"]["staleness"][0]) == 4, "two jobs of each of two nodes"
@@ -146,6 +150,7 @@ def test_a_job_of_more_steps_than_lie_between_cuts_comes_to_its_end(tmp_path: Pa
 
 @pytest.mark.parametrize("algorithm", ["async-gradient-push", "fedasync"])
 @pytest.mark.long_except(every=2)
+@ignore(BIASED)
 def test_it_moves_between_ranks_and_the_simulator(algorithm: str, tmp_path: Path) -> None:
     """No bits are promised where time is real: each goes on from where the other was."""
     place = Place(tmp_path, **STEPS, topology="star", algorithm=algorithm)
@@ -182,5 +187,8 @@ def test_what_would_not_be_the_same_run_is_refused(tmp_path: Path) -> None:
         place.simulate("run", resume="", duration_s=9.0)
     log = (run / EVENT_LOG_FILE).read_text()
     (run / EVENT_LOG_FILE).write_text(log[:99])
-    with pytest.raises(ConfigError, match="the event log has 99 bytes, and had"):
+    with (
+        pytest.warns(Notice, match="removes the checkpoints"),
+        pytest.raises(ConfigError, match="the event log has 99 bytes, and had"),
+    ):
         place.simulate("run", resume=f"round-{CheckpointStore(run).list_rounds()[0]}")

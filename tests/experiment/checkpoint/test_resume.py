@@ -1,8 +1,10 @@
 """A run that was stopped and resumed equals, bit for bit, the one that never was: simulated, on ranks, and across."""
 
 import json
+import shutil
 import sys
 from collections.abc import Sequence
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +15,7 @@ from safetensors.torch import load_file
 from decentral.algorithms import ALGORITHMS, CONTROLLERS, TOKEN_METHODS
 from decentral.config import Experiment
 from decentral.config.loading import load_experiment
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, Notice
 from decentral.experiment.checkpoint.resume import (
     ResumePoint,
     build_checkpoint_policy,
@@ -26,6 +28,7 @@ from decentral.experiment.results.comparison import Evaluation
 from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
+from tests.experiment.notices import BATCH_NORM, LATE_SCHEDULE, OF_SOME_METHODS, TARGETS, ignore
 
 NODES = 3
 
@@ -214,7 +217,10 @@ def silent(name: str, row: Evaluation) -> None:
 
 
 class Place:
-    """A folder with an experiment file and its runs."""
+    """A folder with an experiment file and its runs.
+
+    It is the current one during a run, whose checkpoints would otherwise list all test modules as the user's code.
+    """
 
     def __init__(self, folder: Path, **changes: Any) -> None:
         self.folder = folder
@@ -231,7 +237,8 @@ class Place:
         run.mkdir(exist_ok=True)
         ready = prepare_main_method(experiment)
         origin = select_checkpoint(ResumePoint(run, resume or None)) if resume is not None else None
-        simulate_main_method(ready, run, "decentral simulate experiment.yaml", silent, origin)
+        with chdir(self.folder):
+            simulate_main_method(ready, run, "decentral simulate experiment.yaml", silent, origin)
         return run
 
     def on_ranks(self, name: str, *, resume: str | None = None, **more: Any) -> Path:
@@ -243,8 +250,15 @@ class Place:
             recording = Recording(run, "decentral train experiment.yaml", silent, writes=world.rank == 0)
             run_main_method(world, experiment, recording, origin)
 
-        on_ranks(NODES, work, 60.0, survive=experiment.transport.survive)
+        with chdir(self.folder):
+            on_ranks(NODES, work, 60.0, survive=experiment.transport.survive)
         return run
+
+
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A run of TREE that never stopped."""
+    return Place(tmp_path_factory.mktemp("finished")).simulate("whole")
 
 
 def test_every_method_is_stopped_and_resumed() -> None:
@@ -265,7 +279,8 @@ def test_ranks_without_a_common_disk_each_keep_their_own(tmp_path: Path) -> None
             recording = Recording(run, "", silent, writes=world.rank == 0)
             run_main_method(world, experiment, recording, ResumePoint(run, wanted) if wanted else None)
 
-        on_ranks(NODES, work, 60.0)
+        with chdir(tmp_path):
+            on_ranks(NODES, work, 60.0)
 
     ranks(10, None)
     for rank in range(NODES):
@@ -301,6 +316,7 @@ def assert_same(one: Path, other: Path) -> None:
     ],
 )
 @pytest.mark.long_except(every=9)
+@ignore(*OF_SOME_METHODS, BATCH_NORM, LATE_SCHEDULE)
 def test_a_simulated_run_goes_on_with_the_same_bits(variation: dict[str, Any], tmp_path: Path) -> None:
     """Stopped after 12 rounds, whose evaluation at the end the longer run does not have, resumed from round 10."""
     place = Place(tmp_path, **variation)
@@ -311,12 +327,11 @@ def test_a_simulated_run_goes_on_with_the_same_bits(variation: dict[str, Any], t
     assert json.loads((stopped / "resumed.jsonl").read_text().splitlines()[-1])["from_round"] == 10
 
 
-def test_where_nothing_is_left_to_do_nothing_is_harmed(tmp_path: Path) -> None:
-    place = Place(tmp_path)
-    run = place.simulate("run", rounds=10)
-    before = models(run), metrics(run)
-    place.simulate("run", resume="", rounds=10)
-    assert (models(run), metrics(run)) == before
+def test_where_nothing_is_left_to_do_nothing_is_harmed(finished: Path, tmp_path: Path) -> None:
+    shutil.copytree(finished, tmp_path / "run")
+    with pytest.warns(Notice, match="all 14 rounds are trained already"):
+        run = Place(tmp_path).simulate("run", resume="")
+    assert_same(finished, run)
 
 
 @pytest.mark.parametrize("name", ["allreduce", "own algorithm"])
@@ -340,6 +355,7 @@ def test_real_ranks_go_on_with_the_same_bits(name: str, tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.long_except("batch norm")
+@ignore(BATCH_NORM)
 def test_a_run_moves_between_ranks_and_the_simulator(name: str, tmp_path: Path) -> None:
     """The engine orders the sum of an all-reduce, so that baseline alone is not bitwise across transports."""
     place = Place(tmp_path, **VARIATIONS[name])
@@ -351,6 +367,7 @@ def test_a_run_moves_between_ranks_and_the_simulator(name: str, tmp_path: Path) 
     assert clocks == ["none", "none"]  # a third of its seconds is of a simulator
 
 
+@ignore(BATCH_NORM)
 def test_batch_norm_statistics_come_back(tmp_path: Path) -> None:
     place = Place(tmp_path, **VARIATIONS["batch norm"])
     place.simulate("run", rounds=10)
@@ -359,13 +376,13 @@ def test_batch_norm_statistics_come_back(tmp_path: Path) -> None:
     assert saved["2.num_batches_tracked"] == 14
 
 
-def test_an_older_checkpoint_is_gone_on_from_and_later_ones_go(tmp_path: Path) -> None:
+def test_an_older_checkpoint_is_gone_on_from_and_later_ones_go(finished: Path, tmp_path: Path) -> None:
     place = Place(tmp_path)
-    whole = place.simulate("whole")
-    place.simulate("run")
-    run = place.simulate("run", resume="round-5", rounds=9)
+    shutil.copytree(finished, tmp_path / "run")
+    with pytest.warns(Notice, match="going on from round 5 removes the checkpoints of rounds 10, 14"):
+        run = place.simulate("run", resume="round-5", rounds=9)
     assert sorted(path.name for path in (run / "checkpoints").iterdir()) == ["round-00000005", "round-00000009"]
-    assert_same(whole, place.simulate("run", resume=""))
+    assert_same(finished, place.simulate("run", resume=""))
 
 
 @pytest.mark.parametrize(
@@ -382,15 +399,13 @@ def test_an_older_checkpoint_is_gone_on_from_and_later_ones_go(tmp_path: Path) -
     ],
 )
 def test_another_experiment_is_refused_with_its_key(
-    change: dict[str, Any], told: str, at: Sequence[str | int], tmp_path: Path
+    change: dict[str, Any], told: str, at: Sequence[str | int], finished: Path, tmp_path: Path
 ) -> None:
-    place = Place(tmp_path)
-    run = place.simulate("run")
-    experiment = place.experiment(**change)
-    ready, origin = prepare_main_method(experiment), ResumePoint(run)
+    experiment = Place(tmp_path).experiment(**change)
+    ready, origin = prepare_main_method(experiment), ResumePoint(finished)
 
     def resume() -> None:
-        build_checkpoint_policy(run, ready, "none", "", origin)
+        build_checkpoint_policy(finished, ready, "none", "", origin)
         validate_checkpoint(origin, ready, range(NODES))
 
     with pytest.raises(ConfigError) as refused:
@@ -404,23 +419,24 @@ def test_a_rate_that_has_fallen_by_the_last_round_cannot_go_on_for_more(tmp_path
     place.simulate("run", rounds=5)
     with pytest.raises(ConfigError, match=r"found 9; required: 5, in which the learning rate falls"):
         place.simulate("run", resume="", rounds=9)
-    place.simulate("run", resume="", rounds=5)
+    with pytest.warns(Notice, match="all 5 rounds are trained already"):
+        place.simulate("run", resume="", rounds=5)
 
 
-def test_transport_names_and_rivals_may_change(tmp_path: Path) -> None:
+def test_transport_names_and_rivals_may_change(finished: Path, tmp_path: Path) -> None:
     place = Place(tmp_path)
-    whole = place.simulate("whole")
     place.simulate("run", rounds=5)
     free = {"transport": {"timeout_s": 7}, "baselines": [], "checkpoint": {"every": 3, "keep": 1}}
-    assert_same(whole, place.simulate("run", resume="", **free))
+    assert_same(finished, place.simulate("run", resume="", **free))
 
 
+@ignore(TARGETS)
 def test_other_samples_are_refused(tmp_path: Path) -> None:
     code = (
         "import torch\ndef load():\n    x, y = torch.full((40, 4), {}), torch.arange(40) % 2\n    return x, y, x, y\n"
     )
     (tmp_path / "changing_data.py").write_text(code.format("1.0"))
-    place = Place(tmp_path, data="changing_data:load", model="linear")
+    place = Place(tmp_path, data="changing_data:load", model="linear", batch_size=4)
     place.simulate("run", rounds=5)
     del sys.modules["changing_data"]
     (tmp_path / "changing_data.py").write_text(code.format("22.0"))
@@ -436,9 +452,12 @@ def test_what_no_checkpoint_can_hold_is_told_before_the_first_round(tmp_path: Pa
         "@dataclass(slots=True)\nclass S(State):\n    seen: set\n"
         "@dataclass(frozen=True, kw_only=True)\nclass Loose(Algorithm):\n"
         "    def init(self, x, peer):\n        return S(x, self.local.bind(x, peer.layout), {1})\n"
-        "    async def step(self, state, peer):\n        loss, _ = await peer.gradient(state.x)\n        return loss\n"
+        "    async def step(self, state, peer):\n        loss, gradient = await peer.gradient(state.x)\n"
+        "        state.local.step(gradient)\n        return loss\n"
     )
     place = Place(tmp_path, algorithm="loose_code:Loose")
-    with pytest.raises(ConfigError, match=r"state\.seen, of type set"):
+    told = r"Loose: a checkpoint cannot hold state\.seen"
+    with pytest.warns(UserWarning, match=told), pytest.raises(ConfigError, match=r"state\.seen, of type set"):
         place.simulate("refused")
-    place.simulate("never checkpointed", checkpoint={})
+    with pytest.warns(UserWarning, match=told), pytest.warns(UserWarning, match="the run writes no checkpoints"):
+        place.simulate("never checkpointed", checkpoint={})

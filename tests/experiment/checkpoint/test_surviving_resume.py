@@ -17,6 +17,7 @@ from decentral.runtime.drivers.driver import GradientFunction
 from decentral.runtime.transport.groups.graph_group import GraphGroup, SkippedOperationError
 from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointRequest
 from tests.experiment.checkpoint.test_resume import NODES, Place
+from tests.experiment.notices import STREAMING, ignore
 
 pytestmark = pytest.mark.timeout(90)
 
@@ -56,7 +57,8 @@ def test_the_others_finish_and_all_resume(algorithm: Any, tmp_path: Path, monkey
     assert [row.living_nodes for row in rows] == [everyone] * 2 + [everyone[1:]] * 3
     checkpoints = CheckpointStore(folder)
     assert [checkpoints.read_manifest(round).has_all_nodes for round in (5, 10, 14)] == [True, False, False]
-    place.on_ranks("run", resume="", rounds=24)
+    with pytest.warns(Notice, match="not of the same nodes"):
+        place.on_ranks("run", resume="", rounds=24)
     last = read_metrics(folder / "metrics.jsonl")[-1]
     assert (last.round, last.living_nodes) == (24, everyone)
     assert last.test_loss is not None
@@ -66,6 +68,7 @@ def test_the_others_finish_and_all_resume(algorithm: Any, tmp_path: Path, monkey
 @pytest.mark.parametrize("algorithm", ["streaming", "ad-psgd"])
 @pytest.mark.parametrize("numbers", [3, 4], ids=["while draining", "while gathering the progress"])
 @pytest.mark.long
+@ignore(STREAMING)
 def test_a_skipped_measurement_is_made_up_for(
     algorithm: str, numbers: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -20,6 +20,7 @@ from decentral.experiment.scoring.data_distribution import (
     label_distance,
 )
 from decentral.experiment.training.task import Task, build_task
+from tests.experiment.notices import SMALL_NODES, ignore
 
 REST: dict[str, Any] = {"nodes": 4, "rounds": 1, "algorithm": "dsgd", "topology": "ring"}
 DIGITS = REST | {"data": "digits", "model": "linear", "partition": {"name": "dirichlet", "alpha": 0.3}}
@@ -92,6 +93,7 @@ def test_gradients_at_the_start_grow_with_the_skew(tmp_path: Path) -> None:
 )
 @pytest.mark.parametrize("kind", ["svg", pytest.param("png", marks=pytest.mark.long)])
 @pytest.mark.long_except(every=3)
+@ignore(SMALL_NODES)
 def test_the_picture_is_whole_and_always_the_same(tmp_path: Path, sections: dict[str, Any], kind: str) -> None:
     held = held_by(tmp_path, sections)
     drawing = draw_data_distribution(held, kind)

@@ -29,6 +29,7 @@ def test_of_orthogonal_features_it_is_how_many_there_are_less_one(dimension: int
 
 
 @pytest.mark.parametrize("nodes", [1, 8])
+@pytest.mark.long_except("8")
 def test_of_a_sample_of_gaussian_features_it_is_near_that_of_all(nodes: int) -> None:
     """E|g|^2 / |grad f|^2 - 1 = d + 1 for standard normal features."""
     dimension = 12

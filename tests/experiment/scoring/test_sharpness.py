@@ -30,7 +30,7 @@ def compute_hessian(ready: PreparedRun, node: int) -> Tensor:
         parameters = {block.name: block.of(x) for block in task.layout}
         return task.data.loss(torch.func.functional_call(module, parameters, inputs), targets)
 
-    return torch.autograd.functional.hessian(loss, task.initial_vector())
+    return torch.autograd.functional.hessian(loss, task.initial_vector(), vectorize=True)
 
 
 def test_the_traces_are_those_of_the_exact_hessian(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

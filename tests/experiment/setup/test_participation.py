@@ -25,8 +25,7 @@ from tests.contract.oracle import Matrix
 from tests.contract.problems import LAYOUTS, Quadratics
 from tests.contract.ranks import WIRES, on_ranks
 from tests.experiment.checkpoint.test_resume import Place, metrics, models
-
-pytestmark = pytest.mark.filterwarnings("ignore::decentral.errors.Notice")
+from tests.experiment.notices import LAST_STEPS, LATER_CHECKPOINTS, ignore
 
 INTERMITTENT_GOSSIP = [name for name, kind in ALGORITHMS.items() if kind.allows_absence]
 SMALL = {"nodes": 6, "rounds": 12, "participation": 0.5, "diagnostics": [], "optimizer": {"lr": 0.05}}
@@ -117,6 +116,7 @@ def test_meter_and_loss_are_of_the_present_nodes(name: str, tmp_path: Path) -> N
 
 @each_method(*SERVER_METHODS, "fedavg", "local-descent")
 @pytest.mark.long_except(every=5)
+@ignore(LATER_CHECKPOINTS)
 def test_stopped_within_a_job_and_resumed_on_ranks_it_is_the_same(name: str, tmp_path: Path) -> None:
     place = Place(tmp_path, **SMALL | sections_of(name) | {"nodes": 3, "participation": 0.67, "evaluate_every": 6})
     place.simulate("parts", rounds=6)
@@ -216,6 +216,13 @@ REFUSALS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("message", REFUSALS)
+@ignore(LAST_STEPS)
 def test_what_cannot_work_is_refused(message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         prepare(**REFUSALS[message])
+
+
+def test_steps_that_do_not_reach_the_server_are_told(tmp_path: Path) -> None:
+    place = Place(tmp_path, algorithm="scaffold", optimizer={"lr": 0.1})
+    with pytest.warns(Notice, match="the local steps of the last 4 of 14 rounds do not reach the server"):
+        prepare_main_method(place.experiment())

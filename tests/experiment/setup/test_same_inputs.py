@@ -17,6 +17,7 @@ from decentral.experiment.setup.preparation import PreparedRun, prepare
 from decentral.experiment.training.objective import flat_parameters
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
+from tests.experiment.notices import BATCH_NORM, SAME_SAMPLES, TARGETS, ignore
 
 NODES = 3
 OWN = """\
@@ -113,6 +114,7 @@ def run_each(ready: list[PreparedRun], observe: Callable[[Evaluation], None]) ->
     ],
     ids=["weights", "schedule", "shapes", "samples", "shards"],
 )
+@ignore(SAME_SAMPLES, TARGETS)
 def test_what_is_drawn_without_a_seed_is_refused_by_all(tmp_path: Path, sections: dict[str, Any], fault: str) -> None:
     """The ranks used to wait for neighbors that they alone had, or to average with weights of their own."""
     with pytest.raises(ConfigError, match=rf"node \d {fault}.*seed all random numbers"):
@@ -120,6 +122,7 @@ def test_what_is_drawn_without_a_seed_is_refused_by_all(tmp_path: Path, sections
 
 
 @pytest.mark.parametrize("algorithm", ["dsgd", "allreduce"])
+@ignore(BATCH_NORM)
 def test_all_nodes_begin_with_the_model_of_node_0(tmp_path: Path, algorithm: str) -> None:
     ready = by_each(tmp_path, model="own_inputs:model", algorithm=algorithm)
     first = flat_parameters(ready[0].task.initial_model).clone()

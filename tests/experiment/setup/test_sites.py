@@ -26,8 +26,10 @@ from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.data.test_sites import draw_rows, draw_sites, write_rows, write_sites
 from tests.docs.test_commands import type_commands
+from tests.experiment.notices import BIASED, COLUMNS, LACKING_CLASS, TARGETS, ignore
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = ignore(COLUMNS, LACKING_CLASS, TARGETS)
+
 EXPERIMENT = """nodes: 3
 rounds: 6
 evaluate_every: 3
@@ -119,6 +121,7 @@ def test_a_column_splits_one_table(file: Path) -> None:
         ("algorithm=async-sgd", "stays where it is"),
     ],
 )
+@ignore(BIASED)
 def test_refusals(file: Path, setting: str, message: str) -> None:
     from decentral.experiment.setup.preparation import prepare_main_method
 

@@ -39,8 +39,7 @@ def describe_run(name: str, lr: float, **options: Any) -> dict[str, Any]:
     return build_settings(name, nodes=4, rounds=5, model=model, algorithm=algorithm, optimizer={"lr": lr})
 
 
-@pytest.mark.parametrize("name", DECAYING)
-@pytest.mark.parametrize(
+each_setting = pytest.mark.parametrize(
     ("lr", "options", "is_starved"),
     [
         (0.1, {"decay": 0.9}, True),
@@ -54,7 +53,20 @@ def describe_run(name: str, lr: float, **options: Any) -> dict[str, Any]:
     ],
     ids=str,
 )
+
+
+@pytest.mark.parametrize("name", DECAYING)
+@each_setting
 @pytest.mark.diagonal
+def test_the_notice_goes_by_rate_decay_and_kind_of_step(
+    name: str, lr: float, options: dict[str, Any], is_starved: bool
+) -> None:
+    assert len(list_notices(lambda: prepare_run(describe_run(name, lr, **options)))) == is_starved
+
+
+@pytest.mark.parametrize("name", DECAYING)
+@each_setting
+@pytest.mark.once_for_each("is_starved")
 def test_the_notice_tells_starved_runs_from_others(
     name: str, lr: float, options: dict[str, Any], is_starved: bool
 ) -> None:

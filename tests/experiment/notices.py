@@ -1,0 +1,40 @@
+"""Marks for warnings that are beside the point of a test, and that only some of its cases give.
+
+Each is asserted by a test of its own.
+"""
+
+import pytest
+
+
+def ignore(*beginnings: str) -> pytest.MarkDecorator:
+    return pytest.mark.filterwarnings(*(f"ignore:{beginning}" for beginning in beginnings))
+
+
+ALL_SAMPLES = "batch_size changes nothing for"
+BATCH_NORM = r"model \S+ has BatchNorm"
+BIASED = ".*the model will be biased to that of fast nodes"
+COLUMNS = r"\S+ .*(rows for training|the targets,|standardized|categories, an input for each|taken for pixels|not used)"
+LACKING_CLASS = r"\S+ node \d+ has no row of class"
+LAST_STEPS = r"the local steps of the last \d+ of \d+ rounds do not reach the server"
+LATE_SCHEDULE = "the learning rate's schedule has .*which counts rounds"
+LATER_CHECKPOINTS = r"going on from round \d+ removes the checkpoints"
+LONG_CURRICULUM = r"order. \S+ admits all samples after"
+NO_EPSILON = "no epsilon will be claimed"
+NOTHING_LEFT = r"all \d+ rounds are trained already"
+SAME_SAMPLES = r"the test samples of \S+ are training samples too"
+SCALED_RATE = r".*the learning rate is lr \* "
+SMALL_NODES = r"\d+ of \d+ nodes hold fewer samples than batch_size"
+STARVING_DECAY = r"`decay. \S+` shrinks the learning rate"
+STREAMING = "streaming steps SGD without momentum"
+TARGETS = r"targets of \S+ are read as (\d+ classes|numbers to predict)$"
+
+OF_SOME_METHODS = (
+    ALL_SAMPLES,
+    BIASED,
+    NO_EPSILON,
+    STARVING_DECAY,
+    STREAMING,
+    "an all-reduce links all nodes",
+    "the mixing matrix of ring has the eigenvalue",
+)
+"""What a test of all methods meets."""
