@@ -13,7 +13,7 @@ run: $(VENV)/compiled
 
 test: $(VENV)/installed
 	$(MAKE) --no-print-directory -j 2 lint collect
-	$(BIN)/pytest -n 2 --dist worksteal
+	$(BIN)/pytest -n 2 --dist worksteal --durations 10
 
 # Compiles what the tests import, on the core that the linters leave free. pytest reports any errors afterwards.
 collect: $(VENV)/installed
