@@ -12,7 +12,7 @@ from tests.experiment.notices import BIASED, ignore
 
 @pytest.mark.parametrize("on", ["simulate", "on_ranks"])
 def test_a_run_is_checkpointed_after_each_interval(on: str, tmp_path: Path) -> None:
-    place = Place(tmp_path)
+    place = Place(tmp_path, rounds=6, evaluate_every=6, diagnostics=[])
     often, never = (getattr(place, on)(f"{seconds}", checkpoint={"interval_s": seconds}) for seconds in (1e-9, None))
     assert len(CheckpointStore(often).list_rounds()) == 3  # that many are kept
     assert CheckpointStore(never).list_rounds() == []
@@ -32,6 +32,7 @@ def test_rounds_given_by_the_user_decide_alone(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["swift", "async-sgd"])
 @ignore(BIASED)
+@pytest.mark.long_except("async-sgd")
 def test_an_asynchronous_run_does_not_pause_for_them(name: str, tmp_path: Path) -> None:
     place = Place(tmp_path, **{**STEPS, **VARIATIONS[name]})
     assert CheckpointStore(place.simulate("run", checkpoint={"interval_s": 1e-9})).list_rounds() == []

@@ -55,6 +55,7 @@ def test_a_table_over_4_mb_keeps_its_whole_numbers(tmp_path):
 
 
 @pytest.mark.parametrize("missing", ["drop", "fill"])
+@pytest.mark.long_except("fill")
 def test_all_formats_give_the_same_samples(tmp_path, missing):
     table = TABLE.assign(row=RNG.permutation(ROWS), x=TABLE.x.where(TABLE.age != 30), town=TABLE.town.shift(1))
     first, *others = (load_table(tmp_path, table, name, missing=missing)[0] for name in ("t.csv", "t.tsv", "t.parquet"))

@@ -156,6 +156,7 @@ def mean_error(outputs, targets):
 
 @pytest.mark.parametrize("unit", [1e-5, 1, 1e6])
 @ignore(COLUMNS, SAME_SAMPLES, TARGETS)
+@pytest.mark.long_except("1000000.0")
 def test_prices_are_learned_and_reported_in_their_units(tmp_path, unit):
     """Targets in the hundreds diverged with the default learning rate, since they were not scaled."""
     table = TABLE[["age"]].assign(price=unit * (3.3 * TABLE.age + 100 + RNG.normal(size=120)))

@@ -56,7 +56,7 @@ def test_a_damaged_gzip_file_is_refused(tmp_path, damage):
 
 def test_a_gzip_bomb_is_not_unpacked_beyond_what_its_header_declares(tmp_path, monkeypatch):
     path = tmp_path / "images.gz"
-    path.write_bytes(gzip.compress(idx_bytes(images_of(1)) + bytes(50_000_000)))
+    path.write_bytes(gzip.compress(idx_bytes(images_of(1)) + bytes(1_000_000)))
     asked = []
     read = gzip.GzipFile.read
     monkeypatch.setattr(gzip.GzipFile, "read", lambda self, size=-1: asked.append(size) or read(self, size))

@@ -144,7 +144,7 @@ def test_shards_give_each_node_about_as_many_classes_as_shards():
             config.Dirichlet(name="dirichlet", alpha=1e-4, min_samples=5),
             100,
             10,
-            r"alpha=0.0001\) left one of 10 nodes with fewer than 5 samples in each of 1000 draws; raise alpha",
+            r"alpha=0.0001\) left one of 10 nodes with fewer than 5 samples in each of 20 draws; raise alpha",
         ),
         (config.Shards(name="shards", per_node=30), 100, 4, r"4 nodes with 30 shards .* 120 samples, found 100"),
         (
@@ -158,7 +158,7 @@ def test_shards_give_each_node_about_as_many_classes_as_shards():
             config.Quantity(name="quantity", alpha=1e-3, min_samples=9),
             100,
             10,
-            r"quantity\(alpha=0.001\) left one of 10 nodes with fewer than 9 samples in each of 1000 draws",
+            r"quantity\(alpha=0.001\) left one of 10 nodes with fewer than 9 samples in each of 20 draws",
         ),
         (
             config.PowerLaw(name="power-law", exponent=3),
@@ -169,7 +169,8 @@ def test_shards_give_each_node_about_as_many_classes_as_shards():
         (SECTIONS["natural"], 100, 4, "the origins of samples, which this data does not have; use pydoc-topics"),
     ],
 )
-def test_what_cannot_be_met_is_refused(section, samples, nodes, message):
+def test_what_cannot_be_met_is_refused(section, samples, nodes, message, monkeypatch):
+    monkeypatch.setattr("decentral.data.partition.MAX_DRAWS", 20)
     with pytest.raises(ConfigError, match=message):
         split_samples(section, labels_of(samples), nodes, 0)
 

@@ -47,6 +47,7 @@ def read(tmp_path, content, encoding="utf-8"):
     ],
 )
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.diagonal
 def test_a_table_is_read_whatever_saved_it(tmp_path, content, encoding):
     assert read(tmp_path, content, encoding) == EXPECTED
 

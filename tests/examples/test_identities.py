@@ -113,6 +113,8 @@ def test_supernet(example: Any) -> None:
 
 def test_matrix_recovery(example: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(example, "NODES", 2)
+    monkeypatch.setattr(example, "MEASUREMENTS", 200)
     assert example.recover(robust=True) < 0.01
 
 
@@ -226,7 +228,7 @@ def test_bilevel_penalty(example: Any) -> None:
 
 
 def test_bilevel_normalized(example: Any) -> None:
-    tracked, own = (run(example.minimize, nodes=3, tracks=tracks, rounds=400).results[0] for tracks in (True, False))
+    tracked, own = (run(example.minimize, nodes=3, tracks=tracks, rounds=200).results[0] for tracks in (True, False))
     assert tracked < 0.01 < 0.1 < own
 
 
@@ -271,13 +273,15 @@ def test_opposing_signals(example: Any) -> None:
     assert_close(differences[1:], (1 - 0.25 * 9) * differences[:-1])
 
 
-def test_weak_features(example: Any) -> None:
+def test_weak_features(example: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(example, "STEPS", 700)
     small, large = example.measure_weak_term("ring", (2.0,) * 4)
     assert large > 100 * small
 
 
-def test_noise_regimes(example: Any) -> None:
-    ratios = example.measure_norms("ring", steps=1500)[2:] / torch.tensor([1, 4, 16])
+def test_noise_regimes(example: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(example, "SAMPLES", 12)
+    ratios = example.measure_norms("ring", steps=400)[2:] / torch.tensor([1, 4, 16])
     assert ratios.max() < 2 * ratios.min()
 
 

@@ -37,6 +37,7 @@ def ran(ready: PreparedRun, folder: Path | None = None) -> tuple[list[torch.Tens
 
 
 @pytest.mark.parametrize("algorithm", EVERYONE)
+@pytest.mark.long_except("ad-psgd")
 def test_a_run_lasts_for_its_time_and_is_looked_at_when_it_is_due(algorithm: str, tmp_path: Path) -> None:
     ready, _ = prepared(tmp_path, DIGITS, SWIFT, {"algorithm": algorithm})
     _, seen = ran(ready)
@@ -200,24 +201,24 @@ def test_bytes_are_foretold_for_nodes_that_are_equally_fast(algorithm: str, tmp_
 
 
 @pytest.mark.parametrize(
-    "topology",
+    ("topology", "rounds"),
     [
-        "star",
-        {"name": "ring", "schedule": "matchings"},
-        pytest.param("ring", marks=pytest.mark.long),
-        pytest.param({"name": "tree", "branching": 3}, marks=pytest.mark.long),
+        ("star", 100),
+        ({"name": "ring", "schedule": "matchings"}, 400),
+        ("ring", 400),
+        ({"name": "tree", "branching": 3}, 400),
     ],
 )
-@pytest.mark.long_except("star")
-def test_bytes_of_pairs_are_foretold_in_the_mean(topology: Any, tmp_path: Path) -> None:
+@pytest.mark.long_except("star-100")
+def test_bytes_of_pairs_are_foretold_in_the_mean(topology: Any, rounds: int, tmp_path: Path) -> None:
     """Nodes are nearly equally fast, which spreads their steps over time. A node of degree k is asked by each of its
     neighbors as often as that chooses it: the hub of a star by all in each step, and it answers all."""
     times = {"gradient_s": [0.125 * 1.001**node for node in range(6)], "latency_s": 0.0}
-    spread = {"clock": times, "nodes": 6, "rounds": 400, "evaluate_every": 400, "diagnostics": []}
+    spread = {"clock": times, "nodes": 6, "rounds": rounds, "evaluate_every": rounds, "diagnostics": []}
     spread |= {"duration_s": None, "evaluate_every_s": None, "model": "linear", "optimizer": {"lr": 0.01}}
     ready, _ = prepared(tmp_path, DIGITS, SWIFT, spread, {"algorithm": "ad-psgd", "topology": topology})
     _, seen = ran(ready)
-    foretold = [400 * bytes_per_round(ready, node) for node in range(6)]
+    foretold = [rounds * bytes_per_round(ready, node) for node in range(6)]
     assert sum(seen[-1].bytes_sent) == pytest.approx(sum(foretold), rel=0.02)
     assert seen[-1].bytes_sent == pytest.approx(foretold, rel=0.08)
 

@@ -34,6 +34,7 @@ METHODS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("name", METHODS)
+@pytest.mark.long_except("async-sgd", "fedasync")
 def test_it_learns_and_its_steps_and_delays_are_recorded(name: str, tmp_path: Path) -> None:
     ready, _ = prepared(tmp_path, DIGITS, HUB, {"algorithm": {"name": name, **METHODS[name]}})
     seen: list[Evaluation] = []
@@ -81,7 +82,7 @@ def test_bytes_are_foretold_for_nodes_that_are_equally_fast(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("name", METHODS)
-@pytest.mark.long_except("async-sgd", "fedasync", "fedbuff", "fedfix")
+@pytest.mark.long_except("fedbuff", "fedfix")
 def test_bytes_of_every_method_are_foretold(name: str, tmp_path: Path) -> None:
     """All but equally fast, behind links that take some time. Jobs of 5 gradients: of 40, one more is handed out."""
     clock = {"gradient_s": [1.0, 0.1, 0.099, 0.101, 0.1], "latency_s": 0.001}

@@ -79,7 +79,7 @@ def train(ready: PreparedRun) -> list[Tensor]:
 )
 def test_resumed_runs_and_ranks_agree_and_leave_out_the_liar(algorithm: dict[str, Any], tmp_path: Path) -> None:
     """The liar is node 0, whose process must record the evaluations all the same."""
-    place = Place(tmp_path, algorithm={**algorithm, "check_agreement": False}, optimizer={"lr": 0.1})
+    place = Place(tmp_path, algorithm={**algorithm, "check_agreement": False}, optimizer={"lr": 0.1}, evaluate_every=7)
     whole = place.simulate("whole")
     place.simulate("stopped", rounds=10)
     assert_same(whole, place.simulate("stopped", resume=""))

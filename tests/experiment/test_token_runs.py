@@ -70,6 +70,7 @@ FORETOLD += [{"name": "sa-srrw", "visits": 4, "tokens": 2, "route": "seeded"}]
 
 @pytest.mark.parametrize("algorithm", FORETOLD)
 @ignore(STARVING_DECAY)
+@pytest.mark.long_except("algorithm3", "algorithm4", "algorithm5")
 def test_bytes_are_known_before_the_run(algorithm: dict[str, Any], tmp_path: Path) -> None:
     ready, _ = prepared(tmp_path, DIGITS, WALK, {"algorithm": algorithm})
     _, seen = ran(ready)

@@ -57,6 +57,7 @@ def build_tied() -> nn.Module:
 
 @pytest.mark.parametrize("changes", [{}, {"sparsity": "dpf", "weight_matching": "evaluation"}], ids=str)
 @ignore(BATCH_NORM)
+@pytest.mark.long_except("{'sparsity': 'dpf', 'weight_matching': 'evaluation'}")
 def test_a_checkpoint_exports_the_names_of_the_state_dict(changes: dict[str, str], tmp_path: Path) -> None:
     run = Place(tmp_path, model=f"{__name__}:build_tied", rounds=5, **changes).simulate("run")
     for which in ("average", "node=1"):

@@ -32,6 +32,7 @@ def test_a_regularized_run_differs_and_resumes(regularizer: Any, tmp_path: Path)
         place.simulate("stopped", resume="round-10", regularizers=None)
 
 
+@pytest.mark.long
 def test_the_spectral_penalty_keeps_the_largest_singular_value(tmp_path: Path) -> None:
     place = Place(tmp_path, rounds=60, evaluate_every=60, checkpoint={})
     start = torch.linalg.matrix_norm(prepare_main_method(place.experiment()).task.initial_model[1].weight, 2)

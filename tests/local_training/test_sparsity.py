@@ -76,7 +76,8 @@ def test_python_returns_deployed_models(tmp_path: Path) -> None:
         assert_deployed(result.model(which).state_dict(), "dpf")
 
 
-@for_each(topology=["ring", "star"])
+@pytest.mark.parametrize("topology", ["ring", "star"])
+@pytest.mark.long_except("star")
 def test_masked_gossip_follows_its_equations_and_keeps_the_mean(topology: str, tmp_path: Path) -> None:
     def mask_of(x: Any) -> Any:
         mask = np.ones_like(x)

@@ -84,7 +84,9 @@ class LosingFirst(LockstepDriver):
         return Simulator.mean(self, vectors, weights)
 
 
-@for_each(driver=(LockstepDriver, LosingFirst), has_shares=(False, True))
+@pytest.mark.parametrize("driver", [LockstepDriver, LosingFirst])
+@pytest.mark.parametrize("has_shares", [False, True])
+@pytest.mark.diagonal
 def test_permuted_copies_are_evaluated_as_the_original(tmp_path: Path, driver: Any, has_shares: bool) -> None:
     rows: list[Evaluation] = []
     for name in ("evaluation", "none"):

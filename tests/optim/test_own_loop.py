@@ -19,13 +19,9 @@ from tests.optim.test_torch_behavior import build, differentiate, draw, flat
 from tests.wrapping.conftest import _one_thread  # noqa: F401
 from tests.wrapping.test_against_simulator import prepared
 
-FEW = ("multilayer-lookahead", "adagrad-norm")
-each_case = pytest.mark.parametrize(
-    "case", [pytest.param(case, marks=[pytest.mark.long] * (case not in FEW)) for case in CASES]
-)
 
-
-@each_case
+@pytest.mark.parametrize("case", CASES)
+@pytest.mark.long_except("multilayer-lookahead")
 def test_a_loop_that_is_saved_and_loaded_is_the_simulator(case: str, tmp_path: Path) -> None:
     ready = prepared(tmp_path, "gradient-tracking", optimizer=CASES[case], partition="iid")
 

@@ -64,17 +64,23 @@ def test_a_closure_gives_the_same_steps_and_a_hook_sees_each_once(case: str) -> 
     assert len(calls) == 7
 
 
-@each_case
-def test_a_copy_and_a_saved_state_go_on_with_the_same_bits(case: str) -> None:
-    for dtype in [torch.float32] if case == "m-fac" else [torch.float32, torch.bfloat16]:
-        train(model := draw().to(dtype), optimizer := build(case, model.parameters()))
-        copied, other, file = deepcopy((model, optimizer)), draw(1).to(dtype), BytesIO()
-        train(other, loaded := build(case, other.parameters(), lr=0.001), 2)
-        torch.save(optimizer.state_dict(), file)
-        loaded.load_state_dict(torch.load(BytesIO(file.getvalue())))
-        other.load_state_dict(model.state_dict())
-        assert torch.equal(train(model, optimizer), train(*copied))
-        assert torch.equal(flat(model), train(other, loaded))
+@pytest.mark.parametrize(
+    ("case", "dtype"),
+    [
+        *((case, torch.bfloat16) for case in CASES if case != "m-fac"),
+        *(pytest.param(case, torch.float32, marks=[pytest.mark.long] * (case != "m-fac")) for case in CASES),
+    ],
+    ids=str,
+)
+def test_a_copy_and_a_saved_state_go_on_with_the_same_bits(case: str, dtype: torch.dtype) -> None:
+    train(model := draw().to(dtype), optimizer := build(case, model.parameters()))
+    copied, other, file = deepcopy((model, optimizer)), draw(1).to(dtype), BytesIO()
+    train(other, loaded := build(case, other.parameters(), lr=0.001), 2)
+    torch.save(optimizer.state_dict(), file)
+    loaded.load_state_dict(torch.load(BytesIO(file.getvalue())))
+    other.load_state_dict(model.state_dict())
+    assert torch.equal(train(model, optimizer), train(*copied))
+    assert torch.equal(flat(model), train(other, loaded))
 
 
 @each_case

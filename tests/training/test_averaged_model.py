@@ -77,7 +77,7 @@ def scored(ready: PreparedRun, model: StateDict) -> tuple[float, float]:
 
 @pytest.mark.filterwarnings("ignore:model running_statistics")
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.long_except(every=2)
+@pytest.mark.long_except("gossip", "tokens", "a server")
 @ignore(BIASED)
 def test_every_exported_model_scores_what_was_recorded(case: str, tmp_path: Path) -> None:
     """The average was evaluated with node 0's running statistics alone, and exported with the mean of all."""

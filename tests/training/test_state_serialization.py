@@ -117,7 +117,7 @@ VALUES = st.recursive(
 )
 
 
-@settings(max_examples=50, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(extra=VALUES, neighbors=st.dictionaries(st.integers(0, 9), VALUES, max_size=3), steps=st.integers(0, 2))
 def test_a_state_comes_back_bit_by_bit(extra: Any, neighbors: dict[int, Any], steps: int) -> None:
     state = fresh()

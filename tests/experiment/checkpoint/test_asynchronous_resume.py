@@ -87,7 +87,7 @@ def test_everyone_is_stopped_and_resumed() -> None:
 
 
 @pytest.mark.parametrize("variation", VARIATIONS.values(), ids=VARIATIONS)
-@pytest.mark.long_except("ad-psgd", "async-sgd", "fedbuff")
+@pytest.mark.long_except("ad-psgd", "fedbuff")
 @ignore(BATCH_NORM, BIASED, LATER_CHECKPOINTS, NOTHING_LEFT)
 def test_it_goes_on_with_the_same_bits(variation: dict[str, Any], tmp_path: Path) -> None:
     """From its first checkpoint, and its last, where nothing is left to do: models, metrics and all events."""
@@ -153,7 +153,7 @@ def test_a_job_of_more_steps_than_lie_between_cuts_comes_to_its_end(tmp_path: Pa
 @ignore(BIASED)
 def test_it_moves_between_ranks_and_the_simulator(algorithm: str, tmp_path: Path) -> None:
     """No bits are promised where time is real: each goes on from where the other was."""
-    place = Place(tmp_path, **STEPS, topology="star", algorithm=algorithm)
+    place = Place(tmp_path, **STEPS, topology="star", algorithm=algorithm, diagnostics=[])
     place.on_ranks("run", rounds=5)
     place.simulate("run", resume="", rounds=10)
     run = place.on_ranks("run", resume="")

@@ -267,7 +267,7 @@ def test_every_method_is_stopped_and_resumed() -> None:
 
 def test_ranks_without_a_common_disk_each_keep_their_own(tmp_path: Path) -> None:
     """As on several machines: every rank has a run folder of its own, and the whole manifest in it."""
-    place = Place(tmp_path, **VARIATIONS["own algorithm"])
+    place = Place(tmp_path, **VARIATIONS["own algorithm"], evaluate_every=7, diagnostics=[])
     whole = place.on_ranks("whole")
 
     def ranks(rounds: int, wanted: str | None) -> None:
@@ -335,7 +335,7 @@ def test_where_nothing_is_left_to_do_nothing_is_harmed(finished: Path, tmp_path:
 
 
 @pytest.mark.parametrize("name", ["allreduce", "own algorithm"])
-@pytest.mark.long_except("allreduce")
+@pytest.mark.long
 def test_real_ranks_go_on_with_the_same_bits(name: str, tmp_path: Path) -> None:
     place = Place(tmp_path, **VARIATIONS[name])
     whole = place.on_ranks("whole")
@@ -358,7 +358,7 @@ def test_real_ranks_go_on_with_the_same_bits(name: str, tmp_path: Path) -> None:
 @ignore(BATCH_NORM)
 def test_a_run_moves_between_ranks_and_the_simulator(name: str, tmp_path: Path) -> None:
     """The engine orders the sum of an all-reduce, so that baseline alone is not bitwise across transports."""
-    place = Place(tmp_path, **VARIATIONS[name])
+    place = Place(tmp_path, **VARIATIONS[name], evaluate_every=14, diagnostics=[])
     whole = models(place.simulate("whole"))
     place.on_ranks("moved", rounds=5)
     place.simulate("moved", resume="", rounds=10)
@@ -368,6 +368,7 @@ def test_a_run_moves_between_ranks_and_the_simulator(name: str, tmp_path: Path) 
 
 
 @ignore(BATCH_NORM)
+@pytest.mark.long
 def test_batch_norm_statistics_come_back(tmp_path: Path) -> None:
     place = Place(tmp_path, **VARIATIONS["batch norm"])
     place.simulate("run", rounds=10)

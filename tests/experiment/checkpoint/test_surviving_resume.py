@@ -104,6 +104,7 @@ def test_a_signal_ends_a_segment_at_all_nodes(tmp_path: Path, monkeypatch: pytes
 
 
 @pytest.mark.parametrize(("algorithm", "nodes"), [("exact-diffusion", 5), ("ad-psgd", 5), ("swift", 2)])
+@pytest.mark.long_except("exact-diffusion-5", "swift-2")
 def test_a_run_resumes_with_more_or_fewer_nodes(algorithm: str, nodes: int, tmp_path: Path) -> None:
     place = Place(tmp_path, algorithm=algorithm, optimizer={"lr": 0.1}, clock={}, topology="complete")
     before = read_metrics(place.simulate("run") / "metrics.jsonl")[-1]

@@ -92,7 +92,7 @@ def test_gradients_at_the_start_grow_with_the_skew(tmp_path: Path) -> None:
     ids=["bubbles", "map", "no classes", "characters", "one node"],
 )
 @pytest.mark.parametrize("kind", ["svg", pytest.param("png", marks=pytest.mark.long)])
-@pytest.mark.long_except(every=3)
+@pytest.mark.long_except("svg-bubbles")
 @ignore(SMALL_NODES)
 def test_the_picture_is_whole_and_always_the_same(tmp_path: Path, sections: dict[str, Any], kind: str) -> None:
     held = held_by(tmp_path, sections)

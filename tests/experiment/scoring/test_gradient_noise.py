@@ -29,7 +29,7 @@ def test_of_orthogonal_features_it_is_how_many_there_are_less_one(dimension: int
 
 
 @pytest.mark.parametrize("nodes", [1, 8])
-@pytest.mark.long_except("8")
+@pytest.mark.long
 def test_of_a_sample_of_gaussian_features_it_is_near_that_of_all(nodes: int) -> None:
     """E|g|^2 / |grad f|^2 - 1 = d + 1 for standard normal features."""
     dimension = 12
@@ -49,5 +49,6 @@ def test_more_noise_than_such_a_probe_can_tell_is_said_to_be_so() -> None:
     task = least_squares(inputs, nodes=4)
     task.data.train_targets.copy_(torch.tensor([1.0, -1.0]).repeat(2000)[:, None])
     found = estimate_gradient_noise(task)
+    assert found.samples == MAX_SAMPLES
     assert found.ratio is None or found.ratio > MAX_SAMPLES / 4
     assert estimate_gradient_noise(least_squares(inputs, nodes=4)).ratio == pytest.approx(0.0)

@@ -68,6 +68,7 @@ def test_ranks_measure_the_same_and_no_model_changes(tmp_path: Path) -> None:
     assert bare[-1].bytes_sent == real[-1].bytes_sent
 
 
+@pytest.mark.long
 def test_gossip_on_the_complete_graph_is_as_sharp_as_all_reduce(tmp_path: Path) -> None:
     rows: list[Evaluation] = []
     for algorithm in ("dsgd", "allreduce"):

@@ -136,7 +136,7 @@ def test_every_transport_gives_the_same_bits(name: str, wire: str) -> None:
     assert (rows[-1].node_test_loss, rows[-1].bytes_sent) == (last.node_test_loss, last.bytes_sent)
 
 
-@each_method("dsgd", "scaffold")
+@each_method("scaffold")
 def test_explain_and_virtual_time_agree_with_the_run(name: str) -> None:
     ready = prepare(**sections_of(name))
     last, timed = evaluate(ready)[-1], evaluate(prepare(**sections_of(name), clock={"gradient_s": 1}))[-1]

@@ -123,6 +123,7 @@ def test_what_is_drawn_without_a_seed_is_refused_by_all(tmp_path: Path, sections
 
 @pytest.mark.parametrize("algorithm", ["dsgd", "allreduce"])
 @ignore(BATCH_NORM)
+@pytest.mark.long_except("allreduce")
 def test_all_nodes_begin_with_the_model_of_node_0(tmp_path: Path, algorithm: str) -> None:
     ready = by_each(tmp_path, model="own_inputs:model", algorithm=algorithm)
     first = flat_parameters(ready[0].task.initial_model).clone()

@@ -174,6 +174,7 @@ def write_weights(folder: Path, label: str) -> None:
 
 
 @pytest.mark.parametrize("label", ["classes", "numbers"])
+@pytest.mark.long_except("numbers")
 def test_a_site_with_another_unit_is_named_and_trains_alone_on_its_own_scale(
     file: Path, label: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -66,7 +66,7 @@ def test_the_notice_goes_by_rate_decay_and_kind_of_step(
 
 @pytest.mark.parametrize("name", DECAYING)
 @each_setting
-@pytest.mark.once_for_each("is_starved")
+@pytest.mark.long
 def test_the_notice_tells_starved_runs_from_others(
     name: str, lr: float, options: dict[str, Any], is_starved: bool
 ) -> None:
@@ -84,6 +84,7 @@ def test_a_small_rate_is_not_blamed_on_a_mild_decay() -> None:
 
 
 @pytest.mark.parametrize("command", ["check", "simulate", "speedup --simulated"])
+@pytest.mark.long_except("check", "simulate")
 def test_commands_print_the_notice_once(decentral: Command, tmp_path: Path, command: str) -> None:
     (tmp_path / "walk.yaml").write_text(str(describe_run("sa-srrw", 0.1) | {"baselines": []}))
     done = decentral(*command.split(), "walk.yaml")
