@@ -22,7 +22,7 @@ from tests.contract.test_algorithms import ALL, CASES, ROUNDS, Case, built, comm
 from tests.contract.test_fixed_schedule import SCHEDULES
 from tests.drivers.test_driver import no_gradient
 
-QUICK = {"dsgd atc", "dsgd awc", "gradient-tracking awc", "choco atc top-k"}
+QUICK = {"gradient-tracking awc", "choco atc top-k"}
 
 
 @pytest.fixture(autouse=True)

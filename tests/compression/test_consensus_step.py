@@ -52,6 +52,7 @@ def by_hand(W: np.ndarray[Any, Any], k: int, gamma: float, steps: int) -> list[f
     return [E / left[0] for E in left[1:]]
 
 
+@pytest.mark.long
 def test_it_is_a_search_of_the_whole_grid() -> None:
     """Giving up early and searching downwards are for speed alone; and E is what the equations say."""
     W = ring(9).schedule.matrix(0).to_dense()

@@ -54,7 +54,7 @@ def test_gossip_converges_where_it_should_and_nowhere_else(section: dict[str, An
 
 @pytest.mark.parametrize("gamma", [0.04, 0.5])
 @pytest.mark.parametrize("section", [TOP, RANDOM, {"name": "sign"}, {"name": "qsgd", "bits": 2, "unbiased": False}])
-@pytest.mark.diagonal
+@pytest.mark.long_except("section1-0.5")
 def test_the_mean_stays_and_sums_are_of_the_copies(section: dict[str, Any], gamma: float) -> None:
     """However compressed, and though it diverges: |mean| drifts by rounding of what is mixed, and of nothing else."""
     x, h, s = choco(section, gamma, 60)

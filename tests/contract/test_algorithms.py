@@ -730,6 +730,7 @@ def test_no_answer_is_kept_beyond_its_step(name: str, case: Case, local: TorchOp
 
 
 @every_case
+@pytest.mark.once_for_each("name")
 def test_the_flat_vector_stays_the_same_tensor(name: str, case: Case) -> None:
     """The loop, the model's parameters and the optimizer hold views of x: a step that puts another in its place would
     go on training what nobody looks at."""
@@ -827,7 +828,7 @@ def test_bytes_are_known_before_the_run(
 
 
 @with_optimizers(where=lambda case: case.alone, layout=LAYOUTS)
-@pytest.mark.once_for_each("name", "case")
+@pytest.mark.once_for_each("name")
 def test_one_node_alone_is_plain_torch(name: str, case: Case, local: TorchOptimizerFactory, layout: Layout) -> None:
     problem = Quadratics.draw(1, noisy_rounds=ROUNDS)
     run = simulate(built_alone(name, case, local), alone(1), problem.answers(), problem.starts(), ROUNDS, layout=layout)

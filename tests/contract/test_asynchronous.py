@@ -343,7 +343,7 @@ def test_the_same_seed_gives_the_same_events_and_a_log_gives_the_same_run(name: 
 
 @pytest.mark.parametrize("tau", [0, 1, 8])
 @pytest.mark.parametrize("share", [0.97, 1.03])
-@pytest.mark.long_except("0.97-0", "1.03-1")
+@pytest.mark.long
 def test_late_gradients_converge_just_below_the_limit_and_diverge_just_above(tau: int, share: float) -> None:
     """eta L < 2 sin(pi / (2 (2 tau + 1))): .1845 for tau = 8, and 2 without delay."""
     smoothness = 3.0

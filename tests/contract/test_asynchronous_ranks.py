@@ -85,9 +85,9 @@ def gossiped(which: str, starts: Matrix, rounds: int, wire: str) -> list[tuple[T
     return on_ranks(NODES, work, wire=wire)
 
 
-@pytest.mark.once_for_each("which")
 @pytest.mark.parametrize("wire", ["gloo", "shared-memory"])
 @pytest.mark.parametrize("which", CASES)
+@pytest.mark.long_except("ad-psgd max_delay-shared-memory", "async-gradient-push-gloo", "swift-shared-memory")
 def test_a_run_on_links_ends_and_loses_nothing(which: str, wire: str) -> None:
     warm_up(torch.float64)
     starts = np.random.default_rng(5).standard_normal((NODES, DIMENSION))

@@ -90,6 +90,7 @@ def test_the_mean_stays_whatever_is_compressed(on: str, compression: dict[str, A
     assert_mean_stays(gossip(topology, 6, gamma, compression))
 
 
+@pytest.mark.long
 def test_the_mean_stays_however_it_diverges() -> None:
     """top-1 of 13 with gamma = 1."""
     run = gossip(graph("ring-8"), 100, 1.0, {"name": "top-k", "k": 1})
@@ -130,7 +131,7 @@ def copies(run: Run, node: int) -> Any:
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("order", ["adapt-then-combine", "adapt-while-communicate"])
 @pytest.mark.parametrize("on", CHANGING)
-@pytest.mark.diagonal
+@pytest.mark.long_except("random-matchings-5-adapt-while-communicate-shared-memory")
 def test_both_ends_of_an_edge_have_the_same_copies(on: str, order: Any, wire: str) -> None:
     topology = changing(on)
     problem = Quadratics.draw(topology.nodes, noisy_rounds=8)

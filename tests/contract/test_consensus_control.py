@@ -260,9 +260,9 @@ def controlled_run(world: World, algorithm: Algorithm, topology: Topology, dtype
         driver.close()
 
 
-@pytest.mark.once_for_each("of")
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("of", ["dsgd awc", "qg-dsgdm", "gradient-tracking"])
+@pytest.mark.long_except("qg-dsgdm-shared-memory")
 def test_real_ranks_give_the_same_bits(of: str, wire: str) -> None:
     topology, dtype = graph("path-4"), torch.float32
     algorithm = controlled(CONTROLLABLE[of], topology, 0.1, relative=True)

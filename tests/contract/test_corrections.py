@@ -257,6 +257,7 @@ def test_where_momentum_rests(
     np.testing.assert_allclose(found, expected, rtol=1e-8, atol=1e-8)
 
 
+@pytest.mark.long
 def test_where_global_update_tracking_rests() -> None:
     """At combine-then-adapt D-SGD's fixed point with (1 - mu) lr; its mixed models at that of adapt-then-combine."""
     problem, topology = Quadratics.draw(4), graph("path-4")

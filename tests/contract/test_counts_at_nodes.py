@@ -86,6 +86,7 @@ def test_the_meter_shows_two_small_letters_for_each_neighbor_asked_in_place_of_a
 
 
 @pytest.mark.parametrize(("name", "settings"), [WALKS["srrw"], WALKS["forgetting"]])
+@pytest.mark.long_except("sa-srrw-settings1")
 def test_the_clock_and_real_ranks_agree(name: str, settings: dict[str, Any]) -> None:
     _, algorithm = pair(name, "path-4", 4, settings)
     expected, problem = lockstep(algorithm, "path-4", 4), Quadratics.draw(4, noisy_rounds=9)

@@ -365,9 +365,9 @@ def dying(step: Step, driver: RankDriver, at: int) -> Step:
     return cast(Step, watch())
 
 
-@pytest.mark.once_for_each("at")
 @pytest.mark.parametrize("at", [4, 17])
 @pytest.mark.parametrize("wire", ["gloo", "shared-memory"])
+@pytest.mark.long_except("gloo-4")
 def test_real_links_that_break_are_survived(wire: str, at: int) -> None:
     topology, rounds, made = GRAPHS["complete"], 4, Counter[int]()
     algorithm = method(topology)

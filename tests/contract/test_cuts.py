@@ -48,6 +48,7 @@ def in_segments(
 
 
 @pytest.mark.parametrize("which", SIBLINGS)
+@pytest.mark.long_except("swift on unequal degrees", "ad-psgd", "async-gradient-push on unequal sums")
 def test_where_all_are_equally_fast_cuts_change_nothing(which: str) -> None:
     name, options, _, _, made = SIBLINGS[which]
     topology, rounds = made(), 6

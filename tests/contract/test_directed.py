@@ -56,7 +56,9 @@ def label(value: object) -> str:
 @pytest.mark.parametrize(
     ("on", "algorithm"), [*DESCENDING[::2], *COMPRESSED, *DE_BIASED, *PUSHING, *ADDRESSED[::3]], ids=label
 )
-@pytest.mark.long_except(every=11)
+@pytest.mark.long_except(
+    "one-peer-4-adapt-while-communicate bf16-gloo", "one-way-4-SGP 2 late-shared-memory", "cycle-4-Addressed-colored"
+)
 def test_real_ranks_give_the_bits_of_lockstep(on: str, algorithm: Algorithm, wire: str) -> None:
     topology = directed(on)
     simulated = in_lockstep(algorithm, topology)
@@ -68,7 +70,9 @@ def test_real_ranks_give_the_bits_of_lockstep(on: str, algorithm: Algorithm, wir
 
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("on", DOUBLY)
-@pytest.mark.diagonal
+@pytest.mark.long_except(
+    "cycle-4-adapt-then-combine", "drawn-4-combine-then-adapt", "one-peer-4-adapt-while-communicate"
+)
 def test_dsgd_computes_its_equations_with_the_matrix_of_each_turn(on: str, order: str) -> None:
     topology, lr = directed(on), 0.02
     problem = Quadratics.draw(topology.nodes, noisy_rounds=ROUNDS)
@@ -95,7 +99,7 @@ def test_the_matrices_are_directed() -> None:
 
 
 @pytest.mark.parametrize(("on", "algorithm"), PUSHING, ids=label)
-@pytest.mark.long_except(every=3)
+@pytest.mark.long_except("lopsided-5-Push overlapped")
 def test_pushed_sums_keep_their_mass_and_their_ratios_tend_to_the_mean(on: str, algorithm: Push) -> None:
     topology = directed(on)
     X = starts(topology, torch.float64)
@@ -128,7 +132,9 @@ def test_each_neighbor_hears_what_was_meant_for_it(on: str) -> None:
 
 
 @pytest.mark.parametrize(("on", "algorithm"), [*DESCENDING[:6], *DE_BIASED[::2], *PUSHING, *ADDRESSED], ids=label)
-@pytest.mark.long_except(every=3)
+@pytest.mark.long_except(
+    "cycle-4-adapt-then-combine none", "lopsided-4-SGP 0 late", "one-way-4-Push", "one-peer-6-Addressed overlapped"
+)
 def test_bytes_are_known_before_the_run(on: str, algorithm: Algorithm) -> None:
     topology = directed(on)
     run = in_lockstep(algorithm, topology, torch.float64)

@@ -116,6 +116,7 @@ def test_bytes_are_those_of_predictions_whatever_the_models(tmp_path: Path) -> N
     ("algorithm", "sibling"),
     [(TRUST | {"strength": 0}, "alone"), (FEDDF | {"steps": 0}, {"name": "fedavg", "every": 3})],
 )
+@pytest.mark.long_except("algorithm1-sibling1")
 def test_without_distillation_a_simpler_method_is_left(algorithm: Any, sibling: Any, tmp_path: Path) -> None:
     (one, rows), (other, other_rows) = (
         simulated(prepared(tmp_path, TREE, {"model": "mlp", "algorithm": each})[0]) for each in (algorithm, sibling)
@@ -125,6 +126,7 @@ def test_without_distillation_a_simpler_method_is_left(algorithm: Any, sibling: 
 
 
 @pytest.mark.parametrize("algorithm", [TRUST | {"every": 1}, FEDDF | {"steps": 10}])
+@pytest.mark.long
 def test_identical_teachers_change_nothing(algorithm: Any, tmp_path: Path) -> None:
     taught, alone = (
         run_poisoned(make_identical(prepared(tmp_path, TREE, {"model": "mlp", "algorithm": each})[0]))[0]

@@ -109,7 +109,7 @@ VARIATIONS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("variation", VARIATIONS.values(), ids=VARIATIONS)
-@pytest.mark.long_except("atc-gloo", "adamw-shared-memory", "awc bf16-colored", "groups of two by leaders-gloo")
+@pytest.mark.long_except("awc bf16-colored", "groups of two by leaders-gloo")
 def test_simulation_and_real_ranks_leave_the_same_bits(variation: dict[str, Any], wire: str, tmp_path: Path) -> None:
     ready, run = prepared(tmp_path, DIGITS, variation)
     (alike, observed), (real, observed_too) = simulated(ready), on_processes(ready, run, wire)
@@ -123,9 +123,9 @@ def test_simulation_and_real_ranks_leave_the_same_bits(variation: dict[str, Any]
     assert observed[-1].accuracy > 2 * observed[0].accuracy
 
 
-@pytest.mark.once_for_each("model")
 @pytest.mark.parametrize("wire", ["gloo", "shared-memory"])
 @pytest.mark.parametrize("model", [{"name": "mlp", "hidden": [32]}, {"name": "cnn", "channels": 4}], ids=["mlp", "cnn"])
+@pytest.mark.long_except("mlp-shared-memory")
 def test_all_reduce_agrees_up_to_the_order_of_its_sums(model: dict[str, Any], wire: str, tmp_path: Path) -> None:
     """Over shared memory the order is the simulator's, too."""
     ready, run = prepared(tmp_path, DIGITS, {"algorithm": "allreduce", "model": model, "rounds": 5})
@@ -136,7 +136,7 @@ def test_all_reduce_agrees_up_to_the_order_of_its_sums(model: dict[str, Any], wi
 
 
 @pytest.mark.parametrize("name", ["ef21", "diana", "ef14", "ef21-sgdm", "econtrol", "dqsgd", "ec-sgd-diana"])
-@pytest.mark.long_except("diana")
+@pytest.mark.long
 def test_centralized_methods_with_compressed_messages_leave_the_same_bits(name: str, tmp_path: Path) -> None:
     """Each at its defaults."""
     optimizer = {"lr": 0.1, "weight_decay": 1e-4} if name == "econtrol" else DIGITS["optimizer"]

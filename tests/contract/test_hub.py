@@ -194,7 +194,7 @@ def test_a_buffer_for_all_of_nodes_that_are_equally_fast_is_fedavg_to_the_bit(ev
 
 @pytest.mark.parametrize("rule", ["constant", "mishchenko", "koloskova"])
 @pytest.mark.parametrize("share", [0.97, 1.03])
-@pytest.mark.long_except("0.97-constant", "1.03-koloskova")
+@pytest.mark.long
 def test_with_equally_fast_nodes_it_converges_just_below_the_exact_limit_and_diverges_just_above(
     share: float, rule: str
 ) -> None:
@@ -324,6 +324,7 @@ def test_the_speed_up_lemma() -> None:
 
 
 @pytest.mark.parametrize(("name", "bound"), [("async-sgd", 3), ("async-sgd", 6), ("fedasync", 3), ("fedbuff", 1)])
+@pytest.mark.long_except("async-sgd-3", "fedbuff-1")
 def test_a_bound_on_delay_is_kept_and_held_up_for(name: str, bound: int) -> None:
     """One of four nodes is ten times slower than the others."""
     problem, time = Quadratics.draw(5), VirtualTime([1.0, 1.0, 1.1, 1.2, 10.0], lambda i, j: SimulatedLink(0.01))

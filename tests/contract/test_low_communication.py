@@ -123,7 +123,7 @@ AVERAGING: dict[str, tuple[type[AveragingMethod], dict[str, Any]]] = {
 
 @pytest.mark.parametrize("compression", ["bf16", "fp16"])
 @pytest.mark.parametrize("name", AVERAGING)
-@pytest.mark.diagonal
+@pytest.mark.long_except("allreduce-bf16", "fedavg-fp16")
 def test_an_average_in_16_bits_costs_fewer_bytes_and_ends_where_the_whole_one_does(name: str, compression: Any) -> None:
     """A quarter of those of float64. A model sent whole would lose every change below 1/256 of its numbers."""
     method, settings = AVERAGING[name]

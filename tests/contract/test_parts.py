@@ -36,6 +36,7 @@ def keep_largest(rows: Matrix, count: int) -> Matrix:
 
 @pytest.mark.parametrize("every", [1, 3])
 @pytest.mark.parametrize("order", ["adapt-then-combine", "adapt-while-communicate"])
+@pytest.mark.diagonal
 def test_quasi_global_momentum_with_top_k(order: Any, every: int) -> None:
     beta, mu, gamma, count = 0.8, 0.7, 0.4, 4
     W, gradients, x, public, momentum = dense(RING), PROBLEM.gradients(), START, START, 0 * START

@@ -78,7 +78,7 @@ def chocosgd(X: Matrix, W: Matrix, grad: Gradients, gamma: float, Q: Compress, l
     ],
     ids=["top-k", "15 levels", "3 levels", "16 levels", "random-k"],
 )
-@pytest.mark.long_except("top-k", "15 levels", "random-k")
+@pytest.mark.long_except("15 levels")
 def test_chocosgd(compression: Any, Q: Compress, layout: Layout) -> None:
     topology = graph("ring-9")
     problem = Quadratics.draw(9, noisy_rounds=ROUNDS)

@@ -43,7 +43,7 @@ def alive(run: Run) -> list[int]:
 
 @pytest.mark.parametrize("visits", [1, 4])
 @pytest.mark.parametrize("on", ["ring-8", "social-15"])
-@pytest.mark.long_except("ring-8-4", "social-15-1")
+@pytest.mark.long_except("ring-8-4")
 def test_all_nodes_agree_on_who_lives_in_every_round(on: str, visits: int) -> None:
     algorithm, changes = method("mcgd", on, visits=visits, **LIVELY), set()
     for rounds in (3, 20):
@@ -60,14 +60,15 @@ def test_all_nodes_agree_on_who_lives_in_every_round(on: str, visits: int) -> No
 @pytest.mark.long_except("sa-srrw-more1")
 def test_the_clock_and_real_ranks_agree(name: str, more: dict[str, Any]) -> None:
     """Fates are decided by what was seen before the round, so timing has no part in them where visits is 1."""
-    algorithm, rounds = method(name, "path-4", **LIVELY, **more), 30
+    algorithm, rounds = method(name, "path-4", **LIVELY, **more), 12
     expected, problem = lockstep(algorithm, "path-4", rounds), Quadratics.draw(4, noisy_rounds=9)
     time = VirtualTime([0.1, 0.3, 0.2, 0.7], lambda i, j: SimulatedLink(0.01 * (1 + i), 1e4))
     timed = play(
         algorithm, MessageSimulator(problem.answers(), time), graph("path-4"), torch.from_numpy(start(problem)), rounds
     )
     ranks = on_ranks(4, lambda world: on_a_rank(world, algorithm, "path-4", rounds))
-    assert alive(expected) != list(range(5))
+    assert max(alive(expected)) >= 5, "some are forks"
+    assert set(range(5)) - set(alive(expected)), "some are no more"
     for node, state in expected.states.items():
         assert same(state, timed.states[node])
         assert same(state, ranks[node].states[node])

@@ -81,9 +81,10 @@ def test_each_rule_computes_its_equations_under_each_attack(rule: dict[str, Any]
     assert_equations(robust(rule, attack), shipped("two_cliques", 11), oracle.adapt_then_combine, rule, attack)
 
 
-@for_each(rule=[{**rule, "f": 2} for rule in RULES + BUCKETED], name=["dissensus"])
-def test_so_it_does_with_two_liars_and_overlap(rule: dict[str, Any], name: str) -> None:
-    attack, on = {"name": name, "nodes": [0, 7]}, shipped("complete", 13)
+@pytest.mark.parametrize("rule", [{**rule, "f": 2} for rule in RULES + BUCKETED])
+@pytest.mark.long_except(every=5)
+def test_so_it_does_with_two_liars_and_overlap(rule: dict[str, Any]) -> None:
+    attack, on = {"name": "dissensus", "nodes": [0, 7]}, shipped("complete", 13)
     assert_equations(robust(rule, attack, OVERLAPPED), on, oracle.adapt_while_communicate, rule, attack)
 
 

@@ -85,9 +85,9 @@ REAL: dict[str, tuple[str, str, dict[str, Any]]] = {
 }
 
 
-@pytest.mark.once_for_each("on", "name", "settings")
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize(("on", "name", "settings"), REAL.values(), ids=REAL)
+@pytest.mark.long_except("around-shared-memory", "crossing-gloo")
 def test_real_ranks_give_the_same_bits_whatever_their_timing(
     on: str, name: str, settings: dict[str, Any], wire: str
 ) -> None:

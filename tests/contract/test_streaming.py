@@ -201,6 +201,7 @@ def test_one_line_says_what_becomes_of_the_optimizer() -> None:
 
 
 @pytest.mark.parametrize("name", STREAMING_METHODS)
+@pytest.mark.long_except("streaming")
 def test_the_last_merge_counts_in_time_and_bytes(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     *earlier, last = evaluate(algorithm=name)
     monkeypatch.setattr(STREAMING_METHODS[name], "ends_with_merge", False)

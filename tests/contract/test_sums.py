@@ -36,6 +36,7 @@ every_form = pytest.mark.parametrize("form", get_args(Form))
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
+@pytest.mark.long_except("0.9")
 def test_where_nodes_send_and_receive_equally_push_sum_is_gossip(momentum: float) -> None:
     """Bit for bit: with weights of 1/2 the sums' weight stays 1, in float32 too."""
     topology, problem = shipped("one_peer_exponential", 8), Quadratics.draw(8, noisy_rounds=20)
@@ -108,7 +109,7 @@ def test_the_sum_of_all_moves_by_the_steps_alone() -> None:
 
 
 @pytest.mark.parametrize("delay", [0, 1])
-@pytest.mark.long_except("1")
+@pytest.mark.long
 def test_whoever_sends_more_than_it_receives_counts_no_less(delay: int) -> None:
     """The bias shrinks with the step, to the optimum of the unweighted mean, though weights are as 1 to 5."""
     topology, problem = directed("lopsided-5"), Quadratics.draw(5)
@@ -198,10 +199,12 @@ def test_unequal_data_leave_no_bias_where_models_are_relayed(form: Form) -> None
     assert bias(form, 0.6, 160) <= 1e-25
 
 
+@pytest.mark.long
 def test_they_leave_one_that_shrinks_with_the_step_where_updates_are() -> None:
     assert 3 < bias("updates", 0.1, 160) / bias("updates", 0.05, 320) < 4
 
 
+@pytest.mark.long
 def test_how_unequal_data_are_costs_hardly_a_round() -> None:
     """On a star, where gossip stalls at a bias that grows with it (the paper's figure 8)."""
     topology, start, rounds, stalled = shipped("star", 8), np.ones((8, DIMENSION)), [], []
@@ -251,6 +254,7 @@ def test_two_trees_relay_a_half_each(nodes: int, form: Form) -> None:
 
 
 @pytest.mark.parametrize("wire", WIRES)
+@pytest.mark.long_except("shared-memory")
 def test_two_trees_on_real_ranks_give_the_bits_of_lockstep(wire: str) -> None:
     topology, algorithm, rounds = shipped("double_binary_trees", 4, apart=True), two("start"), 6
     problem = Quadratics.draw(4, noisy_rounds=rounds)

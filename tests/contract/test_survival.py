@@ -193,7 +193,7 @@ def check_faults(name: str, case: Case, seed: int) -> None:
 
 
 @every_surviving_case
-@pytest.mark.long_except(every=2)
+@pytest.mark.once_for_each("name")
 def test_the_living_learn_as_if_they_had_been_alone(name: str, case: Case) -> None:
     """Each part of the graph that is left moves its mean by the mean of its own gradients."""
     check_faults(name, case, seed=1)

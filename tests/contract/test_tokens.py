@@ -442,9 +442,11 @@ def in_lockstep(algorithm: TokenMethod) -> Run:
     return simulate(algorithm, graph("path-4"), problem.answers(), start(problem), ROUNDS)
 
 
-@pytest.mark.once_for_each("name", "settings")
 @pytest.mark.parametrize("wire", ["gloo", "shared-memory"])
 @pytest.mark.parametrize(("name", "settings"), REAL.values(), ids=REAL)
+@pytest.mark.long_except(
+    "counts-shared-memory", "one visit-gloo", "meeting-shared-memory", "gossip-shared-memory", "exchange-gloo"
+)
 def test_real_ranks_give_the_same_bits(name: str, settings: dict[str, Any], wire: str) -> None:
     algorithm = method(name, "path-4", **settings)
     simulated = in_lockstep(algorithm)
@@ -455,6 +457,7 @@ def test_real_ranks_give_the_same_bits(name: str, settings: dict[str, Any], wire
 
 
 @pytest.mark.parametrize("wire", ["gloo", "shared-memory"])
+@pytest.mark.long_except("gloo")
 def test_tokens_that_cross_one_edge_and_walk_on_their_own_time_make_the_same_visits(wire: str) -> None:
     """Two nodes and eight tokens, each of which crosses at every visit: a send that waited for the other end's receive
     would stop both. Who is first at a node is a matter of timing there, but not who visits it."""

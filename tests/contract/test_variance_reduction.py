@@ -102,6 +102,7 @@ def test_without_memory_or_noise_gt_hsgd_is_gradient_tracking(order: TrackingOrd
     np.testing.assert_array_equal(train(hybrid, 6, is_exact), train(plain, 6, is_exact))
 
 
+@pytest.mark.long
 def test_the_hybrid_estimate_keeps_its_share_of_the_variance() -> None:
     problem = Quadratics.draw(1, noisy_rounds=600)
     x = simulate(GTHSGD(local=sgd(LR), beta=0.2), alone(1), problem.answers(), problem.starts(), 600).models

@@ -129,6 +129,7 @@ def answered(driver: RankDriver, rank: int, nodes: int) -> tuple[int, int, int]:
     return counted["sent"], counted["requests"], counted["replies"]
 
 
+@pytest.mark.long_except("gloo")
 def test_sums_have_all_arrived_when_a_run_ends_whoever_is_slow(wire: str) -> None:
     """What each node keeps and what it has got come to what all began with: nothing is under way any more."""
     found = on_drivers(3, partial(summed, nodes=3), wire)
@@ -137,6 +138,7 @@ def test_sums_have_all_arrived_when_a_run_ends_whoever_is_slow(wire: str) -> Non
     assert min(fast, other) > slow > 0
 
 
+@pytest.mark.long_except("shared-memory")
 def test_every_letter_is_answered_before_a_run_ends(wire: str) -> None:
     """Requests that are sent in the last step are read by who serves, and their replies by who asked."""
     assert on_drivers(3, partial(answered, nodes=3), wire) == [(10, 30, 10), (20, 10, 20), (30, 20, 30)]

@@ -12,6 +12,7 @@ from torch import Tensor
 from decentral.interface.peer import Block
 from decentral.runtime.launch.world import World
 from decentral.runtime.merge import BLOCK, merge_models
+from decentral.runtime.transport.messaging import channel
 from tests.contract.ranks import on_ranks
 from tests.transport.groups.test_graph_group import link
 from tests.transport.survival.test_membership import end, fall_silent
@@ -65,7 +66,8 @@ def test_all_get_the_same_mean_and_equal_blocks_keep_their_bits(graph: Any, wire
     assert 1 < first.nbytes / (2 * 3 / 4 * 2 * len(first.model)) < 1.06
 
 
-def test_weights_count_and_a_node_may_die_between_the_two_sums() -> None:
+def test_weights_count_and_a_node_may_die_between_the_two_sums(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(channel, "FAILED_CLOSE_TIMEOUT_S", 0.1)
     weights, together = {0: 1.0, 1: 1e-6, 2: 0.5}, Barrier(3)
 
     def work(world: World) -> Any:

@@ -100,6 +100,7 @@ async def conversation(node: int, nodes: int, neighbors: tuple[int, ...], heard:
 
 
 @pytest.mark.parametrize("graph", GRAPHS.values(), ids=GRAPHS.keys())
+@pytest.mark.long_except("pair", "star")
 def test_ranks_hear_what_the_oracle_hears_bit_for_bit(graph: nx.Graph) -> None:
     """Several posts may be under way on one link, and collected in any order. Symptom of a driver that waited for the
     oldest transfer of the link whichever ticket was named: it read a frame that had not arrived, and refused it.
@@ -246,7 +247,7 @@ def test_a_group_is_made_once_and_its_loss_names_its_nodes(wire: str) -> None:
     done = Event()
 
     def work(world: World) -> tuple[list[float], str]:
-        driver = rank_driver(world, GRAPHS["path"], timeout_s=2.0)
+        driver = rank_driver(world, GRAPHS["path"])
         together = (0, 1) if world.rank < 2 else (2, 3)
         means: list[float] = []
 
@@ -264,6 +265,7 @@ def test_a_group_is_made_once_and_its_loss_names_its_nodes(wire: str) -> None:
 
         said = ""
         if world.rank == 0:
+            driver._collectives._run = replace(driver._collectives._run, timeout_s=0.1)
             try:
                 said = lost(lambda: advance(driver, alone(), round=2))
             finally:
@@ -333,6 +335,7 @@ def test_means_and_gathered_numbers_are_the_same_everywhere() -> None:
 
 @pytest.mark.parametrize("size", [301, SMALL_BYTES // 4 + 1])
 @pytest.mark.parametrize("wire", ["gloo", "shared-memory"])
+@pytest.mark.long_except("gloo-131073", "shared-memory-301", "shared-memory-131073")
 def test_a_mixed_vector_stays_the_same_tensor_and_moves_where_neighbors_read_it(wire: str, size: int) -> None:
     """Over shared memory a large x is sent from where it lies, so its sum must go elsewhere: a neighbor may still be
     reading. Each rank dawdles in its own rounds, and the sums are those of the lockstep driver to the bit.

@@ -69,6 +69,7 @@ def play(driver: Driver, node: int) -> list[Any]:
 
 
 @pytest.mark.parametrize("wire", WIRES)
+@pytest.mark.long_except("shared-memory", "colored")
 def test_what_is_heard_is_the_same_and_each_message_is_noted_once(wire: str) -> None:
     def work(world: World) -> tuple[Any, Any, list[Span], int]:
         timeline = Timeline(world.rank)
