@@ -68,6 +68,7 @@ def test_what_cannot_be_split_is_told_with_its_place(decentral: Command, small: 
     assert "needs the origins of samples, which this data does not have" in result.line
 
 
+@pytest.mark.long
 def test_a_language_model_learns(decentral: Command, small: Path) -> None:
     """The text's sha256 is in the record, and after some rounds on two nodes the next character is no guess."""
     model, data = "model={name: gru, width: 32}", "data={name: pydoc-topics, context: 16, test_fraction: 0.02}"

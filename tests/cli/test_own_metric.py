@@ -56,6 +56,7 @@ def test_a_score_stands_beside_accuracy_in_all_results(scored: Path, decentral: 
     assert comparison.plot("metric").axes[0].get_ylabel() == "error"
 
 
+@pytest.mark.usefixtures("blank_curves")
 def test_a_target_may_refer_to_the_score(scored: Path, decentral: Command) -> None:
     metric = "metric={name: scores:f1, positive: 3, target: 0.5}"
     done = decentral("speedup", scored.name, "-s", metric, "--simulated", "--out", "run", "--json")

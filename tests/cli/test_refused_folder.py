@@ -79,6 +79,12 @@ def test_the_folder_of_a_command_that_may_still_prepare_is_taken(
         "compare ./no-such-program",
     ],
 )
+@pytest.mark.long_except(
+    "train small.yaml -s algorithm=relay-sgd",
+    "bench step small.yaml -s algorithm=relay-sgd",
+    "speedup small.yaml --simulated -s algorithm=relay-sgd",
+    "compare ./no-such-program",
+)
 def test_a_command_is_refused_alone(decentral: Command, small: Path, words: str) -> None:
     refused = decentral(*words.split(), "--out", "run")
     assert refused.code == 2

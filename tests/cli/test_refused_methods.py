@@ -29,6 +29,7 @@ def five(tmp_path: Path) -> str:
 
 
 @pytest.mark.parametrize("command", ["check", "explain", "speedup", "speedup --simulated"])
+@pytest.mark.long_except("check", "speedup --simulated")
 def test_all_refusals_are_listed_with_the_methods_that_fit(decentral: Command, five: str, command: str) -> None:
     """Each attempt named one of the five."""
     refused = decentral(*command.split(), five, "--json")

@@ -29,15 +29,19 @@ def test_a_simulated_run_leaves_a_whole_record(decentral: Command, small: Path) 
     assert method["per_seed"][0]["final_accuracy"] > 0.5
 
 
-def test_explain_foretells_the_bytes_that_a_run_counts(decentral: Command, small: Path) -> None:
+@pytest.mark.parametrize(
+    ("override", "rounds"), [("every=1", 12), ("every=100", 150), ("order=adapt-while-communicate", 12)]
+)
+@pytest.mark.long_except("every=100-150")
+def test_explain_foretells_the_bytes_that_a_run_counts(
+    decentral: Command, small: Path, override: str, rounds: int
+) -> None:
     """A dry run of too few rounds once foretold 0 bytes for a method that mixes in every 100th round."""
-    every = {"algorithm.every=1": 12, "algorithm.every=100": 150, "algorithm.order=adapt-while-communicate": 12}
-    for override, rounds in every.items():
-        overrides = ("-s", override, "-s", f"rounds={rounds}", "-s", "evaluate_every=1000", "-s", "nodes=3", "--json")
-        plan = decentral("explain", str(small), *overrides).json
-        run = decentral("simulate", str(small), *overrides).json
-        foretold = plan["methods"][0]["bytes_per_round_busiest_node"] * plan["rounds"]
-        assert foretold == pytest.approx(run["methods"][0]["bytes_per_node"])
+    options = ("-s", f"algorithm.{override}", "-s", f"rounds={rounds}", "-s", "evaluate_every=1000", "-s", "nodes=3")
+    plan = decentral("explain", str(small), *options, "--json").json
+    run = decentral("simulate", str(small), *options, "--json").json
+    foretold = plan["methods"][0]["bytes_per_round_busiest_node"] * plan["rounds"]
+    assert foretold == pytest.approx(run["methods"][0]["bytes_per_node"])
 
 
 def test_what_control_costs_is_foretold_but_for_its_further_steps_and_recorded(decentral: Command, small: Path) -> None:
@@ -74,6 +78,7 @@ def test_a_run_folder_is_never_written_over(decentral: Command, small: Path) -> 
     assert (small.parent / "run" / "metrics.jsonl").read_bytes() == before
 
 
+@pytest.mark.usefixtures("blank_curves")
 def test_a_report_of_a_run(decentral: Command, small: Path) -> None:
     decentral("simulate", str(small), "--out", "run")
     result = decentral("report", "run", "--json")
@@ -103,7 +108,7 @@ def test_ddp_has_no_simulated_nodes(decentral: Command, small: Path) -> None:
 @pytest.mark.usefixtures("blank_curves")
 def test_a_comparison_on_simulated_nodes(decentral: Command, small: Path) -> None:
     """The gossip run is `simulate`'s, to the bit; DDP is left out, and no seconds are told."""
-    options = ["-s", "compare=[{topology: complete}]", "-s", "seeds=[1, 0]"]
+    options = ["-s", "compare=[{topology: complete}]", "-s", "seeds=[1, 0]", "-s", "rounds=3", "-s", "diagnostics=[]"]
     document = decentral("speedup", str(small), *options, "--simulated", "--out", "all", "--json").json
     assert [method["algorithm"] for method in document["methods"]] == ["dsgd", "dsgd", "allreduce"]
     assert (document["clock"], document["seeds"]) == ("none", [0, 1])

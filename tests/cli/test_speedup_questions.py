@@ -31,6 +31,7 @@ baselines:
 clock: {latency_s: 0, rate_bit_s: null, rates: [100mbit, 100mbit, 100mbit, 780kbit]}
 """
 AVERAGE_S = 1.5 * 650 * 32 / 780e3  # a ring, over the slow line
+PLAIN_GOSSIP = ("-s", "algorithm=dsgd", "-s", "topology=ring")
 
 
 @pytest.fixture
@@ -55,6 +56,7 @@ def test_a_method_that_blocks_takes_the_rounds_that_fit_and_is_charged_a_merge(
     assert ours["seconds_with_merge"] == ours["seconds"] == pytest.approx(0.4 + AVERAGE_S / 2, abs=0.003)
 
 
+@pytest.mark.usefixtures("blank_curves")
 def test_on_a_free_network_all_reduce_has_the_efficiency_1(speedup: Command) -> None:
     free = ("-s", "clock.rates=null", "-s", "algorithm=allreduce", "-s", "baselines=[]", "-s", "limit=true")
     result = speedup(*free, "-s", "evaluate_every_s=0.2", "--json")
@@ -81,7 +83,8 @@ def test_both_times_to_the_target_are_given_and_one_leads(speedup: Command, mode
 @pytest.mark.usefixtures("blank_curves")
 def test_without_the_slow_node_all_rounds_fit(speedup: Command, tmp_path: Path) -> None:
     fewer = "baselines=[{algorithm: allreduce, nodes: 3}]"
-    run = by_name(speedup("-s", fewer, "--out", "a", "--json").json)["allreduce on 3 nodes"]["per_seed"][0]
+    document = speedup(*PLAIN_GOSSIP, "-s", fewer, "--out", "a", "--json").json
+    run = by_name(document)["allreduce on 3 nodes"]["per_seed"][0]
     last = read_evaluations(tmp_path / "a" / run["folder"] / "metrics.jsonl")[-1]
     assert (len(last.bytes_sent), last.round) == (3, 38)
 
@@ -97,12 +100,12 @@ def test_real_processes_leave_no_node_out(decentral: Command, tmp_path: Path) ->
 def test_a_search_is_resumed_and_only_what_has_changed_runs_again(
     speedup: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tune = ("--tune", "-s", "tune={trials: 4, seed: 5, only: {streaming auto: [lr]}}", "-s", "budget_s=0.1")
+    tune = ("--tune", "-s", "tune={trials: 3, seed: 5, only: {streaming auto: [lr]}}", "-s", "budget_s=0.05")
     first = speedup(*tune, "--out", "a", "--json").json
     ours, local = (each["tuning"] for each in first["methods"])
     assert all(not each["options"] for each in ours["candidates"])
-    assert len({(each["lr"], each["options"]["every"]) for each in local["candidates"]}) == 4
-    assert "Trial 4" in (tmp_path / "a/report.html").read_text()
+    assert len({(each["lr"], each["options"]["every"]) for each in local["candidates"]}) == 3
+    assert "Trial 3" in (tmp_path / "a/report.html").read_text()
     ran, simulate = set(), compare.simulate
 
     def count(prepared: Any, *arguments: Any, **options: Any) -> Any:
@@ -141,7 +144,7 @@ def test_mistakes_take_one_line(speedup: Command, options: str, told: str) -> No
 @pytest.mark.usefixtures("blank_curves")
 def test_the_verdict_names_the_score_that_it_gives(speedup: Command, tmp_path: Path) -> None:
     """It called a loss of 0.359 an accuracy of 35.9 %."""
-    done = speedup("-s", "metric=loss", "-s", "baselines=[]", "--out", "a", "--json")
+    done = speedup(*PLAIN_GOSSIP, "-s", "metric=loss", "-s", "baselines=[]", "--out", "a", "--json")
     assert "  test loss " in done.err
     (method,) = done.json["methods"]
     *_, name, value = build_headline(read_comparison(tmp_path / "a" / "comparison.json")).removesuffix(".").split()

@@ -9,6 +9,9 @@ from pathlib import Path
 import networkx as nx
 import pytest
 
+from tests.topology.conftest import FEW_TURNS
+from tests.topology.conftest import few_turns as few_turns
+
 from .conftest import SMALL, Command
 
 
@@ -58,6 +61,7 @@ def test_a_directed_file_that_only_push_sum_may_use(decentral: Command, tmp_path
     assert document["second_modulus"] > 0
 
 
+@pytest.mark.usefixtures("few_turns")
 def test_a_schedule_drawn_in_every_round(decentral: Command, tmp_path: Path) -> None:
     (tmp_path / "g.py").write_text(
         "from random import Random\nimport networkx as nx\n"
@@ -68,7 +72,7 @@ def test_a_schedule_drawn_in_every_round(decentral: Command, tmp_path: Path) -> 
     result = decentral("topology", "explain", "./g.py", "--nodes", "8")
     assert result.code == 0
     assert "drawn anew in every round" in result.out
-    assert "over 256 sampled turns, an estimate" in result.out
+    assert f"over {FEW_TURNS} sampled turns, an estimate" in result.out
     assert "busiest node 1" in result.out
 
 

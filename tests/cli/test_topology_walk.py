@@ -62,13 +62,20 @@ def test_each_kernel_walks(decentral: Command, kernel: str) -> None:
 @pytest.mark.parametrize(("nodes", "graphs"), [(12, 2), (300, 0)])
 @pytest.mark.long_except("12-2")
 def test_the_picture(decentral: Command, tmp_path: Path, nodes: int, graphs: int) -> None:
-    """Numbers in the nodes of a small graph, none where the nodes are ranked on an axis; the same file each time."""
+    """Numbers in the nodes of a small graph, none where the nodes are ranked on an axis."""
     arguments = ("topology", "walk", "ring", "--nodes", str(nodes), "--steps", "500", "--tokens", "5", "-o")
     assert decentral(*arguments, "visits.svg").code == 0
     drawn = ElementTree.fromstring((tmp_path / "visits.svg").read_text())
     texts = [element.text for element in drawn.iter() if element.tag.endswith("text")]
     assert texts.count("11") == graphs
     assert {"srrw, alpha 10", "metropolis", "simple", "total variation to the target"} <= set(texts)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("nodes", [12, 300])
+def test_the_picture_is_the_same_each_time_and_may_be_a_png(decentral: Command, tmp_path: Path, nodes: int) -> None:
+    arguments = ("topology", "walk", "ring", "--nodes", str(nodes), "--steps", "500", "--tokens", "5", "-o")
+    decentral(*arguments, "visits.svg")
     decentral(*arguments, "again.svg")
     assert (tmp_path / "again.svg").read_bytes() == (tmp_path / "visits.svg").read_bytes()
     decentral(*arguments, "visits.png", "--kernel", "simple")

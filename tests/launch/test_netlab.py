@@ -141,6 +141,7 @@ def test_mpirun_reaches_every_host_without_ssh() -> None:
 
 
 @pytest.mark.parametrize("by", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.long_except("15")
 def test_a_lab_that_is_asked_to_end_leaves_nothing(tmp_path: Path, by: signal.Signals) -> None:
     with running(tmp_path, "--rate", "10mbit", "--latency", "1ms") as (process, lab, pids):
         assert len(left_of(lab)) == 6  # three namespaces, the files of two hosts, the record

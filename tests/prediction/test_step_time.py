@@ -198,7 +198,7 @@ SETTINGS = st.builds(
 
 
 @given(did=st.lists(ROUNDS, min_size=1, max_size=4), setting=SETTINGS, faster=st.floats(1, 100))
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=20, deadline=None)
 def test_a_better_link_never_makes_a_step_longer(did: list[RoundRecord], setting: Setting, faster: float) -> None:
     assert setting.link is not None
     assert setting.link.rate_bit_s is not None

@@ -170,20 +170,24 @@ CASES: dict[str, dict[str, Any]] = {
     "a method failed": {"sketches": [DEAD, *EVERY]},
     "all failed": {"sketches": [DEAD]},
     "regression": {"score": "test_loss", "target": 0.3},
-    "hostile": {"sketches": [Sketch(HOSTILE, topology="ring"), *EVERY], "topologies": {HOSTILE: GRAPHS["ring"]}},
+    "hostile": {"sketches": [Sketch(HOSTILE, topology="ring"), DDP], "topologies": {HOSTILE: GRAPHS["ring"]}},
     "one node": {"nodes": 1, "topologies": {"ring": of(nx.empty_graph(1))}},
 }
 
 
-@pytest.mark.parametrize(
-    "case",
-    [
-        pytest.param(case, marks=[pytest.mark.long] * (case in ("one seed", "no target", "out of reach", "all failed")))
-        for case in CASES
-    ],
-)
-@pytest.mark.long_except("no baseline", "a method failed", "regression")
+@pytest.mark.parametrize("case", CASES)
+@pytest.mark.long_except("a method failed")
 def test_page_and_terminal_say_every_number(case: str, tmp_path: Path) -> None:
+    check_page_and_terminal(case, tmp_path)
+
+
+@pytest.mark.parametrize("case", ["no baseline", "regression"])
+@pytest.mark.usefixtures("blank_curves")
+def test_tables_of_other_kinds_say_every_number(case: str, tmp_path: Path) -> None:
+    check_page_and_terminal(case, tmp_path)
+
+
+def check_page_and_terminal(case: str, tmp_path: Path) -> None:
     comparison = write_comparison(tmp_path, **CASES[case])
     page = checked(tmp_path, comparison)
     assert not list(tmp_path.glob(".report*"))

@@ -83,6 +83,7 @@ def base(n: int, k: int) -> list[Floats]:
 @pytest.mark.parametrize(
     "sizes", [range(2, 18), pytest.param((*range(18, 34), 47, 60), marks=pytest.mark.long)], ids=["small", "large"]
 )
+@pytest.mark.long_except("small-2")
 def test_they_are_those_of_the_authors_program(k: int, sizes: Iterable[int]) -> None:
     for n in sizes:
         topology = load("base_k", n, k=k, idle=False)

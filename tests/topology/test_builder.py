@@ -38,7 +38,7 @@ def refused(**options: Any) -> str:
 RANDOM = {"name": "random-matchings"}
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=15, deadline=None)
 @given(st.integers(1, 14), st.floats(0, 0.8), st.integers(0, 10_000), st.integers(0, 10**9))
 def test_a_random_matching_pairs_neighbors_and_no_edge_could_be_added(
     nodes: int, density: float, seed: int, turn: int

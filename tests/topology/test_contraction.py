@@ -104,6 +104,7 @@ def test_a_directed_draw_is_judged_by_the_square_of_its_matrices() -> None:
     [lopsided(40), one_way_ring(40), one_peer_exponential(24), random_matchings(32)],
     ids=["column-stochastic", "one-way", "exponential", "random"],
 )
+@pytest.mark.usefixtures("few_turns")
 def test_iterative_solvers_find_what_dense_ones_do(topology: Topology, monkeypatch: pytest.MonkeyPatch) -> None:
     exact = mean_matrix_and_gap(topology)[1]
     monkeypatch.setattr("decentral.topology.analysis.spectrum.EXACT_COMPLEX_NODES", 3)

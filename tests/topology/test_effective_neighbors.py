@@ -113,6 +113,7 @@ def test_a_drawn_schedule_is_the_mean_over_its_sampled_turns() -> None:
 
 
 @pytest.mark.parametrize("topology", [named("star", 8), one_way_ring(8)], ids=["star", "one-way ring"])
+@pytest.mark.long
 def test_a_simulated_walk_has_this_variance(topology: Topology) -> None:
     gamma, walks, turns, generator = 0.8, 20_000, 60, np.random.default_rng(1)
     y = np.zeros((topology.nodes, walks))
@@ -161,6 +162,7 @@ def test_two_cliques_have_the_smallest_gap_and_many_neighbors() -> None:
 
 
 @pytest.mark.parametrize("name", ["ring", "star", "hypercube", "tree"])
+@pytest.mark.long_except("tree")
 def test_lanczos_quadrature_agrees_with_all_eigenvalues(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The mean within three standard errors of the random vectors, 2 % each; single nodes to 1e-3."""
     topology = named(name, 512 if name == "hypercube" else 400)

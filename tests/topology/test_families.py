@@ -38,7 +38,7 @@ def refused(name, nodes, folder=Path(), **options):
         ("double_binary_trees", 32, 1 - 0.134, None),
         ("tree", 32, 1 - 0.0097, None),
         ("binary_tree", 32, 1 - 0.01008, None),
-        ("grid", 1024, 1 - 0.00196, None),
+        pytest.param("grid", 1024, 1 - 0.00196, None, marks=pytest.mark.long),
         ("fat_tree", 16, 1 - 4 / 12, None),
         ("fat_tree", 54, 1 - 6 / 20, None),
         ("fat_tree", 128, 1 - 8 / 28, None),
@@ -144,6 +144,7 @@ def test_geographic_links_are_the_short_ones():
 
 
 @pytest.mark.parametrize("nodes", [2, 50, 500])
+@pytest.mark.long_except("2", "50")
 def test_geographic_grows_its_radius_until_all_are_connected(nodes):
     for seed in range(5):
         assert nx.is_connected(load("geographic", nodes, seed=seed).graph)

@@ -39,6 +39,7 @@ def test_known_optima(graph: nx.Graph, least: float) -> None:
 
 @settings(max_examples=8, deadline=None)
 @given(st.integers(2, 12), st.floats(0.1, 1), st.integers(0, 10_000))
+@pytest.mark.long
 def test_nothing_mixes_faster(nodes: int, density: float, seed: int) -> None:
     """Neither Metropolis nor the best constant weights, nor a small change of the answer to a convex problem."""
     graph = nx.gnp_random_graph(nodes, density, seed=seed)
@@ -72,10 +73,11 @@ def test_it_is_deterministic_and_follows_the_graph_when_nodes_are_renamed() -> N
     graph = nx.convert_node_labels_to_integers(nx.davis_southern_women_graph())
     order = np.random.default_rng(0).permutation(32)
     renamed = nx.relabel_nodes(graph, dict(enumerate(order.tolist())))
-    W = fastest_matrix(graph).to_dense()
+    found = fastest_matrix(graph)
+    W = found.to_dense()
     np.testing.assert_array_equal(W, fastest_matrix(graph).to_dense())
     np.testing.assert_allclose(fastest_matrix(renamed).to_dense()[np.ix_(order, order)], W, rtol=0, atol=1e-5)
-    assert rho(fastest_matrix(graph)) == pytest.approx(0.869687, abs=2 * GAP)
+    assert rho(found) == pytest.approx(0.869687, abs=2 * GAP)
 
 
 def test_what_it_does_not_take() -> None:

@@ -139,7 +139,7 @@ def test_a_large_graph_is_drawn_as_its_matrix():
 
 
 @pytest.mark.parametrize(("name", "matrix"), [(name, i % 2 == 0) for i, name in enumerate(gallery.list_names())])
-@pytest.mark.long_except(every=7)
+@pytest.mark.long_except("geographic-True", "one_peer_exponential-False")
 def test_all_words_lie_within_the_picture(name, matrix):
     nodes = {"davis": 32, "florentine": 15, "karate": 34, "les_miserables": 77}.get(name, 16)
     with matplotlib.rc_context(RC_PARAMS):

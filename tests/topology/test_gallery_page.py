@@ -4,14 +4,18 @@ from html.parser import HTMLParser
 import pytest
 
 from decentral.topology import gallery
+from decentral.topology.analysis import contraction
 from decentral.topology.drawing.gallery_page import build_cards, render_page
+from tests.topology.conftest import FEW_TURNS
 
 NODES = 16
 
 
 @pytest.fixture(scope="module")
 def found():
-    return build_cards(NODES)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(contraction, "SAMPLED_TURNS", FEW_TURNS)
+        return build_cards(NODES)
 
 
 class Reader(HTMLParser):

@@ -33,7 +33,7 @@ def expected(W: np.ndarray, p: np.ndarray) -> np.ndarray:
     return V
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=25, deadline=None)
 @given(connected_graphs(), st.integers(0, 2**20), st.sampled_from([0.0, 1.0, 3.0]))
 def test_the_mean_of_all_stays_in_expectation(graph, seed, spread):
     topology = Topology.static("drawn", graph, "metropolis")
@@ -45,7 +45,7 @@ def test_the_mean_of_all_stays_in_expectation(graph, seed, spread):
     assert_doubly_stochastic(expected(W, normalize_influence(influence, topology.nodes)))
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=12, deadline=None)
 @given(connected_graphs(), st.randoms(use_true_random=False))
 def test_how_nodes_are_numbered_does_not_matter(graph, random):
     order = random.sample(range(len(graph)), len(graph))

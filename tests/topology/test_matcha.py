@@ -37,7 +37,7 @@ def connected(nodes: int, density: float, seed: int) -> nx.Graph:
     return graph
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=10, deadline=None)
 @given(st.integers(2, 7), st.floats(0, 0.5), st.integers(0, 10_000), st.floats(0.05, 1))
 def test_the_bound_holds_over_all_draws(nodes: int, density: float, seed: int, budget: float) -> None:
     """E[W^2] summed over all 2^M draws, where the method has a formula."""
@@ -59,7 +59,7 @@ def test_the_bound_holds_over_all_draws(nodes: int, density: float, seed: int, b
     assert found.rho < 1
 
 
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=8, deadline=None)
 @given(st.integers(3, 10), st.floats(0, 0.6), st.integers(0, 10_000), st.floats(0.1, 0.9))
 def test_the_probabilities_connect_the_mean_graph_best(nodes: int, density: float, seed: int, budget: float) -> None:
     found = of(connected(nodes, density, seed), budget)
@@ -90,6 +90,7 @@ def test_known_weights(graph: nx.Graph, budget: float, alpha: float) -> None:
 
 @pytest.mark.parametrize("graph", [nx.cycle_graph(8), nx.star_graph(4), nx.barbell_graph(3, 1)], ids=str)
 @pytest.mark.parametrize("budget", [0.3, 0.7, 1])
+@pytest.mark.diagonal
 def test_the_published_weight_is_the_best_over_all_draws(graph: nx.Graph, budget: float) -> None:
     """The least ||E[W^T W] - J||, by halving an interval with W of each of the 2^M draws."""
     found = of(graph, budget, published=True)

@@ -226,6 +226,7 @@ def test_two_sides_that_swap_models_for_ever_are_refused():
 
 
 @pytest.mark.parametrize("weights", ["metropolis", "uniform", "fastest", "column-stochastic"])
+@pytest.mark.long_except("metropolis", "column-stochastic")
 def test_the_living_are_a_valid_smaller_matrix(weights):
     """Whoever dies: columns sum to 1, rows too if they did, and no eigenvalue of a symmetric matrix decreases."""
     random = np.random.default_rng(0)

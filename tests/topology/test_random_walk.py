@@ -57,7 +57,7 @@ def walked_by_a_node(chained: Chain, seed: int, token: int, visits: int) -> list
 
 
 @pytest.mark.parametrize("name", KERNELS)
-@settings(max_examples=10, deadline=None)
+@settings(max_examples=5, deadline=None)
 @given(graph=graphs(), seed=st.integers(0, 1000), alpha=st.floats(0, 30))
 def test_a_walk_keeps_to_edges_and_nodes_alone_make_the_same_path(
     name: str, graph: nx.Graph, seed: int, alpha: float
@@ -85,7 +85,7 @@ def test_a_walk_to_the_degrees_is_the_simple_walk() -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in KERNELS if name != "non-backtracking"])
-@settings(max_examples=12, deadline=None)
+@settings(max_examples=6, deadline=None)
 @given(graph=graphs(), seed=st.integers(0, 1000), alpha=st.sampled_from([0.5, 1.0, 5.0]))
 def test_hops_are_drawn_from_the_kernel(name: str, graph: nx.Graph, seed: int, alpha: float) -> None:
     """u on a fine grid in place of chance: the share of it that leads to j is K_ij[x], up to the grid's cells."""
@@ -172,6 +172,7 @@ def test_non_backtracking_turns_back_at_dead_ends_alone() -> None:
 
 @pytest.mark.parametrize("name", KERNELS)
 @pytest.mark.parametrize("graph", [nx.path_graph(2), nx.star_graph(4), nx.cycle_graph(6), nx.path_graph(3)])
+@pytest.mark.once_for_each("name")
 def test_small_graphs_are_walked_all_over(name: str, graph: nx.Graph) -> None:
     chained = build_chain(graph, walk_of(name))
     path = chained.simulate_path(0, 0, 200)

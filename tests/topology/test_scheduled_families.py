@@ -8,8 +8,6 @@ from typing import Any
 import networkx as nx
 import numpy as np
 import pytest
-from hypothesis import example, given, settings
-from hypothesis import strategies as st
 
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
@@ -46,9 +44,7 @@ CASES = [(name, options, kind) for name, cases in FAMILIES.items() for options, 
 
 
 @pytest.mark.parametrize(("name", "options", "kind"), CASES, ids=[f"{name}-{options}" for name, options, _ in CASES])
-@settings(max_examples=3, deadline=None)
-@given(nodes=st.integers(3, 40))
-@example(nodes=31)
+@pytest.mark.parametrize("nodes", [31, *(pytest.param(nodes, marks=pytest.mark.long) for nodes in (3, 16, 40))])
 @pytest.mark.long_except(every=2)
 def test_every_matrix_is_what_it_claims(name: str, options: dict[str, Any], kind: str, nodes: int) -> None:
     topology = load(name, nodes, **options)
@@ -70,10 +66,11 @@ def neighbors(W: Floats) -> int:
 
 
 @pytest.mark.parametrize("k", [1, 2, 3, 4])
-@pytest.mark.long_except("2")
-def test_a_base_graph_comes_to_the_exact_mean(k: int) -> None:
+@pytest.mark.parametrize("sizes", [(1, 2, 7, 47), (*range(3, 34), 60, 64, 81, 97, 99)], ids=["few", "many"])
+@pytest.mark.long_except("few-2")
+def test_a_base_graph_comes_to_the_exact_mean(k: int, sizes: tuple[int, ...]) -> None:
     """Takezawa et al. 2023: for any number of nodes, in 2 log n / log(k + 1) + 2 turns, each of degree k or less."""
-    for nodes in (*range(1, 34), 47, 60, 64, 81, 97, 99):
+    for nodes in sizes:
         topology = load("base_k", nodes, k=k)
         assert np.abs(off_mean(topology)).max() <= 1e-12, nodes
         assert max(map(neighbors, turns(topology))) <= k, nodes
@@ -180,6 +177,7 @@ def test_directed_equi_dyn_at_256_nodes() -> None:
 
 
 @pytest.mark.parametrize("nodes", [2, 5, 16])
+@pytest.mark.long_except("16")
 def test_undirected_equi_dyn_pairs_nodes_at_one_offset(nodes: int) -> None:
     topology = load("equi_dyn", nodes, eta=0.53)
     for turn in range(30):

@@ -72,6 +72,7 @@ def test_the_sparse_solvers_agree_with_the_dense_one(name, nodes, monkeypatch):
     assert sparse.last == pytest.approx(dense.last, abs=1e-5)
 
 
+@pytest.mark.long
 def test_a_large_ring_has_its_tiny_gap():
     nodes = 10_000
     gap = 2 / 3 * (1 - cos(2 * pi / nodes))

@@ -29,14 +29,8 @@ def load_sizes(name):
     return found
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=[pytest.mark.long] * (number % 3 > 0))
-        for number, name in enumerate(gallery.list_names())
-    ],
-)
-@pytest.mark.long_except(every=2)
+@pytest.mark.parametrize("name", gallery.list_names())
+@pytest.mark.long_except("base_k", "fat_tree")
 def test_pictures_fit_and_number_the_nodes(name):
     for topology in load_sizes(name):
         picture = draw(topology)
@@ -113,6 +107,7 @@ def test_too_small_a_picture_is_refused(width, height):
 
 
 @pytest.mark.parametrize("nodes", [2, 33, 64, 65, 130])
+@pytest.mark.long_except("2", "33", "65")
 def test_small_pictures_fit(nodes):
     for name in ("ring", "complete"):
         lines = draw(load(name, nodes), 16, 8).splitlines()

@@ -20,6 +20,7 @@ def regular(kernel: str = "metropolis", alpha: float = 0.0) -> Chain:
     return build_chain(nx.random_regular_graph(8, 100, seed=1), Walk(kernel, alpha))
 
 
+@pytest.mark.long
 def test_after_losses_there_are_enough_again_within_hundreds_of_hops_and_never_none() -> None:
     """Ten tokens that fork below 2: of published simulations, 5 lost are made good for in 157 to 324 hops."""
     living = Population(regular(), 0, 10, PopulationControl(2.0, None, 10)).run(4500, KILLS)
@@ -43,6 +44,10 @@ def test_hops_that_lose_tokens() -> None:
     lost = Population(regular(), 0, 10, loss=2e-2).run(600, {})
     assert lost[-1] == 0
     assert (np.diff(lost) <= 0).all()
+
+
+@pytest.mark.long
+def test_forks_make_good_for_hops_that_lose_tokens() -> None:
     kept = Population(regular(), 0, 10, PopulationControl(2.0, None, 10), loss=2e-4).run(5000, {})
     assert kept.min() >= 3
 

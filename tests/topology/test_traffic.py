@@ -21,6 +21,7 @@ from .topologies import lopsided, named, one_peer_exponential, random_matchings
     ],
     ids=["alone", "ring", "star", "star matchings", "exponential", "random", "directed"],
 )
+@pytest.mark.usefixtures("few_turns")
 def test_messages(topology: Topology, expected: tuple[float, int, float]) -> None:
     found = compute_traffic(topology)
     assert found == Traffic(pytest.approx(expected[0]), *expected[1:])

@@ -59,6 +59,7 @@ def test_hdt_divides_the_variance_by_2_alpha_plus_1(alpha: float) -> None:
 
 
 @pytest.mark.parametrize("kernel", ["simple", "non-backtracking"])
+@pytest.mark.long_except("non-backtracking")
 def test_the_variance_of_the_walks_of_fixed_law(kernel: str) -> None:
     assert measured(Walk(kernel)) == pytest.approx(analyze_walk(build_chain(KARATE, Walk(kernel))).variance, rel=0.1)
 

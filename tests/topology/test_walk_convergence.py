@@ -18,6 +18,7 @@ def srrw(alpha: float) -> Chain:
 
 
 @pytest.mark.parametrize(("alpha", "a", "visits"), [(0, 0.8, 300), (5, 0.8, 800), (3, 0.3, 5000)])
+@pytest.mark.long_except("3-0.3-5000")
 def test_a_descent_follows_its_equations(alpha: float, a: float, visits: int) -> None:
     """Counts that are never scaled down grow beyond all bounds where old visits are soon forgotten, as with a = 0.3."""
     walk = srrw(alpha)

@@ -100,7 +100,7 @@ def check_schema(events: Sequence[TraceEvent]) -> None:
 
 
 @pytest.mark.parametrize(("wire", "algorithm"), VARIATIONS.values(), ids=VARIATIONS.keys())
-@pytest.mark.long_except(every=2)
+@pytest.mark.long_except("awc over gloo", "cta, compressed", "all-reduce")
 def test_a_traced_run_leaves_the_same_models_and_whole_traces(
     tmp_path: Path, wire: str, algorithm: dict[str, Any]
 ) -> None:

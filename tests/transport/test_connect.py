@@ -23,7 +23,7 @@ ROUNDS = 7
 
 @pytest.mark.parametrize("label", ["atc", "awc every 3"])
 @pytest.mark.parametrize("hosts", [("a", "a", "b", "b"), ("a", "b", "a", "b"), ("a", "b", "b", "b")], ids="".join)
-@pytest.mark.diagonal
+@pytest.mark.long_except("abbb-atc", "aabb-awc every 3")
 def test_a_run_on_two_hosts_takes_shared_memory_within_and_gloo_between(
     hosts: tuple[str, ...], label: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

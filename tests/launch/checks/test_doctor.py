@@ -44,7 +44,7 @@ def broken_mpi(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     [
         ("raise ImportError('libmpi.so.40: cannot open shared object file')", "libmpi.so.40: cannot open"),
         ("import os, signal; os.kill(os.getpid(), signal.SIGSEGV)", "ended by SIGSEGV"),
-        ("import os; os.abort()", "ended by SIGABRT"),
+        pytest.param("import os; os.abort()", "ended by SIGABRT", marks=pytest.mark.long),
         pytest.param("import time; time.sleep(600)", "no answer within 3 s", marks=pytest.mark.long),
         ("import sys; sys.exit(0)", "no answer"),
         ("import sys; sys.exit(7)", "exit code 7"),

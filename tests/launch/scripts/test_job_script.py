@@ -87,6 +87,7 @@ def list_torchrun_words(tmp_path: Path, launcher: str, **more: Any) -> list[str]
 @pytest.mark.parametrize("launcher", ["torchrun", "slurm-torchrun", "kubernetes", "skypilot"])
 @pytest.mark.parametrize("hosts", [1, 2])
 @pytest.mark.parametrize("survives", [False, True])
+@pytest.mark.diagonal
 def test_the_installed_torchrun_takes_each_script_as_a_static_rendezvous(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, launcher: str, hosts: int, survives: bool
 ) -> None:

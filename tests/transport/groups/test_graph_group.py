@@ -79,7 +79,7 @@ def test_without_survive_a_missing_neighbor_is_named() -> None:
 
 @pytest.mark.parametrize("wire", ["shared-memory", "gloo"])
 @pytest.mark.parametrize(("mortal", "sent"), [(node, sent) for node in range(5) for sent in range(8)])
-@pytest.mark.long_except("0-3-shared-memory", "1-6-shared-memory")
+@pytest.mark.long_except("0-3-shared-memory")
 def test_a_death_after_any_message_is_the_same_to_all_others(mortal: int, sent: int, wire: str) -> None:
     together, messages = Barrier(4), count()
 

@@ -45,6 +45,7 @@ DTYPES = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
+@pytest.mark.long_except("1", "3")
 def test_sums_have_the_bits_of_the_simulator(size: int) -> None:
     cases = [(length, dtype) for length in LENGTHS for dtype in DTYPES]
 

@@ -137,7 +137,7 @@ GRAPHS = {
 
 
 @pytest.mark.parametrize("graph", GRAPHS.values(), ids=GRAPHS)
-@pytest.mark.long_except("ring-3", "complete-4", "star-6")
+@pytest.mark.long_except("complete-4")
 def test_no_rank_waits_for_ever_however_its_neighbors_are_ordered(graph: nx.Graph) -> None:
     """Each exchange blocks until both directions of one edge are through, so on an odd ring every order of edges that
     is not the same for all ranks can be a circle of waiting. Neighbors are named in an order of the rank's own.

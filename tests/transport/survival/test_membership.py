@@ -278,7 +278,7 @@ WRONG: dict[str, tuple[torch.Tensor, str]] = {
 @every_wire
 @pytest.mark.parametrize("wrong", [*WRONG, "round"])
 @pytest.mark.long_except(
-    *(f"{wrong}-shared-memory" for wrong in [*WRONG, "round"]), "nan-gloo", "short-gloo", "long-gloo"
+    *(f"{wrong}-shared-memory" for wrong in ("nan", "short", "long", "round")), "short-gloo", "long-gloo"
 )
 def test_a_wrong_message_is_refused_and_its_sender_named(wrong: str, wire: str) -> None:
     job, together, x = Job(COMPLETE, wire), Barrier(4), torch.ones(6)
@@ -301,6 +301,7 @@ def test_a_wrong_message_is_refused_and_its_sender_named(wrong: str, wire: str) 
 
 @every_wire
 @pytest.mark.parametrize("wrong", WRONG)
+@pytest.mark.long_except(*(f"{wrong}-shared-memory" for wrong in WRONG), "nan-gloo", "short-gloo", "long-gloo")
 def test_a_wrong_push_is_refused_and_its_fault_named(wrong: str, wire: str) -> None:
     job, together, (sent, fault) = Job(nx.path_graph(2), wire), Barrier(2), WRONG[wrong]
 

@@ -6,6 +6,7 @@ from random import Random
 from threading import Lock
 
 import networkx as nx
+import pytest
 
 from decentral.config import Transport
 from decentral.runtime.transport.survival.edges import Edge
@@ -74,8 +75,9 @@ def agree(graph: nx.Graph, random: Random, dying: int | None) -> dict[int, int]:
     return agreed
 
 
-def test_all_nodes_find_the_same_round() -> None:
-    for seed in range(30):
+@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 30), marks=pytest.mark.long)], ids=str)
+def test_all_nodes_find_the_same_round(seeds: range) -> None:
+    for seed in seeds:
         ring = nx.cycle_graph(6)
         for graph, dying in ((nx.path_graph(6), None), (ring, 2), (ring, 0), (nx.complete_graph(4), 0)):
             agreed = agree(graph, Random(seed), dying)
