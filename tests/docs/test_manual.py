@@ -37,7 +37,6 @@ def anchors(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("name", generate.PAGES)
-@pytest.mark.long_except(*generate.PAGES.keys() - {"combinations.md"})
 def test_a_generated_page_is_current(name: str) -> None:
     assert (DOCS / "reference" / name).read_text() == generate.PAGES[name](), "run python -m tests.docs.generate"
 

@@ -34,7 +34,6 @@ Path(f"neighbors-{rank}").write_text(str(decentral.stats(model)["living_neighbor
 """
 
 
-@pytest.mark.long
 def test_the_others_go_on_and_use_nothing_of_half_a_message(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each node gives the weight of the dead one to its own model, so the mean of the living stays."""
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]), prepend=os.pathsep)
