@@ -179,7 +179,7 @@ def test_a_drawn_combination_obeys_the_laws_or_is_refused_in_one_line(section: S
         check_laws(section, prepared, tmp_path)
 
 
-@pytest.mark.parametrize("section", list_cases(PROMISED, 2))
+@pytest.mark.parametrize("section", list_cases(PROMISED, 1))
 def test_a_promised_combination_obeys_the_laws(section: Section, tmp_path: Path) -> None:
     check_laws(section, prepare_run(build_combination(section)), tmp_path)
 

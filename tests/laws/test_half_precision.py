@@ -106,7 +106,9 @@ def test_gossip_sends_16_bits_and_keeps_equal_models(order: str) -> None:
     assert sent["float32"][0] - 3 * 2 * 2 * SIZE == sent["bfloat16"][0] == sent["float16"][0]
 
 
-def test_a_resumed_loop_has_the_same_bits_in_any_order_of_loading() -> None:
+@pytest.mark.long_except("choco")
+@pytest.mark.parametrize("method", ["dsgd", "choco", "gradient-tracking"])
+def test_a_resumed_loop_has_the_same_bits_in_any_order_of_loading(method: str) -> None:
     def compare(session: Session, name: str) -> None:
         build = partial(torch.optim.AdamW, lr=1e-4)
         wrap = partial(Loop.wrap, session, draw_weights(SIZE).bfloat16(), build, **build_wrap_arguments(name))
@@ -121,7 +123,7 @@ def test_a_resumed_loop_has_the_same_bits_in_any_order_of_loading() -> None:
                 part.load_state_dict(deepcopy(state))
             assert torch.equal(loop.train(range(3, 6), draw_noisy_steps), end)
 
-    run_in_sessions(["dsgd", "choco", "gradient-tracking"], compare)
+    run_in_sessions([method], compare)
 
 
 def test_a_state_of_16_bits_from_release_4489214_is_widened() -> None:

@@ -17,9 +17,20 @@ from torch import Tensor
 from decentral.errors import Notice
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.state import start_agreement
-from tests.laws.wrapped_cases import CASES, NODES, has_own_loop, is_asynchronous, run_on_ranks, take_steps
+from tests.laws.wrapped_cases import (
+    CASES,
+    NODES,
+    has_own_loop,
+    is_asynchronous,
+    list_cases,
+    mark_if_further,
+    run_on_ranks,
+    take_steps,
+)
 from tests.wrapping.every_method import Loop
 from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
+
+Train = Callable[[Loop, int], object]
 
 GOOD = torch.linspace(0.9, 1.1, 48).view(4, 12)
 """Weights near the best ones, which are all 1."""
@@ -44,7 +55,7 @@ def train_until_break(loop: Loop, steps: int) -> None:
         loop.train([number])
 
 
-def list_loops(name: str) -> list[Callable[[Loop, int], object]]:
+def list_loops(name: str) -> list[Train]:
     """Return the ways to train; where a node computes on request, a rank may have no pass in which to leave."""
     return [take_steps, train_in_own_loop, train_until_break] if has_own_loop(name) else [take_steps]
 
@@ -67,33 +78,55 @@ def check_that_training_recovers(loop: Loop, name: str) -> None:
     assert (loop.weights - GOOD).abs().max() < 0.1
 
 
-@pytest.mark.once_for_each("name")
-@pytest.mark.parametrize(("name", "train"), [(name, train) for name in CASES for train in list_loops(name)])
-def test_loaded_weights_hold_and_are_a_new_start(name: str, train: Callable[[Loop, int], object]) -> None:
-    have_diverged = Barrier(NODES)
+def diverge_and_go_back(loop: Loop, train: Train, have_diverged: Barrier) -> None:
+    load(loop, GOOD * 1e4)
+    train(loop, 3)
+    if train is train_until_break:  # after which ranks differ in their steps, and need a common place
+        have_diverged.wait(60)
+    load(loop, GOOD)
 
-    def diverge_and_go_back(loop: Loop) -> None:
-        load(loop, GOOD * 1e4)
-        train(loop, 3)
-        if train is train_until_break:  # after which ranks differ in their steps, and need a common place
-            have_diverged.wait(60)
-        load(loop, GOOD)
+
+in_every_loop = pytest.mark.parametrize(
+    ("name", "train"),
+    [pytest.param(name, train, marks=mark_if_further(name)) for name in CASES for train in list_loops(name)],
+)
+
+
+@pytest.mark.once_for_each("name")
+@in_every_loop
+def test_loaded_weights_hold_and_are_a_new_start(name: str, train: Train) -> None:
+    have_diverged = Barrier(NODES)
 
     def work(session: Session) -> None:
         loop = Loop.start(session, CASES[name], lr=1e-3)
-        diverge_and_go_back(loop)
+        diverge_and_go_back(loop, train, have_diverged)
+        check_that_training_recovers(loop, name)
+        diverge_and_go_back(loop, train, have_diverged)
+        check_that_weights_hold(loop)
+
+    run_on_ranks(work)
+
+
+@pytest.mark.long_except(
+    "choco-train_until_break", "streaming-train_in_own_loop", "mcgd-take_steps", "fedbuff-take_steps"
+)
+@in_every_loop
+def test_loaded_weights_are_a_new_start_after_their_use_and_outlast_unwrap(name: str, train: Train) -> None:
+    have_diverged = Barrier(NODES)
+
+    def work(session: Session) -> None:
+        loop = Loop.start(session, CASES[name], lr=1e-3)
+        diverge_and_go_back(loop, train, have_diverged)
         check_that_weights_hold(loop)
         check_that_training_recovers(loop, name)
-        diverge_and_go_back(loop)
-        check_that_training_recovers(loop, name)
-        diverge_and_go_back(loop)
+        diverge_and_go_back(loop, train, have_diverged)
         session.unwrap(loop.model)
         torch.testing.assert_close(loop.weights, GOOD)
 
     run_on_ranks(work)
 
 
-@pytest.mark.parametrize("name", [name for name in CASES if is_asynchronous(name)])  # others have nothing in flight
+@pytest.mark.parametrize("name", list_cases(filter(is_asynchronous, CASES)))  # others have nothing in flight
 def test_loaded_weights_outlast_the_end_of_the_job(name: str) -> None:
     def work(session: Session) -> Loop:
         loop = Loop.start(session, CASES[name], -3.0)
@@ -107,7 +140,7 @@ def test_loaded_weights_outlast_the_end_of_the_job(name: str) -> None:
 ASYNCHRONOUS_GOSSIP = [name for name in CASES if is_asynchronous(name) and has_own_loop(name)]
 
 
-@pytest.mark.parametrize("name", ASYNCHRONOUS_GOSSIP)
+@pytest.mark.parametrize("name", list_cases(ASYNCHRONOUS_GOSSIP))
 def test_nothing_stays_of_weights_that_were_not_finite(name: str) -> None:
     """The ranks come to their loads at different times, while the others still send what has diverged."""
 

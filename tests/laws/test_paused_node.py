@@ -132,6 +132,7 @@ def test_the_others_go_on_and_keep_their_progress(pauses: str) -> None:
     assert [harm for case in [*ASYNCHRONOUS, *FURTHER] for harm in list_harm(case, PAUSES[pauses])] == []
 
 
+@pytest.mark.long_except("fedfix")
 @pytest.mark.parametrize("name", ["swift", "async-gradient-push", "ad-psgd", "fedfix"])
 def test_the_recursion_of_the_paper_is_harmed(name: str) -> None:
     assert list_harm(name, PAUSES["one pause"], max_slowdown=None)
@@ -151,6 +152,7 @@ def test_a_hub_that_pauses_stops_all_but_undoes_nothing(name: str) -> None:
     assert measure_setback(measure_errors(name, Pauses((10.5, 145.0), nodes=(HUB,), is_down=True))[1]) <= TOLERANCE
 
 
+@pytest.mark.long_except("swift")
 @pytest.mark.parametrize("name", ["swift", "async-gradient-push"])
 def test_a_classifier_keeps_what_it_learned_during_a_pause(name: str) -> None:
     """The pause is longer than `starving`, which once took it for an error."""

@@ -46,7 +46,7 @@ CRASHES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.long_except(every=13)
+@pytest.mark.long_except(every=23)
 @pytest.mark.parametrize("crash", CRASHES)
 @pytest.mark.parametrize("section", GROUPS + OUTER_STEPS + SCHEDULED, ids=describe)
 def test_the_others_go_on_in_the_simulator(section: Section, crash: str) -> None:

@@ -15,7 +15,7 @@ from decentral.errors import ConfigError
 from decentral.integrations.loop import wrapped_model
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.state import start_agreement
-from tests.laws.wrapped_cases import CASES, NODES, has_own_loop, is_asynchronous, run_on_ranks
+from tests.laws.wrapped_cases import CASES, NODES, has_own_loop, is_asynchronous, list_cases, run_on_ranks
 from tests.wrapping.every_method import Loop
 from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 from tests.wrapping.state.test_saved_state import write_and_read
@@ -23,22 +23,29 @@ from tests.wrapping.state.test_saved_state import write_and_read
 ASYNCHRONOUS = [name for name in CASES if is_asynchronous(name)]
 ASYNCHRONOUS_GOSSIP = [name for name in ASYNCHRONOUS if has_own_loop(name)]
 """Without methods with a hub, whose loops always end with nothing in flight. Other methods have common rounds."""
-FURTHER_STREAMS = ("streaming, auto", "streaming, 2 bits")
-"""They begin and end their loops as `streaming` does."""
+AGREEMENT = 0.2
+"""The distance from their mean within which models that began 1 apart count as mixed."""
 WAIT_S = 30.0
 
 pytestmark = IGNORE_NOTICES_OF_METHODS
 
 
-@pytest.mark.long_except(*(name for name in ASYNCHRONOUS_GOSSIP if name not in FURTHER_STREAMS))
-@pytest.mark.parametrize("name", ASYNCHRONOUS_GOSSIP)
+@pytest.mark.usefixtures("looks_often")
+@pytest.mark.parametrize("name", list_cases(ASYNCHRONOUS_GOSSIP))
 def test_a_rank_saves_alone_and_the_job_resumes_from_such_states(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each rank saves while the later ones have yet to train, so that its messages are in flight."""
     monkeypatch.setattr(start_agreement, "STANDSTILL_S", 0.02)
-    monkeypatch.setattr(start_agreement, "LOOK_S", 0.01)
     has_saved = [Event() for _ in range(NODES)]
+    models: dict[int, torch.Tensor] = {}
+    distances: list[float] = []
 
-    def work(session: Session) -> torch.Tensor:
+    def measure_distance() -> None:
+        stacked = torch.stack([*models.values()])
+        distances.append((stacked - stacked.mean(0)).abs().max().item())
+
+    collective = Barrier(NODES, measure_distance)
+
+    def work(session: Session) -> None:
         rank = session.world.rank
         loop = Loop.start(session, {**CASES[name], "synchronize": False}, weights=float(rank), lr=0.0)
         assert rank == 0 or has_saved[rank - 1].wait(WAIT_S), "a rank waits for the others in state_dict"
@@ -56,26 +63,29 @@ def test_a_rank_saves_alone_and_the_job_resumes_from_such_states(name: str, monk
         for _ in range(12):  # the end of each loop lets all exchanges finish
             for step in optimizer.steps(3):
                 resumed.train([step])
-        return resumed.weights
+            models[rank] = resumed.weights
+            collective.wait(WAIT_S)
+            if len(distances) > 1 and max(distances[-2:]) < AGREEMENT:
+                break
 
-    models = torch.stack(run_on_ranks(work))
-    assert (models - models.mean(0)).abs().max() < 0.2  # they began 1 apart
+    run_on_ranks(work)
+    assert distances[-1] < AGREEMENT
 
 
-@pytest.mark.long_except(*(name for name in ASYNCHRONOUS if name not in FURTHER_STREAMS))
-@pytest.mark.parametrize("name", ASYNCHRONOUS)
+@pytest.mark.usefixtures("looks_often")
+@pytest.mark.parametrize("name", list_cases(ASYNCHRONOUS))
 def test_all_ranks_go_on_from_one_step_after_one_has_left_a_loop(name: str) -> None:
-    """The last rank has two minibatches for each epoch of 10 steps."""
+    """The last rank has one minibatch for each epoch of 5 steps."""
     collective = Barrier(NODES)
 
     def work(session: Session) -> list[tuple[int, float]]:
         loop = Loop.start(session, CASES[name])
         optimizer: Any = loop.optimizer
-        scheduler = CosineAnnealingLR(optimizer, 40)
-        batches = range(2 if session.world.rank == NODES - 1 else 1000)
+        scheduler = CosineAnnealingLR(optimizer, 20)
+        batches = range(1 if session.world.rank == NODES - 1 else 1000)
         ends = []
         for epoch in range(4):
-            for _, batch in zip(optimizer.steps(10, scheduler=scheduler), batches, strict=False):
+            for _, batch in zip(optimizer.steps(5, scheduler=scheduler), batches, strict=False):
                 loop.train([batch])
             if has_own_loop(name):  # a hub waits until a node that has left serves again
                 collective.wait(WAIT_S)
@@ -88,7 +98,7 @@ def test_all_ranks_go_on_from_one_step_after_one_has_left_a_loop(name: str) -> N
         return ends
 
     for ends in run_on_ranks(work):
-        assert ends == [(20, pytest.approx(0.01)), (30, pytest.approx(0.002929, abs=1e-6)), (40, pytest.approx(0))]
+        assert ends == [(10, pytest.approx(0.01)), (15, pytest.approx(0.002929, abs=1e-6)), (20, pytest.approx(0))]
 
 
 @pytest.mark.parametrize("budget", [{"steps": 1000}, {"seconds": 1000.0}])
@@ -110,7 +120,7 @@ def test_ranks_that_all_leave_a_loop_go_on_from_the_latest_step(budget: dict[str
 
 
 @pytest.mark.filterwarnings("ignore:.*without optimizer.step")
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", list_cases(CASES))
 def test_a_loop_may_skip_a_bad_minibatch(name: str) -> None:
     """The last rank finds each second gradient not finite, and then steps neither the optimizer nor the scheduler."""
     steps = 6 if has_own_loop(name) else 12  # a hub may collect several results for its first update

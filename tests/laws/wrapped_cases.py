@@ -1,9 +1,11 @@
 """Arguments of `wrap` for every method of the registry that it takes, whatever the kind of its loop."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from typing import Any
 from unittest.mock import patch
+
+import pytest
 
 from decentral.config.registry import METHODS, class_of
 from decentral.integrations.loop.arguments import settings
@@ -25,6 +27,17 @@ CASES: dict[str, dict[str, Any]] = {
     "streaming, scheduled": {"algorithm": {"name": "streaming", "schedule": {"fragments_per_step": 1, "delay": 2}}},
     "qg-dsgdm, pairwise": {"algorithm": {"name": "qg-dsgdm", "mixer": "pairwise"}},
 }
+FURTHER_STREAMS = ("streaming, auto", "streaming, 2 bits")
+"""They load weights, and begin and end their loops, as `streaming` does."""
+
+
+def mark_if_further(name: str) -> list[pytest.MarkDecorator]:
+    """Return the marks of a case: `make test` has no FURTHER_STREAMS."""
+    return [pytest.mark.long] if name in FURTHER_STREAMS else []
+
+
+def list_cases(names: Iterable[str]) -> list[Any]:
+    return [pytest.param(name, marks=mark_if_further(name)) for name in names]
 
 
 def has_own_loop(name: str) -> bool:

@@ -37,6 +37,7 @@ def on_neighbors(work: Callable[[Neighbors], Any], wire: str = "gloo", topology:
     return on_ranks(NODES, run, wire=wire, timeout_s=5)
 
 
+@pytest.mark.long_except("colored")
 @pytest.mark.parametrize("wire", WIRES)
 def test_ranks_get_the_bits_of_the_simulator(wire: str) -> None:
     async def program(peer: decentral.ProgramPeer) -> Any:

@@ -60,6 +60,7 @@ def test_an_exchange_brings_the_values_of_the_sources_as_they_were_at_its_start(
         assert received == [{j: j for j in range(NODES) if j != node and row[j]} for row in rows]
 
 
+@pytest.mark.long_except("changing", "one way")
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_agreement_gathering_and_tracking_find_the_mean(graph: str) -> None:
     async def program(peer: ProgramPeer) -> Any:

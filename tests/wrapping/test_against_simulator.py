@@ -102,10 +102,9 @@ GROUPED: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.once_for_each("algorithm")
+@pytest.mark.long_except("dsgd adapt-while-communicate-colored", "pairs by ranks-gloo")
 @pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.parametrize("algorithm", GROUPED.values(), ids=GROUPED)
-@pytest.mark.long_except(every=2)
 def test_a_wrapped_loop_is_the_simulator(algorithm: Mapping[str, Any], wire: str, tmp_path: Path) -> None:
     """Bit for bit; baselines that use the engine's all-reduce up to the order of its sums."""
     ready = prepared(tmp_path, algorithm)
@@ -122,12 +121,8 @@ BARE = {"lr": 0.05, "weight_decay": 1e-4}
 MORE = CORRECTED | CONTROLLED | OWNING | COMPRESSED | SUMMED | SLOW | LITTLE | CENTRAL
 
 
-@pytest.mark.parametrize(
-    "algorithm",
-    # Every other one in `make test`: tests/contract runs all of them on ranks.
-    [pytest.param(one, id=name, marks=[pytest.mark.long] * (i % 2)) for i, (name, one) in enumerate(MORE.items())],
-)
-@pytest.mark.long_except(every=2)
+@pytest.mark.long_except("tracking mixed")  # test_whole_registry compares every method with the simulator
+@pytest.mark.parametrize("algorithm", MORE.values(), ids=MORE)
 def test_so_is_one_that_corrects_its_steps_or_takes_them_itself(algorithm: Mapping[str, Any], tmp_path: Path) -> None:
     optimizer = BARE if algorithm in OWNING.values() else DIGITS["optimizer"]
     topology = "tree" if algorithm["name"] == "relay-sgd" else "ring"
@@ -141,9 +136,10 @@ def test_so_is_one_that_corrects_its_steps_or_takes_them_itself(algorithm: Mappi
 
 @pytest.mark.parametrize(("named", "options"), OWN.values(), ids=OWN)
 def test_so_is_one_with_an_algorithm_of_the_users_own(named: Any, options: dict[str, Any], tmp_path: Path) -> None:
-    ready = prepared(tmp_path, "dsgd")
+    rounds = 4
+    ready = prepared(tmp_path, "dsgd", rounds=rounds)
     kind = named["name"] if isinstance(named, dict) else named
     algorithm = build_user_algorithm(kind, options, ready.optimizer_factory, "own", ())
     modules = simulate(replace(ready, algorithm=algorithm), lambda _: None)
-    steps = DIGITS["rounds"] * (2 if kind is TwoGradients else 1)
+    steps = rounds * (2 if kind is TwoGradients else 1)
     assert same(in_ordinary_loops(ready, named, steps), [flat_parameters(modules[node]) for node in range(NODES)])

@@ -60,9 +60,8 @@ def test_several_dtypes_have_the_bits_of_a_plain_loop(algorithm: str, middle: to
 
 
 @IGNORE_NOTICES_OF_METHODS
-@pytest.mark.parametrize(
-    "case", [name if name in ("choco", "allreduce") else pytest.param(name, marks=pytest.mark.long) for name in CASES]
-)
+@pytest.mark.long_except("choco")
+@pytest.mark.parametrize("case", CASES)
 def test_several_dtypes_train_merge_and_resume(case: str) -> None:
     first = TwoDtypes()
 

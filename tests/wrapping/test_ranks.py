@@ -114,6 +114,7 @@ def test_running_statistics_that_stay_local_are_told_once() -> None:
     assert len([one for one in told if "running_mean" in str(one.message)]) == 1
 
 
+@pytest.mark.long_except("allreduce", "dsgd combine-then-adapt", "dsgd adapt-while-communicate")
 @pytest.mark.filterwarnings("ignore:nodes exchanged nothing in")
 @pytest.mark.parametrize("algorithm", METHODS.values(), ids=METHODS)
 def test_an_overflow_at_one_node_does_not_stop_the_others(algorithm: Mapping[str, Any]) -> None:
@@ -135,6 +136,7 @@ def test_an_overflow_at_one_node_does_not_stop_the_others(algorithm: Mapping[str
         assert all(tensor.isfinite().all() for tensor in model.values())
 
 
+@pytest.mark.long_except("ef14")
 @pytest.mark.parametrize("algorithm", CENTRAL.values(), ids=CENTRAL)
 def test_an_overflow_at_one_node_leaves_the_same_model_at_all(algorithm: Mapping[str, Any]) -> None:
     """Symptom: where the common step was zero in a whole tensor, as top-k's often is, the node without a gradient took
@@ -186,9 +188,9 @@ CHECKPOINTED: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.long_except("a memory of its own")
 @pytest.mark.filterwarnings("ignore:nodes exchanged nothing in")
 @pytest.mark.parametrize("algorithm", CHECKPOINTED.values(), ids=CHECKPOINTED)
-@pytest.mark.long_except(every=4)
 def test_a_resumed_run_is_the_uninterrupted_one(algorithm: Mapping[str, Any]) -> None:
     """Through the three state dicts, in the round where it was left: local steps and schedules depend on its number."""
 

@@ -25,7 +25,7 @@ pytestmark = IGNORE_NOTICES_OF_METHODS
 SURVIVING = [name for name in METHODS if name not in {"ddp", *REFUSALS} and class_of(name).survives]
 SETTINGS = {"qg-dadam": {"algorithm": {"name": "qg-dadam", "variant": "sum"}}}
 """The paper's variant circles around the optimum of this problem, also without a failure."""
-QUICK = ("choco", "ad-psgd", "mcgd")
+QUICK = ("choco", "ad-psgd")
 EPOCH, KILLED = 10, 1
 
 

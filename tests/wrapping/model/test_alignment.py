@@ -59,9 +59,9 @@ def train(algorithm: Any) -> list[tuple[Tensor, Tensor, bool]]:
     return on_ranks(NODES, work)
 
 
+@pytest.mark.long_except("dsgd adapt-while-communicate")
 @IGNORE_NOTICES_OF_METHODS
 @pytest.mark.parametrize("algorithm", CHOSEN.values(), ids=CHOSEN)
-@pytest.mark.long_except(every=2)
 def test_a_wrapped_loop_learns_the_same(algorithm: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = train(algorithm)
     monkeypatch.setattr(parameter_views, "needs_alignment", lambda _: True)

@@ -20,11 +20,14 @@ pytestmark = IGNORE_NOTICES_OF_METHODS
 Options = dict[str, Any]
 Train = Callable[[Options, str, Options], Tensor]
 MOMENTUM, ADAM = {"name": "qg-dsgdm"}, {"name": "qg-dadam"}
+STEPS = 4
 
 
 def train_in_experiment(algorithm: Options, kind: str, options: Options) -> Tensor:
     optimizer = {"name": f"torch.optim.{kind}", "lr": 0.02, "weight_decay": 0.1, **options}
-    settings = build_settings(algorithm["name"], algorithm=algorithm, optimizer=optimizer, topology="path")
+    settings = build_settings(
+        algorithm["name"], algorithm=algorithm, optimizer=optimizer, topology="path", rounds=STEPS
+    )
     modules = simulate(prepare_run(settings), lambda *_: None)
     return torch.stack([flat_parameters(modules[node]) for node in range(NODES)])
 
@@ -37,7 +40,7 @@ def train_in_own_loop(algorithm: Options, kind: str, options: Options, **of_bias
         groups: list[Options] = [{"params": [model.weight]}, {"params": [model.bias], "weight_decay": 0.0, **of_bias}]
         optimizer = getattr(torch.optim, kind)(groups, lr=0.02, weight_decay=0.1, **options)
         wrapped, optimizer = session.wrap(model, optimizer, algorithm=algorithm, topology="path")
-        return Loop(wrapped, optimizer, session.find_wrapped(wrapped)).train(range(6))
+        return Loop(wrapped, optimizer, session.find_wrapped(wrapped)).train(range(STEPS))
 
     return torch.stack(in_sessions(work))
 
@@ -45,6 +48,7 @@ def train_in_own_loop(algorithm: Options, kind: str, options: Options, **of_bias
 both_ways = pytest.mark.parametrize("train", [train_in_experiment, train_in_own_loop])
 
 
+@pytest.mark.diagonal
 @both_ways
 @pytest.mark.parametrize("nesterov", [False, True])
 def test_sgd_sets_momentum_and_nesterov(train: Train, nesterov: bool) -> None:

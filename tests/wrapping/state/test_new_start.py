@@ -26,8 +26,6 @@ pytestmark = [
 ]
 DILOCO = CASES["diloco"]
 NEAR_BEST = 0.9
-QUICK = ("diloco", "sparseloco", "gradient-tracking", "choco, overlapped")
-"""One case of each kind of state, for `make test`; the others are long."""
 
 
 def load(loop: Loop, weights: float | Tensor) -> None:
@@ -40,9 +38,8 @@ def exchanges_before_gradient(loop: Loop) -> bool:
     return not loop.wrapped.rounds.can_withdraw
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in CASES]
-)
+@pytest.mark.long_except("sparseloco")  # tests/laws loads weights into every method
+@pytest.mark.parametrize("name", CASES)
 def test_loaded_weights_are_the_start_of_every_method(name: str) -> None:
     """Before the first step and later, the run goes on exactly as one that was wrapped with these weights."""
 
@@ -155,6 +152,7 @@ WAYS: dict[str, Callable[[Any, Path], object]] = {
 }
 
 
+@pytest.mark.diagonal
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("after_forward", [False, True])
 def test_every_change_before_the_first_step_counts(
@@ -193,6 +191,7 @@ EDITS: dict[str, Callable[[Loop], object]] = {
 }
 
 
+@pytest.mark.diagonal
 @pytest.mark.parametrize("edit", EDITS)
 @pytest.mark.parametrize("period", [1, 2])
 def test_ordinary_edits_are_no_new_start(session: Session, edit: str, period: int) -> None:

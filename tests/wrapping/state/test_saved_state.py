@@ -29,8 +29,8 @@ def write_and_read(value: Any) -> Any:
     return torch.load(file, weights_only=True)
 
 
+@pytest.mark.long_except("choco, overlapped", "slowmo")
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.long_except(every=4)
 def test_every_method_resumes_bit_for_bit(name: str) -> None:
     """Eight methods could not be saved: `wrap` had a serializer of its own, which knew no dataclasses.
 

@@ -33,6 +33,14 @@ def store(value: Any) -> bytes:
     return stored.getvalue()
 
 
+@pytest.mark.long_except(
+    "dsgd",
+    "dsgd combine-then-adapt",
+    "dsgd adapt-while-communicate",
+    "delayed-dsgd",
+    "allreduce",
+    "tracking adapt-while-communicate",
+)
 @pytest.mark.parametrize("name", TRIED)
 def test_a_round_that_has_only_begun_is_begun_again(session: Session, name: str) -> None:
     """A pass in training mode after the step begins a round; saving then changes nothing of what follows."""

@@ -111,6 +111,7 @@ SCHEDULERS = {
 }
 
 
+@pytest.mark.long_except("sequence")
 @pytest.mark.parametrize("kind", SCHEDULERS)
 def test_a_scheduler_that_the_loop_steps_follows_the_job(kind: str) -> None:
     plain = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], 0.02)
