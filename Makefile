@@ -20,8 +20,9 @@ collect: $(VENV)/installed
 	$(BIN)/pytest --collect-only > /dev/null || true
 
 # Slower tests, and combinations of parameters, that `make test` leaves out; all, or those in FOLDER.
+# Jobs on hosts mostly wait, so there are more workers than cores.
 test-long: $(VENV)/installed
-	$(BIN)/pytest -n 2 --dist worksteal -m long $(FOLDER)
+	$(BIN)/pytest -n 4 --dist worksteal -m long $(FOLDER)
 
 # Before a release, after `make test`: all extras, the long tests, and a new user's start under conda's Python.
 RELEASE := .venv-release
@@ -29,7 +30,7 @@ EXTRAS_TESTS := tests/compression/test_kernels.py tests/docs/test_api_examples.p
 # It takes 18 GiB, so no other test runs beside it.
 LARGE_TEST := tests/transport/test_large_frames.py
 test-release: test-extras test-conda
-	PATH="$(abspath $(RELEASE))/bin:$$PATH" pytest -n 2 --dist worksteal -m long -rfEs $(addprefix --ignore=,$(EXTRAS_TESTS) $(LARGE_TEST))
+	PATH="$(abspath $(RELEASE))/bin:$$PATH" pytest -n 4 --dist worksteal -m long -rfEs $(addprefix --ignore=,$(EXTRAS_TESTS) $(LARGE_TEST))
 	$(RELEASE)/bin/pytest -m long -rfEs $(LARGE_TEST)
 
 # Triton's kernels and the trainers, in one process: Triton's interpreter must be chosen before its import.
