@@ -114,8 +114,16 @@ def waits_for_no_slow_rank() -> None:
     assert is_same_on_ranks(flatten(trainer.model))
 
 
+class Late(TrainerCallback):
+    def on_train_begin(self, *_: Any, **__: Any) -> None:
+        sleep(0.7 * (decentral.rank() == 0))
+
+
 def resumes_at_its_own_pace() -> None:
-    build_trainer({"algorithm": "streaming", "topology": "auto"}, **EVERY_FOUR).train()
+    """Rank 1 averages with the late rank 0 after its own last step; those weights passed for loaded ones."""
+    first = build_trainer({"algorithm": "streaming", "topology": "auto"}, **EVERY_FOUR)
+    first.add_callback(Late())
+    first.train()
     for wrapping in ({"topology": {"name": "auto", "rates": ["1gbit", "1mbit"]}}, {"topology": "ring"}):
         resumed = build_trainer({"algorithm": "streaming", **wrapping}, **EVERY_FOUR | {"save_strategy": "no"})
         resumed.train(resume_from_checkpoint="out/checkpoint-4")

@@ -90,7 +90,12 @@ class LoadDetector:
         """Return the checksums of the weights that the algorithm's state belongs to; none if others were loaded."""
         if self.classify() is Load.OTHER:
             return []
-        return [self._read_checksum()] + ([] if self.has_state else [self._compute_checksum(self._after_round)])
+        checksums = [self._read_checksum()]
+        if not self.has_state:
+            checksums.append(self._compute_checksum(self._after_round))
+        if self._model.held_vector is not self._model.x:  # the average; messages have moved the own weights since
+            checksums.append(self._compute_checksum(self._model.x.index_select(0, self._positions)))
+        return checksums
 
     def classify(self) -> Load:
         """Return what was loaded since the last round."""
