@@ -22,6 +22,7 @@ from decentral.nn import DynamicPruning, SparseTraining
 from decentral.runtime.launch.world import World
 from tests.contract.ranks import on_ranks
 from tests.experiment.checkpoint.test_resume import VARIATIONS, Place
+from tests.experiment.notices import LATE_SCHEDULE, LONG_CURRICULUM, SCALED_RATE, STARVING_DECAY, ignore
 from tests.local_training import cases
 from tests.wrapping.conftest import session  # noqa: F401
 from tests.wrapping.test_against_simulator import GROUPED, MORE
@@ -164,6 +165,7 @@ rounding chooses the singular vectors of a gradient of low rank."""
 
 @pytest.mark.parametrize("name", EXPERIMENTS)
 @pytest.mark.long
+@ignore(LATE_SCHEDULE, LONG_CURRICULUM, SCALED_RATE, STARVING_DECAY)
 def test_an_experiment_learns_resumes_and_exports_the_same(name: str, tmp_path: Path) -> None:
     (tmp_path / "rates.txt").write_text("0.5\n1\n0\n")
 

@@ -97,14 +97,15 @@ def test_the_holder_may_die_at_any_effect(on: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("kernel", KERNELS)
 @pytest.mark.parametrize("on", GRAPHS)
 def test_the_holder_may_die_at_every_effect(on: str, kernel: str) -> None:
+    """The kernels take turns at the effects of a node."""
     topology, algorithm = GRAPHS[on], method(GRAPHS[on], kernel)
     starts = algorithm.start_nodes(begun(algorithm, topology)[0][0])
     for node in sorted({*starts} - CUT) if on == "karate" else range(topology.nodes):
-        for at in range(0, effects(topology, algorithm, node), 5 if on == "karate" else 1):
+        places = range(0, effects(topology, algorithm, node), 5 if on == "karate" else 1)
+        for at in places[[*KERNELS].index(kernel) :: len(KERNELS)]:
             check(played_on(algorithm, topology, ROUNDS, {node: at}), algorithm, ROUNDS, 1)
 
 

@@ -133,7 +133,7 @@ def test_a_method_that_takes_all_samples_says_what_the_batch_size_is_for() -> No
 
 
 @IGNORE_NOTICES_OF_METHODS
-@pytest.mark.filterwarnings("ignore:the learning rate's schedule has")
+@pytest.mark.filterwarnings("ignore:the learning rate's schedule has", "ignore:the first .* found no gradient")
 @pytest.mark.parametrize(
     "gain", [pytest.param(1.0, id="a layer without gradient"), pytest.param(0.0, id="no gradient", marks=LONG)]
 )
