@@ -11,7 +11,6 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from multiprocessing import get_context
@@ -35,10 +34,10 @@ from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.simulator import Scenario, SimulatedLink, VirtualTime
 from decentral.runtime.simulator.cluster import Cluster, SimulatedEdge
 from decentral.runtime.simulator.event_queue import Phase
+from tests.transport.media.slow_death import count_sent_bytes, list_connections
 from tests.transport.survival.test_round_agreement import count_notices as count_proposals
 
 QUIET_S, STEPS, ROUNDS, VIRTUAL_S = 4.0, 20, 100_000, 20.0
-_BYTES_ACKED = slice(120, 128)  # of Linux's tcp_info
 Figures = dict[str, float]
 EXPERIMENT = """
 {data: digits, model: {name: mlp, hidden: [8]}, optimizer: {lr: 0.1}, batch_size: 8, algorithm: dsgd, topology: ring,
@@ -48,13 +47,9 @@ EXPERIMENT = """
 
 def list_sent_bytes() -> Iterator[int]:
     """Yield what this process has sent over each of its TCP connections."""
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
-        with suppress(OSError):
-            if Path(f"/proc/self/fd/{descriptor}").is_socket():
-                with socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as connection:
-                    connection.getpeername()  # which a listener has not
-                    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)
-                yield int.from_bytes(info[_BYTES_ACKED], sys.byteorder)
+    for connection in list_connections():
+        with connection:
+            yield count_sent_bytes(connection)
 
 
 def build_loop(survive: bool) -> tuple[Any, Callable[[int], None]]:

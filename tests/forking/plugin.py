@@ -36,8 +36,17 @@ def run_server() -> Iterator[str]:
         yield address
 
 
+def can_fork() -> bool:
+    """Whether the server can wait for its processes: on Linux since 5.3, but not with every build of Python."""
+    try:
+        os.close(os.pidfd_open(os.getpid()))
+    except (AttributeError, OSError):
+        return False
+    return True
+
+
 def pytest_configure(config: pytest.Config) -> None:
-    if sys.platform == "linux" and ADDRESS_VARIABLE not in os.environ:
+    if can_fork() and ADDRESS_VARIABLE not in os.environ:
         stack = ExitStack()
         config.add_cleanup(stack.close)
         os.environ[ADDRESS_VARIABLE] = stack.enter_context(run_server())

@@ -161,7 +161,7 @@ def list_other_namespaces(pid: int, kinds: tuple[str, ...]) -> list[Path]:
     others = []
     for kind in kinds:
         theirs = Path(f"/proc/{pid}/ns/{kind}")
-        with suppress(FileNotFoundError):  # the kernel may lack this kind
+        with suppress(OSError):  # the kernel may lack this kind, or the process have been killed
             if theirs.readlink() != Path(f"/proc/self/ns/{kind}").readlink():
                 others.append(theirs)
     return others
