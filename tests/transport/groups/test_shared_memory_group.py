@@ -2,6 +2,7 @@
 
 import gc
 from pathlib import Path
+from threading import Barrier
 from time import monotonic
 
 import pytest
@@ -11,7 +12,7 @@ from torch import Tensor
 from decentral.errors import MissingEnvironmentError
 from decentral.runtime.drivers.driver import mean_of, total_of
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.groups import shared_memory_group
+from decentral.runtime.transport.groups import barrier, shared_memory_group
 from decentral.runtime.transport.groups.collectives import WorldGroup
 from decentral.runtime.transport.links import BrokenLinkError
 from tests.contract.ranks import on_ranks
@@ -120,6 +121,23 @@ def test_a_rank_that_is_gone_is_noticed_at_once() -> None:
     found = on_ranks(3, lambda world: reduce_without(world, 1, PATIENCE_S, []), wire="shared-memory")
     assert found == ["connection closed", "", "connection closed"]
     assert monotonic() - began < PATIENCE_S
+
+
+def test_the_last_rank_wakes_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A sleeping rank also looks by itself now and then, which would hide a lost wake-up; here only at its deadline."""
+    monkeypatch.setattr(barrier, "_LONGEST_SLEEP_S", PATIENCE_S)
+    together = Barrier(2)
+
+    def work(world: World) -> bool:
+        group = connect(world)
+        deadline = monotonic() + PATIENCE_S
+        group.all_reduce(torch.ones(1), PATIENCE_S)
+        is_woken = monotonic() < deadline
+        together.wait()  # the end of a connection would wake it too
+        group.close()
+        return is_woken
+
+    assert on_ranks(2, work, wire="shared-memory") == [True, True]
 
 
 def test_a_late_rank_is_waited_for_as_long_as_allowed() -> None:
