@@ -216,6 +216,7 @@ def test_a_whole_torchrun_with_a_fixed_number_comes_back(jobs: Jobs) -> None:
 
 @pytest.mark.parametrize("ulfm", [False, True])
 @pytest.mark.long
+@pytest.mark.unforked
 def test_under_mpirun_a_node_comes_back(jobs: Jobs, ulfm: bool) -> None:
     path = shutil.which("mpirun", path=Path(sys.executable).parent) or pytest.skip("needs Open MPI")
     options = ("-n", "3", "--bind-to", "none", *(("--with-ft", "ulfm") if ulfm else ()))
