@@ -28,6 +28,7 @@ def test_data_that_cannot_be_pickled_is_loaded_without_workers(monkeypatch: pyte
 
 @pytest.mark.long
 @pytest.mark.processes
+@pytest.mark.unforked
 def test_other_data_is_loaded_by_spawned_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sample_loader, "sys", SimpleNamespace(platform="darwin"))
     loader = sample_loader.SampleLoader([[(0, 0), (2, 4)]], 1, "squares")
