@@ -7,13 +7,14 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from tests.cli.conftest import Command
+from tests.forking.process_tree import list_alive, list_children
 from tests.launch.conftest import NETLAB, netlab
 
 pytestmark = [pytest.mark.processes, pytest.mark.unforked, pytest.mark.timeout(150), pytest.mark.usefixtures("machine")]
@@ -62,13 +63,6 @@ def running(folder: Path, *options: str) -> Iterator[tuple["subprocess.Popen[str
         process.wait()
         netlab("clean")  # whoever was left holds our pipe
         process.communicate()
-
-
-def alive(pids: Sequence[int]) -> list[int]:
-    """Those of the processes that still run."""
-    stats = {pid: Path(f"/proc/{pid}/stat") for pid in pids}
-    states = {pid: stat.read_text().rpartition(")")[2].split()[0] for pid, stat in stats.items() if stat.exists()}
-    return [pid for pid, state in states.items() if state != "Z"]
 
 
 @pytest.mark.parametrize(
@@ -150,7 +144,7 @@ def test_a_lab_that_is_asked_to_end_leaves_nothing(tmp_path: Path, by: signal.Si
         assert process.returncode == 128 + by
         assert "Traceback" not in err
         assert left_of(lab) == []
-        assert alive(pids) == []
+        assert list_alive(pids) == []
 
 
 def test_what_a_killed_lab_leaves_is_cleaned_and_a_living_one_is_not(tmp_path: Path) -> None:
@@ -161,9 +155,9 @@ def test_what_a_killed_lab_leaves_is_cleaned_and_a_living_one_is_not(tmp_path: P
         process.wait()
         assert netlab("clean").returncode == 0
         assert left_of(killed) == []
-        assert alive(pids) == []
+        assert list_alive(pids) == []
         assert len(left_of(living)) == 6
-        assert alive(there) == there
+        assert list_alive(there) == there
 
 
 @pytest.mark.long
@@ -196,8 +190,8 @@ def test_a_job_in_a_lab_ends_with_the_same_exit_codes(tmp_path: Path, how: str, 
         while not metrics.exists() or len(metrics.read_text().splitlines()) < 2:
             assert process.poll() is None, process.communicate()
             time.sleep(0.05)
-        (lab,) = children(process.pid)
-        ranks = children(lab)
+        (lab,) = list_children(process.pid)
+        ranks = list_children(lab)
         assert len(ranks) == 2
         if how == "interrupt":
             process.send_signal(signal.SIGINT)
@@ -211,14 +205,9 @@ def test_a_job_in_a_lab_ends_with_the_same_exit_codes(tmp_path: Path, how: str, 
     assert json.loads(out)["exit_code"] == code
     assert "Traceback" not in err
     assert how == "interrupt" or "node 1 was ended by SIGKILL" in err
-    assert alive(ranks) == []
+    assert list_alive(ranks) == []
 
 
 def environment() -> dict[str, str]:
     clean = {key: value for key, value in os.environ.items() if key not in ("RANK", "WORLD_SIZE")}
     return clean | {"OMP_NUM_THREADS": "1"}
-
-
-def children(parent: int) -> list[int]:
-    """The processes that a process has started."""
-    return [int(pid) for pid in Path(f"/proc/{parent}/task/{parent}/children").read_text().split()]
