@@ -67,6 +67,8 @@ def compiled(function: Any, programs: int, device: torch.device, *arguments: Any
 compressor.is_on_gpu = lambda x: True  # type: ignore[attr-defined]
 for module in (casting, quantized, sign, sparse):
     module.launch = compiled  # type: ignore[attr-defined]
+for keeps_remainder in (False, True):
+    casting.adopt_rounded_(drawn(9001), drawn(9001).bfloat16(), keeps_remainder=keeps_remainder)
 for subject in SUBJECTS:
     c = build_compressor(subject, Space(9001, torch.float32))
     x, reference, message = drawn(9001), torch.zeros(9001), c.allocate_message()

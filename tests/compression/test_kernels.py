@@ -20,10 +20,19 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from decentral.algorithms.compressed.choco import Choco
-from decentral.compression import Compressor, MalformedMessageError, Space, build_compressor, casting, compressor
+from decentral.compression import (
+    Compressor,
+    MalformedMessageError,
+    Space,
+    build_compressor,
+    casting,
+    compressor,
+    remainders,
+)
 from decentral.compression.deferred_checks import check_counts
 from decentral.errors import DivergedError
 from tests.compression.entries import KEY, LAYOUT, SIZE, drawn, same_bits
+from tests.compression.test_remainders import check_both_passes
 from tests.contract.problems import flat, graph
 from tests.contract.runs import sgd, simulate
 
@@ -62,6 +71,11 @@ def interpreter() -> Iterator[None]:
         import decentral.compression.kernels.launch  # noqa: F401
 
         yield
+
+
+def test_parameters_of_16_bits_are_read_by_the_definition(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(remainders, "is_on_gpu", lambda _: True)
+    check_both_passes(PLACE)
 
 
 @contextmanager
@@ -258,5 +272,5 @@ def test_all_kernels_compile_and_round_each_operation_by_itself(tmp_path: Path) 
     )
     assert done.returncode == 0, done.stderr
     lines = done.stdout.splitlines()
-    assert len({line.split()[0] for line in lines}) == 15
+    assert len({line.split()[0] for line in lines}) == 16
     assert [line for line in lines if not line.endswith(" 0 0 0")] == []

@@ -69,6 +69,27 @@ class CastKernels:
         launch(_decode, self._tiles, target.device, *arguments, ADDING=adding, FORMAT=self.format, TILE=TILE)
 
 
+def adopt_rounded_(vector: Tensor, rounded: Tensor, *, keeps_remainder: bool) -> None:
+    """Do what the functions of `remainders` do, for vectors `(n,)` of float32 and of bfloat16."""
+    size, patterns = len(vector), rounded.view(torch.int16)
+    launch(_adopt, -(-size // TILE), vector.device, vector, patterns, size, KEEPS_REMAINDER=keeps_remainder, TILE=TILE)
+
+
+@kernel
+def _adopt(
+    vector: tl.tensor, patterns: tl.tensor, size: tl.tensor, KEEPS_REMAINDER: tl.constexpr, TILE: tl.constexpr
+) -> None:
+    at = tl.program_id(0).to(tl.int64) * TILE + tl.arange(0, TILE)
+    inside = at < size
+    value = tl.load(vector + at, mask=inside, other=0)
+    rounded = _to_values(tl.load(patterns + at, mask=inside, other=0), "bf16")
+    nearest = _to_values(_to_patterns(value, "bf16"), "bf16")
+    if KEEPS_REMAINDER:
+        tl.store(vector + at, (value - nearest) + rounded, mask=inside)
+    else:
+        tl.store(vector + at, rounded, mask=inside & ((nearest != rounded) | (value != value)))
+
+
 @kernel
 def _to_patterns(u: tl.tensor, FORMAT: tl.constexpr) -> tl.tensor:
     if FORMAT == "bf16":  # in integers, since not every GPU has this rounding

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from decentral.compression.remainders import adopt_changed_, adopt_step_
 from decentral.interface.peer import Layout
 from decentral.optim.state import iterate_state_entries, iterate_state_tensors, match_strides
 from decentral.runtime.parameter_views import ParameterViews
@@ -56,7 +57,7 @@ class RoundedParameters:
         self._parts, self._exact = [_build_part(*part) for part in parts], [] if exact is None else [exact]
         self.vector: Tensor | None = None
         self._version = 0  # of the vector when it was last rounded
-        self._loaded: Tensor | None = None
+        self._loaded: Tensor | None = None  # (d,) in main memory
 
     @classmethod
     def of_several_dtypes(cls, parameters: Sequence[nn.Parameter], layout: Layout, dtype: torch.dtype) -> Self:
@@ -90,23 +91,23 @@ class RoundedParameters:
     def load(self, saved: Tensor | None) -> None:
         """Restore the vector `(d,)` wherever the parameters hold its rounding, now or once they are loaded too."""
         assert self.vector is not None
-        self._loaded = torch.zeros_like(self.vector) if saved is None else saved.to(self.vector, copy=True)
+        self._loaded = torch.zeros(()).expand_as(self.vector) if saved is None else saved.to("cpu", copy=True)
         self.read()
 
     def read(self) -> None:
         """Copy to the vector those numbers that the user has changed, as by loading weights or by pruning."""
         assert self.vector is not None
         vector = self.vector.data  # which keeps the vector's version, as a write to a view does
-        exact = vector if self._loaded is None else self._loaded
         for span, rounded in self._read_spans():
-            torch.where(exact[span].to(rounded.dtype) == rounded, exact[span], rounded, out=vector[span])
+            if self._loaded is not None:
+                vector[span].copy_(self._loaded[span])
+            adopt_changed_(vector[span], rounded)
 
     def read_step(self) -> None:
-        """Add the optimizer's change of the parameters to the vector, in one write: streams may be sending it."""
+        """Add the optimizer's change of the parameters to the vector."""
         assert self.vector is not None
         for span, rounded in self._read_spans():
-            before = (values := self.vector[span]).to(rounded.dtype).to(values.dtype)
-            torch.add(torch.sub(values, before, out=before), rounded, out=values)  # the remainder is exact
+            adopt_step_(self.vector[span], rounded)
 
     def _read_spans(self) -> list[tuple[slice, Tensor]]:
         for holder in self._list_holders():
