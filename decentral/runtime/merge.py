@@ -33,17 +33,27 @@ class Merge(NamedTuple):
 
 
 def merge_models(
-    driver: Driver, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None, layout: Layout
+    driver: Driver,
+    vectors: Mapping[int, Tensor],
+    weights: Mapping[int, float] | None,
+    layout: Layout,
+    dtype: torch.dtype | None = None,
 ) -> Merge:
-    """Return the sum of the living nodes' vectors `(d,)` over that of their weights; all nodes call this together."""
+    """Return the sum of the living nodes' vectors `(d,)` over that of their weights; all nodes call this together.
+
+    Args:
+        dtype: of the result, which is rounded piece by piece; by default that of the vectors.
+    """
     driver.gather({node: [0.0] for node in vectors})  # so that the time includes no wait for a node's evaluation
     began, first, sums = perf_counter(), next(iter(vectors.values())), list[int]()
-    model = torch.empty_like(first)
+    model = torch.empty_like(first, dtype=dtype)
     for piece in split_large(first):
         inner = [
             each._replace(start=each.start - piece.start) for each in layout if piece.start <= each.start < piece.stop
         ]
-        sums += _merge_piece(driver, {node: x[piece] for node, x in vectors.items()}, weights, inner, model[piece])
+        merged = model[piece] if model.dtype == first.dtype else torch.empty_like(first[piece])
+        sums += _merge_piece(driver, {node: x[piece] for node, x in vectors.items()}, weights, inner, merged)
+        model[piece] = merged
     synchronize(model.device)
     seconds, time_all_reduce, living = perf_counter() - began, driver.time_all_reduce, driver.living_nodes
     if time_all_reduce is not None:

@@ -20,7 +20,7 @@ def get_own_fields(state: State) -> dict[str, Any]:
 
 
 def save_fields(state: State) -> dict[str, Any]:
-    """Return copies of the fields' tensors as `algorithm`, and their structure as `tree`."""
+    """Return copies of the fields' tensors in main memory as `algorithm`, and their structure as `tree`."""
     return pack_fields(get_own_fields(state), state)
 
 
@@ -37,7 +37,7 @@ def pack_copied_fields(copy: State) -> dict[str, Any]:
 def pack_fields(values: dict[str, Any], state: State) -> dict[str, Any]:
     """Return what `save_fields` would, if a State had these values."""
     packed = _pack(values, state)
-    packed["algorithm"] = {name: tensor.clone() for name, tensor in packed["algorithm"].items()}
+    packed["algorithm"] = {name: tensor.to("cpu", copy=True) for name, tensor in packed["algorithm"].items()}
     return packed
 
 

@@ -149,15 +149,16 @@ class ModelAverage:
                 floating = {name: value for name, value in values.items() if value.is_floating_point()}
                 values = {name: self._average_buffer(b, share) for name, b in floating.items()}
             changed = [name for name in values if values[name] is not buffers[name]]
-            return average.to(self.model.x.dtype), [buffers[n] for n in changed], [values[n] for n in changed]
+            return average, [buffers[n] for n in changed], [values[n] for n in changed]
 
     def _merge(self, summand: Tensor, weight: float | None) -> Tensor:
         """Return the averaged parameters `(d,)`; count the cost in the statistics, if it is a part of the method."""
+        dtype = self.model.x.dtype if self.model.is_sharded else self.model.dtype  # as `use_vector` holds them
         if not self.rounds.node.algorithm.ends_with_merge:
-            return self.compute_mean(summand, weight)
+            return self.compute_mean(summand, weight).to(dtype)
         node, wide = self.world.rank, to_summation_dtype(summand).contiguous()
         weights = None if weight is None else {node: weight}
-        model, seconds, nbytes = merge_models(self.driver, {node: wide}, weights, self.model.layout)
+        model, seconds, nbytes = merge_models(self.driver, {node: wide}, weights, self.model.layout, dtype)
         self.merges.update(waited_s=seconds, bytes_sent=nbytes)
         return model
 

@@ -54,7 +54,7 @@ class StateSaver:
     new_start: NewStart | None
 
     def save(self) -> dict[str, Any]:
-        """Return a copy of the state, which `torch.load` reads with `weights_only=True`.
+        """Return a copy of the state in main memory, which `torch.load` reads with `weights_only=True`.
 
         Raises:
             ConfigError: a round is under way that has already changed the model or sent messages, or the state has a
@@ -71,7 +71,7 @@ class StateSaver:
             "weights": None if self.new_start is None else self.new_start.loads.list_checksums(),
             **self.rounds.node.state_dict(),
             **({"plan": graph.plan.to_yaml()} if graph and graph.plan else {}),
-            **({"unrounded": self.model.x.clone()} if self.model.is_rounded else {}),
+            **({"unrounded": self.model.x.to("cpu", copy=True)} if self.model.is_rounded else {}),
         }
 
     def load(self, saved: Mapping[str, Any]) -> None:
