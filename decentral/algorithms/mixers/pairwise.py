@@ -32,6 +32,7 @@ class PairState(Arrivals):
     overdue: dict[int, int] = field(default_factory=dict)  # by neighbor, `since` of a request that was given up
     late: dict[int, int] = field(default_factory=dict)  # by neighbor, the step of its late answer, until it catches up
     quickest: int = 0  # fewest steps that a request has taken, its first included; 0 before any answer
+    is_replaced: bool = False  # whether the model is, and has not been stepped from yet
 
     def kinds(self) -> tuple[Payload, ...]:
         """Return a payload of each kind, for its shapes and dtypes."""
@@ -56,6 +57,7 @@ class Pairwise(AsynchronousMixer):
         return PairState([], {}, offered, NOBODY, 0, change, torch.zeros(1, dtype=torch.uint8, device=x.device))
 
     async def start(self, state: PairState, x: Tensor, peer: Peer, turn: int) -> None:
+        state.is_replaced = False
         if state.asked != NOBODY and peer.round - state.since > self.slowdown_limit * max(state.quickest, 1):
             state.overdue[state.asked], state.asked = state.since, NOBODY
         if turn == LOCAL_STEP or state.asked != NOBODY:
@@ -83,6 +85,9 @@ class Pairwise(AsynchronousMixer):
         state.late.pop(neighbor, None)
         if state.asked == neighbor:
             state.asked = NOBODY
+
+    def follow_jump(self, state: PairState) -> None:
+        state.is_replaced = True
 
     def describe_traffic(self) -> str:
         return (
@@ -121,6 +126,8 @@ class Pairwise(AsynchronousMixer):
             return
         is_crossing = sender == state.asked
         mine = state.offered if is_crossing else self.round(x)
+        if state.is_replaced and not is_crossing:  # the node may hold these weights only for a while
+            mine = message.payload[0]
         weighted_sum({own: -0.5, sender: 0.5}, {own: mine, sender: message.payload[0]}, out=state.change)
         peer.meter.record([(2, state.change)])
         if moves:

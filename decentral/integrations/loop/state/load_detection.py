@@ -86,6 +86,10 @@ class LoadDetector:
             return not self._fits_saved_state()
         return self._has_outdated_state or (bool(self._before_loads) and self._compare() is not Load.NOTHING)
 
+    def has_other_weights(self) -> bool:
+        """Return whether the probed numbers differ from those after the last round, also if nothing was loaded."""
+        return self._read_checksum() != self._compute_checksum(self._after_round)
+
     def list_checksums(self) -> list[int]:
         """Return the checksums of the weights that the algorithm's state belongs to; none if others were loaded."""
         if self.classify() is Load.OTHER:

@@ -69,6 +69,9 @@ class NewStart(RoundObserver):
         self.model.read_parameters()
         return self.loads.has_news or fingerprint(self.model.x) != self._fingerprint
 
+    def has_written_weights(self) -> bool:
+        return not self.rounds.is_suspended and self.loads.has_other_weights()
+
     def before_mixing_loaded_weights(self) -> None:
         self.loads.see_outdated_state()
 

@@ -43,6 +43,10 @@ class RoundObserver:
         """Return whether the model has weights that were loaded since the last round."""
         return False
 
+    def has_written_weights(self) -> bool:
+        """Return whether the model has other weights than after the last round, however they came there."""
+        return False
+
     def before_mixing_loaded_weights(self) -> None:
         """Act before an asynchronous method mixes, outside of a step, weights that were just loaded."""
 

@@ -63,6 +63,7 @@ class RoundRunner(RoundProgress):
         self._answer_count, self._reads_gradient = 0, algorithm.reads_gradient
         self.sends_gradients = algorithm.reads_gradient
         self._before: list[object] = []  # what `observe_state` returned when the step began
+        self._left_version = -1  # of x after the last round; the method's writes raise it, and the user's do not
 
     @property
     def algorithm(self) -> Algorithm:
@@ -112,15 +113,18 @@ class RoundRunner(RoundProgress):
 
     @contextmanager
     def _keep_loaded_weights(self) -> Iterator[None]:
-        """Undo what the method does within the context to weights that were loaded since the last round."""
-        observer = self.observer
-        is_at_stake = self.node.is_in_segment or self._model.held_vector is not self._model.x
-        if not (is_at_stake and observer.has_loaded_weights()):
+        """Undo what the method does within the context to weights that were loaded or written since the last round."""
+        observer, model = self.observer, self._model
+        is_at_stake = self.node.is_in_segment or model.held_vector is not model.x
+        has_loaded = is_at_stake and observer.has_loaded_weights()
+        is_as_left = self.node.is_in_segment and not self.works_on_request and model.x._version == self._left_version
+        if not (has_loaded or (is_as_left and observer.has_written_weights())):
             yield
             return
-        loaded_weights = self._model.held_vector.clone()
+        loaded_weights = model.held_vector.to("cpu", copy=True)
         if self.node.is_in_segment:
-            observer.before_mixing_loaded_weights()
+            if has_loaded:
+                observer.before_mixing_loaded_weights()
             self.algorithm.follow_jump(self.state)
         self.observer = RoundObserver()  # the new start is left to the next step, if there is one
         try:
@@ -196,7 +200,7 @@ class RoundRunner(RoundProgress):
     def renew_own_model(self) -> None:
         x = self._model.x
         self.node.driver.finish_exchanges()
-        self._model.x = x.neg()  # not in place: streams may be sending x
+        self._model.x = x.neg()
         try:
             others = list_tensors(self._create_state())
         finally:
@@ -286,6 +290,7 @@ class RoundRunner(RoundProgress):
         self._model.point_at(self._model.x if request is None else request.at)
         if request is None:
             self.observer.after_round()
+            self._left_version = self._model.x._version
 
     def _run(self, action: Callable[[], T], *passing: type[Exception]) -> T:
         """Let the node act; an error ends all rounds, unless it is of one of the `passing` classes."""
