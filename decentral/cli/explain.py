@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from decentral.cli import gradient_noise, link_matrices, predicted_steps, privacy
+from decentral.cli import gradient_noise, link_matrices, predicted_passes, predicted_steps, privacy
 from decentral.cli.console import print_json
 from decentral.cli.imports import import_without_collection
 from decentral.cli.options import AsJson, File, LinkLatency, Overrides
@@ -38,6 +38,10 @@ def explain(
     compute: Annotated[
         str | None,
         typer.Option("--compute", metavar="TIME", help="Time of a step without communication; default: measured here."),
+    ] = None,
+    parameters: Annotated[
+        float | None,
+        typer.Option("--parameters", metavar="N", help="With --compute: predict streams for a model of this size."),
     ] = None,
     noise: Annotated[
         bool,
@@ -71,7 +75,7 @@ def explain(
     for option, value in {"--out": out, "--norm": norm, "--smoothing": smoothing}.items():
         if value is not None and not refine:
             raise ConfigError(f"found {option} without --refine; add --refine, or leave it out")
-    request = predicted_steps.parse_request(link, latency, compute)
+    request = predicted_steps.parse_request(link, latency, compute, parameters)
     loaded = load_experiment(file, set_ or ())
     experiment = loaded.experiment
     with loaded.document.locate_errors():
@@ -84,7 +88,9 @@ def explain(
         prepared = prepare_all(experiment, methods, experiment.seeds[0], data=sites, check=check)
         plans = [describe_cost(method, experiment.transport) for method in prepared]
         noise_estimate = gradient_noise.estimate_noise(prepared[0].task) if noise else None
-        prediction = None if request is None else predicted_steps.predict_steps(request, experiment, prepared)
+        is_own_size = request is not None and parameters is None
+        prediction = predicted_steps.predict_steps(request, experiment, prepared) if request and is_own_size else None
+        passes = None if request is None else predicted_passes.predict_passes(request, prepared, prediction)
         refinement = write_refined_schedule(experiment, prepared[0], out, norm, smoothing) if refine else None
     commands = launch_commands(str(file), experiment.nodes)
     first = prepared[0].task
@@ -98,6 +104,7 @@ def explain(
         "methods": plans,
         "launch": commands,
         "prediction": prediction,
+        "passes": passes,
         "noise": noise_estimate,
         "refinement": refinement,
         "privacy": privacy.predict_statements(prepared),
@@ -171,6 +178,8 @@ def _print(document: dict[str, Any], prepared: "list[PreparedRun]") -> None:
     privacy.print_statements(document["privacy"])
     if document["prediction"] is not None:
         predicted_steps.print_prediction(document["prediction"])
+    if document["passes"] is not None:
+        predicted_passes.print_passes(document["passes"])
     if document["noise"] is not None:
         gradient_noise.print_noise(document["noise"])
     if document["refinement"] is not None:

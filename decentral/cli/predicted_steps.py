@@ -24,19 +24,27 @@ class PredictionRequest:
         rate_bit_s: rate of each host's link; None if all nodes are on this host.
         latency_s: one-way latency.
         compute_s: time of a step without communication; None: measured here.
+        parameters: size of the model for which to predict streams; None: the experiment's.
     """
 
     rate_bit_s: float | None
     latency_s: float
     compute_s: float | None
+    parameters: int | None = None
 
 
-def parse_request(link: str | None, latency: str | None, compute: str | None) -> PredictionRequest | None:
+def parse_request(
+    link: str | None, latency: str | None, compute: str | None, parameters: float | None = None
+) -> PredictionRequest | None:
     """Parse the options of a prediction; return None without `--link`.
 
     Raises:
         ConfigError: an option is malformed, or the options contradict each other.
     """
+    if parameters is not None and not 1 <= parameters <= 1e13:
+        raise ConfigError(f"found --parameters {parameters:g}; required: a number from 1 to 1e13, such as 7e9")
+    if parameters is not None and None in (link, compute):
+        raise ConfigError("found --parameters without --link RATE and --compute TIME; give both, for that model")
     if link is None:
         given = [name for name, value in (("--latency", latency), ("--compute", compute)) if value is not None]
         if given:
@@ -48,6 +56,7 @@ def parse_request(link: str | None, latency: str | None, compute: str | None) ->
         None if link == NO_LINK else parse_rate("--link", link),
         0.0 if latency is None else parse_duration("--latency", latency, zero=True),
         None if compute is None else parse_duration("--compute", compute),
+        None if parameters is None else round(parameters),
     )
 
 

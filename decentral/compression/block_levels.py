@@ -9,7 +9,7 @@ At 2 bits u has a sign, which turns the longer side to the largest number. Four 
 they carry if a block has a spike. Each width is a contraction, |Q(v) - v| < |v|, as error feedback needs.
 
 A message has the scales, as bfloat16 rounded away from zero, and then the codes, lowest bits first. All rounding is in
-float32 and in a fixed order, so all devices write the same bytes.
+float32 and in a fixed order, so all devices write the same bytes. In main memory, `fusion` does it much faster.
 """
 
 from dataclasses import dataclass
@@ -19,8 +19,17 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from decentral.compression import block_level_passes as passes
-from decentral.interface.fused import is_fusible
+BLOCK, WIDE_BLOCK = 64, 256
+OFFSETS = {bits: 0.5 if bits == 1 else 2.0 ** (bits - 1) - 1 for bits in (16, 8, 4, 2, 1)}
+"""Code minus level, by the number of bits."""
+TWO_BIT_UNIT = 0.4
+LEAST_SCALE, MOST_SCALE = 2.0**-120, 2.0**126
+"""Between these, a scale and its reciprocal are normal numbers."""
+
+
+def count_block(bits: int) -> int:
+    """Return how many numbers share a scale."""
+    return WIDE_BLOCK if bits == 16 else BLOCK
 
 
 @dataclass(frozen=True)
@@ -37,7 +46,7 @@ class BlockLevels:
 
     @property
     def _block(self) -> int:
-        return passes.WIDE_BLOCK if self.bits == 16 else passes.BLOCK
+        return count_block(self.bits)
 
     def count_bytes(self, size: int) -> int:
         """Return the bytes of a message for `size` numbers, scales included."""
@@ -45,24 +54,14 @@ class BlockLevels:
 
     def encode(self, values: Tensor, out: Tensor, reference: Tensor | None = None) -> None:
         """Write the message of `values - reference`, both `(n,)`, to the first `count_bytes(n)` bytes of `out`."""
-        size = values.numel()
-        length = self.count_bytes(size)
-        assert reference is None or reference.numel() == size
-        if self._has_pass((values,) if reference is None else (values, reference), out, length):
-            subtracted = 0 if reference is None else reference.data_ptr()
-            passes.encode(passes.ZERO[values.dtype], self.bits, size, values.data_ptr(), subtracted, out.data_ptr())
-        elif size and not out.is_meta:
-            out[:length].copy_(self._encode_by_torch(values if reference is None else values - reference))
+        if values.numel() and not out.is_meta:
+            message = self._encode(values if reference is None else values - reference)
+            out[: self.count_bytes(values.numel())].copy_(message)
 
     def add_(self, target: Tensor, packed: Tensor, factor: float = 1.0) -> None:
         """Compute `target += factor * decoded`, where `packed` begins with a message of `len(target)` numbers."""
-        size = target.numel()
-        length = self.count_bytes(size)
-        if self._has_pass((target,), packed, length):
-            passes.add(passes.ZERO[target.dtype], self.bits, size, target.data_ptr(), packed.data_ptr(), float(factor))
-            torch.autograd.graph.increment_version(target)  # torch did not see the write
-        elif size and not target.is_meta:
-            target.add_(self._decode_by_torch(packed, target)[0].view(-1)[:size].to(target.dtype).mul_(factor))
+        if target.numel() and not target.is_meta:
+            _add_blocks_(target, self._decode(packed, target)[0], factor)
 
     def add_difference_(self, target: Tensor, packed: Tensor, subtracted: Tensor, factor: float = 1.0) -> None:
         """Compute `target += factor * (decoded - subtracted)` of two messages.
@@ -70,28 +69,16 @@ class BlockLevels:
         At 16 bits a difference of up to twice the sum of both scales counts as 0. It may be rounding alone, and a
         number that is the same at all nodes must keep its bits.
         """
-        size = target.numel()
-        length = self.count_bytes(size)
         if self.bits < 16:
             self.add_(target, packed, factor)
             self.add_(target, subtracted, -factor)
-        elif self._has_pass((target,), packed, length) and self._has_pass((target,), subtracted, length):
-            addresses = target.data_ptr(), packed.data_ptr(), subtracted.data_ptr()
-            passes.add_difference(passes.ZERO[target.dtype], size, *addresses, float(factor))
-            torch.autograd.graph.increment_version(target)
-        elif size and not target.is_meta:
-            first, scales = self._decode_by_torch(packed, target)
-            second, more = self._decode_by_torch(subtracted, target)
+        elif target.numel() and not target.is_meta:
+            first, scales = self._decode(packed, target)
+            second, other_scales = self._decode(subtracted, target)
             difference = first.sub_(second)
-            difference = torch.where(difference.abs() <= (scales + more) * 2, 0.0, difference)
-            target.add_(difference.view(-1)[:size].to(target.dtype).mul_(factor))
+            _add_blocks_(target, torch.where(difference.abs() <= (scales + other_scales) * 2, 0.0, difference), factor)
 
-    def _has_pass(self, vectors: tuple[Tensor, ...], message: Tensor, length: int) -> bool:
-        assert message.dtype is torch.uint8
-        assert message.numel() >= length
-        return message.is_cpu and message.is_contiguous() and is_fusible(vectors)
-
-    def _encode_by_torch(self, values: Tensor) -> Tensor:
+    def _encode(self, values: Tensor) -> Tensor:
         size, bits = values.numel(), self.bits
         blocks = pad(values.float(), (0, -size % self._block)).view(-1, self._block)
         if bits == 1:
@@ -100,27 +87,27 @@ class BlockLevels:
             scales = _round_scales(_sum_halves(blocks.abs()) / counts[:, None] * 2)
         elif bits == 2:
             least, most = blocks.amin(1, keepdim=True), blocks.amax(1, keepdim=True)
-            first = _round_scales(torch.where(-least >= most, least, most) * passes.TWO_BIT_UNIT)
+            first = _round_scales(torch.where(-least >= most, least, most) * TWO_BIT_UNIT)
             levels = _round_levels(blocks, first).clamp(-1, 2)
             scales = _round_scales(_sum_halves(levels * blocks) / _sum_halves(levels * levels).clamp(min=1))
         else:
-            scales = _round_scales(blocks.abs().amax(1, keepdim=True) * (1 / passes.OFFSETS[bits]))
+            scales = _round_scales(blocks.abs().amax(1, keepdim=True) * (1 / OFFSETS[bits]))
             levels = _round_levels(blocks, scales)
-        codes = (levels + passes.OFFSETS[bits]).int().view(-1)[:size]
+        codes = (levels + OFFSETS[bits]).int().view(-1)[:size]
         if bits == 16:
             codes = _split_bits(codes, 16, 8)
         elif bits < 8:
             codes = _join_bits(pad(codes, (0, -size % (8 // bits))), bits, 8)
         return torch.cat([_split_bits(scales.view(torch.int32).view(-1) >> 16, 16, 8), codes]).to(torch.uint8)
 
-    def _decode_by_torch(self, packed: Tensor, like: Tensor) -> tuple[Tensor, Tensor]:
+    def _decode(self, packed: Tensor, like: Tensor) -> tuple[Tensor, Tensor]:
         """Return the numbers of a message by block, the last one padded, and the scales `(blocks, 1)`."""
         size = like.numel()
         message, head = packed[: self.count_bytes(size)].to(like.device), 2 * -(-size // self._block)
         scales = (_join_bits(message[:head].int(), 8, 16) << 16).view(torch.float32)[:, None]
         codes = message[head:].int()
         codes = _join_bits(codes, 8, 16) if self.bits == 16 else _split_bits(codes, 8, self.bits)[:size]
-        levels = pad(codes.float() - passes.OFFSETS[self.bits], (0, -size % self._block))
+        levels = pad(codes.float() - OFFSETS[self.bits], (0, -size % self._block))
         return levels.view(-1, self._block) * scales, scales
 
 
@@ -128,10 +115,14 @@ LEVELS = {bits: BlockLevels(bits) for bits in (16, 8, 4, 2, 1)}
 """The quantizer of each width."""
 
 
+def _add_blocks_(target: Tensor, blocks: Tensor, factor: float) -> None:
+    target.add_(blocks.view(-1)[: target.numel()].to(target.dtype).mul_(factor))
+
+
 def _round_scales(scales: Tensor) -> Tensor:
     rounded = ((scales.view(torch.int32) + 0xFFFF) & ~0xFFFF).view(torch.float32)
-    rounded = torch.where(scales.abs() < passes.LEAST_SCALE, 0.0, rounded)
-    return torch.where(scales.abs() < passes.MOST_SCALE, rounded, torch.nan)
+    rounded = torch.where(scales.abs() < LEAST_SCALE, 0.0, rounded)
+    return torch.where(scales.abs() < MOST_SCALE, rounded, torch.nan)
 
 
 def _round_levels(blocks: Tensor, scales: Tensor) -> Tensor:
@@ -139,7 +130,7 @@ def _round_levels(blocks: Tensor, scales: Tensor) -> Tensor:
 
 
 def _sum_halves(blocks: Tensor) -> Tensor:
-    """Return the sum of each row, `(n, 1)`, in the order of the compiled pass."""
+    """Return the sum of each row, `(n, 1)`, in the order of the compiled kernels."""
     while (half := blocks.shape[1] // 2) > 0:
         blocks = blocks[:, :half] + blocks[:, half:]
     return blocks

@@ -101,6 +101,17 @@ class LinkTime(Section):
     """Share of lost messages; the clock's by default."""
 
 
+class RealSize(Section):
+    """The model for which the simulated one stands in, with its steps on a GPU."""
+
+    parameters: float = Field(ge=1, le=1e13)
+    """Its number of trained parameters, such as 1e9."""
+    gradient_s: float = Field(gt=0)
+    """Seconds of its gradient at the fastest node; the clock's times are shorter or longer by the same factor."""
+    cores: float = Field(1.0, gt=0, le=8)
+    """Processor cores that the training leaves to each node's messages."""
+
+
 class Clock(Section):
     """Virtual time of simulated runs. What is not listed takes none; random times depend only on the run's seed."""
 
@@ -128,6 +139,8 @@ class Clock(Section):
     all_reduce: Literal["ring", "fastest"] = "ring"
     """Algorithm of centralized methods and of merges: ring, as in gloo; fastest: the best of a ring, recursive halving
     and all links at once, if need be with the slowest node as a leaf."""
+    real_size: RealSize | None = None
+    """Charges free-running streams the processor time, and sets them the limits, that they have at this size."""
     loss: float = Field(0.0, ge=0, le=0.9)
     """Share of messages and acknowledgments lost on any link, which repeats each message until it is acknowledged."""
     retransmit_s: float = Field(0.05, gt=0)

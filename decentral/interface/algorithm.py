@@ -54,6 +54,13 @@ class RunData(NamedTuple):
     diagnostics: Collection[str]
 
 
+class Transient:
+    """Base of values in a State that can be built anew. A checkpoint, or a copy, has None in their place."""
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> None:
+        return None
+
+
 @dataclass(frozen=True, kw_only=True)
 class Algorithm(Traits, ABC):
     """A method of decentralized (or centralized) optimization, which runs on every driver."""
@@ -178,7 +185,7 @@ class Algorithm(Traits, ABC):
         """Return how often the node used information that was 0, 1, 2, ... steps old; empty for synchronous methods."""
         return []
 
-    def count_later_vectors(self, x: Tensor, peer: Peer) -> int:  # noqa: ARG002
+    def count_later_vectors(self, x: Tensor, peer: Peer) -> float:  # noqa: ARG002
         """Return how many vectors like `x: (d,)` the state gets only once the node has heard from neighbors."""
         return 0
 

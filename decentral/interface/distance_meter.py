@@ -76,7 +76,7 @@ class DistanceMeter:
         self._x, self._marked, self._marked_scale = x, x, 1.0
         self._samples: dict[int, CoordinateSample] = {}  # by the vector's length
         self._compute: Callable[[], Tensor | float] = lambda: UNKNOWN
-        self._parts: dict[int, tuple[Tensor, float, int]] = {}  # norm, share and length, by fragment
+        self._parts: dict[int, tuple[Tensor | float, float, int]] = {}  # norm, share and length, by fragment
         self._pending: tuple[Tensor, Any] | None = None  # a distance on its way from a GPU, and its CUDA event
         if x is not None and sum(sizes) == len(x):
             self._samples[len(x)] = CoordinateSample(sizes, x.device)
@@ -121,8 +121,12 @@ class DistanceMeter:
 
     def record_part(self, part: int, change: Tensor, share: float) -> None:
         """Record that a fragment has moved by `change: (n,)`, `share` of the way to its neighbors; from any thread."""
+        self.record_part_norm(part, torch.linalg.vector_norm(change), len(change), share)
+
+    def record_part_norm(self, part: int, norm: Tensor | float, length: int, share: float) -> None:
+        """Do as `record_part`, for a change of which only the norm and the length are known."""
         if self._x is not None and share > 0:
-            self._parts[part] = torch.linalg.vector_norm(change), share, len(change)
+            self._parts[part] = norm, share, length
             self._compute = self._join_parts
 
     def _join_parts(self) -> float:

@@ -203,15 +203,36 @@ Outgoing = list[tuple[int, Payload]]
 """Messages to send, in this order, each with its receiver. Their payloads do not change any more."""
 
 
+FRAME_ROOM = 128
+"""Bytes before a payload's last tensor that hold the frame's header, and the payload's other tensors if they fit."""
+
+
+def lend_frame(memory: Tensor, nbytes: int) -> Tensor:
+    """Return `(nbytes,)` for the end of a responder's payload, which some links then send without a copy.
+
+    Args:
+        memory: uint8, with FRAME_ROOM bytes more, and 7 for padding. It must not change once it has been sent.
+    """
+    tensor = memory[FRAME_ROOM : FRAME_ROOM + nbytes]
+    vars(tensor)["frame"] = memory
+    return tensor
+
+
+def claim_frame(tensor: Tensor) -> Tensor | None:
+    """Return the memory that `lend_frame` has cut a tensor from, but only once: it has room for one header."""
+    memory: Tensor | None = vars(tensor).pop("frame", None)
+    return memory
+
+
 class Responder(Protocol):
     """Answers a node's messages while the node computes. The driver calls one of its functions at a time.
 
     Attributes:
         kinds: as in `Send`; the same at both ends of each link.
         depth: the most messages that are ever sent over one link and not yet passed to the other end's responder.
-        budget: share of a processor core that the node's messages may take; real processes answer later to keep it.
+        budget: share of the training's time that messages may take from it; real processes answer later to keep it.
         wake_s: when to call `respond` without a message, by the node's clock; it may change in each call.
-        is_held_back: whether the budget is used up; real processes set it before `settle`.
+        is_held_back: whether the processor allows no more messages; the driver sets it before `settle`.
     """
 
     kinds: tuple[Payload, ...]
@@ -236,9 +257,14 @@ class Respond(Effect[None]):
 
     That lasts until the segment of the asynchronous run has ended at all nodes, or the node is left out. A method that
     responds uses no other messages, and no pushes or exchanges.
+
+    Attributes:
+        flush: does what needs the model at rest, and sends nothing. It is given after the node's last step of a
+            segment. The node's own thread then calls it from time to time, and after the last message.
     """
 
     responder: Responder
+    flush: Callable[[], None] | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)

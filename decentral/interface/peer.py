@@ -47,6 +47,7 @@ from decentral.interface.effects import (
     Ticket,
 )
 from decentral.interface.fused import is_fusible, sum_into, sum_weights
+from decentral.interface.processor import Processor
 from decentral.seeding import derive_seed
 from decentral.topology.mixing import Row
 
@@ -128,6 +129,7 @@ class Peer:
             has them; one that ends is among `lost`.
         meter: of the distance to the neighbors, for `decentral.stats`. It sees by itself where `state.x` is exchanged;
             a method that sends something else may tell it.
+        processor: on which the node's responder runs.
     """
 
     node: int
@@ -143,6 +145,7 @@ class Peer:
     lost: Collection[int] = ()
     meter: DistanceMeter = field(default_factory=DistanceMeter)
     bridges: Mapping[int, float] = field(default_factory=dict)
+    processor: Processor = field(default_factory=Processor)
 
     def row(self, turn: int | None = None) -> Row:
         """Return this node's row of the mixing matrix in a turn of the schedule; the current round's by default.
@@ -247,9 +250,13 @@ class Peer:
         """Return the next message, or None if none arrives before `until_s` by `now`; asynchronous methods only."""
         return await Receive(kinds, until_s=until_s)
 
-    async def respond(self, responder: Responder) -> None:
-        """Let a responder settle, and answer all messages while the node goes on; asynchronous methods only."""
-        await Respond(responder)
+    async def respond(self, responder: Responder, *, flush: Callable[[], None] | None = None) -> None:
+        """Let a responder settle, and answer all messages while the node goes on; asynchronous methods only.
+
+        Args:
+            flush: after the node's last step of a segment, brings the model up to date; see `Respond`.
+        """
+        await Respond(responder, flush)
 
     async def push(self, payload: Payload, *, adds: bool = False, last: bool = False) -> None:
         """Send `payload` to all receivers without waiting.

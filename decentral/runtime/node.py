@@ -59,8 +59,9 @@ class Node:
         self.algorithm, self.peer, self.driver = algorithm, peer, driver
         self._initial_x = None  # a returning node starts from it again
         if peer.node in driver.lost_neighbors:
-            peer.lost, self._initial_x = driver.lost_neighbors[peer.node], store_copy(x)
+            peer.lost, self._initial_x = driver.lost_neighbors[peer.node], store_copy(x.cpu())
             peer.bridges = driver.bridges.get(peer.node, {})
+        peer.processor = driver.processors.get(peer.node, peer.processor)
         self.state: State = algorithm.init(x, peer)
         self.x: Tensor = getattr(self.state, "x", x)  # a trial finds out if `init` has returned no State
         self.round = self.origin = self.effect_count = 0
@@ -255,7 +256,7 @@ class Node:
             setattr(self.state, name, value)
         if keep is None:
             self.origin = self.round
-            self._initial_x = None if self._initial_x is None else store_copy(self.x)
+            self._initial_x = None if self._initial_x is None else store_copy(self.x.cpu())
 
     def reset(self) -> None:
         """Make the state that of the run's start, as in a new process; its neighbors have forgotten this node."""

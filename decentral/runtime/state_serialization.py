@@ -26,6 +26,7 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from decentral.errors import ConfigError
+from decentral.interface.algorithm import Transient
 from decentral.interface.optimizer import FlatOptimizer
 from decentral.interface.peer import Ticket
 from decentral.optim.lookahead import MultilayerLookahead
@@ -121,6 +122,8 @@ class _Packer:
     def pack(self, value: object, name: str) -> Any:
         if type(value) in _PLAIN:
             return value
+        if isinstance(value, Transient):
+            return None
         if type(value) is float:
             return value if math.isfinite(value) else {"float": str(value)}
         if isinstance(value, Tensor):

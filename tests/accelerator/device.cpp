@@ -16,17 +16,34 @@
 #include <c10/core/impl/alloc_cpu.h>
 #include <torch/library.h>
 
+#include <mutex>
+#include <unordered_map>
+
 namespace {
 
 constexpr auto TYPE = c10::DeviceType::PrivateUse1;
 constexpr c10::DeviceIndex COUNT = 2;
 thread_local c10::DeviceIndex current = 0;
 
-void free_memory(void* memory) { c10::free_cpu(memory); }
+std::mutex counting;
+std::unordered_map<void*, size_t> sizes;
+size_t used_bytes = 0, peak_bytes = 0;
+
+void count(void* memory, size_t size) {
+  std::lock_guard lock(counting);
+  used_bytes += size - std::exchange(sizes[memory], size);
+  peak_bytes = std::max(peak_bytes, used_bytes);
+}
+
+void free_memory(void* memory) {
+  count(memory, 0);
+  c10::free_cpu(memory);
+}
 
 struct Memory final : c10::Allocator {
   c10::DataPtr allocate(size_t size) override {
     void* memory = size ? c10::alloc_cpu(size) : nullptr;
+    count(memory, size);
     return {memory, memory, &free_memory, c10::Device(TYPE, current)};
   }
   c10::DeleterFnPtr raw_deleter() const override { return &free_memory; }
@@ -150,6 +167,11 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, m) {
   m.impl("set_.source_Storage_storage_offset", set_storage);
   m.impl("set_.source_Storage", static_cast<at::Tensor& (*)(at::Tensor&, at::Storage)>(at::native::set_));
   m.impl("set_.source_Tensor", at::native::set_tensor_);
+}
+
+TORCH_LIBRARY(decentral_test_device, m) {
+  m.def("reset_peak_bytes", []() -> int64_t { return peak_bytes = used_bytes; });
+  m.def("read_peak_bytes", []() -> int64_t { return peak_bytes; });
 }
 
 }  // namespace

@@ -35,3 +35,13 @@ def register(count: int = 1) -> None:
     )
     torch._register_device_module(NAME, module)
     torch.utils.generate_methods_for_privateuse1_backend()
+
+
+def reset_peak_bytes() -> int:
+    """Begin a new peak of the device's memory, and return the bytes in use."""
+    return int(torch.ops.decentral_test_device.reset_peak_bytes())
+
+
+def read_peak_bytes() -> int:
+    """Return the most bytes that were in use since then."""
+    return int(torch.ops.decentral_test_device.read_peak_bytes())

@@ -323,7 +323,7 @@ def _watch_method(patch: pytest.MonkeyPatch, name: str, reads: Sequence[str], wr
 def pretend_gpu() -> Iterator[None]:
     """Let tensors in main memory pass for a GPU's: no compiled sums, and streams of this module."""
     with pytest.MonkeyPatch.context() as patch:
-        for module in ("interface.peer", "algorithms.tracking.laplacian_update", "compression.block_levels"):
+        for module in ("interface.peer", "algorithms.tracking.laplacian_update", "compression.fusion.fused_pass"):
             patch.setattr(f"decentral.{module}.is_fusible", lambda _: False)
         _watch_method(patch, "_dispatch_encode", ("x", "reference", "target"), ("target", "out"))
         _watch_method(patch, "decode", ("message",), ("out",))

@@ -24,3 +24,15 @@ def test_every_method_gives_the_models_of_the_cpu(program: str) -> None:
     found = json.loads(done.stdout.splitlines()[-1])
     assert len(found) > 30
     assert [name for name, is_same in found.items() if not is_same] == []
+
+
+@pytest.mark.skipif(not can_build(), reason="needs a C++ compiler and ninja")
+def test_streams_keep_their_state_and_checkpoints_off_the_device() -> None:
+    """DDP has 10 and 20 bytes a parameter there; `streaming` had 32 with either dtype."""
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    command = [*torchrun, "-m", "tests.accelerator.device_memory"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=900)
+    assert done.returncode == 0, done.stderr[-2000:]
+    found = json.loads(done.stdout.splitlines()[-1])
+    assert 12 < found["bfloat16"] < 13.5
+    assert 16 < found["float32"] < 18

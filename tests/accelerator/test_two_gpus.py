@@ -44,6 +44,37 @@ assert model.weight.item() == -20, model.weight
 own = torch.tensor(float(decentral.rank()), device=device)
 assert decentral.neighbors(device=own.device).mix(own).item() == 0.5
 """
+STREAMING_LOOP = """
+import contextlib, sys, time, torch, decentral
+device = sys.argv[1]
+decentral.init(sys.argv[2], timeout_s=60)
+own_stream = contextlib.nullcontext()
+if device == "cuda":
+    torch.cuda.set_device(decentral.local_rank())
+    own_stream = torch.cuda.stream(torch.cuda.Stream())
+model = torch.nn.Linear(2048, 2048, bias=False, device=device, dtype=torch.bfloat16)
+torch.nn.init.zeros_(model.weight)
+algorithm = {"name": "streaming", "bits": 8, "outer_momentum": 0}
+model, optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), lr=1), algorithm=algorithm)
+if device == "cuda":
+    torch.cuda.synchronize()
+with own_stream:
+    model.weight.grad = torch.full_like(model.weight, 1.0 - 2 * decentral.rank())
+    for step in range(100):
+        if device == "cuda" and step == 3:
+            torch.cuda.set_sync_debug_mode("error")
+        optimizer.step()
+        model.weight.grad.zero_()
+        time.sleep(0.02)
+        if device == "cuda" and step == 2:  # while the first fragments travel
+            with torch.cuda.graph(torch.cuda.CUDAGraph()):
+                model.weight.grad.zero_()
+                time.sleep(0.1)
+    if device == "cuda":
+        torch.cuda.set_sync_debug_mode("default")
+    assert model.weight.abs().max().item() < 0.01, model.weight
+decentral.shutdown()
+"""
 
 
 @pytest.mark.parametrize("path", METHODS)
@@ -57,8 +88,9 @@ def test_ranks_have_the_models_of_the_simulator(path: str, device: str, transpor
         torch.testing.assert_close(first, second, rtol=0, atol=1e-4)
 
 
-def test_a_script_averages_with_its_neighbor(device: str, transport: str, tmp_path: Path) -> None:
-    (tmp_path / "loop.py").write_text(LOOP)
+@pytest.mark.parametrize("loop", [LOOP, STREAMING_LOOP], ids=["gossip", "free-running streams"])
+def test_a_script_averages_with_its_neighbor(loop: str, device: str, transport: str, tmp_path: Path) -> None:
+    (tmp_path / "loop.py").write_text(loop)
     torchrun = f"{sys.executable} -m torch.distributed.run --standalone --nproc-per-node 2"
     done = type_commands(f"{torchrun} loop.py {device} {transport}", tmp_path)
     assert done.returncode == 0, done.stdout[-3000:]

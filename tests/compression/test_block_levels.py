@@ -30,11 +30,6 @@ def round_trip(bits: int, values: torch.Tensor) -> torch.Tensor:
     return decoded
 
 
-def with_stride(vector: torch.Tensor) -> torch.Tensor:
-    """Return the same numbers as a vector for which there is no compiled pass."""
-    return torch.stack([vector, vector], 1)[:, 0]
-
-
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_decoded_numbers_are_those_of_the_definition(dtype):
     for bits in WIDTHS:
@@ -43,24 +38,6 @@ def test_decoded_numbers_are_those_of_the_definition(dtype):
             expected = target.numpy() - 0.3 * round_by_blocks((values - reference).numpy(), bits)
             BlockLevels(bits).add_(target, encode(BlockLevels(bits), values, reference), -0.3)
             np.testing.assert_array_equal(target.numpy(), expected)
-
-
-@pytest.mark.parametrize("dtype", DTYPES)
-def test_torch_operations_for_other_devices_give_the_same_bits(dtype):
-    for bits in WIDTHS:
-        for size in (3, 2048, 4099):
-            levels, values = BlockLevels(bits), draw(size, dtype)
-            values[256:512], values[1024:1280] = 0, 1e-37
-            values[600:601], values[800:801], values[1500:1501] = torch.nan, -torch.inf, 3e38
-            message = encode(levels, values)
-            assert torch.equal(encode(levels, with_stride(values)), message)
-            compiled, by_torch = draw(size, dtype), with_stride(draw(size, dtype))
-            levels.add_(compiled, message, 1 / 3)
-            levels.add_(by_torch, message, 1 / 3)
-            near = encode(levels, values * (1 + 1e-3 * draw(size, dtype).flip(0)))
-            levels.add_difference_(compiled, message, near, -0.7)
-            levels.add_difference_(by_torch, message, near, -0.7)
-            np.testing.assert_array_equal(compiled.numpy(), by_torch.numpy())
 
 
 def test_every_block_contracts():

@@ -25,7 +25,7 @@ class SteppedRank:
     def __init__(self, driver: RankDriver, gradient: GradientFunction) -> None:
         local = SimpleNamespace(begin_round=lambda _: None)
         method: Any = SimpleNamespace(init=lambda x, _: State(x, local), resume=lambda *_: None, is_asynchronous=False)  # type: ignore[arg-type]
-        peer: Any = SimpleNamespace(node=driver.hosted_nodes[0])
+        peer: Any = SimpleNamespace(node=driver.hosted_nodes[0], processor=None)
         node = Node(method, torch.zeros(1), peer, driver)
         node.prepare = lambda: False  # type: ignore[method-assign]  # a test with failures does that itself
         node.end_step = lambda loss: setattr(node, "loss", loss)  # type: ignore[method-assign]

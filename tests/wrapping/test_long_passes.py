@@ -1,4 +1,4 @@
-"""A warning says so if the processor's budget, and not a link, lets streams average the model only seldom."""
+"""A warning says so if the processor, and not a link, lets streams average the model only seldom."""
 
 import warnings
 from time import sleep
@@ -6,7 +6,7 @@ from time import sleep
 import pytest
 import torch
 
-from decentral.algorithms.mixers.streams.pass_watch import PERIOD_STEPS, PassWatch
+from decentral.algorithms.mixers.streams.pass_watch import MEMORY_STEPS, PassWatch
 from decentral.integrations.loop.session import Session
 from decentral.runtime.transport.messaging import processor_budget
 from tests.wrapping.every_method import in_sessions
@@ -19,9 +19,9 @@ def list_warnings(fragments_in_a_step: int, *, is_held_back: bool) -> list[str]:
     watch = PassWatch()
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        for _ in range(3 * PERIOD_STEPS):
-            watch.count_step(fragments_in_a_step, is_held_back=is_held_back)
-            watch.warn_of_long_pass(3, MODEL_FRAGMENTS, budget=0.1)
+        for _ in range(3 * MEMORY_STEPS):
+            watch.count_step(fragments_in_a_step / MODEL_FRAGMENTS, is_held_back=is_held_back)
+            watch.warn_of_long_pass(3, budget=0.1)
     return [str(warning.message) for warning in caught]
 
 
@@ -29,7 +29,7 @@ def test_long_passes_get_one_warning_unless_a_link_is_the_limit() -> None:
     (line,) = list_warnings(4, is_held_back=True)
     assert "node 3 averages its model only once in 25 steps" in line
     assert "raise `budget`" in line
-    assert not list_warnings(5, is_held_back=True)
+    assert not list_warnings(6, is_held_back=True)
     assert not list_warnings(1, is_held_back=False)
 
 
@@ -41,7 +41,7 @@ def test_streams_warn_when_their_budget_is_used_up(monkeypatch: pytest.MonkeyPat
         model = torch.nn.Linear(40, 40)
         algorithm = {"name": "streaming", "budget": 1e-4, "fragment": 16}
         _, optimizer = session.wrap(model, torch.optim.SGD(model.parameters(), 0.1), algorithm=algorithm)
-        for _ in range(3 * PERIOD_STEPS):
+        for _ in range(3 * MEMORY_STEPS):
             model(torch.randn(40)).sum().backward()
             optimizer.step()
             sleep(0.001)

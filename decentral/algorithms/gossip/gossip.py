@@ -194,7 +194,7 @@ class Gossip(Algorithm):
     def staleness(self, state: GossipState) -> list[int]:
         return self.parts[1].staleness(state.mixer)
 
-    def count_later_vectors(self, x: Tensor, peer: Peer) -> int:
+    def count_later_vectors(self, x: Tensor, peer: Peer) -> float:
         return self.parts[1].count_later_vectors(x, peer)
 
     def read_statistics(self, state: GossipState, peer: Peer) -> dict[str, int | float]:

@@ -90,7 +90,7 @@ class Mixer(ABC):
     def staleness(self, state: Any) -> list[int]:  # noqa: ARG002
         return []
 
-    def count_later_vectors(self, x: Tensor, peer: Peer) -> int:  # noqa: ARG002
+    def count_later_vectors(self, x: Tensor, peer: Peer) -> float:  # noqa: ARG002
         return 0
 
     def read_statistics(self, state: Any, x: Tensor, peer: Peer) -> dict[str, int | float]:  # noqa: ARG002

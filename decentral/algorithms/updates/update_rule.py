@@ -25,8 +25,7 @@ class GossipState(State):
 class UpdateRule:
     """Steps `state.x` in place with the node's own gradient; this one lets the local optimizer do it.
 
-    A rule is a frozen dataclass of options; what it keeps between rounds is `state.rule`. It never uses x as scratch
-    space, since streams may send x between any two operations.
+    A rule is a frozen dataclass of options; what it keeps between rounds is `state.rule`.
     """
 
     guarantees: ClassVar[Guarantee] = EVERYTHING

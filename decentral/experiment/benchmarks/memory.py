@@ -4,8 +4,6 @@ Each subject takes the experiment's rounds with a model and an optimizer of its 
 memory of the process meanwhile, above that before. Wrapped loops end with `zero_grad` and their average.
 """
 
-import gc
-import re
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
@@ -18,8 +16,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decentral.config import Experiment
 from decentral.config.resolved_methods import resolve_methods
-from decentral.errors import ConfigError, MissingEnvironmentError
+from decentral.errors import ConfigError
 from decentral.experiment.benchmarks.own_loop import build_model_and_optimizer, build_step
+from decentral.experiment.benchmarks.resident_memory import read_peak_bytes, reset_peak
 from decentral.experiment.comparison.compare import Recording
 from decentral.experiment.main_method import run_main_method
 from decentral.experiment.prediction.plan import memory_bytes
@@ -28,11 +27,9 @@ from decentral.experiment.setup.preparation import PreparedRun, prepare_all
 from decentral.experiment.training.ddp import ddp_group
 from decentral.integrations.loop.session import Session
 from decentral.interface.fused import warm_up
-from decentral.runtime.launch.process_settings import free_at_once, return_freed_memory
+from decentral.runtime.launch.process_settings import free_at_once
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
-
-STATUS, RESET = Path("/proc/self/status"), Path("/proc/self/clear_refs")
 
 
 @free_at_once()  # so that freed tensors count for no later subject
@@ -47,8 +44,6 @@ def bench_memory(world: World, experiment: Experiment, folder: Path, report: Cal
         ConfigError: the nodes have different models, or these are not on the CPU.
         MissingEnvironmentError: the system is not Linux.
     """
-    if not RESET.exists():
-        raise MissingEnvironmentError(f"bench memory reads the peak in {STATUS}, which only Linux has")
     world, epochs = replace(world, on_linked=None), count(1)
     prepared = prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], ConsensusSteps(world))
     main = prepared[0]
@@ -86,16 +81,9 @@ def bench_memory(world: World, experiment: Experiment, folder: Path, report: Cal
 
 
 def _measure_peak(run: Callable[[], object]) -> int:
-    gc.collect()
-    return_freed_memory()
-    RESET.write_text("5")
-    before = _read_bytes("VmRSS")
+    before = reset_peak()
     run()
-    return _read_bytes("VmHWM") - before
-
-
-def _read_bytes(key: str) -> int:
-    return 1024 * int(re.findall(rf"{key}:\s*(\d+)", STATUS.read_text())[0])
+    return read_peak_bytes() - before
 
 
 def _train(prepared: PreparedRun, node: int, parts: tuple[Any, Any] | None = None) -> None:

@@ -39,7 +39,7 @@ def build_model_and_optimizer(prepared: PreparedRun, session: Session | None = N
     optimizer = factory.constructor(model.parameters(), **factory.options)
     if session is None:
         return model, optimizer
-    algorithm, topology = _to_arguments(prepared.method.algorithm), _to_arguments(prepared.method.topology)
+    algorithm, topology = to_arguments(prepared.method.algorithm), to_arguments(prepared.method.topology)
     return session.wrap(model, optimizer, algorithm=algorithm, topology=topology, seed=prepared.task.seed)
 
 
@@ -59,5 +59,6 @@ def build_step(prepared: PreparedRun, node: int, model: nn.Module, optimizer: Op
     return step
 
 
-def _to_arguments(section: Section) -> dict[str, Any]:
+def to_arguments(section: Section) -> dict[str, Any]:
+    """Return a section as the mapping that `wrap` takes."""
     return section.model_dump(include={"name"}) | section.model_dump(exclude_unset=True)

@@ -131,7 +131,7 @@ def _state_and_frame_bytes(prepared: PreparedRun, node: int) -> tuple[int, int]:
         return sum(map(_count_tensor_bytes, parts)), largest
     dry, state = dry_run(prepared, node)
     parts = [getattr(state, field.name) for field in fields(state) if field.name not in ("x", "local")]
-    later = prepared.algorithm.count_later_vectors(state.x, prepared.build_peer(node)) * state.x.nbytes
+    later = round(prepared.algorithm.count_later_vectors(state.x, prepared.build_peer(node)) * state.x.nbytes)
     return sum(map(_count_tensor_bytes, parts)) + later, dry.max_held_bytes
 
 

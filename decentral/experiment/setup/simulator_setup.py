@@ -53,8 +53,9 @@ def build_virtual_time(
     matrices = read_link_matrices(section, nodes, folder)
     line_bit_s = section.node_rate_bit_s or inf
     lines_bytes_s = [(row[node] or line_bit_s) / 8 for node, row in enumerate(matrices.get("rates", ()))]
+    gradient_s, real = read_gradient_seconds(section, nodes), section.real_size
     return VirtualTime(
-        read_gradient_seconds(section, nodes),
+        gradient_s,
         _build_links(section, nodes, matrices),
         factors=build_time_factors(section, nodes, seed, folder),
         slowdowns=slowdowns,
@@ -65,6 +66,8 @@ def build_virtual_time(
         fastest_all_reduce=section.all_reduce == "fastest",
         log=log,
         recorded=_read_replay_log(section, nodes, folder),
+        real_parameters=None if real is None else round(real.parameters),
+        work_factor=0.0 if real is None else min(gradient_s) / real.gradient_s / real.cores,
     )
 
 

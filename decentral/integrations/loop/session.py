@@ -46,6 +46,7 @@ from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_consensus_step
 from decentral.runtime.initial_model import broadcast_initial_model
+from decentral.runtime.launch.process_settings import return_freed_memory
 from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
@@ -142,6 +143,7 @@ class Session:
             }
         self._wrapped.append(ref(wrapped))
         self._has_wrapped = True
+        return_freed_memory()  # that of the parameters, which have moved to one vector, and of the compiler
         finalize(wrapped, self._abandoned.append, driver).atexit = False
         if self.world.size > 1:
             self.counts.start()

@@ -153,3 +153,4 @@ class MessageReceiver:
             self._messages.discard_all()
             self._pushes.check_neighbors("Poll")
             self._responses.check()
+            self._responses.flush()

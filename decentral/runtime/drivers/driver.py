@@ -11,6 +11,7 @@ from typing import Any
 from torch import Tensor
 
 from decentral.interface.peer import AllReduce, Effect, Gradient, Payload
+from decentral.interface.processor import Processor
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 from decentral.runtime.transport.survival.liveness import Return
 
@@ -107,6 +108,8 @@ class Driver(ABC):
     """By hosted node, the neighbors that it goes on without at present, if the run survives failures."""
     bridges: Mapping[int, Mapping[int, float]] = MappingProxyType({})
     """By hosted node, the weights of its links around those, by the node at the other end."""
+    processors: Mapping[int, Processor] = MappingProxyType({})
+    """By hosted node, what its responder runs on, if the driver has responders."""
     down_nodes: Collection[int] = ()
     """Hosted nodes that are in an outage of an asynchronous simulation."""
     time_all_reduce: Callable[[Sequence[int], int], float] | None = None

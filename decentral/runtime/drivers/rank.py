@@ -77,6 +77,7 @@ class RankDriver(Driver):
         self._messages = NodeMessages(self._channel, self.bytes_sent)
         self._pushes = Pushes(self._channel, self.bytes_sent, self.now_s)
         self._responses = Responses(self._channel, self.bytes_sent, self.now_s)
+        self.processors = {run.node: self._responses.processor}
         self._receiver = MessageReceiver(self._channel, self._messages, self._pushes, self._responses, run.timeout_s)
         self._world_group, build_group = world_group, build_group or (lambda _: world_group)
         self._collectives = RankCollectives(run, world_group, build_group, self.bytes_sent, self.watch)
@@ -232,8 +233,8 @@ class RankDriver(Driver):
                 return None
             case Poll():
                 return self._receiver.poll(effect)
-            case Respond(responder=responder):
-                self._responses.respond(responder)
+            case Respond():
+                self._responses.respond(effect)
                 return None
             case Now():
                 return self.now_s()

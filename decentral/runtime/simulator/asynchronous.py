@@ -8,6 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from decentral.interface.peer import AllReduce, Computation, Effect, Message, Now, Poll, Push, Receive, Respond, Send
+from decentral.interface.processor import Processor
 from decentral.runtime.drivers.driver import (
     AsynchronousRun,
     FinishedStep,
@@ -49,7 +50,8 @@ class AsynchronousSimulator(Simulator):
         self._deliveries = Deliveries(time, self._queue, self.bytes_sent, self._duplicate)
         self._messages = SimulatedMessages(self.hosted_nodes)
         self._pushes = SimulatedPushes(len(gradients), self._deliveries, self._wake)
-        self._responders = SimulatedResponders(self._deliveries, self._queue)
+        self.processors = {node: Processor(real_parameters=time.real_parameters) for node in self.hosted_nodes}
+        self._responders = SimulatedResponders(self._deliveries, self._queue, self.processors, time.work_factor)
         self._starving, self._survives = starving, survives
         self._steps: dict[int, Step] = {}
         self._waiting: dict[int, tuple[Effect[Any], float]] = {}  # what for, and since when
@@ -170,7 +172,7 @@ class AsynchronousSimulator(Simulator):
                 self._deliveries.send(node, effect.to, nbytes, at_s, partial(self._deliver, effect.to, message))
                 return None
             case Respond():
-                self._responders.settle(node, effect.responder, at_s)
+                self._responders.settle(node, effect, at_s)
                 return None
             case AllReduce():
                 self._all_reduce(node, effect, at_s)

@@ -49,6 +49,8 @@ class VirtualTime:
         fastest_all_reduce: whether an all-reduce uses the fastest of several algorithms, and not always a ring.
         recorded: log of an earlier run, whose times replace all of the above.
         work: for nodes whose batches grow, returns how many times `gradient_s` a computation takes.
+        real_parameters: size of the model for which the simulated one stands in, if there is one.
+        work_factor: virtual seconds for each second of a core that a responder would take at that size.
         now_s: time of each node.
     """
 
@@ -64,6 +66,8 @@ class VirtualTime:
     recorded: RecordedRun | None = None
     work: Mapping[int, Callable[[Computation[Any]], int]] = field(default_factory=dict)
     lines: dict[int, tuple[SimulatedLine, SimulatedLine]] = field(default_factory=dict)
+    real_parameters: int | None = None
+    work_factor: float = 0.0
     now_s: list[float] = field(init=False)
     _free_s: dict[tuple[int, int], float] = field(default_factory=dict)  # when each link is free
     _up_s: dict[int, float] = field(default_factory=dict)  # when a node's connection can send the next message

@@ -15,6 +15,7 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
+from decentral.interface.effects import FRAME_ROOM, claim_frame
 from decentral.interface.peer import Payload
 
 MAGIC = b"dctl"
@@ -162,8 +163,18 @@ def write_frame_directly(frame: Tensor, header: Header, payload: Payload) -> Non
     memmove(start - HEADER_BYTES, header.pack(), HEADER_BYTES)
     for tensor in payload:
         source = tensor if tensor.is_cpu and tensor.is_contiguous() else tensor.cpu().contiguous()
-        memmove(start, source.data_ptr(), source.nbytes)
+        if source.data_ptr() != start:
+            memmove(start, source.data_ptr(), source.nbytes)
         start += padded_size(source.nbytes)
+
+
+def claim_own_frame(header: Header, payload: Payload) -> Tensor | None:
+    """Return the frame in whose end the payload's last tensor lies already, if there is one; see `lend_frame`."""
+    memory = claim_frame(payload[-1]) if payload else None
+    if memory is None:
+        return None
+    end = FRAME_ROOM + padded_size(payload[-1].nbytes)
+    return memory[end - header.frame_bytes : end] if header.frame_bytes <= end else None
 
 
 def read_header_bytes(frame: Tensor) -> bytes:

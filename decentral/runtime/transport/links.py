@@ -21,6 +21,15 @@ FOR_EVER_S = 30 * 86_400.0
 """A timeout for calls that must have one, and are to wait without end."""
 
 
+POSTED_BYTES, FEWEST_POSTED = 1 << 25, 4
+"""The receives that a link posts ahead take this much memory at most, unless they would be fewer than this."""
+
+
+def count_posted(size: int, depth: int) -> int:
+    """Return how many receives of `size` bytes to post ahead for `depth` messages; later ones wait at their sender."""
+    return min(depth, max(POSTED_BYTES // size, FEWEST_POSTED))
+
+
 class BrokenLinkError(Exception):
     """A link failed; the message says how, in a few words."""
 
@@ -54,6 +63,8 @@ class Link(ABC):
     """Whether the link carries single messages."""
     needs_polling: bool = False
     """Whether messages are polled for, since no thread can sleep until one arrives."""
+    sends_any_memory: bool = False
+    """Whether `send` also takes frames that are not of the node's pool."""
     last_transfer: Transfer | None = None
     """That of the latest exchange, if the link performs exchanges on a stream."""
 

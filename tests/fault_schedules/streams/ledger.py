@@ -14,7 +14,8 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.mixers.streams.messages import LEVELS, Act, Head, Numbers
-from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+from decentral.algorithms.mixers.streams.streaming_node import Snapshot, StreamingNode
+from decentral.compression.fusion.fused_pass import FusedPass, begin_pass
 from tests.fault_schedules.invariants import require
 from tests.fault_schedules.streams.schedule import Schedule
 
@@ -54,10 +55,11 @@ class Ledger:
         self._snapshots: dict[int, Outdated | None] = {}  # of this call, by the number of messages before them
         self._void: set[tuple[int, int]] = set()  # owners and numbers of the wishes to copy that this call takes back
 
-    def see_snapshot(self, node: StreamingNode, fragment: int, taken: tuple[Tensor, Tensor | None, bool]) -> None:
+    def see_snapshot(self, node: StreamingNode, fused: FusedPass, fragment: int, taken: Snapshot) -> None:
+        """Note a snapshot, whose numbers are known once its pass has run."""
         (snapshot, leap, copies), account, part = taken, self.accounts[node.peer.node], self.parts[fragment]
         if leap is not None:
-            account.model[part].add_(leap)
+            fused.add_(account.model[part], leap)
         for key, (head, _) in [*account.sent.items()]:
             if head.act == Act.COPY and head.fragment == fragment:  # a node copies once
                 del account.sent[key]
@@ -67,7 +69,9 @@ class Ledger:
             self.copiers.add(node.peer.node)
             streams = node.state.streams.items()
             references = {index: each.reference[part].clone() for index, each in streams if each.reference is not None}
-            self._snapshots[len(node.queued)] = Outdated(snapshot.clone(), references)
+            kept = torch.empty_like(account.model[part])
+            fused.scale(kept, snapshot)
+            self._snapshots[len(node.queued)] = Outdated(kept, references)
 
     def see_sent(self, node: int, letters: list[tuple[int, Head, Numbers | None]]) -> None:
         account, outdated = self.accounts[node], None
@@ -117,11 +121,13 @@ class Ledger:
     def _move(self, account: Account, reply: Encoded, offer: Encoded, sign: float) -> None:
         require(reply[0].is_relative == offer[0].is_relative, "a reply and its offer have different references")
         model = account.model[self.parts[reply[0].fragment]]
+        fused = begin_pass(model)  # torch's operations would take ten times as long
         if reply[0].bits == offer[0].bits:
-            LEVELS[reply[0].bits].add_difference_(model, reply[1], offer[1], sign)
+            fused.add_differences_(model, reply[0].bits, reply[1], [offer[1]], sign)
         else:
-            LEVELS[reply[0].bits].add_(model, reply[1], sign)
-            LEVELS[offer[0].bits].add_(model, offer[1], -sign)
+            fused.add_decoded_(model, reply[0].bits, [reply[1]], sign)
+            fused.add_decoded_(model, offer[0].bits, [offer[1]], -sign)
+        fused.run()
 
     def check_model(self, node: int, x: Tensor, size: float) -> None:
         """Require that a node with nothing in flight has its account's model, of numbers of about this size."""

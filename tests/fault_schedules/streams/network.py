@@ -39,6 +39,7 @@ class Node:
     state: StreamsState
     lost: set[int]
     responder: Responder | None = None
+    flush: Callable[[], None] | None = None
     inbox: deque[tuple[Message, Head | None]] = field(default_factory=deque)
     unread: Counter[int] = field(default_factory=Counter)
     arrivals_s: dict[int, float] = field(default_factory=dict)
@@ -84,11 +85,12 @@ class Network:
     def settle(self, node: Node, call: Coroutine[Any, Any, Any]) -> None:
         """Run a function of the mixer, which awaits `Respond` once at most."""
         try:
-            node.responder = responder = call.send(None).responder
+            effect = call.send(None)
         except StopIteration:
             return
         call.close()
-        self._send(node, responder.settle(self.now_s - self.origin_s))
+        node.responder, node.flush = effect.responder, effect.flush
+        self._send(node, effect.responder.settle(self.now_s - self.origin_s))
         self._read_inbox(node)
 
     def reload(self, node: Node) -> None:
@@ -100,6 +102,8 @@ class Network:
 
     def _send(self, node: Node, outgoing: Outgoing) -> None:
         assert node.responder is not None
+        if node.flush is not None:
+            node.flush()
         for to, payload in outgoing:
             head = read_letters(payload)[0][0][0]
             require(

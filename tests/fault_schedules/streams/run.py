@@ -9,9 +9,11 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from decentral.algorithms.mixers.streams import streaming_node
+from decentral.algorithms.mixers.streams import costs
 from decentral.algorithms.mixers.streams.rearrangement import take_judgment
+from decentral.algorithms.mixers.streams.state import Hold
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+from decentral.compression.fusion.fused_pass import FusedPass
 from tests.fault_schedules.invariants import require
 from tests.fault_schedules.streams.ledger import find_components
 from tests.fault_schedules.streams.network import Network, Node
@@ -227,9 +229,9 @@ def run_schedule(seed: int) -> Counter[str]:
     """
     run, take_snapshot = Run(draw_schedule(seed)), StreamingNode.take_snapshot
 
-    def watch_snapshot(node: StreamingNode, fragment: int) -> Any:
-        taken = take_snapshot(node, fragment)
-        run.ledger.see_snapshot(node, fragment, taken)
+    def watch_snapshot(node: StreamingNode, fused: FusedPass, hold: Hold) -> Any:
+        taken = take_snapshot(node, fused, hold)
+        run.ledger.see_snapshot(node, fused, hold.request.fragment, taken)
         return taken
 
     def watch_letters(node: StreamingNode) -> Any:
@@ -237,11 +239,11 @@ def run_schedule(seed: int) -> Counter[str]:
         return take_outgoing(node)
 
     take_outgoing = StreamingNode.take_outgoing
-    room = 0 if run.schedule.has_little_room else streaming_node.PENDING_NUMBERS
+    room = 0 if run.schedule.has_little_room else costs.ROOM_NUMBERS
     with (
         patch.object(StreamingNode, "take_snapshot", watch_snapshot),
         patch.object(StreamingNode, "take_outgoing", watch_letters),
-        patch.object(streaming_node, "PENDING_NUMBERS", room),
+        patch.object(costs, "ROOM_NUMBERS", room),
     ):
         run.finish()
     return run.counts

@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
-from decentral.algorithms.mixers.streams import member, pace, responder
-from decentral.algorithms.mixers.streams.messages import Numbers
+from decentral.algorithms.mixers.streams import member, owner, pace, responder
+from decentral.algorithms.mixers.streams.messages import add_differences_
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.pace import Pace
+from decentral.algorithms.mixers.streams.shadow import Shadow
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from tests.fault_schedules.invariants import InvariantError
 from tests.fault_schedules.streams.__main__ import COMMAND, main
@@ -18,7 +19,7 @@ from tests.fault_schedules.streams.run import run_schedule
 
 EVENTS = {"steps", "messages", "averages", "declines", "copies", "segments"}
 FAULTS = {"freezes", "evaluations", "deaths", "returns", "replies to the dead"}
-TAKE_SNAPSHOT, ADD_DIFFERENCE = StreamingNode.take_snapshot, Numbers.add_difference_
+TAKE = Shadow.take
 
 
 def test_fixed_schedules_hold_and_have_every_kind_of_fault() -> None:
@@ -48,15 +49,12 @@ def do_nothing(*_: Any, **__: Any) -> None:
     return None
 
 
-def omit_pending(node: StreamingNode, fragment: int) -> Any:
-    pending, node.state.pending = node.state.pending, {}
-    taken = TAKE_SNAPSHOT(node, fragment)
-    node.state.pending = pending
-    return taken
+def omit_pending(shadow: Shadow, fragment: int, _pending: Any) -> Any:
+    return TAKE(shadow, fragment, {})
 
 
-def pay_half(reply: Numbers, target: Any, offer: Numbers, factor: float = 1.0) -> Any:
-    return ADD_DIFFERENCE(reply, target, offer, max(factor, -0.5))
+def pay_half(*arguments: Any) -> None:
+    add_differences_(*arguments[:-1], -0.5)
 
 
 def is_dead(node: StreamingNode, other: int) -> bool:
@@ -64,10 +62,10 @@ def is_dead(node: StreamingNode, other: int) -> bool:
 
 
 MUTATIONS = {
-    "snapshots omit pending changes": (StreamingNode, "take_snapshot", omit_pending, 12, "divergence"),
-    "averaging counts as the node's own way": (OuterMomentum, "follow", do_nothing, 3, "divergence"),
+    "snapshots omit pending changes": (Shadow, "take", omit_pending, 12, "divergence"),
+    "averaging counts as the node's own way": (OuterMomentum, "follow", lambda *_, **__: 0.0, 3, "divergence"),
     "a fragment is in flight twice": (member, "find_holder", do_nothing, 34, "mean is not kept"),
-    "the owner pays half": (Numbers, "add_difference_", pay_half, 9, "mean is not kept"),
+    "the owner pays half": (owner, "add_differences_", pay_half, 9, "mean is not kept"),
     "nobody copies": (Pace, "is_outdated", lambda *_: False, 15, "pulled back"),
     "short pauses are standstills": (pace, "STANDSTILL", 5, 50, "has not stood still"),
     "endless patience": (Pace, "compute_patience_s", lambda *_: inf, 15, "during the standstill"),
@@ -98,7 +96,7 @@ def test_a_defect_is_found(mutation: str, monkeypatch: pytest.MonkeyPatch) -> No
 def test_the_printed_command_replays_a_failure(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(Numbers, "add_difference_", pay_half)
+    monkeypatch.setattr(owner, "add_differences_", pay_half)
     assert main(["3", "--seed", "0"]) == 1
     error, command, *_ = capsys.readouterr().out.splitlines()
     assert main(shlex.split(command.strip().removeprefix(COMMAND))) == 1

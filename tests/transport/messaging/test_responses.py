@@ -4,17 +4,23 @@ from collections.abc import Callable
 from math import inf
 from pathlib import Path
 from threading import Barrier, Event
-from types import SimpleNamespace
+from time import monotonic
 from typing import Any
 
 import networkx as nx
 import pytest
+import torch
 
 from decentral.errors import ConfigError, LostNeighborError
-from decentral.interface.effects import Poll, Respond
+from decentral.interface.effects import FRAME_ROOM, Poll, Respond, lend_frame
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.messaging import processor_budget
-from decentral.runtime.transport.messaging.processor_budget import BURST_S, LONGEST_PAUSE_S, ProcessorBudget
+from decentral.runtime.transport.frames import (
+    Header,
+    claim_own_frame,
+    payload_bytes,
+    payload_views,
+    write_frame_directly,
+)
 from tests.contract.ranks import on_ranks
 from tests.drivers.test_rank import PATIENCE_S, rank_driver, surviving
 from tests.mpirun import mpirun
@@ -130,21 +136,38 @@ def test_a_death_is_told_once_while_the_node_is_away_and_is_in_lost_when_it_sett
     assert play(wire, 3, work, survive=True)[1] == [0]
 
 
-def test_the_budget_pauses_until_the_share_has_paid(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = SimpleNamespace(wall_s=100.0, own_s=0.0, gloo_s=5.0)
-    time = SimpleNamespace(
-        monotonic=lambda: clock.wall_s, thread_time=lambda: clock.own_s, clock_gettime=lambda _: clock.gloo_s
-    )
-    monkeypatch.setattr(processor_budget, "time", time)
-    monkeypatch.setattr(processor_budget, "_find_gloo_clocks", lambda: [1])
-    budget = ProcessorBudget()
-    clock.own_s, clock.gloo_s = 0.04, 5.01
-    budget.charge(0.1)
-    assert budget.pause_s == pytest.approx(0.5 - BURST_S)
-    clock.wall_s, clock.own_s = 200.0, 50.0
-    budget.exempt()
-    budget.charge(0.1)
-    assert budget.pause_s == pytest.approx(-BURST_S)
-    clock.own_s = 60.0
-    budget.charge(0.1)
-    assert budget.pause_s == pytest.approx(LONGEST_PAUSE_S)
+def test_links_are_polled_while_messages_wait_for_the_budget() -> None:
+    """MPI moves no bytes between its calls, so a pause of the thread that polls it left the links idle."""
+
+    def work(node: int, driver: Any) -> int:
+        echoes, responses, polls = Echoes([1 - node], 3), driver._responses, Event()
+        driver.answer(Respond(Echoes([1 - node], 0)))
+        responses._budget.paused_until_s = monotonic() + PATIENCE_S
+        are_paused.wait()
+        driver.answer(Respond(echoes))
+        wait_until(lambda: responses._arrived)
+        driver._channel.poll = polls.set
+        with responses.hold():
+            responses._changed.notify()  # as a polled link's interval would
+        assert polls.wait(PATIENCE_S / 2)
+        assert not echoes.read.total()
+        responses._budget.paused_until_s = 0.0
+        responses._alarm_s = inf
+        drain(driver, echoes)
+        return echoes.confirmed.total()
+
+    are_paused = Barrier(2, timeout=PATIENCE_S)
+    assert play("gloo", 2, work) == [3, 3]
+
+
+def test_a_payload_in_lent_memory_is_its_own_frame_once() -> None:
+    numbers = lend_frame(torch.zeros(FRAME_ROOM + 13 + 7, dtype=torch.uint8), 13).fill_(7)
+    payload = torch.full((54,), 3, dtype=torch.uint8), numbers
+    header = Header(1, 2, 3, 4, 5, 6, payload_bytes(payload))
+    frame = claim_own_frame(header, payload)
+    assert frame is not None
+    write_frame_directly(frame, header, payload)
+    heads, sent = payload_views(frame, payload)
+    assert (len(frame), sent.data_ptr()) == (header.frame_bytes, numbers.data_ptr())
+    assert (heads.tolist(), sent.tolist()) == ([3] * 54, [7] * 13)
+    assert claim_own_frame(header, payload) is None

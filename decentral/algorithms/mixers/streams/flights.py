@@ -14,6 +14,7 @@ from decentral.algorithms.mixers.streams.fixed_schedule import Booking
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.compression.block_levels import LEVELS
+from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
 from decentral.interface.peer import Exchange, ExchangeMessages, Payload, Peer, Post, Ticket
 
 NO_MESSAGES = Exchange(ExchangeMessages({}, (), ()))
@@ -59,20 +60,36 @@ class Averaging:
         self._stamps = [] if reference is None else reference.stamps
         self._has_stamps = peer.survives and reference is not None
 
-    async def offer(self, values: Tensor, leap: Tensor | None, members: tuple[int, ...]) -> None:
-        """Send the owner `values: (n,)`, the snapshot with its outer step `leap`."""
+    async def offer(self, x: Tensor, members: tuple[int, ...]) -> None:
+        """Take the snapshot of `x: (d,)` and the outer step, and send their sum to the owner."""
         booking, peer = self._booking, self._peer
         linked = members if self._is_owner else (booking.owner,)
         partners = [j for j in linked if j != peer.node and j not in peer.lost]
-        payload = self._build_payload(values, self._stamps[booking.fragment] if self._stamps else 0)
+        payload = self._build_payload(x, self._stamps[booking.fragment] if self._stamps else 0)
+        snapshot = x[booking.part]
+        fused = self._begin_pass(snapshot)
+        values: Vector = snapshot
+        leap = None
+        if self._state.momentum is not None:
+            leap = torch.empty_like(snapshot)
+            fused.scale(leap, snapshot)
+            values = self._state.momentum.step(fused, booking.part, leap, self._options)
         if self._is_owner:
-            offer = values.clone() if self._reference is None else values - self._reference
+            offer = torch.empty_like(snapshot)
+            fused.scale(offer, values)
+            if self._reference is not None:
+                fused.add_(offer, self._reference, -1.0)
             messages = ExchangeMessages({}, tuple(partners), payload)
         else:
-            self._levels.encode(values, offer := payload[0], self._reference)
+            offer = payload[0]
+            fused.encode(self._levels.bits, offer, values, self._reference)
             messages = ExchangeMessages.broadcast(payload, tuple(partners), ())
+        fused.run()
         ticket = await Post(messages)
         self._state.flights[booking.number] = Flight(partners, ticket, offer, leap)
+
+    def _begin_pass(self, like: Tensor) -> FusedPass:
+        return begin_pass(like, torch.get_num_threads())  # the training waits meanwhile, so its cores are free
 
     def _build_payload(self, like: Tensor, stamp: int) -> Payload:
         packed = like.new_zeros(self._levels.count_bytes(self._size), dtype=torch.uint8)
@@ -104,32 +121,39 @@ class Averaging:
             flight.strayed = [*stamps]
 
     def _average(self, flight: Flight, offers: list[Tensor], mean: Tensor) -> None:
-        total = flight.offer
-        for offer in offers:
-            self._levels.add_(total, offer)
-        self._levels.encode(total.mul_(1 / (1 + len(offers))), mean)
-        flight.mean, flight.change = mean, total.zero_()
-        for offer in offers:
-            self._levels.add_difference_(flight.change, mean, offer, -1.0)
+        total, bits = flight.offer, self._levels.bits
+        fused = self._begin_pass(total)
+        fused.add_decoded_(total, bits, offers)
+        fused.scale(total, total, 1 / (1 + len(offers)))
+        fused.encode(bits, mean, total)
+        fused.zero_(total)
+        fused.add_differences_(total, bits, mean, offers, -1.0)
+        fused.run()
+        flight.mean, flight.change = mean, total
 
     async def land(self, flight: Flight, x: Tensor) -> Exchange:
         """Add the changes to `x: (d,)`; return the exchange of references that must follow if nodes can fail."""
         booking, received = self._booking, await self._peer.collect(flight.ticket)
         reply = received.get(booking.owner) if flight.partners else None
         has_strayed = reply is not None and self._has_stamps and not reply[1]
+        fragment, bits, momentum = x[booking.part], self._levels.bits, self._state.momentum
+        fused = self._begin_pass(fragment)
+        change: Vector | None = flight.change
         if reply is not None and not has_strayed:
-            flight.mean, flight.change = reply[0], x.new_zeros(self._size)
-            self._levels.add_difference_(flight.change, flight.mean, flight.offer)
-        if self._state.momentum is not None and flight.change is not None:
-            self._state.momentum.follow(booking.stream, booking.part, flight.change, self._options, has_stepped=True)
-        for change in (flight.leap, flight.change):
-            if change is not None:
-                x[booking.part].add_(change)
+            flight.mean = reply[0]
+            change = fused.create_temporary()
+            fused.add_differences_(change, bits, flight.mean, [flight.offer])
+        if momentum is not None and change is not None:
+            momentum.follow(fused, booking.stream, booking.part, change, self._options, has_stepped=True)
+        for term in (flight.leap, change):
+            if term is not None:
+                fused.add_(fragment, term)
+        if self._reference is not None and flight.mean is not None:
+            fused.add_decoded_(self._reference, bits, [flight.mean])
+            self._stamps[booking.fragment] = booking.number
+        fused.run()
         if self._reference is None:
             return NO_MESSAGES
-        if flight.mean is not None:
-            self._levels.add_(self._reference, flight.mean)
-            self._stamps[booking.fragment] = booking.number
         strayed = tuple(j for j in flight.strayed if j in flight.partners)
         return Exchange(ExchangeMessages.broadcast((self._reference,), strayed, (booking.owner,) * has_strayed))
 

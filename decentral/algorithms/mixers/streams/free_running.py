@@ -11,34 +11,43 @@ average of some nodes, whatever the order or delay of messages. A request for a 
 
 No exchange depends on an agreement. An owner goes on without members that take much longer than usual, and asks them
 again once they have answered. Meanwhile it owns a share of their fragments. If two nodes own one, both are right.
+
+Threads do all this on a shadow of the model. Between two steps the model itself is the user's.
 """
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from math import inf
-from typing import Annotated, ClassVar, NamedTuple
+from typing import Annotated, ClassVar, NamedTuple, NoReturn
 
 import torch
 from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.mixers.mixer import LOCAL_STEP
-from decentral.algorithms.mixers.streams.adaptation import MOST_IN_FLIGHT, WIDTHS, Adaptation
+from decentral.algorithms.mixers.streams.adaptation import MOST_IN_FLIGHT, WIDTHS
 from decentral.algorithms.mixers.streams.allocation import VectorPool
+from decentral.algorithms.mixers.streams.costs import count_room
 from decentral.algorithms.mixers.streams.groups import Stream
-from decentral.algorithms.mixers.streams.messages import Numbers, list_kinds, read_letters
-from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
-from decentral.algorithms.mixers.streams.responder import StreamResponder
+from decentral.algorithms.mixers.streams.messages import list_kinds, read_letters
+from decentral.algorithms.mixers.streams.responder import Moment, StreamResponder
+from decentral.algorithms.mixers.streams.shadow import OFFSET_BITS
 from decentral.algorithms.mixers.streams.state import StreamsState
+from decentral.algorithms.mixers.streams.statistics import read_choices, read_pass_statistics
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from decentral.compression.block_levels import LEVELS
+from decentral.compression.fusion.fused_pass import decode_message
 from decentral.interface.algorithm import OUTDATED_WEIGHT
 from decentral.interface.guarantees import Guarantee
-from decentral.interface.peer import Payload, Peer
+from decentral.interface.peer import Message, Payload, Peer
 from decentral.topology.topology import Topology
+
+
+def _have_no_row(turn: int) -> NoReturn:
+    raise AssertionError(f"streams use no mixing matrix, but asked for that of turn {turn}")
 
 
 class _Plan(NamedTuple):
@@ -62,7 +71,8 @@ class PacingOptions:
     """Fragments that each owner has in flight in a stream: by default 2, or 1 if that were over a quarter of its own.
     Raise it if a round trip takes longer than sending one."""
     budget: Annotated[float, Field(gt=0, le=1)] = 0.1
-    """Share of a processor core that a node's messages may take; it slows the streams on fast links."""
+    """Share of the training's time that a node's messages may take from it, which slows the streams on fast links.
+    Cores that the training leaves idle are free."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,48 +84,61 @@ class Streams(PacingOptions, StreamMixer):
     never_waits: ClassVar[bool] = True
     staleness_counts: ClassVar[str] = "a node's own steps while a fragment is in flight"
 
-    def init(self, x: Tensor, peer: Peer) -> StreamsState:  # noqa: ARG002
-        if x.is_cpu:
-            self._load_loops(x.new_zeros(1, dtype=torch.promote_types(x.dtype, torch.float32)))
+    def init(self, x: Tensor, peer: Peer) -> StreamsState:
+        if peer.processor.is_concurrent:
+            for bits in {width for stream in self.streams for width in (WIDTHS if stream.adapts else [stream.bits])}:
+                self._rehearse(bits, x.dtype)
         return StreamsState([], {})
 
-    def _load_loops(self, number: Tensor) -> None:
-        """Compile or load them now: in a first exchange that would hold up the members, and use up the budget."""
-        numbers = Numbers.encode(number, torch.empty(LEVELS[16].count_bytes(1), dtype=torch.uint8), 16)
-        numbers.add_difference_(numbers.add_to_(number), numbers)
-        if (momentum := OuterMomentum.start_at(number, self)) is not None:
-            momentum.step(slice(0, 1), number, self, number.clone(), number.clone())
+    def _rehearse(self, bits: int, dtype: torch.dtype) -> None:
+        """Let two tiny models exchange a fragment, which compiles the kernels; later that would hold up the members."""
+        mixer = replace(self, streams=(Stream.build((0, 1), bits),), spares=None, fragment=None, window=None)  # type: ignore[arg-type]
+        responders, messages = {}, deque[tuple[int, int, Payload]]()
+        for node in (0, 1):
+            x, peer = torch.zeros(2, dtype=dtype, device="cpu"), Peer(node, 2, _have_no_row)
+            responders[node] = mixer.build_responder(StreamsState([], {}), x, peer, Moment.STEP)
+            messages += [(node, to, payload) for to, payload in responders[node].settle(0.0)]
+        while messages:
+            sender, node, payload = messages.popleft()
+            messages += [
+                (node, to, answer) for to, answer in responders[node].respond(Message(sender, 0, payload), 0.0)
+            ]
 
     async def start(self, state: StreamsState, x: Tensor, peer: Peer, turn: int) -> None:  # noqa: ARG002
-        if state.pending or state.is_replaced or state.pace.stepped_s == -inf:
-            await peer.respond(self.build_responder(state, x, peer))
+        if state.is_replaced or state.shadow is None:
+            await peer.respond(self.build_responder(state, x, peer, Moment.START))
 
     async def wait(self, state: StreamsState, x: Tensor, pending: None, peer: Peer, turn: int) -> bool:  # noqa: ARG002
         if not state.catches_up:
             return False
         state.catches_up = False
         # The changes come before the step, so that no update rule takes them for progress.
-        await peer.respond(self.build_responder(state, x, peer))
+        await peer.respond(self.build_responder(state, x, peer, Moment.CATCH_UP))
         return True
 
     def has_jumped(self, pending: bool) -> bool:
         return pending
 
     async def apply_(self, state: StreamsState, x: Tensor, pending: bool, peer: Peer, turn: int) -> None:  # noqa: ARG002
-        await peer.respond(self.build_responder(state, x, peer, has_stepped=turn != LOCAL_STEP))
+        moment = Moment.LOCAL_STEP if turn == LOCAL_STEP else Moment.STEP
+        await peer.respond(self.build_responder(state, x, peer, moment))
 
     async def serve(self, state: StreamsState, x: Tensor, peer: Peer) -> None:
-        await peer.respond(self.build_responder(state, x, peer, is_last=True))
+        responder = self.build_responder(state, x, peer, Moment.END)
+        await peer.respond(responder, flush=responder.flush)
 
-    def build_responder(self, state: StreamsState, x: Tensor, peer: Peer, **events: bool) -> StreamResponder:
-        """Return the responder of a node, which knows whether that `has_stepped`, or the step `is_last`."""
+    def build_responder(self, state: StreamsState, x: Tensor, peer: Peer, moment: Moment) -> StreamResponder:
+        """Return the responder of a node, which is to settle now."""
         plan = self._plan(peer.node, len(x))
-        node = StreamingNode(
-            self, {**plan.streams}, plan.parts, plan.window, plan.linked, plan.spares, plan.pool, state, x, peer
-        )
-        budget = 1.0 if events.get("is_last") else self.budget  # no step is left from which messages could take time
+        budget = 1.0 if moment is Moment.END else self.budget  # no step is left from which messages could take time
         is_fixed = self.window is not None, self.fragment is not None
-        return StreamResponder(node, plan.kinds, plan.depth, budget, *is_fixed, **events)
+        return StreamResponder(self._build_node(state, x, peer), x, moment, plan.kinds, plan.depth, budget, *is_fixed)
+
+    def _build_node(self, state: StreamsState, x: Tensor, peer: Peer) -> StreamingNode:
+        plan = self._plan(peer.node, len(x))
+        return StreamingNode(
+            self, {**plan.streams}, plan.parts, plan.window, plan.linked, plan.spares, plan.pool, state, peer
+        )
 
     @cached_property
     def _plan(self) -> Callable[[int, int], _Plan]:
@@ -124,20 +147,25 @@ class Streams(PacingOptions, StreamMixer):
     def _build_plan(self, node: int, size: int) -> _Plan:
         own = {index: stream for index, stream in enumerate(self.streams) if node in stream.members}
         parts, shared = self.split_model(size), Counter(j for s in own.values() for j in s.members if j != node)
-        window = self.window or (2 if len(parts) >= 8 * self.largest_group else 1)
+        window = self.choose_window(len(parts))
         widths = {stream.bits for stream in self.streams}.union(WIDTHS if self.adapts else ())
         spares = {
             other: {j for stream in self.streams if other in stream.members for j in stream.members} & shared.keys()
             for other in (sum(link) - node for link in self.spares or () if node in link)
         }
-        # A window each of requests, offers and replies; a probe, an echo, and the news of the last step.
+        # A window each of requests, offers and replies; a probe, a ping, their answers, and the news of the last step.
         most = max(min(len(parts), MOST_IN_FLIGHT), window) if self.adapts and self.window is None else window
-        depth = 3 * most * max(shared.values(), default=0) + 3 + 3 * self.adapts * (window + 2)
+        depth = 3 * most * max(shared.values(), default=0) + 5 + 3 * self.adapts * (window + 2)
         kinds = list_kinds(parts[0].stop, widths, self.adapts)
         return _Plan(own, parts, window, {*shared, *spares}, spares, kinds, depth, VectorPool())
 
+    def choose_window(self, fragments: int) -> int:
+        """Return how many exchanges an owner has in flight in a stream, unless that adapts."""
+        return self.window or (2 if fragments >= 8 * self.largest_group else 1)
+
     def resume(self, state: StreamsState, peer: Peer) -> None:  # noqa: ARG002
         state.pace.is_done, state.pace.stepped_s = False, -inf
+        state.shadow = None  # the model may have been written to; and a run goes on as one that was resumed does
         for stream in state.streams.values():
             stream.tried.clear()
         for neighbor in state.pace.neighbors.values():
@@ -147,15 +175,23 @@ class Streams(PacingOptions, StreamMixer):
         state.drop_exchanges()
 
     def follow_jump(self, state: StreamsState) -> None:
-        state.is_replaced = True  # for the responder, which may be at work in another thread
+        state.is_replaced = True  # the responder may be at work in another thread
 
     def weigh_model(self, state: StreamsState) -> float:
         return OUTDATED_WEIGHT if state.is_outdated else 1.0
 
-    def count_later_vectors(self, x: Tensor, peer: Peer) -> int:
-        streams = self._plan(peer.node, len(x)).streams.values()
-        outer = 2 if self.outer_lr != 1 else int(bool(self.outer_momentum))
-        return outer + sum(stream.bits < 16 and len(stream.members) > 1 for stream in streams)
+    def count_later_vectors(self, x: Tensor, peer: Peer) -> float:
+        return self.count_host_vectors(peer.node, len(x))
+
+    def count_host_vectors(self, node: int, size: int) -> float:
+        """Return the main memory of a node's state, snapshots and changes, in models of `size` numbers."""
+        streams = [stream for stream in self.streams if node in stream.members]
+        references = sum(stream.bits < 16 and len(stream.members) > 1 for stream in streams)
+        offsets = LEVELS[OFFSET_BITS].count_bytes(size) / (4 * size) if self.has_outer_step else 0.0
+        fragments = self.count_fragments(size)
+        in_flight = self.choose_window(fragments) * sum(len(stream.members) - 1 for stream in streams)
+        passing = min((count_room(fragments, size) + in_flight) / fragments, 1.0)
+        return 1 + (self.outer_lr != 1) + references + offsets + passing
 
     def staleness(self, state: StreamsState) -> list[int]:
         return [*state.staleness]
@@ -171,24 +207,12 @@ class Streams(PacingOptions, StreamMixer):
             if head.fragment >= len(parts):
                 raise ValueError(f"it has fragment {head.fragment} of {len(parts)}")
             length = len(x[parts[head.fragment]])  # the last one may have fewer scales
-            decoded.append(Numbers(head.bits, False, packed).add_to_(torch.zeros(length)))
+            decoded.append(decode_message(head.bits, packed, length))
         return tuple(decoded)
 
     def read_statistics(self, state: StreamsState, x: Tensor, peer: Peer) -> dict[str, int | float]:
-        if not self.adapts:
-            return {}
-        plan, streams = self._plan(peer.node, len(x)), [*state.streams.values()]
-        owning = [(each.adaptation, each) for each in streams if each.adaptation and len(each.present) > 1]
-        own, stream = max(owning, key=lambda pair: pair[0].slowness / pair[0].bits, default=(None, None))
-        own, length = own or Adaptation(plan.window), plan.parts[0].stop
-        return {
-            "streams": len(owning),
-            "bits": own.bits,
-            "fragment": own.bundle * length,
-            "window": own.window // own.bundle,
-            "pass_s": len(stream.queue) / own.exchanges_s if stream and own.exchanges_s else 0.0,
-            "round_trip_s": state.pace.find_round_trip_s(stream.present) if stream else 0.0,
-        }
+        node = self._build_node(state, x, peer)
+        return read_pass_statistics(node) | (read_choices(node) if self.adapts else {})
 
     def describe_traffic(self) -> str:
         return ": one pass over the model in each stream, which is the most; on slow links a pass takes many steps"

@@ -4,9 +4,10 @@ from math import inf
 
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers
-from decentral.algorithms.mixers.streams.state import Hold, Offer
+from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers, add_differences_
+from decentral.algorithms.mixers.streams.state import Hold, Offer, StreamsState
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+from decentral.compression.fusion.fused_pass import FusedPass
 
 
 def take_request(node: StreamingNode, owner: int, head: Head) -> None:
@@ -17,26 +18,24 @@ def take_request(node: StreamingNode, owner: int, head: Head) -> None:
         node.send(owner, head._replace(act=Act.DECLINE, tag=~head.tag % (1 << 32), turn_s=inf))
 
 
-def answer_requests(node: StreamingNode) -> float:
-    """Answer the requests that need not wait; return the time at which to try again, if nothing happens before."""
-    state, again_s = node.state, inf
+def answer_requests(node: StreamingNode) -> None:
+    """Answer the requests that need not wait."""
+    state = node.state
     requests, state.waiting = sorted(state.waiting, key=lambda request: request.rank), []
     for request in requests:
-        fragment = request.request.fragment
-        holder = find_holder(node, fragment)
-        if holder is None and node.has_room(request.request.stream, request.owner):
+        head = request.request
+        holder = find_holder(node, head.fragment)
+        if holder is None and node.check_ready(head.stream, request.owner, head.fragment):
             _offer(node, request)
-        elif holder is None and node.now_s < state.pace.outrun_s:
+        elif holder is None and node.now_s < state.pace.outrun_s and not state.is_replaced:
             state.waiting.append(request)
-            again_s = state.pace.outrun_s
         elif holder is None or node.is_absent(holder.owner):
             _decline(node, request, turn_s=inf)
         # An exchange waits only for one that comes after it in one order of all, so there is no cycle.
         elif request.rank < holder.rank:
             state.waiting.append(request)
         else:
-            _decline(node, request, request.request.turn_s)
-    return again_s
+            _decline(node, request, head.turn_s)
 
 
 def find_holder(node: StreamingNode, fragment: int) -> Hold | None:
@@ -53,8 +52,10 @@ def find_holder(node: StreamingNode, fragment: int) -> Hold | None:
 
 def _offer(node: StreamingNode, request: Hold) -> None:
     head, state = request.request, node.state
-    snapshot, leap, copies = node.take_snapshot(head.fragment)
-    numbers = node.encode(snapshot, head, None if copies else node.get_reference(head))
+    fused = node.shadow.begin_pass(head.fragment)
+    offer, leap, copies = node.take_snapshot(fused, request)
+    numbers = node.encode(fused, offer, head, None if copies else node.get_reference(head))
+    fused.run()
     state.holds[head.fragment] = Offer(request.owner, head, node.now_s, state.pace.steps, numbers, leap, copies)
     node.send(request.owner, head._replace(act=Act.COPY if copies else Act.OFFER), None if copies else numbers)
 
@@ -69,35 +70,50 @@ def _decline(node: StreamingNode, request: Hold, turn_s: float) -> None:
 def take_reply(node: StreamingNode, owner: int, head: Head, packed: Tensor | None) -> None:
     """End an exchange: the model gets the mean minus what the node has offered."""
     state, fragment = node.state, head.fragment
-    mean = None if packed is None else Numbers(head.bits, bool(head.is_relative), packed.to(node.x.device))
-    for offers in (state.holds, state.overdue):
-        offer = offers.get(fragment)
-        if isinstance(offer, Offer) and (offer.owner, offer.request.number) == (owner, head.number):
-            del offers[fragment]
-            end_offer(node, offer, mean)
-            state.streams[head.stream].turns_s[fragment] = node.now_s
-            if head.act == Act.NO_LEADER:
-                node.mark_averaged(offer)
+    mean = None if packed is None else Numbers(head.bits, bool(head.is_relative), packed)
+    offer = _pop_offer(state, owner, head)
+    fused = node.shadow.begin_pass(fragment)
     if mean is not None and head.stream in state.streams:
-        _move_reference(node, owner, head, mean)
-
-
-def end_offer(node: StreamingNode, offer: Offer, mean: Numbers | None) -> None:
-    """Keep the change that follows from an offer; without a mean, that is only the outer step."""
-    if offer.is_void:
+        _move_reference(node, fused, owner, head, mean)
+    if offer is None:
+        fused.run()
         return
-    change = mean and mean.add_difference_(node.create_zeros(offer.request.fragment), offer.numbers)
-    node.add_change(offer, change, offer.leap)
+    end_offer(node, fused, offer, mean)
+    state.streams[head.stream].turns_s[fragment] = node.now_s
+    if head.act == Act.NO_LEADER:
+        node.mark_averaged(offer)
 
 
-def _move_reference(node: StreamingNode, owner: int, head: Head, mean: Numbers) -> None:
+def _pop_offer(state: StreamsState, owner: int, reply: Head) -> Offer | None:
+    """Return the offer that a reply answers, and forget it; None if the node has declined, or has given it up."""
+    for offers in (state.holds, state.overdue):
+        offer = offers.get(reply.fragment)
+        if isinstance(offer, Offer) and (offer.owner, offer.request.number) == (owner, reply.number):
+            del offers[reply.fragment]
+            return offer
+    return None
+
+
+def end_offer(node: StreamingNode, fused: FusedPass, offer: Offer, mean: Numbers | None) -> None:
+    """End a pass with the change that follows from an offer; without a mean, that is only the outer step."""
+    if offer.is_void:
+        fused.run()
+    elif mean is None:
+        node.add_change(fused, offer, None, offer.leap)
+    else:
+        change = fused.create_temporary()
+        add_differences_(fused, change, mean, [offer.numbers], 1.0)
+        node.add_change(fused, offer, change, offer.leap)
+
+
+def _move_reference(node: StreamingNode, fused: FusedPass, owner: int, head: Head, mean: Numbers) -> None:
     stream, holder = node.state.streams[head.stream], node.state.holds.get(head.fragment)
     if stream.reference is None or (holder is not None and holder.request.stream == head.stream):
         return
-    if not mean.is_relative:
-        mean.add_to_(stream.reference[node.parts[head.fragment]].zero_())
-    elif (reference := node.get_reference(head)) is not None:
-        mean.add_to_(reference)
-    else:
+    if mean.is_relative and stream.tags[head.fragment] != head.tag:
         return
+    reference = stream.reference[node.parts[head.fragment]]
+    if not mean.is_relative:
+        fused.zero_(reference)
+    fused.add_decoded_(reference, mean.bits, [mean.packed])
     stream.tags[head.fragment] = head.derive_tag(owner)

@@ -12,9 +12,10 @@ import torch
 from torch import Tensor
 
 from decentral.compression.block_levels import LEVELS
+from decentral.compression.fusion.fused_pass import FusedPass, Vector
 from decentral.interface.peer import Payload
 
-_HEAD = Struct("<3B?IIIIfdfIIIfB")
+_HEAD = Struct("<3B?IIIIfdfIIIfB?")
 _TAG = Struct("<III")
 HEAD_BYTES = _HEAD.size
 BUNDLES = (1, 2, 4)
@@ -56,6 +57,7 @@ class Head(NamedTuple):
     next_tag: int = 0
     next_turn_s: float = 0.0
     width: int = 0  # bits that the request asks for, also one that rides along
+    is_held_back: bool = False  # whether the sender's processor allows it no more exchanges
 
     def carry(self, request: Self) -> Self:
         """Return this head with a request of the same stream, which so takes no message of its own."""
@@ -85,27 +87,23 @@ class Numbers(NamedTuple):
 
     bits: int
     is_relative: bool
-    packed: Tensor  # (bytes,) uint8, on the model's device
+    packed: Tensor  # (bytes,) uint8
 
-    @classmethod
-    def encode(cls, values: Tensor, packed: Tensor, bits: int, reference: Tensor | None = None) -> Self:
-        """Encode `values: (n,)` minus the reference into `packed`, and fill the rest of that with zeros."""
-        if LEVELS[bits].count_bytes(values.numel()) < packed.numel():
-            packed.zero_()
-        LEVELS[bits].encode(values, packed, reference)
-        return cls(bits, reference is not None, packed)
 
-    def add_to_(self, target: Tensor, factor: float = 1.0) -> Tensor:
-        """Add a multiple of the decoded numbers to `target: (n,)`, and return that."""
-        LEVELS[self.bits].add_(target, self.packed, factor)
-        return target
+def add_differences_(fused: FusedPass, target: Vector, mean: Numbers, offers: Sequence[Numbers], factor: float) -> None:
+    """Add `factor * (mean - offer)` to a vector for each offer; at 16 bits, what may be rounding alone counts as 0."""
+    for bits, messages in group_by_bits(offers).items():
+        if bits == mean.bits:
+            fused.add_differences_(target, bits, mean.packed, messages, factor)
+        else:
+            fused.add_decoded_(target, bits, messages, -factor)
+            fused.add_decoded_(target, mean.bits, [mean.packed], factor * len(messages))
 
-    def add_difference_(self, target: Tensor, subtracted: Self, factor: float = 1.0) -> Tensor:
-        """The same for the difference to other numbers; at 16 bits, what may be rounding alone counts as 0."""
-        if self.bits != subtracted.bits:
-            return self.add_to_(subtracted.add_to_(target, -factor), factor)
-        LEVELS[self.bits].add_difference_(target, self.packed, subtracted.packed, factor)
-        return target
+
+def group_by_bits(numbers: Sequence[Numbers]) -> dict[int, list[Tensor]]:
+    """Return the packed numbers of each width, the narrowest first."""
+    widths = sorted({each.bits for each in numbers})
+    return {bits: [each.packed for each in numbers if each.bits == bits] for bits in widths}
 
 
 Letter = tuple[Head, Tensor | None]
@@ -147,7 +145,7 @@ def bundle_letters(letters: Sequence[Letter], bundles: bool) -> Iterator[Payload
                 heads[place] = head.carry(left.popleft()[0])
         written = torch.frombuffer(bytearray(b"".join(_HEAD.pack(*head) for head in heads)), dtype=torch.uint8)
         if first.bits:
-            yield written, (numbers[0] if count == 1 else torch.cat(numbers)).cpu()
+            yield written, numbers[0] if count == 1 else torch.cat(numbers)
         else:
             yield (written,)
 

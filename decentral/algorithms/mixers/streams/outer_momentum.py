@@ -14,14 +14,13 @@ grow, as in Nesterov's own schedule: a fragment's k-th step has min(mu, k / (k +
 """
 
 from dataclasses import dataclass, field
-from typing import Any, Self
+from typing import Self
 
 import torch
 from torch import Tensor
 
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
-from decentral.compiled import jit
-from decentral.interface.fused import is_fusible
+from decentral.compression.fusion.fused_pass import FusedPass, Vector
 
 
 @dataclass(slots=True)
@@ -34,62 +33,61 @@ class OuterMomentum:
     averaged: dict[tuple[int, int], int] = field(default_factory=dict)  # k at the last change, by stream and start
 
     @classmethod
-    def start_at(cls, x: Tensor, options: StreamMixer) -> Self | None:
-        """Return the state of a node at rest at `x: (d,)`; None if the outer step changes nothing."""
-        if options.outer_lr == 1:
-            return cls(x.clone(), None) if options.outer_momentum else None
-        return cls(x.clone(), torch.zeros_like(x))
+    def start_at(cls, anchor: Tensor, options: StreamMixer) -> Self:
+        """Return the state of a node that is at rest at `anchor: (d,)`, which becomes a part of it."""
+        return cls(anchor, None if options.outer_lr == 1 else torch.zeros_like(anchor))
 
-    def step(self, part: slice, values: Tensor, options: StreamMixer, offer: Tensor, leap: Tensor) -> None:
-        """Take the outer step of a fragment.
+    def step(self, fused: FusedPass, part: slice, leap: Tensor, options: StreamMixer) -> Vector:
+        """Take the outer step of a fragment, and return what the node offers: s plus the step.
 
         Args:
-            values: `(n,)`, s. Each number is read once, so another thread may write meanwhile.
-            offer: `(n,)`, gets s plus the step; may be `values`.
-            leap: `(n,)`, gets the step, which must be added to the model.
+            leap: `(n,)`, has s, and gets the step, which must be added to the model.
         """
         self.steps[part.start] = self.steps.get(part.start, 0) + 1
-        anchor, momentum = self.anchor[part], self._compute_momentum(part, options)
-        if self.velocity is not None:
-            way = torch.sub(offer.copy_(values), anchor, out=leap)
-            velocity = self.velocity[part].mul_(momentum).add_(way)
-            anchor.add_(way.add_(velocity, alpha=momentum), alpha=options.outer_lr)
-            offer.add_(torch.sub(anchor, offer, out=leap))
-        elif is_fusible(vectors := (values, anchor, offer, leap)) and values is not offer:
-            arrays = [vector.numpy() for vector in vectors]
-            _step_in_one_pass(arrays[0], arrays[1], arrays[2], arrays[3], arrays[0].dtype.type(momentum))
+        anchor = self.anchor[part]
+        momentum = self._compute_momentum(part, options)
+        offer = fused.create_temporary()
+        fused.scale(offer, leap)
+        fused.add_(leap, anchor, -1.0)
+        if self.velocity is None:
+            fused.scale(leap, leap, momentum)
+            fused.scale(anchor, offer)
         else:
-            torch.sub(offer.copy_(values), anchor, out=leap).mul_(momentum)
-            anchor.copy_(offer)
-            offer.add_(leap)
+            velocity = self.velocity[part]
+            fused.scale(velocity, velocity, momentum)
+            fused.add_(velocity, leap)
+            fused.add_(leap, velocity, momentum)
+            fused.add_(anchor, leap, options.outer_lr)
+            fused.scale(leap, anchor)
+            fused.add_(leap, offer, -1.0)
+        fused.add_(offer, leap)
+        return offer
 
-    def rest_at(self, part: slice, values: Tensor) -> None:
-        """Forget the way of a fragment, which now has these values."""
-        self.anchor[part].copy_(values)
+    def stop(self, part: slice) -> None:
+        """Forget the way of a fragment; its anchor must be set to the model."""
         if self.velocity is not None:
             self.velocity[part].zero_()
 
-    def follow(self, stream: int, part: slice, change: Tensor, options: StreamMixer, *, has_stepped: bool) -> None:
-        """Take note of a stream's change `(n,)`; without an outer step before, it leaves the momentum alone."""
-        momentum, steps = self._compute_momentum(part, options), self.steps.get(part.start, 0)
+    def follow(
+        self, fused: FusedPass, stream: int, part: slice, change: Vector, options: StreamMixer, *, has_stepped: bool
+    ) -> float:
+        """Take note of a stream's change; without an outer step before, it leaves the momentum alone.
+
+        Returns:
+            The share of the change that the anchor has got.
+        """
+        momentum = self._compute_momentum(part, options)
+        steps = self.steps.get(part.start, 0)
         since = max(steps - self.averaged.get((stream, part.start), 0), 1)
         self.averaged[stream, part.start] = steps
         share = min(1 / (1 + momentum), (1 - momentum) / momentum) / since if has_stepped and momentum else 0.0
-        if self.velocity is None:
-            self.anchor[part].add_(change, alpha=1 - momentum * share)
-        else:
-            self.anchor[part].add_(change)
-            self.velocity[part].add_(change, alpha=share / options.outer_lr)
+        anchor_share = 1 - momentum * share if self.velocity is None else 1.0
+        fused.add_(self.anchor[part], change, anchor_share)
+        if self.velocity is not None:
+            fused.add_(self.velocity[part], change, share / options.outer_lr)
+        return anchor_share
 
     def _compute_momentum(self, part: slice, options: StreamMixer) -> float:
         """Return mu of a fragment's last outer step."""
         steps = self.steps.get(part.start, 0)
         return min(options.outer_momentum, steps / (steps + 3)) if options.grows_momentum else options.outer_momentum
-
-
-@jit
-def _step_in_one_pass(values: Any, anchor: Any, offer: Any, leap: Any, momentum: Any) -> None:
-    for i in range(values.size):
-        value = values[i]
-        step = (value - anchor[i]) * momentum
-        anchor[i], offer[i], leap[i] = value, value + step, step

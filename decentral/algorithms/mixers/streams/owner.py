@@ -6,12 +6,13 @@ from numpy import float32
 from torch import Tensor
 
 from decentral.algorithms.mixers.streams.adaptation import LEAST_PASS
+from decentral.algorithms.mixers.streams.due_fragments import list_owned
 from decentral.algorithms.mixers.streams.member import find_holder
-from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers
+from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers, add_differences_, group_by_bits
 from decentral.algorithms.mixers.streams.state import OwnerPoll
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+from decentral.compression.fusion.fused_pass import FusedPass, Vector
 
-_GOLDEN = 0.618  # its multiples spread the first fragments of the streams over the model
 _LOOKAHEAD = 8  # free fragments that an owner considers, so that a message costs the same with thousands
 
 
@@ -26,30 +27,19 @@ def begin_polls(node: StreamingNode, index: int) -> None:
     present = [j for j in node.streams[index].members if not node.is_absent(j)]
     present = [j for j in present if ((index, j) in state.partners) == has_left] if state.partners else present
     if present != stream.present:
-        _take_fragments(node, index, present)
+        stream.present = present
+        stream.queue = list_owned(me, node.streams[index].members, present, index, stream.turns_s)
     if present == [me] and (state.momentum is None or has_left):  # alone, an exchange is only an outer step
         return
     if pace.is_done and all(j == me or pace.neighbors[j].is_done for j in present):
         return
     # A node whose step takes long goes on for the sake of the others.
     serves_others = len(present) > 2 and node.now_s >= pace.outrun_s
-    while stream.polls < window and (serves_others or node.has_room(index, me)):
-        if (fragment := _choose_fragment(node, index)) is None:
+    while stream.polls < window:
+        fragment = _choose_fragment(node, index)
+        if fragment is None or not (serves_others or node.check_ready(index, me, fragment)):
             return
         _begin(node, index, fragment)
-
-
-def _take_fragments(node: StreamingNode, index: int, present: list[int]) -> None:
-    """Find the fragments that the node owns: its share, and a share of those of absent members."""
-    members, stream, count = node.streams[index].members, node.state.streams[index], len(node.parts)
-
-    def find_owner(fragment: int) -> int:
-        lap, place = divmod(fragment + index, len(members))
-        return members[place] if members[place] in present else present[(lap + place) % len(present)]
-
-    first = int(index * _GOLDEN * count)
-    owned = (fragment for fragment in range(count) if find_owner(fragment) == node.peer.node)
-    stream.present, stream.queue = present, sorted(owned, key=lambda f: (stream.turns_s[f], (f - first) % count))
 
 
 def _choose_fragment(node: StreamingNode, index: int) -> int | None:
@@ -106,8 +96,8 @@ def take_answer(node: StreamingNode, member: int, head: Head, packed: Tensor | N
     poll.awaited.remove(member)
     poll.answers[member] = head
     if packed is not None:
-        is_kept = bool(poll.awaited) or not node.x.is_cpu  # the message is valid only until the return
-        packed = node.pool.allocate(len(packed), packed.dtype, node.x.device).copy_(packed) if is_kept else packed
+        if poll.awaited:  # the message is valid only until the return
+            packed = node.pool.allocate(len(packed), packed.dtype).copy_(packed)
         poll.offers.append(Numbers(head.bits, bool(head.is_relative), packed))
     if not poll.awaited:
         end_poll(node, poll)
@@ -124,13 +114,14 @@ def end_poll(node: StreamingNode, poll: OwnerPoll) -> None:
     # If a member was busy with another stream, the fragment keeps its place in the order, and so comes first in time.
     if all(answer.act != Act.DECLINE or answer.turn_s == inf for answer in poll.answers.values()):
         stream.turns_s[head.fragment] = node.now_s
-    snapshot, leap, copies = node.take_snapshot(head.fragment)
+    fused = node.shadow.begin_pass(head.fragment)
+    offer, leap, copies = node.take_snapshot(fused, poll)
     if Act.OFFER in acts or (Act.COPY in acts and not copies):
-        node.add_change(poll, _average(node, poll, snapshot, copies), leap)
-        if copies and any(offer.is_relative for offer in poll.offers):  # few bits cannot bridge a standstill
+        node.add_change(fused, poll, _average(node, fused, poll, offer, copies), leap)
+        if copies and any(each.is_relative for each in poll.offers):  # few bits cannot bridge a standstill
             state.averaged_s[head.fragment] = -inf
     else:
-        node.add_change(poll, None, leap)
+        node.add_change(fused, poll, None, leap)
         for member in (member for member, answer in poll.answers.items() if answer.act == Act.COPY):
             node.send(member, head._replace(act=Act.NO_LEADER))
             node.mark_averaged(poll)
@@ -143,29 +134,48 @@ def end_poll(node: StreamingNode, poll: OwnerPoll) -> None:
         stream.queue.append(head.fragment)
 
 
-def _average(node: StreamingNode, poll: OwnerPoll, snapshot: Tensor, copies: bool) -> Tensor:
-    """Send the mean to the members; return the owner's change `(n,)`, with which the changes of all sum to 0."""
-    head, reference = poll.request, node.get_reference(poll.request)
-    relative = sum(offer.is_relative for offer in poll.offers)
-    mean = node.create_zeros(head.fragment) if copies else snapshot
-    for offer in poll.offers:
-        offer.add_to_(mean)
+def _average(node: StreamingNode, fused: FusedPass, poll: OwnerPoll, own: Vector, copies: bool) -> Vector:
+    """Send the mean to the members; return the owner's change, with which the changes of all sum to 0.
+
+    Args:
+        own: what the owner offers, a temporary.
+        copies: whether it takes the others' mean, and leaves its own snapshot out.
+    """
+    head = poll.request
+    reference = node.get_reference(head)
+    relative = [offer for offer in poll.offers if offer.is_relative]
+    absolute = [offer for offer in poll.offers if not offer.is_relative]
+    mean = fused.create_temporary() if copies else own
+    for bits, messages in group_by_bits(poll.offers).items():
+        fused.add_decoded_(mean, bits, messages)
     if reference is not None:
-        mean.add_(reference, alpha=relative)
-    mean.div_(len(poll.offers) + (not copies))
+        fused.add_(mean, reference, len(relative))
+    fused.scale(mean, mean, 1 / (len(poll.offers) + (not copies)))
     needs_whole = any(answer.act != Act.DECLINE and not answer.is_relative for answer in poll.answers.values())
     # Those who get the whole mean take it as their reference, so the others' must move as far.
-    step = node.encode(mean, head, reference, is_wide=needs_whole or copies) if relative else None
-    whole = node.encode(mean, head, None) if needs_whole else None
+    step = node.encode(fused, mean, head, reference, is_wide=needs_whole or copies) if relative else None
+    whole = node.encode(fused, mean, head, None) if needs_whole else None
+    _send_replies(node, poll, step, whole)
+    if reference is not None and (moved := step or whole):
+        if step is None:
+            fused.zero_(reference)
+        fused.add_decoded_(reference, moved.bits, [moved.packed])
+        node.state.streams[head.stream].tags[head.fragment] = head.derive_tag(node.peer.node)
+    change = fused.create_temporary()
+    if copies:
+        fused.add_(change, mean)
+        fused.add_(change, own, -1.0)
+    for reply, offers in ((step, relative), (whole, absolute)):
+        if reply is not None:
+            add_differences_(fused, change, reply, offers, -1.0)
+    return change
+
+
+def _send_replies(node: StreamingNode, poll: OwnerPoll, step: Numbers | None, whole: Numbers | None) -> None:
+    """Send the mean as a step of the reference to the members that have that, and whole to others that took part."""
+    head = poll.request
     for member, answer in poll.answers.items():
         follows = answer.is_relative or (answer.act == Act.DECLINE and answer.tag == head.tag)
-        if (reply := step if follows else whole) and (follows or answer.act != Act.DECLINE):
+        reply = step if follows else whole
+        if reply and (follows or answer.act != Act.DECLINE):
             node.send(member, head._replace(act=Act.REPLY), reply)
-    if reference is not None and (moved := step or whole):
-        moved.add_to_(reference if step else reference.zero_())
-        node.state.streams[head.stream].tags[head.fragment] = head.derive_tag(node.peer.node)
-    change = mean.sub_(snapshot) if copies else mean.zero_()
-    for offer in poll.offers:
-        if reply := step if offer.is_relative else whole:
-            reply.add_difference_(change, offer, -1.0)
-    return change

@@ -34,6 +34,7 @@ class Neighbor:
     overdue: dict[int, float] = field(default_factory=dict)  # by number, when the requests began that were given up
     is_done: bool = False
     is_dead: bool = False
+    is_held_back: bool = False  # by its processor
 
 
 @dataclass(slots=True)
@@ -50,6 +51,7 @@ class Pace:
     pause_end_s: float = -inf
     stood_until_s: float = -inf  # end of the last pause in which a neighbor went on
     is_done: bool = False
+    is_held_back: bool = False  # by the node's processor, at its last step
 
     def meet(self, node: int, now_s: float, *, is_first: bool = False) -> None:
         """Begin anew with a neighbor. Only at the first meeting is it known that neither has stepped."""
@@ -82,6 +84,7 @@ class Pace:
         self.news += (head.active_s, head.step_s) != (neighbor.active_s, neighbor.step_s)
         neighbor.active_s, neighbor.heard_s = head.active_s, now_s
         neighbor.is_done, neighbor.is_dead = head.is_done, False
+        neighbor.is_held_back = head.is_held_back
         if neighbor.step_s != head.step_s:
             neighbor.step_s = head.step_s
             self._update_step_s()
@@ -97,6 +100,11 @@ class Pace:
     def is_outdated(self, averaged_s: float) -> bool:
         """Whether a fragment that was last averaged at this time has missed a standstill of the node."""
         return self.stood_until_s - averaged_s > STANDSTILL * self.step_s
+
+    @property
+    def is_anyone_held_back(self) -> bool:
+        """Whether the processor of the node, or of a neighbor, limits the streams."""
+        return self.is_held_back or any(each.is_held_back and not each.is_dead for each in self.neighbors.values())
 
     @property
     def outrun_s(self) -> float:

@@ -1,50 +1,61 @@
-"""Warns if the processor, and not a link, lets streams average the model so seldom that nodes train nearly alone."""
+"""Measures how many steps a pass over the model takes, finds what limits it, and warns if that is the processor."""
 
 import warnings
 from dataclasses import dataclass
+from typing import Literal
 
 from decentral.errors import find_stack_level
 
 LONG_PASS_STEPS = 20
 """Steps of a pass over the model from which on the user is warned; the method is made for 1.5 to 6."""
-PERIOD_STEPS = 2 * LONG_PASS_STEPS
-"""Steps over which a pass is measured."""
+MEMORY_STEPS = 2 * LONG_PASS_STEPS
+"""Steps over which a pass is measured; earlier ones count less and less."""
+Limit = Literal["link", "latency", "processor"]
+LIMITS: tuple[Limit, ...] = ("link", "latency", "processor")
 
 
 @dataclass(slots=True)
 class PassWatch:
-    """Counts a node's steps and averages for one period after another, until it has warned."""
+    """Means over a node's recent steps."""
 
     steps: int = 0
-    held_back_steps: int = 0  # at which the processor's budget was used up
-    fragments: int = 0  # that were averaged, in any stream
+    passes: float = 0.0  # in a step, in the mean stream
+    held_back: float = 0.0  # share of the steps in which a member's processor allowed no more exchanges
     has_warned: bool = False
 
-    def count_step(self, fragments: int, *, is_held_back: bool) -> None:
-        """Record a step, during which so many fragments were averaged."""
-        if self.steps == PERIOD_STEPS:
-            self.steps = self.held_back_steps = self.fragments = 0
+    def count_step(self, passes: float, *, is_held_back: bool) -> None:
+        """Record a step, during which this part of a pass was averaged."""
         self.steps += 1
-        self.held_back_steps += is_held_back
-        self.fragments += fragments
+        weight = 1 / min(self.steps, MEMORY_STEPS / 2)
+        self.passes += weight * (passes - self.passes)
+        self.held_back += weight * (is_held_back - self.held_back)
 
-    def warn_of_long_pass(self, node: int, model_fragments: int, budget: float) -> None:
-        """Warn once, at the end of a period in which the budget has made passes long.
+    @property
+    def pass_steps(self) -> float:
+        """Steps of a pass; before the first average, the steps so far."""
+        return 1 / self.passes if self.passes else self.steps
+
+    def find_limit(self, least_steps: float, latency_steps: float) -> Limit | None:
+        """Return what keeps a pass from being shorter; None if it is about as short as the method allows.
 
         Args:
-            model_fragments: number of fragments of the whole model.
-            budget: share of a core that the node's messages may take.
+            least_steps: of a pass without any limit.
+            latency_steps: of a pass over links that have the present round trips, and any rate.
         """
-        if self.has_warned or self.steps < PERIOD_STEPS or 2 * self.held_back_steps <= self.steps:
-            return
-        pass_steps = self.steps * model_fragments / max(self.fragments, 1)
-        if pass_steps <= LONG_PASS_STEPS:
+        if self.pass_steps <= 1.5 * least_steps:
+            return None
+        if self.held_back > 0.5:
+            return "processor"
+        return "latency" if 2 * latency_steps > self.pass_steps else "link"
+
+    def warn_of_long_pass(self, node: int, budget: float) -> None:
+        """Warn once if a processor has made passes long; `budget` is the option."""
+        if self.has_warned or self.steps < MEMORY_STEPS or self.held_back <= 0.5 or self.pass_steps <= LONG_PASS_STEPS:
             return
         self.has_warned = True
-        remedy = "raise `budget` if a core is free, or give" if budget < 1 else "give"
+        remedy = f", or raise `budget` above {budget:g}" if budget < 1 else ""
         warnings.warn(
-            f"node {node} averages its model only once in {pass_steps:.0f} steps, so nodes train nearly alone; the "
-            f"limit is not the link, but the {budget:g} of a processor core that messages may take; {remedy} the "
-            "method a fixed `schedule`",
+            f"node {node} averages its model only once in {self.pass_steps:.0f} steps, so nodes train nearly alone; "
+            f"the limit is not the link, but the processor; leave each rank a core that does not train{remedy}",
             stacklevel=find_stack_level(),
         )

@@ -32,11 +32,13 @@ def follow_pairs(node: StreamingNode) -> list[int]:
     node.closing, ended = set(), []
     for other in (wanted | {*node.peer.bridges}) - {me}:
         if (index := _number_pair(node, other)) not in state.streams:
-            node.open_stream(index, _build_pair(node, index), has_common_start=False)
+            pair = build_pair(node, index)
+            node.open_stream(index, pair, has_common_start=False)
+            node.shadow.due.add_stream(index, pair.members, state.streams[index].turns_s)
         if other not in neighbors:
             state.pace.meet(other, node.now_s)
     for index in [index for index in state.streams if index >= planned]:
-        node.streams[index] = stream = _build_pair(node, index)
+        node.streams[index] = stream = build_pair(node, index)
         if (other := sum(stream.members) - me) not in wanted and other not in node.peer.bridges:
             node.closing.add(index)
             ended += [] if other in node.linked else [other]
@@ -49,7 +51,7 @@ def close_pairs(node: StreamingNode) -> None:
     holds = (*state.holds.values(), *state.overdue.values(), *state.waiting)
     for index in node.closing - {hold.request.stream for hold in holds}:
         node.closing.remove(index)
-        del state.streams[index], node.streams[index]
+        del state.streams[index], node.streams[index], node.shadow.due.rounds[index]
 
 
 def _number_pair(node: StreamingNode, other: int) -> int:
@@ -57,7 +59,7 @@ def _number_pair(node: StreamingNode, other: int) -> int:
     return len(node.options.streams) + low * node.peer.nodes + high
 
 
-def _build_pair(node: StreamingNode, index: int) -> Stream:
+def build_pair(node: StreamingNode, index: int) -> Stream:
     members = divmod(index - len(node.options.streams), node.peer.nodes)
     return Stream.build(members, "auto" if node.options.adapts else 16)
 

@@ -1,6 +1,7 @@
 """What a node of free-running streams does after a step, for a message, and at a deadline."""
 
 from dataclasses import dataclass
+from enum import Enum
 from math import inf
 
 from torch import Tensor
@@ -8,6 +9,7 @@ from torch import Tensor
 from decentral.algorithms.mixers.streams.adaptation import MOST_IN_FLIGHT, MOST_PASS
 from decentral.algorithms.mixers.streams.member import answer_requests, end_offer, take_reply, take_request
 from decentral.algorithms.mixers.streams.messages import Act, Head, read_letters
+from decentral.algorithms.mixers.streams.model_access import add_changes_, exchange_with_model_, follow_model
 from decentral.algorithms.mixers.streams.owner import begin_polls, end_poll, take_answer
 from decentral.algorithms.mixers.streams.rearrangement import (
     close_pairs,
@@ -19,59 +21,69 @@ from decentral.algorithms.mixers.streams.rearrangement import (
     tell_move,
 )
 from decentral.algorithms.mixers.streams.state import Offer, OwnerPoll
+from decentral.algorithms.mixers.streams.stream_options import LARGE_FRAGMENT
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from decentral.interface.effects import Outgoing
 from decentral.interface.peer import SENDER_DIED, Message, Payload
 
 
+class Moment(Enum):
+    """When the node's own thread calls `settle`."""
+
+    START = "before the gradient of a segment's first step, or of the first one with a replaced model"
+    CATCH_UP = "between a gradient and its step, after a pause"
+    STEP = "after a step"
+    LOCAL_STEP = "after a step that begins no exchanges"
+    END = "after the last step of a segment"
+
+
 @dataclass(slots=True)
 class StreamResponder:
-    """The `Responder` of a node; it keeps nothing but in the node's state."""
+    """The `Responder` of a node; it keeps nothing but in the node's state. Only `settle` and `flush` use `x: (d,)`."""
 
     node: StreamingNode
+    x: Tensor
+    moment: Moment
     kinds: tuple[Payload, ...]
     depth: int
     budget: float
     fixes_window: bool
     fixes_fragment: bool
-    has_stepped: bool = False
-    is_last: bool = False
     wake_s: float = inf
     is_held_back: bool = False
 
     def settle(self, now_s: float) -> Outgoing:
         node, pace = self.node, self.node.state.pace
         node.now_s = now_s
-        if not node.state.streams:
-            node.set_up()
-        node.follow_replacement()
+        pace.is_held_back = self.is_held_back
+        follow_model(node, self.x, is_training=self.moment is not Moment.END)
         for number, neighbor in pace.neighbors.items():
             neighbor.is_dead = number in node.peer.lost
         self._follow_pairs()
-        node.apply_pending_()
-        if self.has_stepped:
-            pace.count_step(now_s)
-            self._watch_passes()
-            node.state.averages_at_step = node.state.averages
-            for number in pace.begin_probes(now_s):
-                node.send(number, Head(Act.PROBE))
-            if node.options.adapts:
-                self._adapt()
+        if self.moment in (Moment.STEP, Moment.LOCAL_STEP):
+            exchange_with_model_(node, self.x)
+        elif self.moment is not Moment.START:
+            add_changes_(node, self.x)
+        if self.moment is Moment.STEP:
+            self._end_step()
         elif pace.stepped_s == -inf:
             node.state.rewind(now_s)
             pace.mark_active(now_s)
-            self._ping([*pace.neighbors] if node.options.adapts else [])
-        if self.is_last:
+            self._ping([*pace.neighbors])
+        if self.moment is Moment.END:
             pace.is_done = True
             for number in sorted(pace.neighbors.keys() - node.peer.lost):
                 node.send(number, Head(Act.NEWS))
         self._go_on()
         return node.take_outgoing()
 
+    def flush(self) -> None:
+        """Give the model of a node that has taken its last step the changes that wait."""
+        add_changes_(self.node, self.x)
+
     def respond(self, message: Message | None, now_s: float) -> Outgoing:
         node = self.node
         node.now_s = now_s
-        node.follow_replacement()
         self._follow_pairs()
         if message is not None and message.sender in node.state.pace.neighbors:
             if message.kind == SENDER_DIED:
@@ -87,10 +99,17 @@ class StreamResponder:
         self._go_on()
         return node.take_outgoing()
 
-    def _watch_passes(self) -> None:
-        state = self.node.state
-        state.pass_watch.count_step(state.averages - state.averages_at_step, is_held_back=self.is_held_back)
-        state.pass_watch.warn_of_long_pass(self.node.peer.node, len(self.node.parts), self.budget)
+    def _end_step(self) -> None:
+        node, state, pace = self.node, self.node.state, self.node.state.pace
+        pace.count_step(node.now_s)
+        passes = (state.averages - state.averages_at_step) / (len(node.parts) * len(node.streams))
+        state.averages_at_step = state.averages
+        state.pass_watch.count_step(passes, is_held_back=pace.is_anyone_held_back)
+        state.pass_watch.warn_of_long_pass(node.peer.node, self.budget)
+        for number in pace.begin_probes(node.now_s):
+            node.send(number, Head(Act.PROBE))
+        if node.options.adapts:
+            self._adapt()
 
     def _handle(self, sender: int, head: Head, packed: Tensor | None = None) -> None:
         node, pace = self.node, self.node.state.pace
@@ -140,14 +159,14 @@ class StreamResponder:
             if (
                 own is None
                 or not owned
-                or not own.end_period(node.now_s, pace.active_s, pace.step_s, self.is_held_back)
+                or not own.end_period(node.now_s, pace.active_s, pace.step_s, pace.is_anyone_held_back)
             ):
                 continue
-            # Changes that wait for the end of a step limit the passes over a large model, whatever the bits.
-            steps = max(MOST_PASS, 2 * len(node.streams) * node.parts[-1].stop / node.room)
+            steps = max(MOST_PASS, 2 * node.least_pass_steps)  # the room limits a pass, whatever the bits
             most = node.window if self.fixes_window else max(min(owned, MOST_IN_FLIGHT), node.window)
             own.choose(owned, steps * pace.step_s, pace.find_round_trip_s(stream.present), node.window, most)
-            own.choose_bundle(0 if self.fixes_fragment else owned, most)
+            is_bundled = not self.fixes_fragment and node.parts[0].stop < LARGE_FRAGMENT
+            own.choose_bundle(owned if is_bundled else 0, most)
             if node.options.spares is not None and index < len(node.options.streams):
                 judge_members(node, index)
             own.begin_period(node.now_s, pace.active_s)
@@ -161,14 +180,13 @@ class StreamResponder:
             hold for hold in state.holds.values() if isinstance(hold, OwnerPoll) and hold.deadline_s <= node.now_s
         ]:
             end_poll(node, poll)
-        self.wake_s = answer_requests(node) if state.waiting else inf
+        node.retry_s = inf
+        if state.waiting:
+            answer_requests(node)
         for index in sorted(state.streams, key=self._find_turn_s):
             begin_polls(node, index)
-        if state.pace.is_done:
-            node.apply_pending_()
-        self.wake_s = min(
-            [self.wake_s, *(hold.deadline_s for hold in state.holds.values() if isinstance(hold, OwnerPoll))]
-        )
+        deadlines_s = (hold.deadline_s for hold in state.holds.values() if isinstance(hold, OwnerPoll))
+        self.wake_s = min([node.retry_s, *deadlines_s])
 
     def _find_turn_s(self, index: int) -> float:
         stream = self.node.state.streams[index]
@@ -186,7 +204,7 @@ def forget_member(node: StreamingNode, member: int) -> None:
         for fragment, hold in [*holds.items()]:
             if isinstance(hold, Offer) and hold.owner == member:
                 del holds[fragment]
-                end_offer(node, hold, None)
+                end_offer(node, node.shadow.begin_pass(fragment), hold, None)
             elif isinstance(hold, OwnerPoll) and member in hold.awaited:
                 hold.awaited.remove(member)
                 if not hold.awaited:

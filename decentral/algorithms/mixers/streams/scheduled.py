@@ -22,6 +22,7 @@ from decentral.algorithms.mixers.streams.flights import NO_MESSAGES, Averaging, 
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
 from decentral.compression.block_levels import LEVELS
+from decentral.compression.fusion.fused_pass import decode_message
 from decentral.config.section import Section
 from decentral.errors import ConfigError
 from decentral.interface.guarantees import Guarantee, Limits
@@ -84,24 +85,23 @@ class ScheduledStreams(StreamMixer):
             for index, (members, bits, _) in enumerate(self.streams)
             if peer.node in members and len(members) > 1 and bits < 16
         }
-        return ScheduledState(OuterMomentum.start_at(x, self), references)
+        return ScheduledState(self._start_momentum(x), references)
+
+    def _start_momentum(self, x: Tensor) -> OuterMomentum | None:
+        return OuterMomentum.start_at(x.clone(), self) if self.has_outer_step else None
 
     async def start(self, state: ScheduledState, x: Tensor, peer: Peer, turn: int) -> None:
         if turn != state.next_turn:  # the node was left out, and may have a neighbor's model now
             for flight in state.flights.values():
                 await peer.collect(flight.ticket)
             state.flights.clear()
-            state.momentum = OuterMomentum.start_at(x, self)
+            state.momentum = self._start_momentum(x)
         state.next_turn = turn + 1
         for booking in self._find_schedule(len(x)).list_bookings(turn, peer.node):
             if booking is None:
                 await NO_MESSAGES
-                continue
-            values, leap = x[booking.part], None
-            if state.momentum is not None:
-                snapshot, values, leap = values, torch.empty_like(values), torch.empty_like(values)
-                state.momentum.step(booking.part, snapshot, self, values, leap)
-            await Averaging(state, booking, self, peer).offer(values, leap, self.streams[booking.stream].members)
+            else:
+                await Averaging(state, booking, self, peer).offer(x, self.streams[booking.stream].members)
 
     async def apply_(self, state: ScheduledState, x: Tensor, pending: None, peer: Peer, turn: int) -> None:  # noqa: ARG002
         schedule, flights = self._find_schedule(len(x)), state.flights
@@ -130,5 +130,4 @@ class ScheduledStreams(StreamMixer):
         if len(kinds) != 1:  # the bytes do not tell
             return payload
         ((bits, size),) = kinds
-        LEVELS[bits].add_(numbers := torch.zeros(size), payload[0])
-        return (numbers,)
+        return (decode_message(bits, payload[0], size),)

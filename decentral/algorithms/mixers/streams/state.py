@@ -1,4 +1,4 @@
-"""What a node of free-running streams keeps. Between two segments no fragment is in flight, and no change pending."""
+"""What a node of free-running streams keeps, all in main memory. Between two segments no fragment is in flight."""
 
 from dataclasses import dataclass, field
 from typing import ClassVar
@@ -11,6 +11,7 @@ from decentral.algorithms.mixers.streams.messages import Head, Numbers
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.pace import Pace
 from decentral.algorithms.mixers.streams.pass_watch import PassWatch
+from decentral.algorithms.mixers.streams.shadow import Shadow
 
 
 @dataclass(slots=True)
@@ -82,8 +83,11 @@ class StreamsState(Arrivals):
     averages: int = 0  # of fragments, in which the node has taken part
     averages_at_step: int = 0  # the same at the end of the last step
     catches_up: bool = False  # whether the changes since then bring it far, after a pause
-    is_replaced: bool = False  # whether the model is, and the responder has yet to follow
+    is_replaced: bool = False  # whether the model is, and the shadow has yet to follow
     pass_watch: PassWatch = field(default_factory=PassWatch)
+    fragment: int = 0  # numbers in one
+    shadow: Shadow | None = None  # of this segment
+    room: int = 0  # exchanges without a snapshot for which there is memory until the next step
 
     is_volatile: ClassVar[bool] = True  # another thread changes it
 

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from math import isqrt
 from typing import Annotated, Any, ClassVar, Self
 
 from pydantic import Field
@@ -14,11 +15,13 @@ from decentral.interface.guarantees import Guarantee, Limits
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.topology import Topology
 
-FRAGMENTS = 32
-"""Fragments of a model by default, unless they would be smaller or larger than this:"""
-FEWEST_NUMBERS, MOST_BYTES = 1024, 1 << 20
+FRAGMENTS, FEWEST_NUMBERS = 32, 1024
+"""Fragments of a model by default, unless they would have fewer numbers than this."""
+LARGE_FRAGMENT = 1 << 20
+"""Numbers beside which a fragment's messages cost little. Larger fragments grow in number as they do in size."""
+_ALIGNMENT = 256  # numbers; kernels are fastest on whole blocks
 FEWEST_OWNED, FEWEST_NESTED_NUMBERS = 4, 256
-"""Fragments of each member of a group that contains another group, unless they would have fewer numbers than this."""
+"""Fragments of each member, if they are large; in a group that contains another one, down to so many numbers."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,9 +35,9 @@ class StreamOptions:
     """Bits of a number in a message, besides one scale for each block. Below 16, differences are sent. With auto, each
     stream fits bits, messages and window to its links. By default 16; auto for free-running streams of a plan."""
     fragment: Annotated[int | None, Field(ge=1)] = None
-    """Numbers in a fragment; by default a 32nd of the model, but about 1,000 at least, and 1 MB at most as sent.
-    A group that contains another one gets four for each member, down to 256 numbers. A fixed schedule has neither
-    that nor an upper limit, and takes smaller fragments if it needs more."""
+    """Numbers in a fragment; by default a 32nd of the model, but about 1,000 at least. From 32 M parameters on, size
+    and number grow alike. A group that contains another one gets four for each member, down to 256 numbers. A fixed
+    schedule keeps to a 32nd, and takes smaller fragments if it needs more."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """mu: Nesterov's momentum on a node's way between two averages of a fragment."""
     outer_lr: Annotated[float, Field(gt=0)] = 1.0
@@ -67,6 +70,11 @@ class StreamMixer(StreamOptions, Mixer):
         return any(stream.adapts for stream in self.streams)
 
     @property
+    def has_outer_step(self) -> bool:
+        """Whether the outer step changes anything."""
+        return self.outer_lr != 1 or self.outer_momentum > 0
+
+    @property
     def largest_group(self) -> int:
         """Its number of members."""
         return max((len(stream.members) for stream in self.streams), default=1)
@@ -77,12 +85,23 @@ class StreamMixer(StreamOptions, Mixer):
         groups = [{*stream.members} for stream in self.streams if len(stream.members) > 1]
         return max((len(outer) for outer in groups if len(outer) > 2 and any(g < outer for g in groups)), default=0)
 
+    def count_fragments(self, size: int) -> int:
+        """Return the number of fragments of a model of `size` numbers."""
+        if self.fragment is not None:
+            return -(-size // self.fragment)
+        large = isqrt(FRAGMENTS * size // LARGE_FRAGMENT) // self.largest_group * self.largest_group
+        count = max(min(FRAGMENTS, size // FEWEST_NUMBERS), large, 1)
+        # Each owner has a fragment in flight all the time, which should be a small part of the model.
+        count = max(count, min(FEWEST_OWNED * self.largest_group, FEWEST_OWNED * size // LARGE_FRAGMENT))
+        # Fast streams within a slow one cannot average those fragments.
+        count = max(count, min(FEWEST_OWNED * self._largest_outer_group, size // FEWEST_NESTED_NUMBERS))
+        return count + -count % self.largest_group  # so that its members own equally many
+
     def split_model(self, size: int) -> list[slice]:
         """Return the fragments of a model of `size` numbers; only the last one may be shorter than the first."""
-        most = MOST_BYTES * 8 // max((stream.bits for stream in self.streams), default=16)
-        count = max(min(FRAGMENTS, size // FEWEST_NUMBERS), -(-size // most), 1)
-        # Each owner of a slow stream has a fragment in flight all the time, which the fast ones within cannot average.
-        count = max(count, min(FEWEST_OWNED * self._largest_outer_group, size // FEWEST_NESTED_NUMBERS))
-        count += -count % self.largest_group  # so that its members own equally many
-        length = self.fragment or -(-size // count)
+        count = self.count_fragments(size)
+        length = -(-size // count)
+        if length > _ALIGNMENT * count * FRAGMENTS:  # so that the last one is hardly shorter
+            length += -length % _ALIGNMENT
+        length = self.fragment or length
         return [slice(start, min(start + length, size)) for start in range(0, size, length)]

@@ -34,6 +34,7 @@ from decentral.runtime.transport.links import (
     Link,
     Wait,
     WrongSizeError,
+    count_posted,
 )
 from decentral.runtime.transport.media.gloo_waits import INSTANT, ConnectionWatch
 
@@ -56,6 +57,7 @@ class GlooLink(Link):
     """
 
     name = "gloo"
+    sends_any_memory = True
 
     def __init__(
         self, store: Store, end: int, device: Any, timeout_s: float, largest: int = 0, pinned: bool = False
@@ -97,7 +99,7 @@ class GlooLink(Link):
 
     def deepen(self, size: int, depth: int) -> None:
         # A send never waits for its receive, so the receives need only cover the usual traffic of a round trip.
-        self._depth, self._message_bound = depth - depth // 3, size
+        self._depth, self._message_bound = count_posted(size, depth - depth // 3), size
 
     def send(self, frame: Tensor) -> Wait:
         group = self._get_group()

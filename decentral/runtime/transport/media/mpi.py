@@ -11,7 +11,7 @@ from torch import Tensor
 
 from decentral.runtime.transport.frame_bound import FrameBound
 from decentral.runtime.transport.groups.collectives import WorldGroup
-from decentral.runtime.transport.links import BrokenLinkError, Finish, Link, Wait
+from decentral.runtime.transport.links import BrokenLinkError, Finish, Link, Wait, count_posted
 from decentral.runtime.transport.media.mpi_context import MOST_COUNT, MPIContext, describe_bytes, load_mpi
 from decentral.runtime.transport.media.mpi_windows import Window
 
@@ -101,8 +101,8 @@ class MPILink(Link):
         self._last_started += 1
         return partial(self._finish, self._last_started, requests, address, incoming, overlapped)
 
-    def deepen(self, size: int, depth: int) -> None:  # noqa: ARG002
-        self._depth = depth
+    def deepen(self, size: int, depth: int) -> None:
+        self._depth = count_posted(size, depth)
 
     def send(self, frame: Tensor) -> Wait:
         with self._context.translate_errors():

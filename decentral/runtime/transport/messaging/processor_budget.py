@@ -1,12 +1,22 @@
-"""Keeps the processor time that a node's messages take within a share of one core."""
+"""Keeps the time that a node's messages take from its training within a share of all time.
+
+They take time in two ways. Python's part of the work holds its lock while the node's own thread would run. And any part
+occupies a core for which a thread of the training may wait. So arithmetic and sockets count only as far as the training
+has lately waited for cores: on a host with idle cores they are free.
+
+The arithmetic of the node's own thread does not count. It is for the responder to keep that below an optimizer's step.
+"""
 
 import ctypes
+import os
 import time
 from contextlib import suppress
-from pathlib import Path
-from threading import Lock, local
+from threading import local
 
 import torch
+
+from decentral.runtime.transport.gpu.devices import allow_calls_during_capture
+from decentral.runtime.transport.messaging.thread_times import GlooTime, read_training_times
 
 BURST_S = 0.25
 """Seconds for which an unused share is kept."""
@@ -14,61 +24,91 @@ LEAST_PAUSE_S = 0.05
 """Shortest pause: a message that follows another one finds the caches warm, and takes a fraction of the time."""
 LONGEST_PAUSE_S = 1.0
 """Longest pause, since gloo takes time even without messages, which a tiny share could never pay for."""
+PYTHON_S, STEP_PYTHON_S = 0.5e-3, 2e-3
+"""So much of the time for a message, and for the end of a step, is taken to be Python's."""
+PERIOD_S = 0.5
+"""Least time between two looks at the training's threads."""
+MOST_THREADS = 8
+"""For one pass over memory; more get no more of its bandwidth."""
 
 
 class ProcessorBudget:
-    """Counts the time of the threads that call it and of gloo's, with the kernel's work for them.
+    """The account of one node; one thread at a time calls it.
 
     What the kernel does in interrupts belongs to no thread, and is not counted.
+
+    Attributes:
+        paused_until_s: the `monotonic()` until which messages must wait.
     """
 
     def __init__(self) -> None:
-        self._gloo_clocks, self._thread, self._lock = _find_gloo_clocks(), local(), Lock()
-        self._gloo_s, self._paid_s = self._read_gloo_s(), time.monotonic() - BURST_S
+        self.paused_until_s = 0.0
+        self._paid_s = time.monotonic() - BURST_S  # when the share will have paid for all that was charged
+        self._gloo = GlooTime()
+        self._thread = local()
+        self._training = read_training_times()
+        self._period_began_s = time.monotonic()
+        self._used_s = 0.0  # of a processor, by other threads than the node's own, in this period
+        self._worked_s = 0.0  # by the clock, likewise
+        self._contention = 1.0  # share of the used time for which the training has waited, in the last periods
+        self._training_load = 1.0  # share of the last period in which the node's own thread ran
+        self._message_load = 0.0  # likewise, in which the responder did
 
     @property
-    def pause_s(self) -> float:
-        """Seconds until the share has paid for all that was charged; negative if it has."""
-        return self._paid_s - time.monotonic()
+    def is_limit(self) -> bool:
+        """Whether the budget is nearly used up, or the responder is at work for most of the time."""
+        return self._paid_s - time.monotonic() > -BURST_S / 2 or self._message_load > 0.5
 
-    @property
-    def is_used_up(self) -> bool:
-        """Whether little is left of what may be spent at once."""
-        return self.pause_s > -BURST_S / 2
+    def count_threads(self) -> int:
+        """Return how many threads the responder may use: several only while it takes no core from the training."""
+        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1
+        return max(min(cores // 2, MOST_THREADS), 1) if self._contention < 0.1 else 1
 
-    def exempt(self) -> None:
-        """Leave out what the calling thread has done so far."""
-        self._thread.charged_s = time.thread_time()
+    def charge_step(self, taken_s: float, share: float) -> None:
+        """Count seconds of the node's own thread, which calls this."""
+        self._charge(min(taken_s, STEP_PYTHON_S), share)
+        if (elapsed_s := time.monotonic() - self._period_began_s) >= PERIOD_S:
+            self._end_period(elapsed_s)
 
-    def charge(self, share: float) -> None:
-        """Count what the calling thread and gloo have done since they were last charged."""
+    def charge_work(self, worked_s: float, share: float) -> None:
+        """Count what the calling thread and gloo have done since they were last charged.
+
+        Args:
+            worked_s: that the responder has just taken, by the clock.
+        """
         before_s = getattr(self._thread, "charged_s", 0.0)
-        self.exempt()
-        with self._lock:
-            gloo_s, now_s = max(self._read_gloo_s(), self._gloo_s), time.monotonic()
-            used_s, self._gloo_s = self._thread.charged_s - before_s + gloo_s - self._gloo_s, gloo_s
-            self._paid_s = min(max(self._paid_s + used_s / share, now_s - BURST_S), now_s + LONGEST_PAUSE_S)
+        self._thread.charged_s = time.thread_time()
+        used_s = self._thread.charged_s - before_s + self._gloo.take_used_s()
+        self._used_s += used_s
+        self._worked_s += worked_s
+        self._charge(max(used_s * self._contention, min(used_s, PYTHON_S) * self._training_load), share)
 
-    def _read_gloo_s(self) -> float:
-        with suppress(OSError):  # a thread has ended
-            return sum(map(time.clock_gettime, self._gloo_clocks)) if self._gloo_clocks else 0.0
-        self._gloo_clocks = _find_gloo_clocks()
-        self._gloo_s = self._read_gloo_s()
-        return self._gloo_s
+    def _charge(self, taken_s: float, share: float) -> None:
+        now_s = time.monotonic()
+        self._paid_s = min(max(self._paid_s, now_s - BURST_S) + taken_s / share, now_s + LONGEST_PAUSE_S)
+        if self._paid_s > now_s + LEAST_PAUSE_S:
+            self.paused_until_s = self._paid_s
+
+    def _end_period(self, elapsed_s: float) -> None:
+        before, now = self._training, read_training_times()
+        if before is not None and now is not None and self._used_s > 0:
+            waited_s = sum(total_s - before.waiting_s.get(thread, total_s) for thread, total_s in now.waiting_s.items())
+            self._contention = (self._contention + min(waited_s / self._used_s, 1.0)) / 2
+            self._training_load = min((now.running_s - before.running_s) / elapsed_s, 1.0)
+        self._message_load = self._worked_s / elapsed_s
+        self._training = now
+        self._period_began_s = time.monotonic()
+        self._used_s = self._worked_s = 0.0
 
 
-def _find_gloo_clocks() -> list[int]:
-    """Return the processor clocks of the threads in which gloo reads and writes its sockets; only Linux has them."""
-    clocks = []
-    for name in Path("/proc/self/task").glob("*/comm"):
-        with suppress(OSError):
-            if name.read_text().startswith("gloo_tcp_loop"):
-                clocks.append(~int(name.parent.name) << 3 | 6)  # as pthread_getcpuclockid makes it of a thread's id
-    return clocks
+_prepared = local()
 
 
-def compute_alone() -> None:
-    """Keep torch's operations of the calling thread in that thread, where they take no core from the training."""
+def prepare_thread() -> None:
+    """Keep the calling thread from disturbing the training, by torch's own threads or by a call to CUDA."""
     if torch.get_num_threads() > 1:
         with suppress(AttributeError, OSError, TypeError):  # no OpenMP
             ctypes.CDLL(None).omp_set_num_threads(1)  # torch.set_num_threads would also hold for all later threads
+    if not hasattr(_prepared, "for_capture"):
+        _prepared.for_capture = True
+        allow_calls_during_capture()

@@ -1,9 +1,9 @@
 """Passes the messages of one node to its responder while the node computes, and sends the answers.
 
-The reader of each link calls the responder itself, and one more thread keeps its time and polls the links that have no
-reader. One lock serializes them with the node's own thread. Nothing waits for a neighbor under that lock: links take as
-many frames as the responder may send, and a frame's memory is taken back once the neighbor has said that it has read
-it. For that, a header holds the number of frames that its sender has read, in place of a round.
+The reader of each link calls the responder itself. One more thread keeps its time, passes on the messages that have had
+to wait for the budget, and polls the links that have no reader, also while messages wait. One lock serializes them with
+the node's own thread. Nothing waits for a neighbor under that lock: links take as many frames as the responder may
+send.
 
 Only the node's own thread tells the membership of a lost neighbor. It does so before `settle`, where `peer.lost` thus
 agrees with what the responder was told.
@@ -11,58 +11,20 @@ agrees with what the responder was told.
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from math import inf
 from threading import TIMEOUT_MAX, Condition, Event, Lock
-from time import monotonic, sleep
-
-from torch import Tensor
+from time import monotonic, sleep, thread_time
 
 from decentral.errors import MissingEnvironmentError
-from decentral.interface.effects import SENDER_DIED, Message, Outgoing, Payload, Responder
-from decentral.runtime.transport.frames import Header, signature, write_frame_directly
-from decentral.runtime.transport.links import CLOSED, BrokenLinkError, Wait
+from decentral.interface.effects import SENDER_DIED, Message, Outgoing, Respond, Responder
+from decentral.interface.processor import Processor
+from decentral.runtime.transport.frames import signature
+from decentral.runtime.transport.links import CLOSED
 from decentral.runtime.transport.messaging.channel import POLL_INTERVALS_S, Channel, Connection, Delivery, Receiver
-from decentral.runtime.transport.messaging.processor_budget import LEAST_PAUSE_S, ProcessorBudget, compute_alone
+from decentral.runtime.transport.messaging.processor_budget import ProcessorBudget, prepare_thread
+from decentral.runtime.transport.messaging.sent_frames import SentFrames
 from decentral.runtime.transport.neighbors import Operation
-
-
-class _SentFrames:
-    """The frames that a connection has been given, and may still read from."""
-
-    def __init__(self, connection: Connection) -> None:
-        self.connection = connection
-        self._frames: deque[tuple[Tensor, Wait | None]] = deque()
-
-    def send(self, header: Header, payload: Payload) -> None:
-        """Begin to send a frame. If the link is broken, its reader finds that, after the neighbor's last message."""
-        link, pool = self.connection.link, self.connection.frame_pool
-        frame = pool.acquire(header.frame_bytes)
-        write_frame_directly(frame, header, payload)
-        self.connection.sent_count += 1
-        with suppress(BrokenLinkError):
-            wait = link.start_send(frame) if link.needs_polling else link.send(frame)  # type: ignore[func-returns-value]
-            if link.needs_polling or wait is not None:
-                self._frames.append((frame, wait))
-                return
-        pool.release(frame)
-
-    def take_back(self, read_count: int, timeout_s: float = 0.0) -> bool:
-        """Release the frames among the first `read_count`, or wait until they are sent; return True if none is left."""
-        while len(self._frames) > max(self.connection.sent_count - read_count, 0):
-            frame, wait = self._frames[0]
-            with suppress(BrokenLinkError):
-                if wait is None and not self.connection.link.is_sent(frame):
-                    break
-                if wait is not None and timeout_s:
-                    wait(timeout_s)
-            self.connection.frame_pool.release(self._frames.popleft()[0])
-        return not self._frames
-
-    def abandon(self) -> None:
-        """Release all frames of a link that is lost."""
-        while self._frames:
-            self.connection.frame_pool.release(self._frames.pop()[0])
 
 
 class Responses:
@@ -74,6 +36,7 @@ class Responses:
 
     Attributes:
         is_used: whether the node has had a responder.
+        processor: what the responder knows of its threads.
     """
 
     def __init__(self, channel: Channel, bytes_sent: dict[int, int], clock: Callable[[], float]) -> None:
@@ -82,28 +45,38 @@ class Responses:
         self._turn = Lock()  # held while the node waits for the lock, which readers would take in turns for a burst
         self._changed, self._is_closing = Condition(), Event()  # the first is the lock of all that follows
         self._responder: Responder | None = None
+        self._flush: Callable[[], None] | None = None
+        self.processor = Processor(is_concurrent=True)
         self._is_answering = self._has_answered = self.is_used = False
-        self._arrived: deque[Delivery] = deque()  # while the node does not answer
-        self._linked: dict[int, _SentFrames] = {}  # by neighbor, the links of whose loss the responder is not told
+        self._arrived: deque[Delivery] = deque()  # while the node does not answer, or the budget is used up
+        self._linked: dict[int, SentFrames] = {}  # by neighbor, the links of whose loss the responder is not told
         self._ended: set[Connection] = set()
         self._signatures: list[int] = []  # of the kinds
         self._alarm_s = inf  # until when the timer sleeps
         self._error: Exception | None = None
 
-    def respond(self, responder: Responder) -> None:
-        """Answer the effect `Respond`; raises as `check` does, and MissingEnvironmentError for an unfit link."""
+    def respond(self, effect: Respond) -> None:
+        """Answer the effect; raises as `check` does, and MissingEnvironmentError for an unfit link."""
+        responder = effect.responder
         self._ensure_open(responder)
         with self._turn, self._changed:
-            self._budget.exempt()
+            began_s = thread_time()
             self.check()
-            self._responder, self._is_answering = responder, True
-            responder.is_held_back = self._budget.is_used_up
+            self._responder, self._flush, self._is_answering = responder, effect.flush, True
+            responder.is_held_back = self._budget.is_limit
+            self.processor.threads = self._budget.count_threads()
             self._follow_links()
             self._send(responder.settle(self._clock()))
-            self._pass_arrived()
-            if self._has_answered:  # else steps alone could use up the budget, and no message would be answered
-                self._budget.charge(responder.budget)
+            # Steps alone must not use up the budget, or no message would be answered.
+            self._budget.charge_step(thread_time() - began_s if self._has_answered else 0.0, responder.budget)
             self._has_answered = False
+            self._set_alarm()
+
+    def flush(self) -> None:
+        """Let the responder of a node that has taken its last step bring the model up to date."""
+        if self._flush is not None:
+            with self._turn, self._changed:
+                self._flush()
 
     def check(self) -> None:
         """Handle the neighbors that have failed; called by the node's own thread.
@@ -130,9 +103,11 @@ class Responses:
             yield
 
     def stop(self) -> None:
-        """Keep all messages from the responder until the next `respond`."""
+        """Keep all messages from the responder until the next `respond`; called by the node's own thread."""
         with self._changed:
             self._is_answering = False
+        self.flush()
+        self._flush = None
 
     @property
     def is_busy(self) -> bool:
@@ -147,6 +122,13 @@ class Responses:
     @property
     def _wake_s(self) -> float:
         return self._responder.wake_s if self._responder is not None and self._answers else inf
+
+    @property
+    def _due_s(self) -> float:
+        """When the timer has work that the budget allows, by the node's clock."""
+        now_s = self._clock()
+        work_s = now_s if self._arrived and self._answers else self._wake_s
+        return max(work_s, now_s + self._budget.paused_until_s - monotonic())
 
     def _ensure_open(self, responder: Responder) -> None:
         if self.is_used:
@@ -169,7 +151,7 @@ class Responses:
                 self._unlink(neighbor)
         for neighbor, connection in self._channel.connections.items():
             if neighbor not in self._linked and self._channel.is_current(connection):
-                self._linked[neighbor] = _SentFrames(connection)
+                self._linked[neighbor] = SentFrames(connection)
 
     def _unlink(self, neighbor: int) -> None:
         self._linked.pop(neighbor).abandon()
@@ -177,67 +159,82 @@ class Responses:
             self._call(Message(neighbor, SENDER_DIED, ()))
 
     def _deliver(self, delivery: Delivery) -> None:
-        self._pause()
-        with self._turn:
-            pass
-        with self._changed:
+        with self._take_lock():
             self._arrived.append(delivery)
-            self._work(self._pass_arrived)
+            if self._budget.paused_until_s <= monotonic():
+                self._work(self._pass_message)
+            self._set_alarm()
 
     def _end(self, connection: Connection) -> None:
         with self._changed:
             self._ended.add(connection)
-            sent = self._linked.get(connection.neighbor)
-            if self._run.survive and connection.fault is not None and sent and sent.connection is connection:
-                self._work(lambda: self._unlink(connection.neighbor))
+            if self._run.survive and connection.fault is not None:
+                self._work(lambda: self._report_loss(connection))
+                self._set_alarm()
+
+    def _report_loss(self, connection: Connection) -> None:
+        while any(delivery.connection is connection for delivery in self._arrived):
+            self._pass_message()
+        sent = self._linked.get(connection.neighbor)
+        if sent is not None and sent.connection is connection:
+            self._unlink(connection.neighbor)
 
     def _keep_time(self) -> None:
         pause_s = POLL_INTERVALS_S[0]
-        while self._pause():
+        while not self._is_closing.is_set():
             pause_s = POLL_INTERVALS_S[0] if self._channel.poll() else min(2 * pause_s, POLL_INTERVALS_S[1])
-            with self._changed:
-                if self._wake_s <= self._clock():
-                    self._work(lambda: self._call(None))
+            with self._take_lock():
+                self._alarm_s = self._due_s
+                if self._alarm_s <= self._clock():
+                    self._work(self._pass_message if self._arrived else lambda: self._call(None))
                 elif not self._is_closing.is_set():
-                    self._alarm_s = self._wake_s
                     longest_s = pause_s if self._channel.polled else TIMEOUT_MAX
                     self._changed.wait(min(self._alarm_s - self._clock(), longest_s))
 
-    def _pause(self) -> bool:
-        """Wait until the budget allows more work; return False if the node closes."""
-        if (pause_s := self._budget.pause_s) > LEAST_PAUSE_S:
-            self._is_closing.wait(pause_s)
-        return not self._is_closing.is_set()
+    def _set_alarm(self) -> None:
+        """Wake the timer if it has work sooner than it knows."""
+        if (due_s := self._due_s) < self._alarm_s:
+            self._alarm_s = due_s
+            self._changed.notify()
+
+    @contextmanager
+    def _take_lock(self) -> Iterator[None]:
+        """Hold the lock within the context, but let the node's own thread go first."""
+        with self._turn:
+            pass
+        with self._changed:
+            yield
 
     def _work(self, action: Callable[[], None]) -> None:
         """Act in another thread than the node's own, which is left any error; not while the node does not answer."""
         if self._responder is None or not self._answers:
             return
+        began_s = monotonic()
         try:
-            compute_alone()
+            prepare_thread()
             action()
         except Exception as error:  # noqa: BLE001  `check` raises it
             self._error = error
         self._has_answered = True
-        self._budget.charge(self._responder.budget)
+        self._budget.charge_work(monotonic() - began_s, self._responder.budget)
 
-    def _pass_arrived(self) -> None:
+    def _pass_message(self) -> None:
+        """Give the responder the oldest message that has arrived."""
         assert self._responder is not None
-        while self._arrived:
-            connection, header, frame, views = self._arrived.popleft()
-            neighbor = connection.neighbor
-            if self._channel.is_current(connection):
-                if neighbor in self._linked and self._linked[neighbor].connection is not connection:
-                    self._unlink(neighbor)
-                if neighbor not in self._linked:
-                    self._linked[neighbor] = _SentFrames(connection)
-                self._linked[neighbor].take_back(header.round)
-                kind = self._signatures.index(header.signature)
-                pairs = zip(views, self._responder.kinds[kind], strict=True)
-                payload = tuple([view if like.is_cpu else view.to(like.device) for view, like in pairs])
-                self._call(Message(neighbor, kind, payload))
-            connection.link.release(frame)
-            connection.read_count += 1  # last, so that no count misses the answers
+        connection, header, frame, views = self._arrived.popleft()
+        neighbor = connection.neighbor
+        if self._channel.is_current(connection):
+            if neighbor in self._linked and self._linked[neighbor].connection is not connection:
+                self._unlink(neighbor)
+            if neighbor not in self._linked:
+                self._linked[neighbor] = SentFrames(connection)
+            self._linked[neighbor].take_back(header.round)
+            kind = self._signatures.index(header.signature)
+            pairs = zip(views, self._responder.kinds[kind], strict=True)
+            payload = tuple([view if like.is_cpu else view.to(like.device) for view, like in pairs])
+            self._call(Message(neighbor, kind, payload))
+        connection.link.release(frame)
+        connection.read_count += 1  # last, so that no count misses the answers
 
     def _call(self, message: Message | None) -> None:
         assert self._responder is not None
@@ -254,9 +251,6 @@ class Responses:
                 header = self._channel.build_header(connection.next_sequence, connection.sent_count, kind, payload)
                 sent.send(header, payload)
                 self._bytes_sent[self._run.node] += header.frame_bytes
-        if self._wake_s < self._alarm_s:
-            self._alarm_s = self._wake_s
-            self._changed.notify()
 
     def close(self, graceful: bool) -> None:
         """Send a close frame to all neighbors, and read on until theirs have arrived."""

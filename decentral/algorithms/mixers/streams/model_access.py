@@ -1,0 +1,101 @@
+"""All that free-running streams do with the model `x: (d,)`. Only the node's own thread calls these functions."""
+
+from math import inf
+from zlib import crc32
+
+from torch import Tensor
+
+from decentral.algorithms.mixers.streams.allocation import copy_to_host
+from decentral.algorithms.mixers.streams.costs import count_room
+from decentral.algorithms.mixers.streams.migration import adopt_state
+from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
+from decentral.algorithms.mixers.streams.rearrangement import build_pair
+from decentral.algorithms.mixers.streams.shadow import Shadow
+from decentral.algorithms.mixers.streams.state import Offer, OwnerPoll
+from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+
+
+def follow_model(node: StreamingNode, x: Tensor, *, is_training: bool) -> None:
+    """Build the shadow if there is none, or if the model has been replaced, by a neighbor's or by loaded weights.
+
+    Args:
+        is_training: whether the node steps from this model. If not, it may hold a replaced one only for a while.
+    """
+    state = node.state
+    if not state.streams:
+        _set_up(node, x)
+    elif state.shadow is None:
+        _resume(node, x)
+    elif not (state.is_replaced and is_training):
+        return
+    if state.is_replaced and is_training:
+        _start_anew(node, x)
+    for index, stream in state.streams.items():
+        members = (node.streams.get(index) or build_pair(node, index)).members
+        node.shadow.due.add_stream(index, members, stream.turns_s)
+    state.room = count_room(len(node.parts), node.parameters)
+
+
+def add_changes_(node: StreamingNode, x: Tensor) -> None:
+    """Add the changes that wait to the model, unless that has been replaced."""
+    state = node.state
+    state.sources.clear()
+    if state.is_replaced:
+        state.pending.clear()
+    node.shadow.add_changes_(x, state.pending)
+
+
+def exchange_with_model_(node: StreamingNode, x: Tensor) -> None:
+    """End a step: add the changes that wait to the model, and copy the fragments that are due."""
+    state = node.state
+    room = count_room(len(node.parts), node.parameters)
+    begun = [fragment for fragment, hold in state.holds.items() if isinstance(hold, OwnerPoll)]
+    due = node.shadow.due.end_step(begun, room)
+    # Where the processor is the limit, another exchange is worth more than a newer snapshot.
+    node.shadow.end_step_(x, state.pending, due, renews=not state.pace.is_anyone_held_back)
+    state.sources.clear()
+    state.room = room - len(due)
+
+
+def _set_up(node: StreamingNode, x: Tensor) -> None:
+    """Start from the present model, which after a failure is not the one that `init` saw."""
+    state = node.state
+    state.shadow = Shadow(x, copy_to_host(x), node.parts, node.peer.processor)
+    if node.options.has_outer_step:
+        state.momentum = OuterMomentum.start_at(state.shadow.base, node.options)
+    state.fragment = node.parts[0].stop
+    state.averaged_s = [-inf] * len(node.parts)
+    # With the numbers of an earlier process of this node, other references would get the same tags.
+    state.requests = crc32(repr(node.now_s).encode())
+    for index, stream in node.streams.items():
+        node.open_stream(index, stream, has_common_start=True)
+    for member in node.linked:
+        state.pace.meet(member, node.now_s, is_first=True)
+
+
+def _resume(node: StreamingNode, x: Tensor) -> None:
+    """Begin a further segment, with a state that may have been loaded."""
+    state = node.state
+    adopt_state(state, node.parts)
+    base = copy_to_host(x) if state.momentum is None else state.momentum.anchor
+    shadow = state.shadow = Shadow(x, base, node.parts, node.peer.processor)
+    state.pending = {fragment: shadow.allocate(fragment).copy_(change) for fragment, change in state.pending.items()}
+    if state.momentum is not None:
+        shadow.read_model(x, state.pending)
+    else:
+        for fragment, change in state.pending.items():
+            base[node.parts[fragment]].add_(change)
+
+
+def _start_anew(node: StreamingNode, x: Tensor) -> None:
+    """Drop the changes and the momentum of a model that has been replaced."""
+    state = node.state
+    state.is_replaced = False
+    state.averaged_s = [node.now_s] * len(node.parts)
+    state.pending.clear()
+    for offer in (*state.holds.values(), *state.overdue.values()):
+        if isinstance(offer, Offer):
+            offer.is_void = True
+    if state.momentum is not None:
+        state.momentum.stop(slice(None))
+    state.shadow = Shadow(x, node.shadow.base.copy_(x), node.parts, node.peer.processor)

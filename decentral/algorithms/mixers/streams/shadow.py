@@ -1,0 +1,170 @@
+"""What the threads of streams see in place of the model, which only the node's own thread touches.
+
+At the end of a step, that thread adds the changes that wait, and copies the fragments that are due. An exchange takes
+such a snapshot. Its memory then holds the outer step, then the change, and then the snapshot of another fragment.
+
+A node that is slow, or evaluates, is asked for fragments that it has not copied. It offers the last snapshot that it
+has used, plus the changes since. That is nearly the anchor of the outer momentum, so only the difference is kept, in 8
+bits. Its rounding is made good by the next snapshot, as is the progress that it lacks.
+"""
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from decentral.algorithms.mixers.streams.allocation import VectorPool, create_zeros
+from decentral.algorithms.mixers.streams.device_copies import CopyEvent, DirectCopies, GPUCopies
+from decentral.algorithms.mixers.streams.due_fragments import DueFragments
+from decentral.compression.block_levels import LEVELS
+from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
+from decentral.compression.gpu_dispatch import is_on_gpu
+from decentral.interface.algorithm import Transient
+from decentral.interface.processor import Processor
+
+OFFSET_BITS = 8
+
+
+class _Snapshot(NamedTuple):
+    values: Tensor  # (n,)
+    step: int  # after which it was taken
+    arrival: CopyEvent | None
+
+
+class Shadow(Transient):
+    """The model of one node in main memory, as of its recent steps.
+
+    `pending` is always the node's changes `(n,)` by fragment that the model has yet to get.
+
+    Args:
+        x: `(d,)`, the model.
+        base: `(d,)`, the anchor of the outer momentum; without one, a copy of the model with the pending changes.
+        parts: the fragments.
+    """
+
+    def __init__(self, x: Tensor, base: Tensor, parts: Sequence[slice], processor: Processor) -> None:
+        self.base = base
+        self.due = DueFragments()
+        self._parts = parts
+        self._processor = processor
+        self._length = parts[0].stop
+        has_side_stream = processor.is_concurrent and is_on_gpu(x)
+        self._copies = GPUCopies(x, self._length) if has_side_stream else DirectCopies()
+        self._pool = VectorPool(is_pinned=has_side_stream)
+        offset_bytes = LEVELS[OFFSET_BITS].count_bytes(self._length)
+        self._offsets = create_zeros(len(parts) * offset_bytes, torch.uint8).view(len(parts), -1).unbind()
+        self._has_offset: set[int] = set()  # the fragments that differ from the base
+        self._snapshots: dict[int, _Snapshot] = {}
+        self._under_way: dict[int, _Snapshot] = {}  # from a GPU
+        self._steps = 0
+        self._used_steps = [0] * len(parts)  # of the last snapshot that an exchange has taken
+
+    def read_model(self, x: Tensor, pending: dict[int, Tensor]) -> None:
+        """Find how the model differs from the base; this waits for its device."""
+        for fragment, part in enumerate(self._parts):
+            values = self.allocate(fragment).copy_(x[part])
+            if fragment in pending:
+                values.add_(pending[fragment])
+            fused = self.begin_pass(fragment)
+            fused.encode(OFFSET_BITS, self._offsets[fragment], values, self.base[part])
+            fused.run()
+            self._has_offset.add(fragment)
+
+    def add_changes_(self, x: Tensor, pending: dict[int, Tensor]) -> None:
+        """Add the pending changes to the model, and forget them."""
+        self._drop_snapshots(pending)
+        self._exchange_(x, pending, [])
+
+    def end_step_(self, x: Tensor, pending: dict[int, Tensor], due: Sequence[int], *, renews: bool) -> None:
+        """Add the pending changes to the model; take snapshots of the fragments that are due, and drop all others.
+
+        Args:
+            renews: whether to replace the snapshots of earlier steps that no exchange has taken.
+        """
+        self._steps += 1
+        self._collect_arrivals()
+        self._drop_snapshots({*self._snapshots, *self._under_way}.difference(due).union(pending))
+        if renews and not isinstance(self._copies, GPUCopies):  # from there, the old ones serve until the new arrive
+            self._snapshots.clear()
+        known = self._under_way if renews else self._under_way | self._snapshots
+        self._exchange_(x, pending, [fragment for fragment in due if fragment not in known])
+
+    def _drop_snapshots(self, fragments: Iterable[int]) -> None:
+        for fragment in fragments:
+            self._snapshots.pop(fragment, None)
+            self._under_way.pop(fragment, None)
+
+    def _exchange_(self, x: Tensor, pending: dict[int, Tensor], wanted: list[int]) -> None:
+        """Add the changes and take the snapshots, as far as possible into the memory of a change."""
+        unchanged = deque(fragment for fragment in wanted if fragment not in pending)
+        changed = set(wanted).intersection(pending)
+        for fragment, change in pending.items():
+            target = x[self._parts[fragment]]
+            if fragment in changed:
+                self._keep(fragment, change, self._copies.add_and_fetch_(target, change, target))
+            elif unchanged and len(source := x[self._parts[unchanged[0]]]) == len(change):
+                self._keep(unchanged.popleft(), change, self._copies.add_and_fetch_(target, change, source))
+            else:
+                self._copies.add_(target, change)
+        pending.clear()
+        for fragment in unchanged:
+            values = self.allocate(fragment)
+            self._keep(fragment, values, self._copies.fetch(x[self._parts[fragment]], values))
+
+    def _keep(self, fragment: int, values: Tensor, arrival: CopyEvent | None) -> None:
+        snapshots = self._snapshots if arrival is None else self._under_way
+        snapshots[fragment] = _Snapshot(values, self._steps, arrival)
+
+    def has_snapshot(self, fragment: int) -> bool:
+        """Return whether a snapshot of the fragment waits for an exchange."""
+        if fragment in self._under_way:
+            self._collect_arrivals()
+        return fragment in self._snapshots
+
+    def is_under_way(self, fragment: int) -> bool:
+        """Return whether a GPU has yet to deliver a snapshot of the fragment."""
+        return fragment in self._under_way
+
+    def is_behind(self, fragment: int) -> bool:
+        """Return whether the node has stepped since the last snapshot that an exchange has taken."""
+        return self._used_steps[fragment] < self._steps
+
+    def take(self, fragment: int, pending: dict[int, Tensor]) -> Tensor:
+        """Return the newest that is known of a fragment, `(n,)`; the caller must make that, or more, the base."""
+        if self.has_snapshot(fragment):
+            values, self._used_steps[fragment], _ = self._snapshots.pop(fragment)
+            if fragment in pending:  # without them, the same difference would be corrected again
+                values.add_(pending[fragment])
+        else:
+            values = self.allocate(fragment)
+            fused = self.begin_pass(fragment)
+            fused.scale(values, self.base[self._parts[fragment]])
+            if fragment in self._has_offset:
+                fused.add_decoded_(values, OFFSET_BITS, [self._offsets[fragment]])
+            fused.run()
+        self._has_offset.discard(fragment)
+        return values
+
+    def add_offset_(self, fused: FusedPass, fragment: int, offset: Vector) -> None:
+        """Record the part of a change that the base does not get, which is a temporary and is overwritten."""
+        if fragment in self._has_offset:
+            fused.add_decoded_(offset, OFFSET_BITS, [self._offsets[fragment]])
+        fused.encode(OFFSET_BITS, self._offsets[fragment], offset)
+        self._has_offset.add(fragment)
+
+    def allocate(self, fragment: int) -> Tensor:
+        """Return a vector `(n,)` for a snapshot or a change of a fragment, with any content."""
+        part = self._parts[fragment]
+        memory = self._pool.allocate(self._length, self.base.dtype)
+        return memory if part.stop - part.start == self._length else memory[: part.stop - part.start]
+
+    def begin_pass(self, fragment: int) -> FusedPass:
+        """Return a pass over vectors of a fragment."""
+        return begin_pass(self.base[self._parts[fragment]], self._processor.threads)
+
+    def _collect_arrivals(self) -> None:
+        for fragment, snapshot in list(self._under_way.items()):
+            if snapshot.arrival is not None and snapshot.arrival.query():
+                self._snapshots[fragment] = self._under_way.pop(fragment)

@@ -1,0 +1,36 @@
+"""What `decentral.stats` shows of free-running streams."""
+
+from math import inf
+
+from decentral.algorithms.mixers.streams.adaptation import LEAST_PASS, Adaptation
+from decentral.algorithms.mixers.streams.pass_watch import LIMITS
+from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
+
+
+def read_pass_statistics(node: StreamingNode) -> dict[str, int | float]:
+    """Return the steps of a pass, and 1 for what limits it, if anything does."""
+    state, pace = node.state, node.state.pace
+    latency_s = 0.0
+    for stream in list(state.streams.values()):
+        window = stream.adaptation.window if stream.adaptation else node.window
+        latency_s = max(latency_s, pace.find_round_trip_s(stream.present) * max(len(stream.queue) / window, 1))
+    latency_steps = latency_s / pace.own_step_s if 0 < pace.own_step_s < inf else 0.0
+    limit = state.pass_watch.find_limit(max(node.least_pass_steps, LEAST_PASS), latency_steps)
+    return {"pass_steps": state.pass_watch.pass_steps, **{f"limited_by_{each}": int(each == limit) for each in LIMITS}}
+
+
+def read_choices(node: StreamingNode) -> dict[str, int | float]:
+    """Return what the node has chosen under `bits: auto`, in the slowest of its streams."""
+    state = node.state
+    streams = list(state.streams.values())
+    owning = [(each.adaptation, each) for each in streams if each.adaptation and len(each.present) > 1]
+    chosen, stream = max(owning, key=lambda pair: pair[0].slowness / pair[0].bits, default=(None, None))
+    chosen = chosen or Adaptation(node.window)
+    return {
+        "streams": len(owning),
+        "bits": chosen.bits,
+        "fragment": chosen.bundle * node.parts[0].stop,
+        "window": chosen.window // chosen.bundle,
+        "pass_s": len(stream.queue) / chosen.exchanges_s if stream and chosen.exchanges_s else 0.0,
+        "round_trip_s": state.pace.find_round_trip_s(stream.present) if stream else 0.0,
+    }

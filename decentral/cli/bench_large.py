@@ -1,0 +1,85 @@
+"""`decentral bench large`: what each method costs with a large model."""
+
+import json as jsonlib
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from decentral.cli.console import print_json
+from decentral.cli.options import AsJson, File, Latency, Netlab, Out, Overrides, Rate
+from decentral.config.notices import print_stderr
+from decentral.experiment.report.console import print_table, stdout
+
+_COLUMNS = {
+    "step_s": ("step, s", "{:.2f}"),
+    "share_of_steps": ("share of steps", "{:.2f}"),
+    "more_models": ("more memory", "{:.2f}"),
+    "lag_steps": ("lag", "{:.1f}"),
+    "pass_steps": ("pass, steps", "{:.1f}"),
+    "copies_per_pass": ("copies", "{:.1f}"),
+}
+
+
+def large(
+    file: File = Path("bench_large"),
+    set_: Overrides = None,
+    parameters: Annotated[
+        float, typer.Option("--parameters", min=1e5, max=1e11, metavar="N", help="Size of the model.")
+    ] = 124e6,
+    step_s: Annotated[
+        float, typer.Option("--step-s", min=0, max=60, metavar="SECONDS", help="Sleep in place of a gradient.")
+    ] = 0.3,
+    steps: Annotated[int, typer.Option("--steps", min=4, metavar="N", help="Steps of each method.")] = 60,
+    out: Out = None,
+    json: AsJson = False,
+    netlab: Netlab = None,
+    rate: Rate = None,
+    latency: Latency = None,
+) -> None:
+    """Measure step time, lag, processor and memory of each method with a large model, whose gradient is a sleep.
+
+    FILE is by default the shipped experiment bench_large; only its nodes, transport and methods count.
+    """
+    from decentral.config.loading import load_experiment
+    from decentral.experiment.benchmarks.large import LargeLoop, bench_large
+    from decentral.experiment.jobs import ranks
+    from decentral.experiment.jobs.netlab import build_lab
+    from decentral.experiment.results.run_folder import write_json
+    from decentral.runtime.launch.world import World
+
+    lab = build_lab(netlab, rate=rate, latency=latency, jitter=None, loss=None)
+    loaded = load_experiment(file, set_ or [])
+    loop = LargeLoop(round(parameters), step_s, steps)
+
+    def work(world: World, folder: Path) -> None:
+        document = bench_large(world, loaded.experiment, loop, print_stderr if world.rank == 0 else lambda _: None)
+        if world.rank == 0:
+            write_json(folder / "bench.json", document)
+
+    more = ["--parameters", str(parameters), "--step-s", str(step_s), "--steps", str(steps)]
+    folder = ranks.run_on_ranks(ranks.Invocation("bench large", file, set_ or [], more), loaded, work, out=out, lab=lab)
+    if folder is None:
+        return
+    document = jsonlib.loads((folder / "bench.json").read_text())
+    if json:
+        print_json(document)
+    else:
+        _print(document)
+
+
+def _print(document: dict[str, Any]) -> None:
+    stdout().print(
+        f"{document['nodes']} ranks, {document['parameters']:,} parameters, transport {document['transport']}; "
+        f"each gradient is a sleep of {document['sleep_s']:g} s"
+    )
+    rows = [
+        (row["name"], *("-" if row[key] is None else form.format(row[key]) for key, (_, form) in _COLUMNS.items()))
+        for row in document["methods"]
+    ]
+    print_table(("method", *(title for title, _ in _COLUMNS.values())), rows)
+    stdout().print(
+        "more memory: peak above model and gradients, in models. lag: steps that a model has not averaged yet. copies: "
+        f"processor time for a parameter and pass, in that of memcpy, {1e9 * document['copy_s']:.2f} ns",
+        style="dim",
+    )

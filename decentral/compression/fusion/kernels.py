@@ -1,0 +1,207 @@
+"""Compiles a sequence of operations to one loop, which takes a few blocks of each vector through all of them.
+
+A block stays in registers, so each vector is read and written once at most. A kernel does not hold the GIL.
+"""
+
+import ctypes
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache, reduce
+from operator import add
+from threading import Lock
+from typing import Any, NamedTuple, TypeAlias
+
+from llvmlite import binding, ir
+
+from decentral.compression.block_levels import WIDE_BLOCK, count_block
+from decentral.compression.fusion.lanes import FLOAT32, FLOAT64, INT32, INT64, Lanes
+from decentral.compression.fusion.level_codes import BlockAddresses, read_block, write_block
+
+_SIGNATURE = ctypes.CFUNCTYPE(ctypes.c_double, ctypes.c_char_p, ctypes.c_char_p, *[ctypes.c_int64] * 3)
+_MASKS = (ctypes.c_int32 * (2 * WIDE_BLOCK))(*[-1] * WIDE_BLOCK)
+_SUMS = 8  # lanes of the sum of squares
+_compiling = Lock()
+
+
+Operation: TypeAlias = tuple[str, tuple[int, ...], int]
+"""The name of an operation, the places of its vectors (negative for temporaries), and the bits of its messages."""
+
+
+class Kernel(NamedTuple):
+    """A compiled loop.
+
+    Attributes:
+        run: is called with `addresses`, `arguments`, `first`, `stop` and `count`. It takes the turns from `first` to
+            `stop`, in each of which the first `count` numbers exist, and returns the sum of the measured squares.
+            `addresses` has an int64 for each vector, and then two for each message: of its scales and of its codes.
+            `arguments` has three float64 for each operation: its factor, the place of its first message's address
+            after those of the vectors, and the number of its messages.
+        length: numbers in a turn of the loop.
+    """
+
+    run: Callable[[bytes, bytes, int, int, int], float]
+    length: int
+
+
+@cache
+def compile_kernel(operations: tuple[Operation, ...], itemsize: int) -> Kernel:
+    """Return the kernel of some operations on vectors of float32 or float64, for this machine's processor."""
+    length = max(count_block(bits) for _, _, bits in operations)
+    module = ir.Module()
+    function = ir.Function(module, ir.FunctionType(FLOAT64, [INT64] * 5), "kernel")
+    _LoopWriter(function, length, itemsize).write(operations)
+    with _compiling:
+        binding.initialize_native_target()
+        binding.initialize_native_asmprinter()
+        machine = binding.Target.from_default_triple().create_target_machine(
+            cpu=binding.get_host_cpu_name(), features=binding.get_host_cpu_features().flatten(), jit=True
+        )
+        engine = binding.create_mcjit_compiler(binding.parse_assembly(str(module), binding.create_context()), machine)
+        engine.finalize_object()
+        run = _SIGNATURE(engine.get_function_address("kernel"))
+        engine.detach()  # its code stays until the process ends
+    return Kernel(run, length)
+
+
+class _LoopWriter:
+    """Emits the body of a kernel; it has a method for each operation."""
+
+    def __init__(self, function: Any, length: int, itemsize: int) -> None:
+        self._builder = ir.IRBuilder(function.append_basic_block())
+        self._addresses, self._arguments, self._first, self._stop, self._count = function.args
+        self._length, self._itemsize = length, itemsize
+        self._element = FLOAT32 if itemsize == 4 else FLOAT64
+        self._zeros = Lanes.of_constants(self._builder, self._element, [0.0] * length)
+        self._values: dict[int, Lanes] = {}  # by vector, as far as they are loaded or computed
+        self._written: set[int] = set()
+
+    def write(self, operations: tuple[Operation, ...]) -> None:
+        """Emit the loop."""
+        builder = self._builder
+        vectors = 1 + max(place for _, places, _ in operations for place in (-1, *places))
+        arguments = [self._read_arguments(index, vectors) for index in range(len(operations))]
+        self._squares = [Lanes.of_constants(builder, FLOAT32, [0.0] * _SUMS)]
+        with self._repeat(self._first, self._stop, self._squares) as self._turn:
+            for (name, places, self._bits), own in zip(operations, arguments, strict=True):
+                self._factor, self._message, self._messages = own
+                getattr(self, f"_{name}")(*places)
+            for vector in sorted(self._written):
+                self._values[vector].store(self._locate_vector(vector))
+        builder.ret(builder.extract_element(self._squares[0].fold(add).convert(FLOAT64).value, INT32(0)))
+
+    def _zero_(self, target: int) -> None:
+        self._set(target, self._zeros)
+
+    def _copy_(self, target: int, source: int) -> None:
+        self._set(target, self._get(source))
+
+    def _scale(self, target: int, source: int) -> None:
+        self._set(target, self._get(source) * self._factor)
+
+    def _add_(self, target: int, source: int) -> None:
+        self._set(target, self._get(source).multiply_add(self._factor, self._get(target)))
+
+    def _measure_norm(self, source: int) -> None:
+        values = (self._get(source).convert(FLOAT32).view(INT32) & self._load_mask(0, self._length)).view(FLOAT32)
+        self._squares[0] += reduce(add, (values * values).split(_SUMS))
+
+    def _encode(self, source: int, reference: int | None = None) -> None:
+        values = self._get(source) if reference is None else self._get(source) - self._get(reference)
+        length = count_block(self._bits)
+        present = Lanes(self._builder, self._builder.bitcast(self._count, ir.VectorType(INT64, 1))).convert(FLOAT32)
+        for index, block in enumerate(values.convert(FLOAT32).split(length)):
+            mask, count = self._load_mask(index * length, length), (present - index * length).minimum(length)
+            write_block(block, mask, count, self._bits, self._locate_block(self._message, index))
+
+    def _add_decoded_(self, target: int) -> None:
+        total = self._get(target).split(count_block(self._bits))
+        with self._repeat(INT64(0), self._messages, total) as message:
+            for index in range(len(total)):
+                decoded, _ = self._read(message, index)
+                total[index] += decoded.convert(self._element) * self._factor
+        self._set(target, self._join(total))
+
+    def _add_differences_(self, target: int) -> None:
+        total = self._get(target).split(count_block(self._bits))
+        minuends = [self._read(INT64(0), index) for index in range(len(total))]
+        with self._repeat(INT64(1), self._messages, total) as message:
+            for index, (minuend, scale) in enumerate(minuends):
+                subtrahend, other_scale = self._read(message, index)
+                if self._bits == 16:
+                    difference = minuend - subtrahend
+                    difference = difference.fill(0).where(abs(difference) <= (scale + other_scale) * 2, difference)
+                    total[index] += difference.convert(self._element) * self._factor
+                else:
+                    total[index] += minuend.convert(self._element) * self._factor
+                    total[index] -= subtrahend.convert(self._element) * self._factor
+        self._set(target, self._join(total))
+
+    def _get(self, vector: int) -> Lanes:
+        if vector >= 0 and vector not in self._values:
+            self._values[vector] = Lanes.load(self._builder, self._locate_vector(vector), self._element, self._length)
+        return self._values.get(vector, self._zeros)
+
+    def _set(self, vector: int, values: Lanes) -> None:
+        self._values[vector] = values
+        if vector >= 0:
+            self._written.add(vector)
+
+    def _read(self, message: Any, block: int) -> tuple[Lanes, Lanes]:
+        """Return the numbers and the scale of a block of the operation's `message`-th message."""
+        place = self._builder.add(self._message, self._builder.mul(message, INT64(2)))
+        return read_block(self._builder, self._bits, self._locate_block(place, block))
+
+    def _load_mask(self, first: int, length: int) -> Lanes:
+        """Return int32 for some lanes of a turn, with all bits set where the vectors have a number."""
+        builder, middle = self._builder, ctypes.addressof(_MASKS) + 4 * WIDE_BLOCK
+        address = builder.sub(INT64(middle + 4 * first), builder.mul(self._count, INT64(4)))
+        return Lanes.load(builder, address, INT32, length)
+
+    def _locate_vector(self, vector: int) -> Any:
+        return self._locate(INT64(vector), self._length * self._itemsize, 0)
+
+    def _locate_block(self, place: Any, block: int) -> BlockAddresses:
+        length = count_block(self._bits)
+        blocks, nbytes = self._length // length, length * self._bits // 8
+        codes = self._locate(self._builder.add(place, INT64(1)), blocks * nbytes, block * nbytes)
+        return BlockAddresses(self._locate(place, blocks * 2, block * 2), codes)
+
+    def _locate(self, place: Any, turn_bytes: int, offset: int) -> Any:
+        """Return the address at a place of the arguments, moved on to this turn and by `offset` bytes."""
+        builder = self._builder
+        start = builder.load(builder.gep(builder.inttoptr(self._addresses, INT64.as_pointer()), [place]), align=1)
+        return builder.add(start, builder.add(builder.mul(self._turn, INT64(turn_bytes)), INT64(offset)))
+
+    def _read_arguments(self, operation: int, vectors: int) -> tuple[Lanes, Any, Any]:
+        """Return an operation's factor, the place of its first message's address, and the number of its messages."""
+        builder = self._builder
+        numbers = Lanes.load(builder, builder.add(self._arguments, INT64(24 * operation)), FLOAT64, 3)
+        place, count = (builder.fptosi(builder.extract_element(numbers.value, INT32(i)), INT64) for i in (1, 2))
+        return numbers.pick([0]).convert(self._element), builder.add(place, INT64(vectors)), count
+
+    def _join(self, blocks: list[Lanes]) -> Lanes:
+        if len(blocks) == 1:
+            return blocks[0]
+        half = len(blocks) // 2
+        low, high = self._join(blocks[:half]), self._join(blocks[half:])
+        order = Lanes.of_constants(self._builder, INT32, range(2 * len(low)))
+        return Lanes(self._builder, self._builder.shuffle_vector(low.value, high.value, order.value))
+
+    @contextmanager
+    def _repeat(self, first: Any, stop: Any, carried: list[Lanes]) -> Iterator[Any]:
+        """Emit a loop of at least one turn, and yield its counter; the body may replace the items of `carried`."""
+        builder = self._builder
+        before, body = builder.block, builder.append_basic_block()
+        builder.branch(body)
+        builder.position_at_end(body)
+        initial = [first, *(lanes.value for lanes in carried)]
+        variables = [builder.phi(value.type) for value in initial]
+        carried[:] = [Lanes(builder, variable) for variable in variables[1:]]
+        yield variables[0]
+        following = [builder.add(variables[0], INT64(1)), *(lanes.value for lanes in carried)]
+        for variable, at_first, later in zip(variables, initial, following, strict=True):
+            variable.add_incoming(at_first, before)
+            variable.add_incoming(later, builder.block)
+        after = builder.append_basic_block()
+        builder.cbranch(builder.icmp_signed("<", following[0], stop), body, after)
+        builder.position_at_end(after)

@@ -1,0 +1,80 @@
+"""Emits the code that writes and reads one block of a message of `BlockLevels`, whose file describes the format."""
+
+from operator import add
+from typing import Any, NamedTuple
+
+from decentral.compression.block_levels import LEAST_SCALE, MOST_SCALE, OFFSETS, TWO_BIT_UNIT, count_block
+from decentral.compression.fusion.lanes import FLOAT32, INT8, INT16, INT32, Lanes
+
+_NAN = 0x7FC00000
+
+
+class BlockAddresses(NamedTuple):
+    """Where the scale and the codes of a block lie; each is an int64."""
+
+    scale: Any
+    codes: Any
+
+
+def write_block(values: Lanes, mask: Lanes, count: Lanes, bits: int, at: BlockAddresses) -> None:
+    """Encode a block.
+
+    Args:
+        values: float32.
+        mask: int32, with all bits set in the lanes before the vector's end, and 0 in the others.
+        count: the number of those lanes, as float32.
+    """
+    values = (values.view(INT32) & mask).view(FLOAT32)
+    if bits == 1:
+        scale = _round_scale(abs(values).fold(add) / count * 2)
+        levels = values.fill(0.5).where(values > 0, -0.5)
+    elif bits == 2:
+        levels = _round_levels(values, _round_scale(_find_extreme(values) * TWO_BIT_UNIT)).maximum(-1).minimum(2)
+        scale = _round_scale((levels * values).fold(add) / (levels * levels).fold(add).maximum(1))
+    else:
+        largest = abs(values).view(INT32).fold(Lanes.maximum).view(FLOAT32)  # as integers, NaN is the largest
+        scale = _round_scale(largest * (1 / OFFSETS[bits]))
+        levels = _round_levels(values, scale)
+    (scale.view(INT32) >> 16).convert(INT16).store(at.scale)
+    codes = (levels + OFFSETS[bits]).convert(INT32)
+    _pack(codes & mask if bits < 8 else codes, bits).store(at.codes)
+
+
+def read_block(builder: Any, bits: int, at: BlockAddresses) -> tuple[Lanes, Lanes]:
+    """Return the numbers of a block, and its scale, as float32."""
+    scale = (Lanes.load(builder, at.scale, INT16).convert(INT32) << 16).view(FLOAT32)
+    length = count_block(bits)
+    if bits >= 8:
+        codes = Lanes.load(builder, at.codes, INT16 if bits == 16 else INT8, length).convert(INT32)
+    else:
+        words = Lanes.load(builder, at.codes, INT32, length * bits // 32)
+        shifts = Lanes.of_constants(builder, INT32, [lane * bits % 32 for lane in range(length)])
+        codes = words.pick([lane * bits // 32 for lane in range(length)]) >> shifts & (1 << bits) - 1
+    return (codes.convert(FLOAT32) - OFFSETS[bits]) * scale, scale
+
+
+def _find_extreme(values: Lanes) -> Lanes:
+    """Return the number of the largest magnitude. The sign is rotated to the end, and integers are compared."""
+    keys = values.view(INT32)
+    largest = (keys << 1 | keys >> 31).fold(Lanes.maximum)
+    return (largest >> 1 | largest << 31).view(FLOAT32)
+
+
+def _round_scale(scale: Lanes) -> Lanes:
+    """Round a scale to bfloat16, away from zero."""
+    rounded = (scale.view(INT32) + 0xFFFF) & ~0xFFFF
+    rounded = rounded.fill(0).where(abs(scale) < LEAST_SCALE, rounded)
+    return rounded.where(abs(scale) < MOST_SCALE, _NAN).view(FLOAT32)
+
+
+def _round_levels(values: Lanes, scale: Lanes) -> Lanes:
+    return (values * (scale.fill(1) / scale)).round().where(abs(scale) > 0, 0)
+
+
+def _pack(codes: Lanes, bits: int) -> Lanes:
+    codes = codes.convert(INT16 if bits == 16 else INT8)
+    while bits < 8:  # each two bytes become one
+        pairs = codes.view(INT16, len(codes) // 2)
+        codes = (pairs | pairs >> 8 - bits).convert(INT8)
+        bits *= 2
+    return codes

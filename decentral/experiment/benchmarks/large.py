@@ -1,0 +1,130 @@
+"""Time, processor and memory of each method with a large model, beside a plain loop and DDP, on the same ranks."""
+
+import gc
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import count
+from typing import Any
+
+import numpy as np
+from torch.nn.parallel import DistributedDataParallel
+
+from decentral.algorithms.mixers.streams.state import StreamsState
+from decentral.config import Experiment
+from decentral.config.resolved_methods import ResolvedMethod, resolve_methods
+from decentral.errors import ConfigError
+from decentral.experiment.benchmarks.large_model import SleepingModel, StepCost, time_copy_s, time_steps
+from decentral.experiment.benchmarks.own_loop import to_arguments
+from decentral.experiment.benchmarks.resident_memory import read_peak_bytes, reset_peak
+from decentral.experiment.run import experiment_digest
+from decentral.experiment.training.ddp import ddp_group
+from decentral.integrations.loop.session import Session
+from decentral.runtime.launch.world import World
+
+PLAIN = "plain loop"
+_PLAIN_STEPS = 8
+
+
+@dataclass(frozen=True)
+class LargeLoop:
+    """The loop that all methods run.
+
+    Args:
+        step_s: for which a gradient sleeps.
+        steps: of each method; the second half is measured.
+    """
+
+    parameters: int
+    step_s: float
+    steps: int
+
+
+def bench_large(world: World, experiment: Experiment, loop: LargeLoop, report: Callable[[str], None]) -> dict[str, Any]:
+    """Measure the experiment's methods on this rank; return a document with the means of all ranks.
+
+    Args:
+        report: called with the name of each method.
+
+    Raises:
+        ConfigError: the number of ranks is odd, or `wrap` refuses a method.
+        MissingEnvironmentError: the system is not Linux.
+    """
+    if world.size % 2:
+        raise ConfigError(f"found {world.size} nodes; required: an even number, whose gradients cancel", ("nodes",))
+    world, epochs = replace(world, on_linked=None), count(1)
+    subjects: dict[str, Callable[[SleepingModel], StepCost]] = {PLAIN: _run_plain}
+    for method in resolve_methods(experiment):
+        is_ddp = method.algorithm.name == "ddp"
+        run = partial(_run_ddp, world, epochs) if is_ddp else partial(_run_wrapped, world, epochs, method)
+        subjects[method.label] = partial(run, loop.steps)
+    with closing(world.build_driver(None, experiment_digest(experiment), next(epochs))) as driver:
+
+        def average(numbers: list[float]) -> list[float]:
+            means: list[float] = np.mean(driver.gather({world.rank: numbers}, world.transport.timeout_s), 0).tolist()
+            return means
+
+        # One rank after the other, lest they share the memory's bandwidth.
+        copy_s = sum(average([time_copy_s() if world.rank == rank else 0.0])[0] for rank in range(world.size))
+        rows = {}
+        for name, subject in subjects.items():
+            report(name)
+            model = SleepingModel(loop.parameters, loop.step_s, world.rank)
+            parameters = sum(weight.numel() for weight in model.parameters())
+            average([0.0])
+            before = reset_peak()
+            cost = subject(model)
+            *means, lag, more_bytes = average([*cost.mean, cost.lag, read_peak_bytes() - before])
+            rows[name] = StepCost(type(cost.mean)(*means), lag), more_bytes
+            del model
+            gc.collect()
+    described = [describe_cost(name, *row, rows[PLAIN][0], parameters, copy_s) for name, row in rows.items()]
+    settings = {"nodes": world.size, "parameters": parameters, "sleep_s": loop.step_s, "steps": loop.steps}
+    return {**settings, "transport": world.transport.name, "copy_s": copy_s, "methods": described}
+
+
+def describe_cost(
+    name: str, cost: StepCost, more_bytes: float, plain: StepCost, parameters: int, copy_s: float
+) -> dict[str, Any]:
+    """Return the row of a method; what only free-running streams have is None for others."""
+    mean = cost.mean
+    copies = (mean.processor_s - plain.mean.processor_s) / parameters / copy_s
+    own_copies = (mean.own_thread_s - plain.mean.own_thread_s) / parameters / copy_s
+    return {
+        "name": name,
+        "step_s": mean.wall_s,
+        "share_of_steps": plain.mean.wall_s / mean.wall_s,
+        "more_models": more_bytes / (4 * parameters),
+        "lag_steps": None if name == PLAIN else cost.lag,
+        "bytes_per_step": mean.bytes_sent,
+        "pass_steps": 1 / mean.passes if mean.passes else None,
+        "pass_s": mean.wall_s / mean.passes if mean.passes else None,
+        "copies_per_pass": copies / mean.passes if mean.passes else None,
+        "own_thread_copies_per_pass": own_copies / mean.passes if mean.passes else None,
+    }
+
+
+def _run_plain(model: SleepingModel) -> StepCost:
+    return time_steps(model, model, model.build_optimizer(), range(_PLAIN_STEPS))
+
+
+def _run_ddp(world: World, epochs: Iterator[int], steps: int, model: SleepingModel) -> StepCost:
+    with ddp_group(world, next(epochs)):
+        return time_steps(model, DistributedDataParallel(model), model.build_optimizer(), range(steps))
+
+
+def _run_wrapped(
+    world: World, epochs: "count[int]", method: ResolvedMethod, steps: int, model: SleepingModel
+) -> StepCost:
+    with closing(Session(world, epochs)) as session:
+        algorithm, topology = to_arguments(method.algorithm), to_arguments(method.topology)
+        _, optimizer = session.wrap(model, model.build_optimizer(), algorithm=algorithm, topology=topology)
+        wrapped = session.find_wrapped(model)
+
+        def read_traffic() -> tuple[float, float]:
+            state = getattr(wrapped.rounds.state, "mixer", None)
+            passes = state.averages / len(state.averaged_s) if isinstance(state, StreamsState) else 0.0
+            return wrapped.read_statistics()["bytes_sent"], passes
+
+        return time_steps(model, model, optimizer, optimizer.steps(steps), read_traffic)

@@ -1,0 +1,119 @@
+"""A model of any size whose gradient is a sleep, as if a GPU computed it, and what a method costs in its loop.
+
+The gradients never change, and those of odd ranks are opposite to those of even ones. So the mean of all models stays
+0, and a model's distance from there counts the steps that it has not averaged yet: its lag.
+"""
+
+from collections.abc import Callable, Iterable
+from time import monotonic, process_time, sleep, thread_time
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import SGD, Optimizer
+
+LAYERS, WIDTH = 32, 1024
+LEARNING_RATE = 1e-3
+_COPIED_NUMBERS = 1 << 26  # far more than any cache holds
+
+
+class _Sleep(torch.autograd.Function):
+    """Takes a layer's time, a third of it forward. The weight's hooks are called, and its `grad` stays as it is."""
+
+    @staticmethod
+    def forward(context: Any, signal: Tensor, weight: Tensor, seconds: float) -> Tensor:  # noqa: ARG004
+        context.seconds = seconds
+        sleep(seconds / 3)
+        return signal.clone()
+
+    @staticmethod
+    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
+        sleep(context.seconds * 2 / 3)
+        return gradients[0], None, None
+
+
+class SleepingModel(nn.Module):
+    """Equal matrices of zeros, with their gradients.
+
+    Args:
+        parameters: in all, about.
+        step_s: of a forward and a backward pass.
+    """
+
+    def __init__(self, parameters: int, step_s: float, rank: int) -> None:
+        super().__init__()
+        shape = WIDTH, max(parameters // LAYERS // WIDTH, 1)
+        self._layer_s = step_s / LAYERS
+        self._direction = torch.randn(shape, generator=torch.Generator().manual_seed(rank // 2)) * (1 - 2 * (rank % 2))
+        self.layers = nn.ModuleList(nn.ParameterList([torch.zeros(shape)]) for _ in range(LAYERS))
+        for weight in self.parameters():
+            weight.grad = self._direction.clone()
+
+    def forward(self, signal: Tensor) -> Tensor:
+        for weight in self.parameters():
+            signal = _Sleep.apply(signal, weight, self._layer_s)  # type: ignore[no-untyped-call]
+        return signal
+
+    def build_optimizer(self) -> Optimizer:
+        """Return plain SGD."""
+        return SGD(self.parameters(), LEARNING_RATE)
+
+    def measure_lag(self) -> float:
+        """Return the mean distance from 0 in steps, by a sample of the rows."""
+        direction = self._direction[::256]
+        ways = [float((weight.detach()[::256] * direction).sum()) for weight in self.parameters()]
+        return float(np.mean(ways)) / float(direction.square().sum()) / -LEARNING_RATE
+
+
+class Reading(NamedTuple):
+    """A rank's counters after a step."""
+
+    step: float  # of the job
+    wall_s: float
+    processor_s: float
+    own_thread_s: float
+    bytes_sent: float
+    passes: float
+
+
+class StepCost(NamedTuple):
+    """What the counters gain in a step of the job, and the mean lag."""
+
+    mean: Reading
+    lag: float
+
+
+def time_steps(
+    model: SleepingModel,
+    forward: Callable[[Tensor], Tensor],
+    optimizer: Optimizer,
+    steps: Iterable[int],
+    read_traffic: Callable[[], tuple[float, float]] = lambda: (0.0, 0.0),
+) -> StepCost:
+    """Run a loop, and return the costs of its second half.
+
+    Args:
+        forward: the model, or what wraps it.
+        read_traffic: returns the bytes that the rank has sent, and its passes over the model.
+    """
+    readings, lags = [], []
+    for step in steps:
+        forward(torch.zeros(())).backward()  # type: ignore[no-untyped-call]
+        optimizer.step()
+        lags.append(model.measure_lag())
+        readings.append(Reading(step, monotonic(), process_time(), thread_time(), *read_traffic()))
+    middle = (len(readings) - 1) // 2
+    gains = np.subtract(readings[-1], readings[middle])
+    return StepCost(Reading(*(gains / max(gains[0], 1)).tolist()), float(np.mean(lags[middle:])))
+
+
+def time_copy_s() -> float:
+    """Return the processor seconds in which memcpy copies one float32 of a large vector."""
+    source, target = np.ones(_COPIED_NUMBERS, np.float32), np.ones(_COPIED_NUMBERS, np.float32)
+    times_s = []
+    for _ in range(5):
+        began_s = thread_time()
+        np.copyto(target, source)
+        times_s.append(thread_time() - began_s)
+    return float(np.median(times_s)) / _COPIED_NUMBERS

@@ -1,0 +1,11 @@
+# What streams cost with a large model: `decentral bench large`. That has its own model, data and optimizer.
+nodes: 2
+rounds: 100
+data: digits
+model: linear
+transport: gloo
+topology: auto
+algorithm: {name: streaming, keep_optimizer: true, outer_momentum: 0.8}
+compare:
+  - algorithm: {name: streaming, keep_optimizer: true, outer_momentum: 0.8, bits: 8}
+baselines: []
