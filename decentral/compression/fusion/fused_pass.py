@@ -16,7 +16,7 @@ from array import array
 from collections.abc import Sequence
 from math import sqrt
 from threading import Thread
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 import torch
 from torch import Tensor
@@ -93,12 +93,8 @@ def decode_message(bits: int, message: Tensor, size: int) -> Tensor:
     return numbers
 
 
-class _Memory(NamedTuple):
-    """A vector, or the scales or the codes of a message."""
-
-    address: int
-    nbytes: int
-    bits: float  # for each number of the pass
+_Memory: TypeAlias = tuple[int, int, float]
+"""Of a vector, or of the scales or the codes of a message: the address, the bytes, and the bits for each number."""
 
 
 class _CompiledPass(FusedPass):
@@ -135,7 +131,7 @@ class _CompiledPass(FusedPass):
         vectors = (self._place(source),) if reference is None else (self._place(source), self._place(reference))
         self._record("encode", vectors, 1.0, bits, [message])
         self._written.append(message)
-        self._written_addresses.update(memory.address for memory in self._messages[-2:])
+        self._written_addresses.update(address for address, _, _ in self._messages[-2:])
 
     def add_decoded_(self, target: Vector, bits: int, messages: Sequence[Tensor], factor: float = 1.0) -> None:
         if messages:
@@ -162,8 +158,8 @@ class _CompiledPass(FusedPass):
             assert message.is_cpu
             assert message.is_contiguous()
             assert message.nbytes >= scale_bytes + code_bytes
-            self._messages.append(_Memory(message.data_ptr(), scale_bytes, 16 / block))
-            self._messages.append(_Memory(message.data_ptr() + scale_bytes, code_bytes, bits))
+            address = message.data_ptr()
+            self._messages += (address, scale_bytes, 16 / block), (address + scale_bytes, code_bytes, bits)
             self._read.append(message)
 
     def _place(self, vector: Vector) -> int:
@@ -171,10 +167,10 @@ class _CompiledPass(FusedPass):
             return vector
         address = vector.data_ptr()
         if address not in self._places:
-            assert (vector.numel(), vector.dtype) == (self._size, self._dtype)
-            assert is_fusible([vector])
+            assert (vector.numel(), vector.dtype, vector.is_cpu) == (self._size, self._dtype, True)
+            assert vector.is_contiguous()
             self._places[address] = len(self._vectors)
-            self._vectors.append(_Memory(address, vector.nbytes, 8 * self._dtype.itemsize))
+            self._vectors.append((address, vector.nbytes, 8 * self._dtype.itemsize))
             self._read.append(vector)
         return self._places[address]
 
@@ -198,9 +194,11 @@ class _CompiledPass(FusedPass):
         return sqrt(squares)
 
     def _run_whole_turns(self, kernel: "Kernel", turns: int) -> float:
-        addresses = array("q", [memory.address for memory in (*self._vectors, *self._messages)]).tobytes()
+        addresses = array("q", [address for address, _, _ in (*self._vectors, *self._messages)]).tobytes()
         arguments = self._factors_and_messages.tobytes()
-        parts = max(min(self._threads, self._size // LEAST_THREAD_NUMBERS), 1)
+        parts = min(self._threads, self._size // LEAST_THREAD_NUMBERS)
+        if parts <= 1:
+            return kernel.run(addresses, arguments, 0, turns, kernel.length)
         squares: list[float] = []
 
         def run_part(part: int) -> None:
@@ -219,15 +217,15 @@ class _CompiledPass(FusedPass):
         """Run the kernel on padded copies of the last `count` numbers, since it reads and writes whole turns."""
         memories = (*self._vectors, *self._messages)
         stride = kernel.length * self._dtype.itemsize
-        padded = ctypes.create_string_buffer(stride * len(memories))
+        padded = bytearray(stride * len(memories))
+        first = ctypes.addressof(ctypes.c_char.from_buffer(padded))
         copies: dict[int, tuple[int, int, int]] = {}  # by address: that of the copy, that of the end, and its bytes
-        for memory in memories:
-            if memory.address not in copies:
-                done = int(turns * kernel.length * memory.bits) // 8
-                copy = ctypes.addressof(padded) + stride * len(copies)
-                copies[memory.address] = copy, memory.address + done, memory.nbytes - done
-                ctypes.memmove(*copies[memory.address])
-        addresses = array("q", [copies[memory.address][0] for memory in memories]).tobytes()
+        for address, nbytes, bits in memories:
+            if address not in copies:
+                done = int(turns * kernel.length * bits) // 8
+                copies[address] = first + stride * len(copies), address + done, nbytes - done
+                ctypes.memmove(*copies[address])
+        addresses = array("q", [copies[address][0] for address, _, _ in memories]).tobytes()
         squares = kernel.run(addresses, self._factors_and_messages.tobytes(), 0, 1, count)
         for address in self._written_addresses:
             copy, end, nbytes = copies[address]

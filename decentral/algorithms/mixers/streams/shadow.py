@@ -48,6 +48,7 @@ class Shadow(Transient):
         self.base = base
         self.due = DueFragments()
         self._parts = parts
+        self._bases = [base[part] for part in parts]
         self._processor = processor
         self._length = parts[0].stop
         has_side_stream = processor.is_concurrent and is_on_gpu(x)
@@ -68,7 +69,7 @@ class Shadow(Transient):
             if fragment in pending:
                 values.add_(pending[fragment])
             fused = self.begin_pass(fragment)
-            fused.encode(OFFSET_BITS, self._offsets[fragment], values, self.base[part])
+            fused.encode(OFFSET_BITS, self._offsets[fragment], values, self._bases[fragment])
             fused.run()
             self._has_offset.add(fragment)
 
@@ -140,7 +141,7 @@ class Shadow(Transient):
         else:
             values = self.allocate(fragment)
             fused = self.begin_pass(fragment)
-            fused.scale(values, self.base[self._parts[fragment]])
+            fused.scale(values, self._bases[fragment])
             if fragment in self._has_offset:
                 fused.add_decoded_(values, OFFSET_BITS, [self._offsets[fragment]])
             fused.run()
@@ -162,7 +163,7 @@ class Shadow(Transient):
 
     def begin_pass(self, fragment: int) -> FusedPass:
         """Return a pass over vectors of a fragment."""
-        return begin_pass(self.base[self._parts[fragment]], self._processor.threads)
+        return begin_pass(self._bases[fragment], self._processor.threads)
 
     def _collect_arrivals(self) -> None:
         for fragment, snapshot in list(self._under_way.items()):

@@ -1,12 +1,13 @@
 """What Linux tells of the threads of this process: how long they have run, and waited for a core."""
 
+import os
 import threading
 import time
 from contextlib import suppress
-from pathlib import Path
+from functools import lru_cache
 from typing import NamedTuple
 
-_THREADS = Path("/proc/self/task")
+_THREADS = "/proc/self/task"
 
 
 class GlooTime:
@@ -30,7 +31,7 @@ class GlooTime:
     def _find_clocks(self) -> None:
         self._clocks.clear()
         self._read_s = 0.0
-        for thread in _list_gloo_threads():
+        for thread in (each for each in _list_threads() if _read(each, "comm").startswith(b"gloo_tcp_loop")):
             clock = ~thread << 3 | 6  # as pthread_getcpuclockid makes it of a thread's id
             with suppress(OSError):
                 self._read_s += time.clock_gettime(clock)
@@ -46,20 +47,24 @@ class TrainingTimes(NamedTuple):
 
 def read_training_times() -> TrainingTimes | None:
     """Return the times of the calling thread and of those that torch has started; None if the system does not tell."""
-    own = threading.get_native_id()
-    others = {thread.native_id for thread in threading.enumerate()}.union(_list_gloo_threads()) - {own}
-    waiting_s = {}
-    for folder in _THREADS.glob("*"):
-        if int(folder.name) not in others:
-            with suppress(OSError):
-                waiting_s[int(folder.name)] = int((folder / "schedstat").read_bytes().split()[1]) / 1e9
+    others = {thread.native_id for thread in threading.enumerate()} - {threading.get_native_id()}
+    training = [thread for thread in _list_threads() if thread not in others and not _is_of_gloo(thread)]
+    counters = {thread: _read(thread, "schedstat").split() for thread in training}
+    waiting_s = {thread: int(numbers[1]) / 1e9 for thread, numbers in counters.items() if numbers}
     return TrainingTimes(time.thread_time(), waiting_s) if any(waiting_s.values()) else None
 
 
-def _list_gloo_threads() -> list[int]:
-    threads = []
-    for name in _THREADS.glob("*/comm"):
-        with suppress(OSError):
-            if name.read_bytes().startswith(b"gloo_tcp_loop"):
-                threads.append(int(name.parent.name))
-    return threads
+def _list_threads() -> list[int]:
+    return [int(name) for name in os.listdir(_THREADS)] if os.path.isdir(_THREADS) else []
+
+
+@lru_cache(maxsize=1 << 12)
+def _is_of_gloo(thread: int) -> bool:
+    return b"gloo" in _read(thread, "comm")
+
+
+def _read(thread: int, name: str) -> bytes:
+    """Return a file about a thread; empty if it has ended, or the system has no such file."""
+    with suppress(OSError), open(f"{_THREADS}/{thread}/{name}", "rb", buffering=0) as file:
+        return file.read(256)
+    return b""
