@@ -6,6 +6,7 @@ model: linear
 topology: ring
 algorithm: dsgd
 compare:
+  - algorithm: {name: dsgd, order: adapt-while-communicate}
   - algorithm: {name: choco, compression: {name: top-k, fraction: 0.01}, consensus_step: 0.1}
   - algorithm: qg-dsgdm
   - algorithm: ad-psgd

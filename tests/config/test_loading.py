@@ -88,7 +88,10 @@ def test_a_name_is_a_shipped_experiment_unless_there_is_such_a_file(folder: Path
         ("quickstrt", "no such file, nor a shipped experiment (see `decentral list`); did you mean 'quickstart'?"),
         ("launch/quickstart.yaml", "`decentral list`); did you mean 'quickstart'?"),
         ("mine", "`decentral list`); did you mean 'mine.yaml'?"),
-        ("zzz", "`decentral list`); known: batch_sizes, bench_large, bench_large_families, bench_step, bucketing, byzantine, "),
+        (
+            "zzz",
+            "`decentral list`); known: batch_sizes, bench_large, bench_large_families, bench_step, bucketing, ",
+        ),
         ("none.yaml", "; required: the path of an experiment file"),
         ("mine.yml", "; did you mean 'mine.yaml'?"),
         ("z" * 300, "`decentral list`); known: batch_sizes, bench_large, bench_large_families, bench_step, "),

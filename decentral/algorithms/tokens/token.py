@@ -5,12 +5,15 @@ from dataclasses import dataclass
 from typing import Any
 from zlib import crc32
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from decentral.algorithms.tokens.token_rounding import TokenRounding
 from decentral.errors import DecentralError
 from decentral.interface.peer import Message, Payload
+
+_LARGE_BYTES, _SUMMED_WORDS = 1 << 22, 512
 
 
 @dataclass(slots=True)
@@ -61,7 +64,7 @@ class Token:
         """
         *tensors, numbers, loss = message.payload
         number, visit, generation, came_from, digest, *forked = numbers.tolist()
-        carried = [tensor.clone() for tensor in tensors]
+        carried = [_copy(tensor) for tensor in tensors]
         if compute_digest(carried) != digest:
             raise DecentralError(
                 f"token {number} came damaged from node {message.sender} to node {node} at visit {visit}: its digest "
@@ -90,12 +93,26 @@ class Route:
     token: Token  # without vectors
 
 
+def _copy(tensor: Tensor) -> Tensor:
+    if not tensor.is_cpu or tensor.nbytes < _LARGE_BYTES:
+        return tensor.clone()
+    memory = np.empty(tensor.nbytes, np.uint8)  # numpy asks for huge pages; small ones take longer than the copy
+    return torch.frombuffer(memory, dtype=tensor.dtype).view(tensor.shape).copy_(tensor)
+
+
 def compute_digest(tensors: Iterable[Tensor]) -> int:
-    """Return the CRC of the tensors' bytes; 0 in a dry run, which has no numbers."""
+    """Return the CRC of the tensors' bytes; 0 in a dry run, which has no numbers.
+
+    Of a large tensor it takes the sums of blocks, which are read five times as fast.
+    """
     checksum = 0
     for tensor in tensors:
         if tensor.is_meta:
             return 0
         numbers: Any = tensor.detach().contiguous().view(torch.uint8).cpu().numpy()
+        if numbers.size >= _LARGE_BYTES:
+            whole = numbers.size - numbers.size % (8 * _SUMMED_WORDS)
+            sums = numbers[:whole].view(np.uint64).reshape(-1, _SUMMED_WORDS).sum(1)
+            checksum, numbers = crc32(sums, checksum), numbers[whole:]
         checksum = crc32(numbers, checksum)
     return checksum

@@ -4,10 +4,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+import torch
 from torch import Tensor
 
 from decentral.algorithms.rising_rate import Rescaling
 from decentral.algorithms.updates.update_rule import GossipState, UpdateRule
+from decentral.compression.fusion.fused_pass import begin_pass
 from decentral.interface.algorithm import buffer
 from decentral.interface.peer import Peer
 
@@ -41,16 +43,21 @@ class MomentumRule(Rescaling, UpdateRule):
         beta, is_nesterov = read_sgd_options(local.settings).values() or (self.momentum, self.nesterov)
         self.follow_rate_(own, local.lr, own.momentum)
         direction = local.decay_(gradient)
-        if is_nesterov:
-            direction.mul_(1 + beta).add_(own.momentum, alpha=beta * beta)  # g + beta (beta mhat + g)
-        else:
-            direction.add_(own.momentum, alpha=beta)
-        own.start.copy_(state.x)
-        state.x.add_(direction, alpha=-local.lr)
+        fused = begin_pass(state.x, torch.get_num_threads())
+        if is_nesterov:  # g + beta (beta mhat + g)
+            fused.scale(direction, direction, 1 + beta)
+        fused.add_(direction, own.momentum, beta * beta if is_nesterov else beta)
+        fused.scale(own.start, state.x)
+        fused.add_(state.x, direction, -local.lr)
+        fused.run()
 
     def observe(self, state: GossipState, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
         own = state.rule
-        own.momentum.mul_(self.mu).add_(own.start.sub_(state.x), alpha=(1 - self.mu) / own.lr)
+        fused = begin_pass(state.x, torch.get_num_threads())
+        fused.add_(own.start, state.x, -1.0)
+        fused.scale(own.momentum, own.momentum, self.mu)
+        fused.add_(own.momentum, own.start, (1 - self.mu) / own.lr)
+        fused.run()
 
 
 def read_sgd_options(group: Mapping[str, Any]) -> dict[str, Any]:

@@ -110,8 +110,11 @@ def _run_plain(model: SleepingModel) -> StepCost:
 
 
 def _run_ddp(world: World, epochs: Iterator[int], steps: int, model: SleepingModel) -> StepCost:
-    with ddp_group(world, next(epochs)):
-        return time_steps(model, DistributedDataParallel(model), model.build_optimizer(), range(steps))
+    with ddp_group(world, next(epochs)) as averager:
+        parallel = DistributedDataParallel(model, gradient_as_bucket_view=True)
+        if averager is not None:  # over the transport that the other methods have, which beats gloo's sockets
+            parallel.register_comm_hook(None, averager.build_hook())
+        return time_steps(model, parallel, model.build_optimizer(), range(steps))
 
 
 def _run_wrapped(

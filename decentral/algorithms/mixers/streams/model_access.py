@@ -49,6 +49,7 @@ def exchange_with_model_(node: StreamingNode, x: Tensor) -> None:
     """End a step: add the changes that wait to the model, and copy the fragments that are due."""
     state = node.state
     room = count_room(len(node.parts), node.parameters)
+    room += min(node.shadow.count_delayed(), room)
     begun = [fragment for fragment, hold in state.holds.items() if isinstance(hold, OwnerPoll)]
     due = node.shadow.due.end_step(begun, room)
     # Where the processor is the limit, another exchange is worth more than a newer snapshot.

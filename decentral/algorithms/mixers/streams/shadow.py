@@ -118,6 +118,10 @@ class Shadow(Transient):
         snapshots = self._snapshots if arrival is None else self._under_way
         snapshots[fragment] = _Snapshot(values, self._steps, arrival)
 
+    def count_delayed(self) -> int:
+        """Return how many snapshots from a GPU no exchange has taken yet; its queue has left them less than a step."""
+        return len(self._snapshots | self._under_way) if isinstance(self._copies, GPUCopies) else 0
+
     def has_snapshot(self, fragment: int) -> bool:
         """Return whether a snapshot of the fragment waits for an exchange."""
         if fragment in self._under_way:
