@@ -14,12 +14,13 @@ from typing import Any, NamedTuple, TypeAlias
 from llvmlite import binding, ir
 
 from decentral.compression.block_levels import WIDE_BLOCK, count_block
-from decentral.compression.fusion.lanes import FLOAT32, FLOAT64, INT32, INT64, Lanes
+from decentral.compression.fusion.lanes import FLOAT32, FLOAT64, INT8, INT32, INT64, Lanes
 from decentral.compression.fusion.level_codes import BlockAddresses, read_block, write_block
 
 _SIGNATURE = ctypes.CFUNCTYPE(ctypes.c_double, ctypes.c_char_p, ctypes.c_char_p, *[ctypes.c_int64] * 3)
-_MASKS = (ctypes.c_int32 * (2 * WIDE_BLOCK))(*[-1] * WIDE_BLOCK)
+_MASKS = (ctypes.c_int32 * (2 * WIDE_BLOCK))(*[-1] * WIDE_BLOCK)  # ones and then zeros, of which a mask is a slice
 _SUMS = 8  # lanes of the sum of squares
+_CACHE_LINE, _PREFETCH_BYTES = 64, 1536
 _compiling = Lock()
 
 
@@ -138,7 +139,9 @@ class _LoopWriter:
 
     def _get(self, vector: int) -> Lanes:
         if vector >= 0 and vector not in self._values:
-            self._values[vector] = Lanes.load(self._builder, self._locate_vector(vector), self._element, self._length)
+            address = self._locate_vector(vector)
+            self._values[vector] = Lanes.load(self._builder, address, self._element, self._length)
+            self._prefetch(address)
         return self._values.get(vector, self._zeros)
 
     def _set(self, vector: int, values: Lanes) -> None:
@@ -150,6 +153,15 @@ class _LoopWriter:
         """Return the numbers and the scale of a block of the operation's `message`-th message."""
         place = self._builder.add(self._message, self._builder.mul(message, INT64(2)))
         return read_block(self._builder, self._bits, self._locate_block(place, block))
+
+    def _prefetch(self, address: Any) -> None:
+        """Begin to load what a later turn reads of a vector: a turn is too long for the processor to look ahead."""
+        builder, pointer = self._builder, INT8.as_pointer()
+        signature = ir.FunctionType(ir.VoidType(), [pointer, INT32, INT32, INT32])
+        prefetch = builder.module.declare_intrinsic("llvm.prefetch", [pointer], signature)
+        for offset in range(0, self._length * self._itemsize, _CACHE_LINE):
+            line = builder.inttoptr(builder.add(address, INT64(_PREFETCH_BYTES + offset)), pointer)
+            builder.call(prefetch, [line, INT32(0), INT32(3), INT32(1)])  # to read, into all caches, as data
 
     def _load_mask(self, first: int, length: int) -> Lanes:
         """Return int32 for some lanes of a turn, with all bits set where the vectors have a number."""
