@@ -4,6 +4,7 @@ For float32 and bfloat16 each function is one pass over memory: compiled in main
 Other dtypes and devices, and a GPU without Triton, get the same numbers from several operations of torch.
 """
 
+from collections.abc import Iterator
 from functools import cache
 from importlib.util import find_spec
 from typing import Any
@@ -16,17 +17,30 @@ from decentral.compiled import jit
 from decentral.compression.gpu_dispatch import is_on_gpu
 
 
+MOST_PARTS, LEAST_PART = 64, 1 << 20
+"""Parts in which torch's operations take a vector, and the fewest numbers of one."""
+
+
 def adopt_changed_(vector: Tensor, rounded: Tensor) -> None:
     """Copy those of the rounded numbers to the vector that are not its rounding."""
     if not _run_one_pass(vector, rounded, keeps_remainder=False):
-        torch.where(vector.to(rounded.dtype) == rounded, vector, rounded, out=vector)
+        for wide, narrow in _split(vector, rounded):
+            torch.where(wide.to(narrow.dtype) == narrow, wide, narrow, out=wide)
 
 
 def adopt_step_(vector: Tensor, rounded: Tensor) -> None:
     """Make the vector the rounded numbers, plus the remainder of its own rounding, which is exact."""
     if not _run_one_pass(vector, rounded, keeps_remainder=True):
-        before = vector.to(rounded.dtype).to(vector.dtype)
-        torch.add(torch.sub(vector, before, out=before), rounded, out=vector)
+        for wide, narrow in _split(vector, rounded):
+            before = wide.to(narrow.dtype).to(wide.dtype)
+            torch.add(torch.sub(wide, before, out=before), narrow, out=wide)
+
+
+def _split(vector: Tensor, rounded: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield parts of both vectors whose temporaries are small."""
+    length = max(-(-len(vector) // MOST_PARTS), LEAST_PART)
+    for start in range(0, len(vector), length):
+        yield vector[start : start + length], rounded[start : start + length]
 
 
 def _run_one_pass(vector: Tensor, rounded: Tensor, *, keeps_remainder: bool) -> bool:

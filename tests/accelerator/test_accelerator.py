@@ -34,5 +34,5 @@ def test_streams_keep_their_state_and_checkpoints_off_the_device() -> None:
     done = subprocess.run(command, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stderr[-2000:]
     found = json.loads(done.stdout.splitlines()[-1])
-    assert 12 < found["bfloat16"] < 13.5
+    assert 12 < found["bfloat16"] <= 13
     assert 16 < found["float32"] < 18

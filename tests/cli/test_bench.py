@@ -1,4 +1,4 @@
-"""`bench step` on real processes: every method is timed, and the cost model's figure stands beside it."""
+"""`bench step` and `bench large` on real processes: every method is timed, and its figures belong together."""
 
 from pathlib import Path
 
@@ -46,3 +46,17 @@ def test_only_the_chosen_rows_are_timed_beside_their_bare_steps(small: Path) -> 
     result = Result(*finished(small.parent, *command, "dsgd"))
     assert result.code == 2
     assert "found no row 'dsgd' to time; give `--only` one of 'bare computation', 'dsgd ring'" in result.complaints
+
+
+def test_streams_of_a_large_model_are_measured_beside_a_plain_loop_and_ddp(tmp_path: Path) -> None:
+    """No time is asserted; that the figures belong together is."""
+    options = ("--parameters", "2e5", "--step-s", "0.01", "--steps", "30", "--json")
+    settings = ("-s", "compare=[]", "-s", "baselines=[{algorithm: ddp}]", "-s", "algorithm.budget=1")
+    result = Result(*finished(tmp_path, "bench", "large", *options, *settings))
+    assert result.code == 0, result.complaints
+    plain, streaming, ddp = result.json["methods"]
+    assert (plain["name"], ddp["name"], result.json["parameters"]) == ("plain loop", "ddp", 196_608)
+    assert (ddp["lag_steps"], ddp["pass_steps"]) == (0, None)
+    assert streaming["lag_steps"] > 0 < streaming["bytes_per_step"]
+    assert streaming["pass_s"] == pytest.approx(streaming["pass_steps"] * streaming["step_s"])
+    assert streaming["share_of_steps"] == pytest.approx(plain["step_s"] / streaming["step_s"])

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms import TOKEN_METHODS
-from decentral.algorithms.tokens.token import Token
+from decentral.algorithms.tokens.token import Token, compute_digest
 from decentral.algorithms.tokens.token_exchange import ExchangeState, TokenExchange
 from decentral.algorithms.tokens.token_method import TokenMethod
 from decentral.algorithms.tokens.token_round import TOKEN
@@ -480,3 +480,12 @@ def test_links_that_carry_no_letters_are_refused() -> None:
     for told in on_ranks(2, work, wire="colored"):
         assert "which supports no messages of a token method; use transport: gloo, or " in told
         assert "route: seeded" in told
+
+
+def test_the_digest_of_a_large_model_sees_a_flipped_bit_anywhere() -> None:
+    model = torch.ones((1 << 20) + 5)
+    digests = {compute_digest([model])}
+    for place in (0, 1 << 19, -1):
+        model.view(torch.int32)[place] ^= 1
+        digests.add(compute_digest([model]))
+    assert len(digests) == 4

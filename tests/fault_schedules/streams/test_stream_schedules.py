@@ -113,3 +113,9 @@ def test_the_step_under_way_at_a_slow_node_is_no_standstill() -> None:
 def test_momentum_from_a_rare_average_carries_no_node_past_the_others() -> None:
     """A site takes many outer steps between two averages with a far node; the members' mean momentum diverges."""
     run_schedule(653)
+
+
+@pytest.mark.parametrize("seed", [1798585970582313, pytest.param(1798585970582397, marks=pytest.mark.long)])
+def test_a_node_that_returns_learns_who_has_left_a_group(seed: int) -> None:
+    """Only its request made the other tell it; if it owned no fragment, it declined their pair for ever."""
+    run_schedule(seed)

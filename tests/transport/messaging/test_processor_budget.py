@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from decentral.runtime.transport.messaging import processor_budget
-from decentral.runtime.transport.messaging.processor_budget import BURST_S, LONGEST_PAUSE_S, ProcessorBudget
+from decentral.runtime.transport.messaging.processor_budget import BURST_S, LONGEST_PAUSE_S, START_S, ProcessorBudget
 from decentral.runtime.transport.messaging.thread_times import TrainingTimes, read_training_times
 
 SHARE = 0.1
@@ -58,7 +58,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
 
 def test_messages_pause_until_the_share_has_paid(machine: Machine) -> None:
     budget = ProcessorBudget()
-    machine.responder_s, machine.gloo_s = 0.04, 0.01
+    machine.responder_s, machine.gloo_s = START_S + 0.04, 0.01
     budget.charge_work(0.04, SHARE)
     assert budget.paused_until_s == pytest.approx(machine.wall_s + 0.5 - BURST_S)
     machine.responder_s = 60.0

@@ -131,6 +131,13 @@ def tell_move(node: StreamingNode, member: int, index: int) -> None:
     node.send(member, Head(Act.MOVE, stream=index, number=node.state.partners.get((index, me), me)))
 
 
+def tell_moves(node: StreamingNode, member: int) -> None:
+    """Tell a member all of their common groups that this node has left."""
+    for index, mover in node.state.partners:
+        if mover == node.peer.node and member in node.streams[index].members:
+            tell_move(node, member, index)
+
+
 def take_move(node: StreamingNode, member: int, index: int, partner: int) -> None:
     """Record that a member has left a group, or is back."""
     if partner == member:

@@ -19,6 +19,7 @@ from decentral.algorithms.mixers.streams.rearrangement import (
     take_judgment,
     take_move,
     tell_move,
+    tell_moves,
 )
 from decentral.algorithms.mixers.streams.state import Offer, OwnerPoll
 from decentral.algorithms.mixers.streams.stream_options import LARGE_FRAGMENT
@@ -126,6 +127,8 @@ class StreamResponder:
                 take_answer(node, sender, head, packed)
             case Act.PROBE | Act.PING:
                 node.send(sender, Head(head.act + 1))
+                if head.step_s == inf:  # it has been started again
+                    tell_moves(node, sender)
             case Act.ECHO:
                 pace.end_probe(sender, node.now_s)
             case Act.PONG:

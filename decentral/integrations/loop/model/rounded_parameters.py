@@ -20,9 +20,6 @@ from decentral.interface.peer import Layout
 from decentral.optim.state import iterate_state_entries, iterate_state_tensors, match_strides
 from decentral.runtime.parameter_views import ParameterViews
 
-SPAN = 1 << 22
-"""Most numbers in one operation."""
-
 
 class ParameterHolder(Protocol):
     """Makes parameters hold the values of a vector; see `ParameterViews`."""
@@ -123,13 +120,13 @@ class RoundedParameters:
 
 
 def _build_part(holder: ParameterHolder, blocks: Layout) -> _Part:
-    """Join blocks that follow each other, and cut them into spans whose temporaries are small."""
+    """Join blocks that follow each other to spans."""
     assert holder.vector is not None
     runs: list[range] = []
     for block in blocks:
         first = runs.pop().start if runs and runs[-1].stop == block.start else block.start
         runs.append(range(first, block.start + prod(block.shape)))
-    spans = [slice(start, min(start + SPAN, run.stop)) for run in runs for start in run[::SPAN]]
+    spans = [slice(run.start, run.stop) for run in runs if run]
     views = holder.vector.split_with_sizes([span.stop - span.start for span in spans])
     return _Part(holder, holder.vector, [*zip(spans, views, strict=True)])
 

@@ -24,6 +24,8 @@ LEAST_PAUSE_S = 0.05
 """Shortest pause: a message that follows another one finds the caches warm, and takes a fraction of the time."""
 LONGEST_PAUSE_S = 1.0
 """Longest pause, since gloo takes time even without messages, which a tiny share could never pay for."""
+START_S = 0.3
+"""Seconds that are free at first. The first messages take memory and compile kernels; a pause then would look late."""
 PYTHON_S, STEP_PYTHON_S = 0.5e-3, 2e-3
 """So much of the time for a message, and for the end of a step, is taken to be Python's."""
 PERIOD_S = 0.5
@@ -44,6 +46,7 @@ class ProcessorBudget:
     def __init__(self) -> None:
         self.paused_until_s = 0.0
         self._paid_s = time.monotonic() - BURST_S  # when the share will have paid for all that was charged
+        self._free_s = START_S
         self._gloo = GlooTime()
         self._thread = local()
         self._training = read_training_times()
@@ -85,7 +88,9 @@ class ProcessorBudget:
 
     def _charge(self, taken_s: float, share: float) -> None:
         now_s = time.monotonic()
-        self._paid_s = min(max(self._paid_s, now_s - BURST_S) + taken_s / share, now_s + LONGEST_PAUSE_S)
+        owed_s = max(taken_s - self._free_s, 0.0)
+        self._free_s = max(self._free_s - taken_s, 0.0)
+        self._paid_s = min(max(self._paid_s, now_s - BURST_S) + owed_s / share, now_s + LONGEST_PAUSE_S)
         if self._paid_s > now_s + LEAST_PAUSE_S:
             self.paused_until_s = self._paid_s
 
