@@ -65,20 +65,26 @@ def bench_large(world: World, experiment: Experiment, loop: LargeLoop, report: C
             means: list[float] = np.mean(driver.gather({world.rank: numbers}, world.transport.timeout_s), 0).tolist()
             return means
 
-        # One rank after the other, lest they share the memory's bandwidth.
-        copy_s = sum(average([time_copy_s() if world.rank == rank else 0.0])[0] for rank in range(world.size))
+        def time_copy() -> None:
+            """Let one rank do it, lest they share the memory's bandwidth."""
+            average([0.0])
+            copies_s.append(world.size * average([time_copy_s() if world.rank == 0 else 0.0])[0])
+
+        copies_s: list[float] = []
         rows = {}
         for name, subject in subjects.items():
             report(name)
             model = SleepingModel(loop.parameters, loop.step_s, world.rank)
             parameters = sum(weight.numel() for weight in model.parameters())
-            average([0.0])
+            time_copy()
             before = reset_peak()
             cost = subject(model)
             *means, lag, more_bytes = average([*cost.mean, cost.lag, read_peak_bytes() - before])
             rows[name] = StepCost(type(cost.mean)(*means), lag), more_bytes
             del model
             gc.collect()
+        time_copy()
+    copy_s = float(np.median(copies_s))
     described = [describe_cost(name, *row, rows[PLAIN][0], parameters, copy_s) for name, row in rows.items()]
     settings = {"nodes": world.size, "parameters": parameters, "sleep_s": loop.step_s, "steps": loop.steps}
     return {**settings, "transport": world.transport.name, "copy_s": copy_s, "methods": described}

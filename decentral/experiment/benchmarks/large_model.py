@@ -5,6 +5,7 @@ The gradients never change, and those of odd ranks are opposite to those of even
 """
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from time import monotonic, process_time, sleep, thread_time
 from typing import Any, NamedTuple
 
@@ -39,11 +40,15 @@ class SleepingModel(nn.Module):
     Args:
         parameters: in all, about.
         step_s: of a forward and a backward pass.
+
+    Attributes:
+        optimizer_s: processor time of its optimizer's steps so far.
     """
 
     def __init__(self, parameters: int, step_s: float, rank: int) -> None:
         super().__init__()
         shape = WIDTH, max(parameters // LAYERS // WIDTH, 1)
+        self.optimizer_s = 0.0
         self._layer_s = step_s / LAYERS
         self._direction = torch.randn(shape, generator=torch.Generator().manual_seed(rank // 2)) * (1 - 2 * (rank % 2))
         self.layers = nn.ModuleList(nn.ParameterList([torch.zeros(shape)]) for _ in range(LAYERS))
@@ -56,8 +61,15 @@ class SleepingModel(nn.Module):
         return signal
 
     def build_optimizer(self) -> Optimizer:
-        """Return plain SGD."""
-        return SGD(self.parameters(), LEARNING_RATE)
+        """Return plain SGD, whose time is counted."""
+
+        def count(sign: int, *_: object) -> None:
+            self.optimizer_s += sign * thread_time()
+
+        optimizer = SGD(self.parameters(), LEARNING_RATE)
+        optimizer.register_step_pre_hook(partial(count, -1))
+        optimizer.register_step_post_hook(partial(count, 1))
+        return optimizer
 
     def measure_lag(self) -> float:
         """Return the mean distance from 0 in steps, by a sample of the rows."""
@@ -67,7 +79,7 @@ class SleepingModel(nn.Module):
 
 
 class Reading(NamedTuple):
-    """A rank's counters after a step."""
+    """A rank's counters after a step. Processor times leave out the optimizer's, which varies with the machine."""
 
     step: float  # of the job
     wall_s: float
@@ -102,7 +114,8 @@ def time_steps(
         forward(torch.zeros(())).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
         lags.append(model.measure_lag())
-        readings.append(Reading(step, monotonic(), process_time(), thread_time(), *read_traffic()))
+        processor_s = process_time() - model.optimizer_s, thread_time() - model.optimizer_s
+        readings.append(Reading(step, monotonic(), *processor_s, *read_traffic()))
     middle = (len(readings) - 1) // 2
     gains = np.subtract(readings[-1], readings[middle])
     return StepCost(Reading(*(gains / max(gains[0], 1)).tolist()), float(np.mean(lags[middle:])))

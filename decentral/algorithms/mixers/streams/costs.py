@@ -7,9 +7,9 @@ from math import ceil
 
 NUMBER_S = 2.6e-9
 """Seconds of a core for one number of one exchange, without the copies of the node's own thread."""
-BYTE_S = 0.2e-9
+BYTE_S = 0.35e-9
 """The same for a byte that is sent or received."""
-MESSAGE_S = 0.25e-3
+MESSAGE_S = 0.4e-3
 """The same for a message that is sent or received, whatever its size."""
 ROOM_SHARE, ROOM_NUMBERS = 0.25, 1 << 21
 """Snapshots and changes of one step take this share of the model, or as many numbers if that is more."""
