@@ -16,7 +16,6 @@ from torch import Tensor
 from decentral.compiled import jit
 from decentral.compression.gpu_dispatch import is_on_gpu
 
-
 MOST_PARTS, LEAST_PART = 64, 1 << 20
 """Parts in which torch's operations take a vector, and the fewest numbers of one."""
 

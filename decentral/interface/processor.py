@@ -2,6 +2,9 @@
 
 from dataclasses import dataclass
 
+FULL_LOAD = 0.85
+"""Share of the time at work from which on a responder is taken to limit its messages."""
+
 
 @dataclass(slots=True)
 class Processor:
@@ -13,9 +16,21 @@ class Processor:
         real_parameters: in virtual time, the size of the model for which the node's stands in, if there is one.
         owed_s: seconds of a core that the responder's work would take at that size. The responder adds to it, and the
             simulator lets that time pass.
+        load: share of the recent time in which the responder was at work.
     """
 
     is_concurrent: bool = False
     threads: int = 1
     real_parameters: int | None = None
     owed_s: float = 0.0
+    load: float = 0.0
+
+    def record_load(self, worked_s: float, elapsed_s: float) -> None:
+        """Record for how long the responder was at work in a further period, which is a step or longer."""
+        if elapsed_s > 0:
+            self.load += (worked_s / elapsed_s - self.load) / 4
+
+    @property
+    def is_saturated(self) -> bool:
+        """Whether the responder has hardly been idle."""
+        return self.load > FULL_LOAD

@@ -48,7 +48,8 @@ class SimulatedResponders:
         """Answer `Respond`."""
         own = self._nodes[node]
         own.effect = effect
-        effect.responder.is_held_back = own.worked_s > (at_s - own.settled_s) / 2
+        self.processors[node].record_load(own.worked_s, at_s - own.settled_s)
+        effect.responder.is_held_back = self.processors[node].is_saturated
         own.settled_s, own.worked_s = at_s, 0.0
         self._end_call(node, effect, effect.responder.settle(at_s), at_s)
         self._pass_kept(node, at_s)

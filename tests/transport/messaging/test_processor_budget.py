@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from decentral.interface.processor import Processor
 from decentral.runtime.transport.messaging import processor_budget
 from decentral.runtime.transport.messaging.processor_budget import BURST_S, LONGEST_PAUSE_S, START_S, ProcessorBudget
 from decentral.runtime.transport.messaging.thread_times import TrainingTimes, read_training_times
@@ -57,7 +58,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
 
 
 def test_messages_pause_until_the_share_has_paid(machine: Machine) -> None:
-    budget = ProcessorBudget()
+    budget = ProcessorBudget(Processor())
     machine.responder_s, machine.gloo_s = START_S + 0.04, 0.01
     budget.charge_work(0.04, SHARE)
     assert budget.paused_until_s == pytest.approx(machine.wall_s + 0.5 - BURST_S)
@@ -78,7 +79,7 @@ def test_messages_pause_until_the_share_has_paid(machine: Machine) -> None:
 def test_only_what_the_training_loses_counts(
     machine: Machine, message_s: float, messages: int, waiting: float, training: float, pauses: bool
 ) -> None:
-    budget = ProcessorBudget()
+    budget = ProcessorBudget(Processor())
     assert machine.run(budget, message_s, messages, waiting, training) == pauses
     assert budget.is_limit == pauses
 
@@ -87,11 +88,11 @@ def test_a_responder_that_is_always_at_work_is_the_limit_and_gets_idle_cores(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(processor_budget.os, "sched_getaffinity", lambda _: range(12), raising=False)
-    budget = ProcessorBudget()
-    assert not machine.run(budget, 0.02, 45, 0.0, 1.0)
-    assert (budget.is_limit, budget.count_threads()) == (True, 6)
-    machine.run(budget, 0.02, 45, 0.5, 1.0)
-    assert budget.count_threads() == 1
+    budget = ProcessorBudget(processor := Processor())
+    assert not machine.run(budget, 0.02, 48, 0.0, 1.0)
+    assert (budget.is_limit, processor.threads) == (True, 6)
+    machine.run(budget, 0.02, 48, 0.5, 1.0)
+    assert processor.threads == 1
 
 
 def test_linux_tells_how_long_the_training_has_waited() -> None:

@@ -162,7 +162,7 @@ class StreamResponder:
             if (
                 own is None
                 or not owned
-                or not own.end_period(node.now_s, pace.active_s, pace.step_s, pace.is_anyone_held_back)
+                or not own.end_period(node.now_s, pace.active_s, pace.step_s, pace.is_held_back)
             ):
                 continue
             steps = max(MOST_PASS, 2 * node.least_pass_steps)  # the room limits a pass, whatever the bits

@@ -15,6 +15,7 @@ from threading import local
 
 import torch
 
+from decentral.interface.processor import Processor
 from decentral.runtime.transport.gpu.devices import allow_calls_during_capture
 from decentral.runtime.transport.messaging.thread_times import GlooTime, read_training_times
 
@@ -39,11 +40,15 @@ class ProcessorBudget:
 
     What the kernel does in interrupts belongs to no thread, and is not counted.
 
+    Args:
+        processor: is told the responder's load, and how many threads that may use.
+
     Attributes:
         paused_until_s: the `monotonic()` until which messages must wait.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, processor: Processor) -> None:
+        self._processor = processor
         self.paused_until_s = 0.0
         self._paid_s = time.monotonic() - BURST_S  # when the share will have paid for all that was charged
         self._free_s = START_S
@@ -55,17 +60,11 @@ class ProcessorBudget:
         self._worked_s = 0.0  # by the clock, likewise
         self._contention = 1.0  # share of the used time for which the training has waited, in the last periods
         self._training_load = 1.0  # share of the last period in which the node's own thread ran
-        self._message_load = 0.0  # likewise, in which the responder did
 
     @property
     def is_limit(self) -> bool:
-        """Whether the budget is nearly used up, or the responder is at work for most of the time."""
-        return self._paid_s - time.monotonic() > -BURST_S / 2 or self._message_load > 0.5
-
-    def count_threads(self) -> int:
-        """Return how many threads the responder may use: several only while it takes no core from the training."""
-        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1
-        return max(min(cores // 2, MOST_THREADS), 1) if self._contention < 0.1 else 1
+        """Whether the budget is nearly used up, or the responder has hardly been idle."""
+        return self._paid_s - time.monotonic() > -BURST_S / 2 or self._processor.is_saturated
 
     def charge_step(self, taken_s: float, share: float) -> None:
         """Count seconds of the node's own thread, which calls this."""
@@ -100,10 +99,16 @@ class ProcessorBudget:
             waited_s = sum(total_s - before.waiting_s.get(thread, total_s) for thread, total_s in now.waiting_s.items())
             self._contention = (self._contention + min(waited_s / self._used_s, 1.0)) / 2
             self._training_load = min((now.running_s - before.running_s) / elapsed_s, 1.0)
-        self._message_load = self._worked_s / elapsed_s
+        self._processor.record_load(self._worked_s, elapsed_s)
+        self._processor.threads = _count_threads() if self._contention < 0.1 else 1  # several only on idle cores
         self._training = now
         self._period_began_s = time.monotonic()
         self._used_s = self._worked_s = 0.0
+
+
+def _count_threads() -> int:
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1
+    return max(min(cores // 2, MOST_THREADS), 1)
 
 
 _prepared = local()

@@ -64,7 +64,6 @@ class Responses:
             self.check()
             self._responder, self._flush, self._is_answering = responder, effect.flush, True
             responder.is_held_back = self._budget.is_limit
-            self.processor.threads = self._budget.count_threads()
             self._follow_links()
             self._send(responder.settle(self._clock()))
             # Steps alone must not use up the budget, or no message would be answered.
@@ -139,7 +138,7 @@ class Responses:
                     f"nodes {self._run.node} and {neighbor} are linked by {link.name}, which here carries no messages "
                     "of other threads than the node's own; use transport: gloo"
                 )
-        self._budget, self._signatures = ProcessorBudget(), [*map(signature, responder.kinds)]
+        self._budget, self._signatures = ProcessorBudget(self.processor), [*map(signature, responder.kinds)]
         kinds = dict(zip(self._signatures, responder.kinds, strict=True))
         self._channel.open(Receiver("responses", kinds, False, self._deliver, self._end, responder.depth))
         self._timer, self.is_used = self._channel.start_thread("timer", self._keep_time), True
