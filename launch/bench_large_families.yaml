@@ -10,7 +10,7 @@ compare:
   - algorithm: {name: choco, compression: {name: top-k, fraction: 0.01}, consensus_step: 0.1}
   - algorithm: qg-dsgdm
   - algorithm: ad-psgd
-  - algorithm: sa-srrw
+  - algorithm: {name: sa-srrw, decay: 0}
   - algorithm: {name: streaming, keep_optimizer: true, outer_momentum: 0.8}
     topology: auto
 baselines:

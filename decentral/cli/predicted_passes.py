@@ -1,7 +1,7 @@
 """`decentral explain FILE --link RATE`: predict the passes and the memory of free-running streams."""
 
 from collections.abc import Sequence
-from dataclasses import asdict
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 from decentral.cli.predicted_steps import PredictionRequest
@@ -23,15 +23,14 @@ def predict_passes(
     Raises:
         ConfigError: a size is given, and no method has such streams.
     """
-    from decentral.experiment.prediction.step_time import Link
-    from decentral.experiment.prediction.stream_passes import predict_pass
+    from decentral.experiment.prediction.plan import predict_pass
 
     parameters = request.parameters or len(prepared[0].meta_vector())
     step_s = request.compute_s if steps is None else steps["methods"][0]["compute_s"]
     assert step_s is not None
-    link = None if request.rate_bit_s is None else Link(request.rate_bit_s, request.latency_s)
-    predictions = {method.label: predict_pass(method, parameters, step_s, link) for method in prepared}
-    rows = [{"name": name, **asdict(each)} for name, each in predictions.items() if each is not None]
+    line = request.rate_bit_s or inf, request.latency_s
+    predictions = {method.label: predict_pass(method, parameters, step_s, *line) for method in prepared}
+    rows = [{"name": name, **each._asdict()} for name, each in predictions.items() if each is not None]
     if not rows and request.parameters is not None:
         raise ConfigError("found --parameters, which is for free-running streams; add -s algorithm=streaming")
     return {"parameters": parameters, "step_s": step_s, "methods": rows} if rows else None

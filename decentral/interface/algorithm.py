@@ -12,6 +12,7 @@ from decentral.config.options import Internal
 from decentral.errors import ConfigError
 from decentral.interface.optimizer import NodeOptimizer, OptimizerFactory
 from decentral.interface.peer import Payload, Peer
+from decentral.interface.processor import PassConditions, PassPrediction
 from decentral.interface.traits import Traits
 from decentral.topology.topology import Topology
 
@@ -188,6 +189,10 @@ class Algorithm(Traits, ABC):
     def count_later_vectors(self, x: Tensor, peer: Peer) -> float:  # noqa: ARG002
         """Return how many vectors like `x: (d,)` the state gets only once the node has heard from neighbors."""
         return 0
+
+    def predict_pass(self, node: int, conditions: PassConditions) -> PassPrediction | None:  # noqa: ARG002
+        """Return what `decentral explain` predicts of a node's free-running streams; None if it has none."""
+        return None
 
     def read_statistics(self, state: Any, peer: Peer) -> dict[str, int | float]:  # noqa: ARG002
         """Return what `decentral.stats` has besides the keys of all methods, such as what a method has chosen."""

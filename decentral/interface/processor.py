@@ -1,6 +1,7 @@
-"""What a method that responds to messages knows of the processor that does this work."""
+"""What a method that responds to messages knows of the processor that does this work, and predicts of its pace."""
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 FULL_LOAD = 0.85
 """Share of the time at work from which on a responder is taken to limit its messages."""
@@ -34,3 +35,29 @@ class Processor:
     def is_saturated(self) -> bool:
         """Whether the responder has hardly been idle."""
         return self.load > FULL_LOAD
+
+
+class PassConditions(NamedTuple):
+    """A model, the seconds of its step, and the line of each node; a rate may be infinite."""
+
+    parameters: int
+    step_s: float
+    rate_bit_s: float
+    latency_s: float
+
+
+class PassPrediction(NamedTuple):
+    """How long a node's streams take for a pass over the model, and their memory.
+
+    Attributes:
+        bits: the fewest of any stream.
+        limit: `link`, `latency`, `processor`, or `steps` if the method allows no shorter passes.
+        main_memory_bytes: of the streams' state, snapshots and changes.
+        gpu_bytes: of their buffer, if the model is on a GPU.
+    """
+
+    bits: int
+    pass_steps: float
+    limit: str
+    main_memory_bytes: int
+    gpu_bytes: int

@@ -28,6 +28,7 @@ from decentral.config.options import Internal
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.guarantees import EVERYTHING, NOTHING, Guarantee, Limits, Part, check_parts
 from decentral.interface.peer import LossAndGradient, Payload, Peer
+from decentral.interface.processor import PassConditions, PassPrediction
 from decentral.interface.traits import FLAGS
 from decentral.topology.topology import Topology
 
@@ -196,6 +197,9 @@ class Gossip(Algorithm):
 
     def count_later_vectors(self, x: Tensor, peer: Peer) -> float:
         return self.parts[1].count_later_vectors(x, peer)
+
+    def predict_pass(self, node: int, conditions: PassConditions) -> PassPrediction | None:
+        return self.parts[1].predict_pass(node, conditions)
 
     def read_statistics(self, state: GossipState, peer: Peer) -> dict[str, int | float]:
         return self.parts[1].read_statistics(state.mixer, state.x, peer)

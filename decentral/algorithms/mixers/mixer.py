@@ -9,6 +9,7 @@ from torch import Tensor
 
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.interface.peer import Payload, Peer, Ticket
+from decentral.interface.processor import PassConditions, PassPrediction
 from decentral.topology.stochastic_matrices import MatrixKind
 from decentral.topology.topology import Topology
 
@@ -92,6 +93,9 @@ class Mixer(ABC):
 
     def count_later_vectors(self, x: Tensor, peer: Peer) -> float:  # noqa: ARG002
         return 0
+
+    def predict_pass(self, node: int, conditions: PassConditions) -> PassPrediction | None:  # noqa: ARG002
+        return None
 
     def read_statistics(self, state: Any, x: Tensor, peer: Peer) -> dict[str, int | float]:  # noqa: ARG002
         return {}

@@ -68,7 +68,7 @@ def bench_large(world: World, experiment: Experiment, loop: LargeLoop, report: C
         def time_copy() -> None:
             """Let one rank do it, lest they share the memory's bandwidth."""
             average([0.0])
-            copies_s.append(world.size * average([time_copy_s() if world.rank == 0 else 0.0])[0])
+            copies_s.append(world.size * average([time_copy_s(loop.parameters) if world.rank == 0 else 0.0])[0])
 
         copies_s: list[float] = []
         rows = {}

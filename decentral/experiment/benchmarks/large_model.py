@@ -121,12 +121,13 @@ def time_steps(
     return StepCost(Reading(*(gains / max(gains[0], 1)).tolist()), float(np.mean(lags[middle:])))
 
 
-def time_copy_s() -> float:
-    """Return the processor seconds in which memcpy copies one float32 of a large vector."""
-    source, target = np.ones(_COPIED_NUMBERS, np.float32), np.ones(_COPIED_NUMBERS, np.float32)
+def time_copy_s(parameters: int) -> float:
+    """Return the processor seconds in which memcpy copies one float32 of a model, or of as much as fits no cache."""
+    size = min(parameters, _COPIED_NUMBERS)
+    source, target = np.ones((2, size), np.float32)
     times_s = []
     for _ in range(5):
         began_s = thread_time()
         np.copyto(target, source)
         times_s.append(thread_time() - began_s)
-    return float(np.median(times_s)) / _COPIED_NUMBERS
+    return float(np.median(times_s)) / size

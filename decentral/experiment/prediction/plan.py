@@ -15,6 +15,7 @@ from decentral.experiment.setup.preparation import PreparedRun, is_user_method
 from decentral.experiment.training.optimizer import count_state_vectors
 from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import State
+from decentral.interface.processor import PassConditions, PassPrediction
 from decentral.runtime.drivers.driver import all_reduce_bytes
 from decentral.runtime.drivers.dry_run import DryRun
 from decentral.runtime.pieces import LARGE_BYTES, PIECE_BYTES
@@ -87,6 +88,17 @@ def _predict_ddp(prepared: PreparedRun, setting: Setting) -> Prediction:
     tensors = [round(torch.Size(block.shape).numel() * size * share) for block in prepared.task.layout]
     parts = [predict_ddp(tensors, setting), *[Prediction(setting.compute_s)] * (every - 1)]
     return Prediction(*(sum(part) / every for part in zip(*map(astuple, parts), strict=True)))
+
+
+def predict_pass(
+    prepared: PreparedRun, parameters: int, step_s: float, rate_bit_s: float, latency_s: float
+) -> PassPrediction | None:
+    """Predict the free-running streams of the busiest node whose passes are longest; None if the method has none."""
+    if prepared.algorithm is None:
+        return None
+    conditions = PassConditions(parameters, step_s, rate_bit_s, latency_s)
+    of_nodes = (prepared.algorithm.predict_pass(node, conditions) for node in prepared.busiest_nodes)
+    return max(filter(None, of_nodes), key=lambda prediction: prediction.pass_steps, default=None)
 
 
 def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:

@@ -5,5 +5,5 @@ Both have `stream_options`, `groups` and `outer_momentum`. On a fixed schedule, 
 
     the protocol      responder, owner, member, messages, streaming_node, state, migration
     the model         model_access, shadow, due_fragments, device_copies, allocation
-    pace and limits   pace, adaptation, rearrangement, pass_watch, statistics, costs
+    pace and limits   pace, adaptation, rearrangement, pass_watch, statistics, costs, prediction
 """

@@ -29,11 +29,10 @@ from torch import Tensor
 from decentral.algorithms.mixers.mixer import LOCAL_STEP
 from decentral.algorithms.mixers.streams.adaptation import MOST_IN_FLIGHT, WIDTHS
 from decentral.algorithms.mixers.streams.allocation import VectorPool
-from decentral.algorithms.mixers.streams.costs import count_room
 from decentral.algorithms.mixers.streams.groups import Stream
 from decentral.algorithms.mixers.streams.messages import list_kinds, read_letters
+from decentral.algorithms.mixers.streams.prediction import count_host_vectors, predict_pass
 from decentral.algorithms.mixers.streams.responder import Moment, StreamResponder
-from decentral.algorithms.mixers.streams.shadow import OFFSET_BITS
 from decentral.algorithms.mixers.streams.state import StreamsState
 from decentral.algorithms.mixers.streams.statistics import read_choices, read_pass_statistics
 from decentral.algorithms.mixers.streams.stream_options import StreamMixer
@@ -43,6 +42,7 @@ from decentral.compression.fusion.fused_pass import decode_message
 from decentral.interface.algorithm import OUTDATED_WEIGHT
 from decentral.interface.guarantees import Guarantee
 from decentral.interface.peer import Message, Payload, Peer
+from decentral.interface.processor import PassConditions, PassPrediction
 from decentral.topology.topology import Topology
 
 
@@ -181,17 +181,11 @@ class Streams(PacingOptions, StreamMixer):
         return OUTDATED_WEIGHT if state.is_outdated else 1.0
 
     def count_later_vectors(self, x: Tensor, peer: Peer) -> float:
-        return self.count_host_vectors(peer.node, len(x))
+        return count_host_vectors(self, peer.node, len(x), self.choose_window(self.count_fragments(len(x))))
 
-    def count_host_vectors(self, node: int, size: int) -> float:
-        """Return the main memory of a node's state, snapshots and changes, in models of `size` numbers."""
-        streams = [stream for stream in self.streams if node in stream.members]
-        references = sum(stream.bits < 16 and len(stream.members) > 1 for stream in streams)
-        offsets = LEVELS[OFFSET_BITS].count_bytes(size) / (4 * size) if self.has_outer_step else 0.0
-        fragments = self.count_fragments(size)
-        in_flight = self.choose_window(fragments) * sum(len(stream.members) - 1 for stream in streams)
-        passing = min((count_room(fragments, size) + in_flight) / fragments, 1.0)
-        return 1 + (self.outer_lr != 1) + references + offsets + passing
+    def predict_pass(self, node: int, conditions: PassConditions) -> PassPrediction:
+        window = self.choose_window(self.count_fragments(conditions.parameters))
+        return predict_pass(self, node, conditions, window, fixes_window=self.window is not None)
 
     def staleness(self, state: StreamsState) -> list[int]:
         return [*state.staleness]

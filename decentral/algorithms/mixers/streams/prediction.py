@@ -1,0 +1,63 @@
+"""Predicts the steps of a pass of free-running streams, and their memory, for a model of any size."""
+
+from decentral.algorithms.mixers.streams.adaptation import LEAST_PASS, MOST_IN_FLIGHT, MOST_PASS, WIDTHS
+from decentral.algorithms.mixers.streams.costs import compute_pass_s, count_room
+from decentral.algorithms.mixers.streams.device_copies import BUFFER_SHARE
+from decentral.algorithms.mixers.streams.groups import Stream
+from decentral.algorithms.mixers.streams.shadow import OFFSET_BITS
+from decentral.algorithms.mixers.streams.stream_options import StreamMixer
+from decentral.compression.block_levels import LEVELS
+from decentral.interface.processor import PassConditions, PassPrediction
+
+
+def count_host_vectors(mixer: StreamMixer, node: int, size: int, window: int) -> float:
+    """Return the main memory of a node's state, snapshots and changes, in models of `size` numbers."""
+    streams = [stream for stream in mixer.streams if node in stream.members]
+    references = sum(stream.bits < 16 and len(stream.members) > 1 for stream in streams)
+    offsets = LEVELS[OFFSET_BITS].count_bytes(size) / (4 * size) if mixer.has_outer_step else 0.0
+    fragments = mixer.count_fragments(size)
+    in_flight = window * sum(len(stream.members) - 1 for stream in streams)
+    passing = min((count_room(fragments, size) + in_flight) / fragments, 1.0)
+    return 1 + (mixer.outer_lr != 1) + references + offsets + passing
+
+
+def predict_pass(
+    mixer: StreamMixer, node: int, conditions: PassConditions, window: int, *, fixes_window: bool
+) -> PassPrediction:
+    """Return the prediction for a node that has one idle core.
+
+    Args:
+        window: exchanges that an owner has in flight; streams that adapt raise it, unless the user `fixes_window`.
+    """
+    streams = [stream for stream in mixer.streams if node in stream.members]
+    widest_window = MOST_IN_FLIGHT if mixer.adapts and not fixes_window else window
+    for chosen in reversed(WIDTHS):  # as the streams that adapt choose them
+        widths = {stream: chosen if stream.adapts else stream.bits for stream in streams}
+        steps = _count_steps(mixer, widths, widest_window, conditions)
+        if steps["link"] <= max(MOST_PASS, 2 * steps["steps"], steps["processor"], steps["latency"]):
+            break
+    limit = max(steps, key=steps.__getitem__)
+    model_bytes = 4 * conditions.parameters
+    host_bytes = round(model_bytes * count_host_vectors(mixer, node, conditions.parameters, window))
+    return PassPrediction(min(widths.values()), steps[limit], limit, host_bytes, round(model_bytes * BUFFER_SHARE))
+
+
+def _count_steps(
+    mixer: StreamMixer, widths: dict[Stream, int], window: int, conditions: PassConditions
+) -> dict[str, float]:
+    """Return the steps of a pass in all streams of a node, by the only thing that limits it."""
+    parameters, step_s, rate_bit_s, latency_s = conditions
+    fragments = mixer.count_fragments(parameters)
+    sent_bytes = round_trips = processor_s = 0.0
+    for stream, bits in widths.items():
+        members = len(stream.members)
+        sent_bytes += 2 * (members - 1) / members * LEVELS[bits].count_bytes(parameters)
+        round_trips = max(round_trips, fragments / members / window, 1)
+        processor_s += compute_pass_s(parameters, fragments, members, bits)
+    least_steps = len(widths) * fragments / count_room(fragments, parameters)
+    return {
+        "steps": max(least_steps, LEAST_PASS if mixer.adapts else 1.0),
+        "link": 8 * sent_bytes / rate_bit_s / step_s,
+        "latency": round_trips * 2 * latency_s / step_s,
+        "processor": processor_s / step_s,
+    }
