@@ -31,7 +31,9 @@ def copy_fields(state: State) -> State:
 
 def pack_copied_fields(copy: State) -> dict[str, Any]:
     """Return what `save_fields` would for a result of `copy_fields`, without a second copy of its tensors."""
-    return _pack(get_own_fields(copy), copy)
+    packed = _pack(get_own_fields(copy), copy)
+    packed["algorithm"] = {name: tensor.cpu() for name, tensor in packed["algorithm"].items()}
+    return packed
 
 
 def pack_fields(values: dict[str, Any], state: State) -> dict[str, Any]:

@@ -6,7 +6,7 @@ from time import monotonic, sleep
 import pytest
 import torch
 
-from decentral.algorithms.mixers.streams.device_copies import GPUCopies
+from decentral.algorithms.mixers.streams.device_copies import GPUCopies, Move
 from decentral.algorithms.mixers.streams.shadow import Shadow
 from decentral.integrations.loop.session import Session
 from decentral.interface.processor import Processor
@@ -36,8 +36,8 @@ def pass_fragments(gpu: WatchedGPU) -> tuple[list[float], list[float]]:
         gpu.pinned |= {memory.untyped_storage().data_ptr() for memory in on_host}
         snapshots = []
         for _ in range(STEPS):
-            changes = [memory.fill_(1.0) for memory in on_host]
-            arrivals = [copies.add_and_fetch_(part, c, part) for part, c in zip(x.split(LENGTH), changes, strict=True)]
+            parts = zip(on_host, x.split(LENGTH), strict=True)
+            arrivals = copies.perform_([Move(memory.fill_(1.0), part, part) for memory, part in parts])
             x.add_(100.0)  # the loop writes to the model right after the step
             while not arrivals[-1].query():  # type: ignore[union-attr]
                 pass

@@ -10,12 +10,15 @@ from decentral.algorithms.mixers.streams.due_fragments import DueFragments
 from decentral.algorithms.mixers.streams.free_running import Streams
 from decentral.algorithms.mixers.streams.migration import adopt_state
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
+from decentral.algorithms.mixers.streams.responder import Moment
 from decentral.algorithms.mixers.streams.shadow import Shadow
 from decentral.algorithms.mixers.streams.state import StreamsState, StreamState
 from decentral.algorithms.mixers.streams.statistics import read_pass_statistics
 from decentral.experiment.run import simulate
+from decentral.interface.effects import SENDER_DIED, Message
 from decentral.interface.processor import Processor
 from tests.contract.problems import shipped
+from tests.contract.runs import peer_at
 from tests.laws.methods import prepare_run
 
 pytestmark = pytest.mark.filterwarnings("ignore:streaming steps", "ignore:an all-reduce links")
@@ -72,6 +75,7 @@ def build_saved_state(last_tag: int) -> StreamsState:
 
 def test_a_saved_state_is_fitted_to_other_fragments() -> None:
     state, other = build_saved_state(4), build_saved_state(5)
+    state.fragment = 4  # as when it is loaded into a run that has stepped
     for each in (state, other):
         adopt_state(each, [slice(0, 4), slice(4, 8), slice(8, 11)])
     assert torch.cat([*state.pending.values()]).tolist() == [0, 0, 0, 1, 1, 1, 0, 0, 0, 2, 2]
@@ -86,6 +90,19 @@ def test_a_saved_state_with_the_same_fragments_stays() -> None:
     state = build_saved_state(4)
     adopt_state(state, [slice(start, min(start + 3, 11)) for start in range(0, 11, 3)])
     assert (state.streams[0].tags, state.streams[0].queue) == ([1, 2, 3, 4], [2, 0])
+
+
+def test_a_death_between_two_segments_is_told_before_the_shadow_exists() -> None:
+    topology, x = shipped("complete", 3), torch.zeros(8)
+    mixer, peer = Streams(outer_momentum=0.5).for_topology(topology), peer_at(topology, 0, ())
+    state = mixer.init(x, peer)
+    mixer.build_responder(state, x, peer, Moment.START).settle(0.0)
+    mixer.resume(state, peer)
+    peer.lost = {2}
+    responder = mixer.build_responder(state, x, peer, Moment.START)
+    state.pace.news = 1  # so that exchanges are due
+    assert responder.respond(Message(2, SENDER_DIED, ()), 1.0) == []
+    assert {to for to, _ in responder.settle(1.0)} == {1}
 
 
 def simulate_passes(monkeypatch: pytest.MonkeyPatch, **clock: Any) -> dict[str, int | float]:

@@ -42,7 +42,7 @@ class MomentumRule(Rescaling, UpdateRule):
         own, local = state.rule, state.local
         beta, is_nesterov = read_sgd_options(local.settings).values() or (self.momentum, self.nesterov)
         self.follow_rate_(own, local.lr, own.momentum)
-        direction = local.decay_(gradient)
+        direction = local.decay_(gradient).contiguous()
         fused = begin_pass(state.x, torch.get_num_threads())
         if is_nesterov:  # g + beta (beta mhat + g)
             fused.scale(direction, direction, 1 + beta)

@@ -201,11 +201,12 @@ class _CompiledPass(FusedPass):
             return kernel.run(addresses, arguments, 0, turns, kernel.length)
         squares: list[float] = []
 
-        def run_part(part: int) -> None:
+        def run_part(part: int, _tensors: object = None) -> None:
+            """A helper is given the tensors, so that an interrupt of its caller frees none under it."""
             first, stop = turns * part // parts, turns * (part + 1) // parts
             squares.append(kernel.run(addresses, arguments, first, stop, kernel.length))
 
-        helpers = [Thread(target=run_part, args=(part,), daemon=True) for part in range(1, parts)]
+        helpers = [Thread(target=run_part, args=(part, self._read), daemon=True) for part in range(1, parts)]
         for helper in helpers:
             helper.start()
         run_part(0)

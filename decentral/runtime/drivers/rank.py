@@ -116,11 +116,13 @@ class RankDriver(Driver):
         )
         receiver.wait_until_over(detector)
         answer: object = None
-        with closing(serve()) as step, suppress(TimeOverError):
-            while not isinstance(effect := advance_step(step, answer), FinishedStep) and not detector.over.is_set():
-                answer = self.answer(effect)
-        receiver.discard_until_over(detector)
-        self._responses.stop()
+        try:
+            with closing(serve()) as step, suppress(TimeOverError):
+                while not isinstance(effect := advance_step(step, answer), FinishedStep) and not detector.over.is_set():
+                    answer = self.answer(effect)
+            receiver.discard_until_over(detector)
+        finally:  # the model is the user's again, also at a node that is left out
+            self._responses.stop()
         self._responses.check()
         self._collectives.run("end", 0, detector.check)
         receiver.end_run()

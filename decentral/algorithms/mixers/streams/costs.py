@@ -1,6 +1,6 @@
 """What free-running streams cost at a model's real size: processor time, memory, and the steps of a pass.
 
-`decentral bench streams` measures the first two; docs/results/streaming.md has its figures and their hardware.
+`decentral bench large` measures the first two; docs/results/streaming.md has its figures and their hardware.
 """
 
 from math import ceil

@@ -10,8 +10,9 @@ than the buffer holds.
 """
 
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 from weakref import finalize
 
 import torch
@@ -31,28 +32,35 @@ class CopyEvent(Protocol):
     def query(self) -> bool: ...
 
 
+class Move(NamedTuple):
+    """A vector `(n,)` of main memory, whose change is added to one fragment, and which then gets one's snapshot."""
+
+    memory: Tensor
+    changed: Tensor | None
+    fetched: Tensor | None
+
+
 class DirectCopies:
     """Copies that are complete when the call returns: in main memory, in a simulator, and on other accelerators."""
 
-    def add_(self, fragment: Tensor, change: Tensor) -> None:
-        """Add `change: (n,)`, which is in main memory, to a fragment of the model."""
-        fragment.add_(change.to(fragment.device))
+    def perform_(self, moves: Sequence[Move]) -> list[CopyEvent | None]:
+        """Perform some moves, none of which fetches what a later one changes; return the event of each snapshot.
 
-    def fetch(self, fragment: Tensor, snapshot: Tensor) -> CopyEvent | None:
-        """Copy a fragment of the model to `snapshot: (n,)`; return None if it is there already."""
-        snapshot.copy_(fragment)
-        return None
-
-    def add_and_fetch_(self, fragment: Tensor, change: Tensor, fetched: Tensor) -> CopyEvent | None:
-        """Add a change to a fragment, and then copy the same or another fragment to the change's memory."""
-        if len(change) < _LEAST_FUSED or not is_fusible([fragment, change]):
-            self.add_(fragment, change)
-            return self.fetch(fetched, change)
-        fused = begin_pass(change, torch.get_num_threads())
-        fused.add_(fragment, change)
-        fused.scale(change, fetched)
-        fused.run()
-        return None
+        That is None if the snapshot is there already.
+        """
+        for memory, changed, fetched in moves:
+            is_large = len(memory) >= _LEAST_FUSED
+            if is_large and changed is not None and fetched is not None and is_fusible([changed, memory]):
+                fused = begin_pass(memory, torch.get_num_threads())
+                fused.add_(changed, memory)
+                fused.scale(memory, fetched)
+                fused.run()
+                continue
+            if changed is not None:
+                changed.add_(memory.to(changed.device))
+            if fetched is not None:
+                memory.copy_(fetched)
+        return [None] * len(moves)
 
 
 @dataclass(slots=True)
@@ -61,7 +69,7 @@ class _Slot:
     last_use: Any  # the event after which it is free
 
 
-class GPUCopies(DirectCopies):
+class GPUCopies:
     """Copies between a GPU and pinned memory that never make the host wait.
 
     Args:
@@ -82,7 +90,14 @@ class GPUCopies(DirectCopies):
         )  # main memory that must not be used for other things yet
         finalize(self, _wait_for_copies, self._side, self._in_use).atexit = False
 
-    def add_(self, fragment: Tensor, change: Tensor) -> None:
+    def perform_(self, moves: Sequence[Move]) -> list[CopyEvent | None]:
+        """See `DirectCopies.perform_`. All changes go first, so that they travel while the GPU still computes."""
+        for memory, changed, _ in moves:
+            if changed is not None:
+                self._add_(changed, memory)
+        return [None if fetched is None else self._fetch(fetched, memory) for memory, _, fetched in moves]
+
+    def _add_(self, fragment: Tensor, change: Tensor) -> None:
         computation = torch.cuda.current_stream(self._device)
         slot = self._take_slot(self._side)
         memory = slot.memory[: len(change)]
@@ -90,7 +105,7 @@ class GPUCopies(DirectCopies):
         fragment.add_(memory)
         slot.last_use = _record_event(computation)
 
-    def fetch(self, fragment: Tensor, snapshot: Tensor) -> CopyEvent | None:
+    def _fetch(self, fragment: Tensor, snapshot: Tensor) -> CopyEvent:
         computation = torch.cuda.current_stream(self._device)
         slot = self._take_slot(computation)
         memory = slot.memory[: len(snapshot)]

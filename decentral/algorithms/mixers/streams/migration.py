@@ -11,19 +11,21 @@ from decentral.algorithms.mixers.streams.state import StreamsState
 def adopt_state(state: StreamsState, parts: Sequence[slice]) -> None:
     """Make a state between two segments one for these fragments, in main memory."""
     _move_to_host(state)
-    size = parts[-1].stop
-    saved_length = state.fragment or -(-size // len(state.averaged_s))  # release 0.2 did not save it
-    is_same = state.fragment == parts[0].stop if state.fragment else _has_fragments_of_0_2(state, parts)
-    if not is_same:
-        _split_anew(state, parts, saved_length)
-    state.fragment = parts[0].stop
+    length = parts[0].stop
+    if state.fragment not in (0, length):
+        _split_anew(state, parts, state.fragment)
+    elif not _fits(state, parts):  # release 0.2 saved no length, so the state has that of the one which it has replaced
+        _split_anew(state, parts, -(-parts[-1].stop // len(state.averaged_s)))
+    state.fragment = length
 
 
-def _has_fragments_of_0_2(state: StreamsState, parts: Sequence[slice]) -> bool:
-    starts = {part.start for part in parts}
+def _fits(state: StreamsState, parts: Sequence[slice]) -> bool:
+    """Return whether nothing in a state shows other fragments than these."""
+    if len(state.averaged_s) != len(parts):
+        return False
     stepped = state.momentum.steps if state.momentum else ()
     has_same_changes = all(len(change) == parts[f].stop - parts[f].start for f, change in state.pending.items())
-    return len(state.averaged_s) == len(parts) and starts.issuperset(stepped) and has_same_changes
+    return {part.start for part in parts}.issuperset(stepped) and has_same_changes
 
 
 def _move_to_host(state: StreamsState) -> None:

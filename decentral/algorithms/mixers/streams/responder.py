@@ -85,6 +85,10 @@ class StreamResponder:
     def respond(self, message: Message | None, now_s: float) -> Outgoing:
         node = self.node
         node.now_s = now_s
+        if node.state.shadow is None:  # a death between two segments is told before the first `settle`
+            if message is not None and message.sender in node.state.pace.neighbors:
+                forget_member(node, message.sender)
+            return []
         self._follow_pairs()
         if message is not None and message.sender in node.state.pace.neighbors:
             if message.kind == SENDER_DIED:

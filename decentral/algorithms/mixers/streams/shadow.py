@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms.mixers.streams.allocation import VectorPool, create_zeros
-from decentral.algorithms.mixers.streams.device_copies import CopyEvent, DirectCopies, GPUCopies
+from decentral.algorithms.mixers.streams.device_copies import CopyEvent, DirectCopies, GPUCopies, Move
 from decentral.algorithms.mixers.streams.due_fragments import DueFragments
 from decentral.compression.block_levels import LEVELS
 from decentral.compression.fusion.fused_pass import FusedPass, Vector, begin_pass
@@ -100,23 +100,26 @@ class Shadow(Transient):
     def _exchange_(self, x: Tensor, pending: dict[int, Tensor], wanted: list[int]) -> None:
         """Add the changes and take the snapshots, as far as possible into the memory of a change."""
         unchanged = deque(fragment for fragment in wanted if fragment not in pending)
-        changed = set(wanted).intersection(pending)
+        moves: list[Move] = []
+        fetched: list[int | None] = []  # by move
         for fragment, change in pending.items():
-            target = x[self._parts[fragment]]
-            if fragment in changed:
-                self._keep(fragment, change, self._copies.add_and_fetch_(target, change, target))
-            elif unchanged and len(source := x[self._parts[unchanged[0]]]) == len(change):
-                self._keep(unchanged.popleft(), change, self._copies.add_and_fetch_(target, change, source))
+            changed = x[self._parts[fragment]]
+            if fragment in wanted:
+                moves.append(Move(change, changed, changed))
+                fetched.append(fragment)
+            elif unchanged and len(self._bases[unchanged[0]]) == len(change):
+                moves.append(Move(change, changed, x[self._parts[unchanged[0]]]))
+                fetched.append(unchanged.popleft())
             else:
-                self._copies.add_(target, change)
+                moves.append(Move(change, changed, None))
+                fetched.append(None)
+        moves += [Move(self.allocate(fragment), None, x[self._parts[fragment]]) for fragment in unchanged]
+        fetched += unchanged
         pending.clear()
-        for fragment in unchanged:
-            values = self.allocate(fragment)
-            self._keep(fragment, values, self._copies.fetch(x[self._parts[fragment]], values))
-
-    def _keep(self, fragment: int, values: Tensor, arrival: CopyEvent | None) -> None:
-        snapshots = self._snapshots if arrival is None else self._under_way
-        snapshots[fragment] = _Snapshot(values, self._steps, arrival)
+        for place, move, arrival in zip(fetched, moves, self._copies.perform_(moves), strict=True):
+            if place is not None:
+                snapshots = self._snapshots if arrival is None else self._under_way
+                snapshots[place] = _Snapshot(move.memory, self._steps, arrival)
 
     def count_delayed(self) -> int:
         """Return how many snapshots from a GPU no exchange has taken yet; its queue has left them less than a step."""
@@ -137,7 +140,10 @@ class Shadow(Transient):
         return self._used_steps[fragment] < self._steps
 
     def take(self, fragment: int, pending: dict[int, Tensor]) -> Tensor:
-        """Return the newest that is known of a fragment, `(n,)`; the caller must make that, or more, the base."""
+        """Return the newest that is known of a fragment, `(n,)`, and forget its snapshot and its offset.
+
+        The vector is the caller's, who must copy it to the base, with or without an outer step.
+        """
         if self.has_snapshot(fragment):
             values, self._used_steps[fragment], _ = self._snapshots.pop(fragment)
             if fragment in pending:  # without them, the same difference would be corrected again

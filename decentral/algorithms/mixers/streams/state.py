@@ -36,7 +36,7 @@ class Offer(Hold):
     numbers: Numbers  # q_i
     leap: Tensor | None  # (n,) the outer step, which reaches the model with the reply
     copies: bool
-    is_void: bool = False  # whether the model has been replaced since
+    is_void: bool = False  # whether the model has been replaced since, or a later exchange copies the fragment
 
 
 @dataclass(slots=True)
