@@ -15,6 +15,7 @@ on_two_gpus = [pytest.mark.gpu, pytest.mark.skipif(torch.cuda.device_count() < 2
 pytestmark = [
     pytest.mark.long,
     pytest.mark.processes,
+    pytest.mark.filterwarnings("ignore:streaming steps"),
     pytest.mark.parametrize(
         ("device", "transport"), [("cpu", "gloo"), pytest.param("cuda", "nccl", marks=on_two_gpus)]
     ),

@@ -65,6 +65,15 @@ def test_without_a_snapshot_the_shadow_has_the_model_as_it_was() -> None:
     )
 
 
+def test_a_snapshot_gets_the_changes_since_it_was_taken() -> None:
+    """Without them, the same difference would be corrected again."""
+    x = torch.ones(4)
+    shadow = Shadow(x, torch.zeros(4), [slice(0, 4)], Processor())
+    shadow.end_step_(x, {0: torch.full((4,), 2.0)}, [0], renews=True)
+    assert x.tolist() == [3.0] * 4
+    assert shadow.take(0, {0: torch.full((4,), 5.0)}).tolist() == [8.0] * 4
+
+
 def build_saved_state(last_tag: int) -> StreamsState:
     """Return a state as release 0.2 saved it, of 11 numbers in four fragments."""
     momentum = OuterMomentum(torch.zeros(11), None, {0: 9, 3: 8, 6: 7, 9: 9}, {(0, 0): 9, (0, 3): 6})

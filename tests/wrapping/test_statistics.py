@@ -32,6 +32,7 @@ pytestmark = pytest.mark.timeout(120)
 
 TYPES = {"steps": int, "bytes_sent": int, "waited_s": float, "mean_staleness": float, "max_staleness": int}
 TYPES |= {"neighbors": int, "living_neighbors": int, "neighbor_distance": float}
+TYPES_OF_STREAMS = {"pass_steps": float} | {f"limited_by_{each}": int for each in ("link", "latency", "processor")}
 NAMES = [*(name for name in METHODS if name != "ddp"), "none"]
 """Threads have no default process group, which DDP needs."""
 QUICK = ("dsgd", "gradient-tracking", "sgp", "ad-psgd", "swift", "fedavg", "none")
@@ -97,7 +98,7 @@ def take_step(model: nn.Module, optimizer: Any) -> None:
 
 def read(session: Session, model: nn.Module) -> dict[str, Any]:
     numbers = session.find_wrapped(model).read_statistics()
-    assert {key: type(value) for key, value in numbers.items()} == TYPES
+    assert {key: type(value) for key, value in numbers.items()} in (TYPES, TYPES | TYPES_OF_STREAMS)
     assert json.loads(json.dumps(numbers, allow_nan=False)) == numbers
     return numbers
 

@@ -6,7 +6,7 @@ A block stays in registers, so each vector is read and written once at most. A k
 import ctypes
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache, reduce
+from functools import reduce
 from operator import add
 from threading import Lock
 from typing import Any, NamedTuple, TypeAlias
@@ -21,6 +21,7 @@ _SIGNATURE = ctypes.CFUNCTYPE(ctypes.c_double, ctypes.c_char_p, ctypes.c_char_p,
 _MASKS = (ctypes.c_int32 * (2 * WIDE_BLOCK))(*[-1] * WIDE_BLOCK)  # ones and then zeros, of which a mask is a slice
 _SUMS = 8  # lanes of the sum of squares
 _CACHE_LINE, _PREFETCH_BYTES = 64, 1536
+_kernels: dict[object, "Kernel"] = {}
 _compiling = Lock()
 
 
@@ -44,23 +45,30 @@ class Kernel(NamedTuple):
     length: int
 
 
-@cache
 def compile_kernel(operations: tuple[Operation, ...], itemsize: int) -> Kernel:
-    """Return the kernel of some operations on vectors of float32 or float64, for this machine's processor."""
+    """Return the kernel of some operations on vectors of float32 or float64; each is compiled once in a process."""
+    key = operations, itemsize
+    if key not in _kernels:
+        with _compiling:
+            if key not in _kernels:
+                _kernels[key] = _compile(operations, itemsize)
+    return _kernels[key]
+
+
+def _compile(operations: tuple[Operation, ...], itemsize: int) -> Kernel:
     length = max(count_block(bits) for _, _, bits in operations)
     module = ir.Module()
     function = ir.Function(module, ir.FunctionType(FLOAT64, [INT64] * 5), "kernel")
     _LoopWriter(function, length, itemsize).write(operations)
-    with _compiling:
-        binding.initialize_native_target()
-        binding.initialize_native_asmprinter()
-        machine = binding.Target.from_default_triple().create_target_machine(
-            cpu=binding.get_host_cpu_name(), features=binding.get_host_cpu_features().flatten(), jit=True
-        )
-        engine = binding.create_mcjit_compiler(binding.parse_assembly(str(module), binding.create_context()), machine)
-        engine.finalize_object()
-        run = _SIGNATURE(engine.get_function_address("kernel"))
-        engine.detach()  # its code stays until the process ends
+    binding.initialize_native_target()
+    binding.initialize_native_asmprinter()
+    machine = binding.Target.from_default_triple().create_target_machine(
+        cpu=binding.get_host_cpu_name(), features=binding.get_host_cpu_features().flatten(), jit=True
+    )
+    engine = binding.create_mcjit_compiler(binding.parse_assembly(str(module), binding.create_context()), machine)
+    engine.finalize_object()
+    run = _SIGNATURE(engine.get_function_address("kernel"))
+    engine.detach()  # its code stays until the process ends
     return Kernel(run, length)
 
 

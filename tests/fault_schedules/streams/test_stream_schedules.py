@@ -11,7 +11,6 @@ from decentral.algorithms.mixers.streams import member, owner, pace, responder
 from decentral.algorithms.mixers.streams.messages import add_differences_
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.pace import Pace
-from decentral.algorithms.mixers.streams.shadow import Shadow
 from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 from tests.fault_schedules.invariants import InvariantError
 from tests.fault_schedules.streams.__main__ import COMMAND, main
@@ -19,7 +18,6 @@ from tests.fault_schedules.streams.run import run_schedule
 
 EVENTS = {"steps", "messages", "averages", "declines", "copies", "segments"}
 FAULTS = {"freezes", "evaluations", "deaths", "returns", "replies to the dead"}
-TAKE = Shadow.take
 
 
 def test_fixed_schedules_hold_and_have_every_kind_of_fault() -> None:
@@ -49,10 +47,6 @@ def do_nothing(*_: Any, **__: Any) -> None:
     return None
 
 
-def omit_pending(shadow: Shadow, fragment: int, _pending: Any) -> Any:
-    return TAKE(shadow, fragment, {})
-
-
 def pay_half(*arguments: Any) -> None:
     add_differences_(*arguments[:-1], -0.5)
 
@@ -62,7 +56,6 @@ def is_dead(node: StreamingNode, other: int) -> bool:
 
 
 MUTATIONS = {
-    "snapshots omit pending changes": (Shadow, "take", omit_pending, 12, "divergence"),
     "averaging counts as the node's own way": (OuterMomentum, "follow", lambda *_, **__: 0.0, 3, "divergence"),
     "a fragment is in flight twice": (member, "find_holder", do_nothing, 34, "mean is not kept"),
     "the owner pays half": (owner, "add_differences_", pay_half, 9, "mean is not kept"),

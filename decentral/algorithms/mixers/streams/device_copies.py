@@ -22,7 +22,7 @@ from decentral.compression.fusion.fused_pass import begin_pass
 from decentral.interface.fused import is_fusible
 
 _LEAST_FUSED = 1 << 17  # numbers; for fewer, two operations of torch are faster
-BUFFER_SHARE = 0.2
+BUFFER_SHARE = 1 / 6
 """Size of the buffer on a GPU, in models."""
 
 

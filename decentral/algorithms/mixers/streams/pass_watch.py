@@ -33,7 +33,7 @@ class PassWatch:
     @property
     def pass_steps(self) -> float:
         """Steps of a pass; before the first average, the steps so far."""
-        return 1 / self.passes if self.passes else self.steps
+        return 1 / self.passes if self.passes else float(self.steps)
 
     def find_limit(self, least_steps: float, latency_steps: float) -> Limit | None:
         """Return what keeps a pass from being shorter; None if it is about as short as the method allows.
