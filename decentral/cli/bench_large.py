@@ -42,7 +42,7 @@ def large(
     FILE is by default the shipped experiment bench_large; only its nodes, transport and methods count.
     """
     from decentral.config.loading import load_experiment
-    from decentral.experiment.benchmarks.large import LargeLoop, bench_large
+    from decentral.experiment.benchmarks.large import LargeLoop, bench_large, check_nodes
     from decentral.experiment.jobs import ranks
     from decentral.experiment.jobs.netlab import build_lab
     from decentral.experiment.results.run_folder import write_json
@@ -50,6 +50,7 @@ def large(
 
     lab = build_lab(netlab, rate=rate, latency=latency, jitter=None, loss=None)
     loaded = load_experiment(file, set_ or [])
+    check_nodes(loaded.experiment.nodes)  # here it is told once, not by each rank
     loop = LargeLoop(round(parameters), step_s, steps)
 
     def work(world: World, folder: Path) -> None:

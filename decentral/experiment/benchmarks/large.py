@@ -41,6 +41,12 @@ class LargeLoop:
     steps: int
 
 
+def check_nodes(nodes: int) -> None:
+    """Raise a `ConfigError` if the benchmark cannot run on this number of nodes."""
+    if nodes % 2:
+        raise ConfigError(f"found {nodes} nodes; required: an even number, whose gradients cancel", ("nodes",))
+
+
 def bench_large(world: World, experiment: Experiment, loop: LargeLoop, report: Callable[[str], None]) -> dict[str, Any]:
     """Measure the experiment's methods on this rank; return a document with the means of all ranks.
 
@@ -51,8 +57,7 @@ def bench_large(world: World, experiment: Experiment, loop: LargeLoop, report: C
         ConfigError: the number of ranks is odd, or `wrap` refuses a method.
         MissingEnvironmentError: the system is not Linux.
     """
-    if world.size % 2:
-        raise ConfigError(f"found {world.size} nodes; required: an even number, whose gradients cancel", ("nodes",))
+    check_nodes(world.size)
     world, epochs = replace(world, on_linked=None), count(1)
     subjects: dict[str, Callable[[SleepingModel], StepCost]] = {PLAIN: _run_plain}
     for method in resolve_methods(experiment):

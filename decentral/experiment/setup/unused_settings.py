@@ -20,6 +20,8 @@ def warn_unused_settings(
     lines += _unused_topologies(experiment, compared)
     if simulated and experiment.transport.survive:
         lines += _unused_survival(experiment, compared)
+    if simulated and experiment.clock is not None and experiment.clock.real_size is not None:
+        lines += _unused_real_size(experiment, compared)
     if not compared:
         lines += _other_runs(experiment)
     elif experiment.tune is not None and not tunes:
@@ -78,6 +80,16 @@ def _unused_survival(experiment: Experiment, compared: bool) -> Iterator[str]:
         )
     if names - pausing and any(each.rejoin == "own" and "rejoin" in each.model_fields_set for each in clock.crashes):
         yield "rejoin: own changes nothing with transport.survive: a node comes back with a neighbor's model"
+
+
+def _unused_real_size(experiment: Experiment, compared: bool) -> Iterator[str]:
+    from decentral.algorithms.mixers.streams.free_running import PacingOptions
+
+    sections = [each.algorithm for each in resolve_methods(experiment)] if compared else [experiment.algorithm]
+    asynchronous = [each for each in sections if isinstance(each, MethodSection) and each.is_asynchronous]
+    mixers = [getattr(each, "mixer", None) or each for each in asynchronous]
+    if not any(issubclass(each.method, PacingOptions) for each in mixers):
+        yield "clock.real_size changes nothing: it is for free-running streams, such as those of algorithm: streaming"
 
 
 def _unused_topologies(experiment: Experiment, compared: bool) -> Iterator[str]:

@@ -21,6 +21,7 @@ def notices(folder: Path, overrides: list[str], *, simulated: bool, compared: bo
 
 CHECKPOINTS = "checkpoint={every: 5}"
 STRAGGLERS = "stragglers=[{node: 1, slowdown: 3}]"
+REAL_SIZE = "clock={gradient_s: 0.1, real_size: {parameters: 1e9, gradient_s: 1}}"
 
 
 @pytest.mark.parametrize(
@@ -30,6 +31,8 @@ STRAGGLERS = "stragglers=[{node: 1, slowdown: 3}]"
         (["checkpoint={keep: 5, interval_s: null}"], "train", "checkpoint.keep alone asks for no checkpoints"),
         (["transport={restarts: 3}"], "train", "transport.restarts changes nothing without transport.survive"),
         ([STRAGGLERS], "simulate", "stragglers change nothing in simulated runs without `clock:`"),
+        ([REAL_SIZE], "simulate", "clock.real_size changes nothing"),
+        ([REAL_SIZE, "algorithm={name: streaming, schedule: {delay: 2}}"], "simulate", "clock.real_size changes"),
         (["transport={name: shared-memory, interface: eth0}"], "train", "transport.interface changes nothing"),
         (["seeds=[7, 8, 9]"], "simulate", "this runs one method at seed 7; `decentral speedup` runs seeds 8, 9 too"),
         (["compare=[{topology: torus}]"], "train", "`decentral speedup` runs the methods in compare too"),
@@ -51,3 +54,4 @@ def test_no_notice_of_what_is_used(tmp_path: Path, simulated: bool) -> None:
     ordinary = [CHECKPOINTS, STRAGGLERS, "clock={gradient_s: 0.1}", "transport={name: gloo, interface: lo}"]
     assert notices(tmp_path, ordinary, simulated=simulated) == []
     assert notices(tmp_path, ["algorithm=fedavg"], simulated=simulated) == []  # topology is a required key
+    assert notices(tmp_path, [REAL_SIZE, "algorithm=streaming"], simulated=simulated) == []
