@@ -18,8 +18,6 @@ METHODS = {  # title, color and marker
     "DDP": ("DDP", "#111111", "|"),
 }
 OUTCOMES = {"faster": "win", "slower": "**loss**", "no difference shown": "tie"}
-LIMITED_BY_PROCESSOR = ("cloud_regions",)
-"""Situations that stand for a model whose streams the processor would slow, which virtual time does not charge."""
 
 
 def build_table(cells: list[Cell]) -> list[str]:
@@ -34,7 +32,6 @@ def build_table(cells: list[Cell]) -> list[str]:
         ratio = compare_pairs(row[best]["efficiency"], ours["efficiency"])
         texts = {name: f"{value:.2f}" for name, value in medians.items()} | {best: f"**{medians[best]:.2f}**"}
         texts[OURS] += "\N{DAGGER}" * (ours["groups"] == 1)
-        texts[OURS] += "\N{DOUBLE DAGGER}" * (situation in LIMITED_BY_PROCESSOR)
         outcome = f"{ratio.median:.2f} ({ratio.low:.2f}\N{EN DASH}{ratio.high:.2f}), {OUTCOMES[ratio.finding]}"
         lines.append(f"| {' | '.join([title, *(texts.get(name, '') for name in METHODS), outcome])} |")
     return lines
