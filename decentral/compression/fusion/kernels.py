@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeAlias
 from llvmlite import binding, ir
 
 from decentral.compression.block_levels import WIDE_BLOCK, count_block
+from decentral.compression.fusion.compile_time import count_compile_time
 from decentral.compression.fusion.lanes import FLOAT32, FLOAT64, INT8, INT32, INT64, Lanes
 from decentral.compression.fusion.level_codes import BlockAddresses, read_block, write_block
 
@@ -49,7 +50,7 @@ def compile_kernel(operations: tuple[Operation, ...], itemsize: int) -> Kernel:
     """Return the kernel of some operations on vectors of float32 or float64; each is compiled once in a process."""
     key = operations, itemsize
     if key not in _kernels:
-        with _compiling:
+        with _compiling, count_compile_time():
             if key not in _kernels:
                 _kernels[key] = _compile(operations, itemsize)
     return _kernels[key]

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from decentral.compression.fusion import compile_time, kernels
 from decentral.interface.processor import Processor
 from decentral.runtime.transport.messaging import processor_budget
 from decentral.runtime.transport.messaging.processor_budget import BURST_S, LONGEST_PAUSE_S, START_S, ProcessorBudget
@@ -50,6 +51,8 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
     own = Machine()
     time = SimpleNamespace(monotonic=lambda: own.wall_s, thread_time=lambda: own.responder_s)
     monkeypatch.setattr(processor_budget, "time", time)
+    monkeypatch.setattr(compile_time, "time", time)
+    monkeypatch.setattr(compile_time, "_thread", SimpleNamespace())
     monkeypatch.setattr(processor_budget, "GlooTime", lambda: own)
     monkeypatch.setattr(
         processor_budget, "read_training_times", lambda: TrainingTimes(own.training_s, {1: own.waiting_s})
@@ -65,6 +68,19 @@ def test_messages_pause_until_the_share_has_paid(machine: Machine) -> None:
     machine.responder_s = 60.0
     budget.charge_work(60.0, SHARE)
     assert budget.paused_until_s == pytest.approx(machine.wall_s + LONGEST_PAUSE_S)
+
+
+def test_compiling_a_kernel_is_free(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    def compile_slowly(*_: object) -> None:
+        machine.responder_s += 5.0
+
+    monkeypatch.setattr(kernels, "_kernels", {})
+    monkeypatch.setattr(kernels, "_compile", compile_slowly)
+    budget = ProcessorBudget(Processor())
+    kernels.compile_kernel((), 4)
+    budget.charge_work(machine.responder_s, SHARE)
+    assert machine.responder_s > START_S
+    assert budget.paused_until_s < machine.wall_s
 
 
 @pytest.mark.parametrize(

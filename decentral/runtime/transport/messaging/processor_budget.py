@@ -5,6 +5,7 @@ occupies a core for which a thread of the training may wait. So arithmetic and s
 has lately waited for cores: on a host with idle cores they are free.
 
 The arithmetic of the node's own thread does not count. It is for the responder to keep that below an optimizer's step.
+Nor does compiling a kernel, which happens once: rare ones are first needed when a node returns, and must not stall it.
 """
 
 import ctypes
@@ -15,6 +16,7 @@ from threading import local
 
 import torch
 
+from decentral.compression.fusion.compile_time import read_compile_s
 from decentral.interface.processor import Processor
 from decentral.runtime.transport.gpu.devices import allow_calls_during_capture
 from decentral.runtime.transport.messaging.thread_times import GlooTime, read_training_times
@@ -26,7 +28,7 @@ LEAST_PAUSE_S = 0.05
 LONGEST_PAUSE_S = 1.0
 """Longest pause, since gloo takes time even without messages, which a tiny share could never pay for."""
 START_S = 0.3
-"""Seconds that are free at first. The first messages take memory and compile kernels; a pause then would look late."""
+"""Seconds that are free at first. The first messages take memory and load code; a pause then would look late."""
 PYTHON_S, STEP_PYTHON_S = 0.5e-3, 2e-3
 """So much of the time for a message, and for the end of a step, is taken to be Python's."""
 PERIOD_S = 0.5
@@ -79,7 +81,7 @@ class ProcessorBudget:
             worked_s: that the responder has just taken, by the clock.
         """
         before_s = getattr(self._thread, "charged_s", 0.0)
-        self._thread.charged_s = time.thread_time()
+        self._thread.charged_s = time.thread_time() - read_compile_s()
         used_s = self._thread.charged_s - before_s + self._gloo.take_used_s()
         self._used_s += used_s
         self._worked_s += worked_s
