@@ -88,9 +88,11 @@ def explain(
         prepared = prepare_all(experiment, methods, experiment.seeds[0], data=sites, check=check)
         plans = [describe_cost(method, experiment.transport) for method in prepared]
         noise_estimate = gradient_noise.estimate_noise(prepared[0].task) if noise else None
-        is_own_size = request is not None and parameters is None
-        prediction = predicted_steps.predict_steps(request, experiment, prepared) if request and is_own_size else None
-        passes = None if request is None else predicted_passes.predict_passes(request, prepared, prediction)
+        prediction = passes = None
+        if request is not None:
+            if parameters is None:  # steps are measured, which takes the model itself
+                prediction = predicted_steps.predict_steps(request, experiment, prepared)
+            passes = predicted_passes.predict_passes(request, prepared, prediction)
         refinement = write_refined_schedule(experiment, prepared[0], out, norm, smoothing) if refine else None
     commands = launch_commands(str(file), experiment.nodes)
     first = prepared[0].task

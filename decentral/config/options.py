@@ -53,10 +53,14 @@ class MethodSection(Section):
         return bool(self.method.centralized)
 
     @property
+    def mixing_class(self) -> type[Any]:
+        """The class of the mixer, if the section names one, or else that of the method."""
+        return (getattr(self, "mixer", None) or self).method
+
+    @property
     def is_asynchronous(self) -> bool:
         """True if the nodes have no common rounds, by the method or by its mixer, and no fixed `schedule`."""
-        chosen = getattr(self, "mixer", None) or self
-        return bool(chosen.method.is_asynchronous) and getattr(self, "schedule", None) is None
+        return bool(self.mixing_class.is_asynchronous) and getattr(self, "schedule", None) is None
 
     if TYPE_CHECKING:
 

@@ -3,7 +3,7 @@
 import warnings
 from collections.abc import Iterator
 
-from decentral.config import Experiment, MethodSection
+from decentral.config import Algorithm, Experiment, MethodSection
 from decentral.config.document import format_key_path
 from decentral.config.registry import class_of
 from decentral.config.resolved_methods import resolve_methods
@@ -59,6 +59,11 @@ def _unused_elsewhere(experiment: Experiment, simulated: bool) -> Iterator[str]:
         yield "transport.interface changes nothing: shared memory needs no network"
 
 
+def _list_algorithms(experiment: Experiment, compared: bool) -> list[Algorithm]:
+    """Return the sections of the algorithms that run."""
+    return [each.algorithm for each in resolve_methods(experiment)] if compared else [experiment.algorithm]
+
+
 def _unused_survival(experiment: Experiment, compared: bool) -> Iterator[str]:
     """Find what a simulated run with `transport.survive` does otherwise than `train`."""
     clock = experiment.clock
@@ -70,7 +75,7 @@ def _unused_survival(experiment: Experiment, compared: bool) -> Iterator[str]:
         yield "simulated runs leave no straggler out, even with transport.survive"
     if not clock.crashes and clock.replay is None:
         return
-    sections = [each.algorithm for each in resolve_methods(experiment)] if compared else [experiment.algorithm]
+    sections = _list_algorithms(experiment, compared)
     names, shipped = {each.name for each in sections}, [each for each in sections if isinstance(each, MethodSection)]
     pausing = {each.name for each in shipped if each.is_asynchronous or each.method.passes_tokens}
     if pausing:
@@ -85,10 +90,8 @@ def _unused_survival(experiment: Experiment, compared: bool) -> Iterator[str]:
 def _unused_real_size(experiment: Experiment, compared: bool) -> Iterator[str]:
     from decentral.algorithms.mixers.streams.free_running import PacingOptions
 
-    sections = [each.algorithm for each in resolve_methods(experiment)] if compared else [experiment.algorithm]
-    asynchronous = [each for each in sections if isinstance(each, MethodSection) and each.is_asynchronous]
-    mixers = [getattr(each, "mixer", None) or each for each in asynchronous]
-    if not any(issubclass(each.method, PacingOptions) for each in mixers):
+    shipped = [each for each in _list_algorithms(experiment, compared) if isinstance(each, MethodSection)]
+    if not any(each.is_asynchronous and issubclass(each.mixing_class, PacingOptions) for each in shipped):
         yield "clock.real_size changes nothing: it is for free-running streams, such as those of algorithm: streaming"
 
 

@@ -6,7 +6,6 @@ from zlib import crc32
 from torch import Tensor
 
 from decentral.algorithms.mixers.streams.allocation import copy_to_host
-from decentral.algorithms.mixers.streams.costs import count_room
 from decentral.algorithms.mixers.streams.migration import adopt_state
 from decentral.algorithms.mixers.streams.outer_momentum import OuterMomentum
 from decentral.algorithms.mixers.streams.rearrangement import build_pair
@@ -33,7 +32,7 @@ def follow_model(node: StreamingNode, x: Tensor, *, is_training: bool) -> None:
     for index, stream in state.streams.items():
         members = (node.streams.get(index) or build_pair(node, index)).members
         node.shadow.due.add_stream(index, members, stream.turns_s)
-    state.room = count_room(len(node.parts), node.parameters)
+    state.room = node.room
 
 
 def add_changes_(node: StreamingNode, x: Tensor) -> None:
@@ -48,8 +47,7 @@ def add_changes_(node: StreamingNode, x: Tensor) -> None:
 def exchange_with_model_(node: StreamingNode, x: Tensor) -> None:
     """End a step: add the changes that wait to the model, and copy the fragments that are due."""
     state = node.state
-    room = count_room(len(node.parts), node.parameters)
-    room += min(node.shadow.count_delayed(), room)
+    room = node.room + min(node.shadow.count_delayed(), node.room)
     begun = [fragment for fragment, hold in state.holds.items() if isinstance(hold, OwnerPoll)]
     due = node.shadow.due.end_step(begun, room)
     # Where the processor is the limit, another exchange is worth more than a newer snapshot.

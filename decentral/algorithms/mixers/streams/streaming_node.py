@@ -76,9 +76,14 @@ class StreamingNode:
         return self.peer.processor.real_parameters or int(self.parts[-1].stop)
 
     @property
+    def room(self) -> int:
+        """Fragments for whose snapshots and changes there is memory, from one step to the next."""
+        return count_room(len(self.parts), self.parameters)
+
+    @property
     def least_pass_steps(self) -> float:
-        """Steps of a pass in each stream, if only the memory for snapshots and changes limits it."""
-        return len(self.streams) * len(self.parts) / count_room(len(self.parts), self.parameters)
+        """Steps of a pass in each stream, if only that memory limits it."""
+        return len(self.streams) * len(self.parts) / self.room
 
     def open_stream(self, index: int, stream: Stream, *, has_common_start: bool) -> None:
         """Begin a stream; without a common start, each fragment first travels in 16 bits."""
