@@ -31,6 +31,7 @@ baselines:
 clock: {latency_s: 0, rate_bit_s: null, rates: [100mbit, 100mbit, 100mbit, 780kbit]}
 """
 AVERAGE_S = 1.5 * 650 * 32 / 780e3  # a ring, over the slow line
+MERGE_S = AVERAGE_S * 9 / 32  # of bits; this small model has a large summary
 PLAIN_GOSSIP = ("-s", "algorithm=dsgd", "-s", "topology=ring")
 
 
@@ -52,8 +53,8 @@ def test_a_method_that_blocks_takes_the_rounds_that_fit_and_is_charged_a_merge(
     last = read_evaluations(tmp_path / "a" / local["folder"] / "metrics.jsonl")[-1]
     assert last.round in (27, 28)
     assert last.seconds == pytest.approx(0.01 * last.round + 3 * AVERAGE_S)
-    assert local["seconds_with_merge"] == pytest.approx(last.seconds + AVERAGE_S / 2, abs=0.003)
-    assert ours["seconds_with_merge"] == ours["seconds"] == pytest.approx(0.4 + AVERAGE_S / 2, abs=0.003)
+    assert local["seconds_with_merge"] == pytest.approx(last.seconds + MERGE_S, abs=0.003)
+    assert ours["seconds_with_merge"] == ours["seconds"] == pytest.approx(0.4 + MERGE_S, abs=0.003)
 
 
 @pytest.mark.usefixtures("blank_curves")
@@ -76,6 +77,7 @@ def test_both_times_to_the_target_are_given_and_one_leads(speedup: Command, mode
     )
     found = speedup(*slow, "-s", "target=0.6", "-s", f"target_model={model}", "--json").json["methods"][0]
     assert found["seconds_to_every_node"] is None or found["seconds_to_merged"] < found["seconds_to_every_node"]
+    # These models are far apart, so their merge takes 16 bits.
     assert found["seconds_to_merged"] == pytest.approx(0.01 * found["rounds_to_merged"] + AVERAGE_S / 2, abs=0.003)
     assert found["seconds_to_target"] == found[f"seconds_to_{model.replace('-', '_')}"]
 

@@ -51,7 +51,8 @@ def test_a_run_trains_on_from_its_first_checkpoint(name: str, copy: Path, decent
         assert after["test_loss"][-1] < 1.05 * before["test_loss"][-1]
     else:
         assert after["test_loss"][-1] == pytest.approx(before["test_loss"][-1], rel=5e-3)
-        assert after["bytes_sent"].tolist() == before["bytes_sent"].tolist()
+        assert after["bytes_sent"][:-1].tolist() == before["bytes_sent"][:-1].tolist()
+        assert (after["bytes_sent"][-1] <= before["bytes_sent"][-1]).all()  # with the merge, which is cheaper today
 
 
 @pytest.mark.parametrize("name", RUNS)

@@ -179,6 +179,10 @@ class Driver(ABC):
     def add_up(self, vectors: Mapping[int, Tensor]) -> Tensor:
         """Return the sum over all living nodes of one vector `(d,)` each, given those of the hosted nodes."""
 
+    def add_up_all(self, vectors: Mapping[int, Tensor]) -> Tensor:
+        """Do as `add_up`, but also with the nodes that are not measured, if they have a process of their own."""
+        return self.add_up(vectors)
+
     @abstractmethod
     def mean(self, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None = None) -> Tensor:
         """Return the mean over all living nodes of one vector `(d,)` each, given those of the hosted nodes.

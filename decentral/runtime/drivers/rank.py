@@ -292,6 +292,10 @@ class RankDriver(Driver):
         own = vectors[self._node]
         return self._collectives.sum(torch.zeros_like(own) if self._node in self._unmeasured else own).to(own.device)
 
+    def add_up_all(self, vectors: Mapping[int, Tensor]) -> Tensor:
+        own = vectors[self._node]
+        return self.sum(own).to(own.device)
+
     def mean(self, vectors: Mapping[int, Tensor], weights: Mapping[int, float] | None = None) -> Tensor:
         own = vectors[self._node]
         if weights is not None:  # appended to the vector, so that one all-reduce over the same nodes sums both
