@@ -136,7 +136,7 @@ LIMITED = {
     "nothing": ({}, 1.0),
     "memory": ({"real_size": {"parameters": 1e9, "gradient_s": 100}}, 1 / ROOM_SHARE),
     "processor": ({"real_size": {"parameters": 1e9, "gradient_s": BILLION_S / 24, "cores": 2}}, 12.0),
-    "link": ({"rate_bit_s": 25 * 152 * 8 / 0.1}, 10.0),  # a message has 152 bytes
+    "link": ({"rate_bit_s": 25 * 208 * 8 / 0.1}, 10.0),  # 152 bytes and TCP's header, less its share of a full packet
     "latency": ({"latency_s": 0.01}, 12.5),  # an owner has 12.5 fragments, two at a time
 }
 """Settings of the clock, and the steps of a pass."""

@@ -13,7 +13,7 @@ from decentral.experiment.results.comparison import COMPARISON_FILE, SeedResult
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.speedups import interpolate_seconds
 from decentral.experiment.setup.simulator_setup import read_link_matrices
-from decentral.runtime.emulation.paced_links import PAYLOAD_SHARE
+from decentral.runtime.simulator.tcp_headers import PAYLOAD_SHARE
 from tests.situations_study.cells import OURS, ROOT, SITUATIONS, load_situation, read_cells, select
 from tests.situations_study.runs import format_settings, share_limit
 

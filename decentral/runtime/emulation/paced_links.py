@@ -18,13 +18,12 @@ from torch import Tensor
 
 from decentral.config.networks import LinkTable
 from decentral.runtime.simulator.lines import SimulatedLine
+from decentral.runtime.simulator.tcp_headers import PAYLOAD_SHARE
 from decentral.runtime.transport.links import CLOSED, FOR_EVER_S, NO_ANSWER, BrokenLinkError, Finish, Link, Wait
 from decentral.runtime.transport.media.gloo import GlooLink
 
 T = TypeVar("T")
 
-PAYLOAD_SHARE = 1448 / 1514
-"""Of a link's rate, what TCP leaves for messages."""
 _PACKET_BYTES = 256  # a frame as short, such as a heartbeat, waits behind no other connection's
 
 

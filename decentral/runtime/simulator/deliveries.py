@@ -7,6 +7,7 @@ from functools import partial
 from decentral.runtime.simulator.durations import VirtualTime
 from decentral.runtime.simulator.event_queue import EventQueue, Phase
 from decentral.runtime.simulator.sequence_numbers import SequenceNumbers
+from decentral.runtime.simulator.tcp_headers import count_charged_bytes
 
 
 @dataclass
@@ -24,9 +25,22 @@ class Deliveries:
     on_duplicate: Callable[[int, int, int], None] = lambda *_: None
     numbers: SequenceNumbers = field(default_factory=SequenceNumbers)
 
-    def send(self, sender: int, receiver: int, nbytes: int, at_s: float, deliver: Callable[[float], None]) -> None:
-        """Send a message; `deliver` is called with the time of its arrival, if it ever arrives."""
-        found = self.time.transfer(sender, receiver, nbytes, at_s)
+    def send(
+        self,
+        sender: int,
+        receiver: int,
+        nbytes: int,
+        at_s: float,
+        deliver: Callable[[float], None],
+        *,
+        is_fragment: bool = False,
+    ) -> None:
+        """Send a message; `deliver` is called with the time of its arrival, if it ever arrives.
+
+        Args:
+            is_fragment: whether a method may make it short at will, so that its packets' headers must count.
+        """
+        found = self.time.transfer(sender, receiver, count_charged_bytes(nbytes) if is_fragment else nbytes, at_s)
         self.bytes_sent[sender] += nbytes * found.tries
         arrive = partial(self._arrive, sender, receiver, self.numbers.next(sender, receiver), deliver)
         for arrival_s in found.arrivals_s:

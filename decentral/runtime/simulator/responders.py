@@ -87,7 +87,7 @@ class SimulatedResponders:
             if (shapes := tuple([tensor.shape for tensor in payload])) not in self._kinds:
                 self._kinds[shapes] = kind_of(payload, effect.responder.kinds, node)
             deliver = partial(self._deliver, to, Message(node, self._kinds[shapes], payload))
-            self.deliveries.send(node, to, HEADER_BYTES + payload_bytes(payload), at_s, deliver)
+            self.deliveries.send(node, to, HEADER_BYTES + payload_bytes(payload), at_s, deliver, is_fragment=True)
 
     def _deliver(self, node: int, message: Message, at_s: float) -> None:
         self._nodes[node].kept.append(message)
