@@ -13,6 +13,7 @@ import torch
 from decentral.algorithms.gossip.streaming import Streaming
 from decentral.algorithms.mixers.streams.adaptation import Adaptation
 from decentral.algorithms.mixers.streams.messages import Act, Head, bundle_letters, list_kinds, read_letters
+from decentral.algorithms.mixers.streams.pace import LATE, LEAST_PATIENCE, Pace
 from decentral.compression.block_levels import LEVELS
 from decentral.interface.peer import Peer
 from decentral.topology.auto.plan import Plan
@@ -62,12 +63,44 @@ class Job(Network):
         return {**found, "apart_steps": float(models.std(0).mean()), "partners": {**node.state.partners}}
 
 
-def test_bits_and_messages_follow_a_link_that_drops_and_comes_back() -> None:
+def test_bits_follow_a_link_that_drops_and_comes_back() -> None:
     job = Job("{nodes: 2, groups: [[0, 1]]}", lambda i, j, at_s: (40.0 if 30 < at_s < 90 else 0.5, 0.01))
     fast, slow, again = (job.read_at(at_s) for at_s in (29, 89, 130))
     assert [each["bits"] for each in (fast, slow, again)] == [8, 2, 8]
-    assert slow["fragment"] > fast["fragment"] == again["fragment"]
     assert 1.5 <= fast["pass_s"] < 2.5 < slow["pass_s"] < 10
+
+
+@pytest.mark.parametrize(("owned", "bundle", "window"), [(16, 1, 2), (32, 2, 4), (64, 4, 8)])
+def test_small_fragments_share_messages_while_an_eighth_is_in_flight(owned: int, bundle: int, window: int) -> None:
+    own = Adaptation(window=2, bits=2)
+    own.choose_bundle(owned, most_window=12)
+    assert (own.bundle, own.window) == (bundle, window)
+
+
+def test_a_slow_link_is_not_taken_for_a_long_one() -> None:
+    """The first pings waited behind fragments, so the window grew, and changes came later than they had to."""
+    found = Job("{nodes: 4, groups: [[0, 1, 2, 3]]}", lambda *_: (800.0, 0.01)).read_at(60)
+    assert found["round_trip_s"] < 2.5  # a ping takes 0.66, and a fragment of 2 bits 4.2
+    assert found["window"] == 1
+
+
+def test_a_pause_of_a_member_does_not_make_the_others_wait_out_its_next() -> None:
+    """Late answers counted as usual ones, so nodes that came and went stopped the stream for most of the time."""
+    pace = Pace(step_s=1.0)
+    pace.meet(1, 0.0)
+    for began_s, now_s in (0, 2), (2, 102), (90, 103):  # in time; late, after a pause; a probe during that
+        pace.record_answer(1, began_s, now_s)
+    assert pace.compute_patience_s(1) > 50  # its link may have become slow
+    pace.record_answer(1, 103, 105)
+    assert pace.compute_patience_s(1) == LEAST_PATIENCE
+
+
+def test_a_link_that_has_become_slow_gets_more_time() -> None:
+    pace = Pace(step_s=1.0)
+    pace.meet(1, 0.0)
+    for began_s, now_s in (0, 2), (2, 42), (42, 82), (82, 122):
+        pace.record_answer(1, began_s, now_s)
+    assert pace.compute_patience_s(1) == LATE * 40
 
 
 @pytest.mark.parametrize(("is_held_back", "bits"), [(True, 8), (False, 2)])

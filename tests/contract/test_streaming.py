@@ -104,6 +104,16 @@ def test_a_group_around_others_leaves_them_most_fragments(nodes: int, size: int,
         assert len(mixer.split_model(size)) == fragments
 
 
+@pytest.mark.parametrize(
+    ("nodes", "size", "bits", "share"),
+    [(2, 124 * 10**6, "auto", 1 / 15), (8, 10**7, "auto", 1 / 8), (8, 10**7, 8, 1 / 4), (8, 10**6, "auto", 1 / 4)],
+)
+def test_a_small_part_of_a_large_model_is_in_flight(nodes: int, size: int, bits: Any, share: float) -> None:
+    mixer = Streams(bits=bits).for_topology(shipped("complete", nodes))
+    fragments = len(mixer.split_model(size))
+    assert nodes * mixer.choose_window(fragments) / fragments == pytest.approx(share)
+
+
 def test_listed_groups_may_overlap_and_have_their_own_bits() -> None:
     streams = build_streams(shipped("complete", 4), [[1, 0], [2, 3], {"nodes": [0, 2], "bits": 2}, [3]], 8)
     assert [stream[:2] for stream in streams] == [((0, 1), 8), ((2, 3), 8), ((0, 2), 2), ((3,), 8)]
@@ -171,7 +181,6 @@ EXPERIMENT = {
     "algorithm": "streaming",
     "clock": {"gradient_s": 0.01, "latency_s": 0, "rate_bit_s": 8e6},
 }
-MODEL_BYTES = 4 * 650
 
 
 def evaluate(**settings: Any) -> list[Evaluation]:
@@ -208,7 +217,8 @@ def test_the_last_merge_counts_in_time_and_bytes(name: str, monkeypatch: pytest.
     *same, free = evaluate(algorithm=name)
     assert [row.seconds for row in earlier] == [row.seconds for row in same]
     assert last.test_loss == pytest.approx(free.test_loss, rel=1e-4)
-    merged = 2 * 3 / 4 * (MODEL_BYTES / 2 + 8 + 16 * 4)  # 16 bits a number; the weight; two numbers for each block
+    # For two blocks: summaries, distances, words of nine numbers with their checksums, and who has got them wrong.
+    merged = 2 * 3 / 4 * (4 * (1 + 2 * 11) + 4 * (4 + 2) + 8 * (73 + 3) + 4 * 2)
     assert last.bytes_per_node - free.bytes_per_node == merged
     assert last.seconds - free.seconds == pytest.approx(merged / 1e6)
 

@@ -9,11 +9,17 @@ from dataclasses import dataclass, field
 from math import inf
 
 WIDTHS = (2, 4, 8)
-"""With error feedback, 16 bits learn no faster than 8, and 1 bit is noisy where streams overlap."""
-LEAST_PASS, MOST_PASS = 1.5, 6.0
+"""With error feedback, 16 bits learn no faster than 8. One bit hardly ever gains, and fails on non-IID data."""
+LEAST_PASS, MOST_PASS = 1.5, 4.5
 """Steps of a pass: fewer bring nothing, and from more on fewer bits are better."""
 MOST_IN_FLIGHT = 12
 _PERIOD_STEPS, _STEADY_PERIODS = 8, 8
+_ROOMY = {2: 0.52, 4: 0.45}  # by bits, the slowness below which they are doubled; 2 lose more than 4
+
+
+def count_allowed_steps(least_steps: float) -> float:
+    """Return the steps that a pass may take without fewer bits, given those that it takes on any link."""
+    return max(MOST_PASS, 2.1 * least_steps)
 
 
 @dataclass(slots=True)
@@ -21,12 +27,13 @@ class Adaptation:
     """What an owner has chosen, and what it has measured."""
 
     window: int  # exchanges at a time
-    bits: int = 4
+    bits: int = WIDTHS[0]  # at first the fewest, since the link may be slow
     bundle: int = 1  # exchanges that begin together, and so share their messages
     exchanges_s: float = 0.0  # in the last period
     slowness: float = 0.0  # time of a pass with these bits, over the time that it may take
     began: tuple[float, float] = (-inf, 0.0)  # of this period, by the clock and by the node's active time
     exchanges: int = 0
+    exchanges_at_step: int = 0  # the same at the end of the last step
     held_back: int = 0  # steps of this period at which the budget was used up, minus the others
     steady: int = 0  # periods for which the budget doubles no bits, since they were halved
     answers_s: dict[int, float] = field(default_factory=dict)  # each member's quickest in this period
@@ -34,17 +41,27 @@ class Adaptation:
 
     def begin_period(self, now_s: float, active_s: float) -> None:
         """Forget what has been counted."""
-        self.began, self.exchanges, self.held_back, self.answers_s = (now_s, active_s), 0, 0, {}
+        self.began = now_s, active_s
+        self.exchanges = self.exchanges_at_step = self.held_back = 0
+        self.answers_s = {}
 
     def end_period(self, now_s: float, active_s: float, step_s: float, is_held_back: bool) -> bool:
-        """Count a step, and return whether that is enough. A period in which the node has paused begins again."""
-        elapsed_s, self.held_back = now_s - self.began[0], self.held_back + (1 if is_held_back else -1)
+        """Count a step, and return whether that is enough. A period in which the node has paused begins again.
+
+        Periods end right after an exchange. On a slow link they have only one or two, whose rate would be far off.
+        """
+        elapsed_s = now_s - self.began[0]
+        self.held_back += 1 if is_held_back else -1
+        has_exchanged = self.exchanges > self.exchanges_at_step
+        self.exchanges_at_step = self.exchanges
         if not 0 <= elapsed_s <= 2 * (active_s - self.began[1]) + _PERIOD_STEPS * step_s or elapsed_s == inf:
             self.begin_period(now_s, active_s)
-        elif elapsed_s >= _PERIOD_STEPS * step_s > 0 and self.exchanges >= self._count_enough(elapsed_s / step_s):
-            self.exchanges_s = self.exchanges / elapsed_s
-            return True
-        return False
+            return False
+        is_long = elapsed_s >= _PERIOD_STEPS * step_s > 0
+        if not (has_exchanged and is_long and self.exchanges >= self._count_enough(elapsed_s / step_s)):
+            return False
+        self.exchanges_s = self.exchanges / elapsed_s
+        return True
 
     def _count_enough(self, steps: float) -> int:
         return self.window * (2 if steps < 3 * _PERIOD_STEPS else 1)  # so that a link that has dropped shows soon
@@ -61,17 +78,19 @@ class Adaptation:
         allowed_s = max(allowed_s, 3 * round_trip_s * max(owned / most_window, 1))
         self.slowness = owned / self.exchanges_s / allowed_s
         self.steady = max(self.steady - 1, 0)
-        if self.held_back > 0:
+        is_held_back = self.held_back > 0
+        is_roomy = self.slowness < _ROOMY.get(self.bits, 0) or (is_held_back and not self.steady)
+        if is_held_back:  # so that the link does not count as slow
             self.slowness = min(self.slowness, 0.45 if self.steady else 0.3)
         if self.window <= before:  # or else the window was the limit
             while self.slowness > 1 and self.bits > WIDTHS[0]:
                 self.bits, self.slowness, self.steady = self.bits // 2, self.slowness / 2, _STEADY_PERIODS
-        if self.slowness < 0.4 and self.bits < WIDTHS[-1]:
+        if is_roomy and self.bits < WIDTHS[-1]:
             self.bits, self.slowness = self.bits * 2, self.slowness * 2
 
     def choose_bundle(self, owned: int, most_window: int) -> None:
-        """Fill messages to the size that 8 bits give, as far as that has no more than a quarter of a pass in flight."""
+        """Fill messages to the size that 8 bits give, as far as that has no more than an eighth of a pass in flight."""
         self.bundle = WIDTHS[-1] // self.bits
-        while self.bundle > 1 and self.window + 2 * (self.bundle - 1) > min(owned // 4, most_window):
+        while self.bundle > 1 and self.window + 2 * (self.bundle - 1) > min(owned // 8, most_window):
             self.bundle //= 2
         self.window += 2 * (self.bundle - 1)

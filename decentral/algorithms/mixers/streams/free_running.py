@@ -68,8 +68,8 @@ class PacingOptions:
     """Options of the mixer, and of `streaming`."""
 
     window: Annotated[int | None, Field(ge=1)] = None
-    """Fragments that each owner has in flight in a stream: by default 2, or 1 if that were over a quarter of its own.
-    Raise it if a round trip takes longer than sending one."""
+    """Fragments that each owner has in flight in a stream: by default 2, or 1 if that were over a quarter of its own,
+    or over an eighth with `bits: auto`. Raise it if a round trip takes longer than sending one."""
     budget: Annotated[float, Field(gt=0, le=1)] = 0.1
     """Share of the training's time that a node's messages may take from it, which slows the streams on fast links.
     Cores that the training leaves idle are free."""
@@ -160,8 +160,8 @@ class Streams(PacingOptions, StreamMixer):
         return _Plan(own, parts, window, {*shared, *spares}, spares, kinds, depth, VectorPool())
 
     def choose_window(self, fragments: int) -> int:
-        """Return how many exchanges an owner has in flight in a stream, unless that adapts."""
-        return self.window or (2 if fragments >= 8 * self.largest_group else 1)
+        """Return how many exchanges an owner has in flight in a stream; one that adapts adds more for latency."""
+        return self.window or (2 if fragments >= (16 if self.adapts else 8) * self.largest_group else 1)
 
     def resume(self, state: StreamsState, peer: Peer) -> None:  # noqa: ARG002
         state.pace.is_done, state.pace.stepped_s = False, -inf

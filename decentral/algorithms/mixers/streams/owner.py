@@ -33,6 +33,9 @@ def begin_polls(node: StreamingNode, index: int) -> None:
         return
     if pace.is_done and all(j == me or pace.neighbors[j].is_done for j in present):
         return
+    # Behind fragments, the first pings would take a slow link for a long one, and the window would be too large.
+    if own is not None and not stream.tried and pace.awaits_pongs(present, node.now_s):
+        return
     # A node whose step takes long goes on for the sake of the others.
     serves_others = len(present) > 2 and node.now_s >= pace.outrun_s
     while stream.polls < window:
@@ -99,7 +102,9 @@ def take_answer(node: StreamingNode, member: int, head: Head, packed: Tensor | N
         if poll.awaited:  # the message is valid only until the return
             packed = node.pool.allocate(len(packed), packed.dtype).copy_(packed)
         poll.offers.append(Numbers(head.bits, bool(head.is_relative), packed))
-    if not poll.awaited:
+    if poll.awaited:
+        poll.deadline_s = min(poll.deadline_s, poll.began_s + max(map(pace.compute_patience_s, poll.awaited)))
+    else:
         end_poll(node, poll)
 
 

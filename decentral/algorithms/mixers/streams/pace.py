@@ -28,6 +28,8 @@ class Neighbor:
     active_s: float = 0.0  # as it has last said
     step_s: float = inf
     answer_s: float = inf  # how long it usually takes to answer a request; infinite before the first answer
+    late_s: float = 0.0  # how long a late answer has taken, until a later request is answered in time
+    late_until_s: float = -inf  # when that came
     probed_s: float = inf  # when the node sent the probe that it has yet to echo
     pinged_s: float = inf  # the same of a ping
     round_trip_s: float = inf  # the shortest since the links were last idle, at the beginning of a segment
@@ -113,17 +115,27 @@ class Pace:
 
     def compute_patience_s(self, node: int) -> float:
         """Return how long to wait for a neighbor's answer."""
-        answer_s = self.neighbors[node].answer_s
-        return FIRST_PATIENCE * self.step_s if answer_s == inf else max(LEAST_PATIENCE * self.step_s, LATE * answer_s)
+        neighbor = self.neighbors[node]
+        if neighbor.answer_s == inf:
+            return FIRST_PATIENCE * self.step_s
+        return max(LEAST_PATIENCE * self.step_s, LATE * max(neighbor.answer_s, neighbor.late_s))
 
     def record_answer(self, node: int, began_s: float, now_s: float) -> None:
-        """Learn how long a neighbor takes; at once if it gets slower, but not all of one long pause."""
+        """Learn how long a neighbor takes.
+
+        A late answer may follow a pause, or come over a link that has become slower. So the next request gets more
+        time, and only its answer counts as usual. Otherwise all would wait out the neighbor's next pause.
+        """
         neighbor, spent_s = self.neighbors[node], now_s - began_s
         if began_s >= self.pause_end_s and now_s - self.stepped_s <= LATE * self.own_step_s:
             neighbor.lead_s = neighbor.active_s - self.active_s + spent_s
-        if neighbor.answer_s != inf:
-            spent_s = max(0.9 * neighbor.answer_s, min(spent_s, 2 * self.compute_patience_s(node) or inf))
-        neighbor.answer_s = spent_s
+        patience_s = self.compute_patience_s(node)
+        if neighbor.answer_s == inf:
+            neighbor.answer_s = spent_s
+        elif spent_s > patience_s > 0:
+            neighbor.late_s, neighbor.late_until_s = min(spent_s, 2 * patience_s), now_s
+        elif began_s >= neighbor.late_until_s:
+            neighbor.answer_s, neighbor.late_s = max(0.9 * neighbor.answer_s, spent_s), 0.0
 
     def begin_probes(self, now_s: float) -> list[int]:
         """Return the neighbors to probe, since they are silent; those that have not echoed in time are late.
@@ -153,6 +165,11 @@ class Pace:
         if neighbor.pinged_s <= now_s:
             neighbor.round_trip_s = min(neighbor.round_trip_s, now_s - neighbor.pinged_s)
         neighbor.pinged_s = inf
+
+    def awaits_pongs(self, nodes: list[int], now_s: float) -> bool:
+        """Return whether one of some nodes has yet to answer a recent ping."""
+        pings_s = (self.neighbors[node].pinged_s for node in nodes if node in self.neighbors)
+        return any(0 <= now_s - pinged_s < LEAST_PATIENCE * self.step_s for pinged_s in pings_s)
 
     def find_round_trip_s(self, nodes: list[int]) -> float:
         """Return the longest known round trip to some nodes."""

@@ -1,6 +1,6 @@
 """Predicts the steps of a pass of free-running streams, and their memory, for a model of any size."""
 
-from decentral.algorithms.mixers.streams.adaptation import LEAST_PASS, MOST_IN_FLIGHT, MOST_PASS, WIDTHS
+from decentral.algorithms.mixers.streams.adaptation import LEAST_PASS, MOST_IN_FLIGHT, WIDTHS, count_allowed_steps
 from decentral.algorithms.mixers.streams.costs import compute_pass_s, count_room
 from decentral.algorithms.mixers.streams.device_copies import BUFFER_SHARE
 from decentral.algorithms.mixers.streams.groups import Stream
@@ -34,7 +34,7 @@ def predict_pass(
     for chosen in reversed(WIDTHS):  # as the streams that adapt choose them
         widths = {stream: chosen if stream.adapts else stream.bits for stream in streams}
         steps = _count_steps(mixer, widths, widest_window, conditions)
-        if steps["link"] <= max(MOST_PASS, 2 * steps["steps"], steps["processor"], steps["latency"]):
+        if steps["link"] <= max(count_allowed_steps(steps["steps"]), steps["processor"], steps["latency"]):
             break
     limit = max(steps, key=steps.__getitem__)
     model_bytes = 4 * conditions.parameters

@@ -76,7 +76,8 @@ def judge_members(node: StreamingNode, index: int) -> None:
     assert own is not None
     answers_s = {j: own.answers_s[j] for j in _list_equals(node, index) if j in own.answers_s}
     usual_s = sorted(answers_s.values())[len(answers_s) // 4] if answers_s else inf
-    least_s = max(SLOWER * usual_s, node.state.pace.step_s) if own.slowness > 1.5 else inf
+    # Over any link, an answer may wait a step for its snapshot.
+    least_s = max(SLOWER * usual_s, 2 * node.state.pace.step_s) if own.slowness > 1.5 else inf
     own.slow_periods = {j: own.slow_periods.get(j, 0) + 1 for j, spent_s in answers_s.items() if spent_s > least_s}
     for member, periods in own.slow_periods.items():
         if periods >= SLOW_PERIODS:

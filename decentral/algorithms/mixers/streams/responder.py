@@ -6,7 +6,7 @@ from math import inf
 
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.adaptation import MOST_IN_FLIGHT, MOST_PASS
+from decentral.algorithms.mixers.streams.adaptation import MOST_IN_FLIGHT, count_allowed_steps
 from decentral.algorithms.mixers.streams.member import answer_requests, end_offer, take_reply, take_request
 from decentral.algorithms.mixers.streams.messages import Act, Head, read_letters
 from decentral.algorithms.mixers.streams.model_access import add_changes_, exchange_with_model_, follow_model
@@ -169,7 +169,7 @@ class StreamResponder:
                 or not own.end_period(node.now_s, pace.active_s, pace.step_s, pace.is_held_back)
             ):
                 continue
-            steps = max(MOST_PASS, 2 * node.least_pass_steps)  # the room limits a pass, whatever the bits
+            steps = count_allowed_steps(node.least_pass_steps)
             most = node.window if self.fixes_window else max(min(owned, MOST_IN_FLIGHT), node.window)
             own.choose(owned, steps * pace.step_s, pace.find_round_trip_s(stream.present), node.window, most)
             is_bundled = not self.fixes_fragment and node.parts[0].stop < LARGE_FRAGMENT
@@ -177,7 +177,8 @@ class StreamResponder:
             if node.options.spares is not None and index < len(node.options.streams):
                 judge_members(node, index)
             own.begin_period(node.now_s, pace.active_s)
-            self._ping(stream.present)
+            # A full link shows no shorter round trip, and the pings would take a part of it.
+            self._ping([j for j in stream.present if own.slowness < 0.5 or pace.find_round_trip_s([j]) == 0])
         review_partners(node)
 
     def _go_on(self) -> None:

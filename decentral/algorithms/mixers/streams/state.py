@@ -114,6 +114,7 @@ class StreamsState(Arrivals):
                 stream.moved_s -= back_s
             for neighbor in pace.neighbors.values():
                 neighbor.heard_s -= back_s
+                neighbor.late_until_s -= back_s
 
     @property
     def is_outdated(self) -> bool:

@@ -20,8 +20,10 @@ FRAGMENTS, FEWEST_NUMBERS = 32, 1024
 LARGE_FRAGMENT = 1 << 20
 """Numbers beside which a fragment's messages cost little. Larger fragments grow in number as they do in size."""
 _ALIGNMENT = 256  # numbers; kernels are fastest on whole blocks
-FEWEST_OWNED, FEWEST_NESTED_NUMBERS = 4, 256
-"""Fragments of each member, if they are large; in a group that contains another one, down to so many numbers."""
+FEWEST_OWNED, FEWEST_OWNED_NUMBERS = 8, 1 << 17
+"""Fragments of each member of a group, unless they would have fewer numbers than this."""
+FEWEST_NESTED, FEWEST_NESTED_NUMBERS = 4, 256
+"""The same for a group that contains another one."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,8 +38,8 @@ class StreamOptions:
     stream fits bits, messages and window to its links. By default 16; auto for free-running streams of a plan."""
     fragment: Annotated[int | None, Field(ge=1)] = None
     """Numbers in a fragment; by default a 32nd of the model, but about 1,000 at least. From 32 M parameters on, size
-    and number grow alike. A group that contains another one gets four for each member, down to 256 numbers. A fixed
-    schedule keeps to a 32nd, and takes smaller fragments if it needs more."""
+    and number grow alike. A group gets eight for each member, down to 131,072 numbers; one that contains another gets
+    four, down to 256. A fixed schedule keeps to a 32nd, and takes smaller fragments if it needs more."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """mu: Nesterov's momentum on a node's way between two averages of a fragment."""
     outer_lr: Annotated[float, Field(gt=0)] = 1.0
@@ -92,9 +94,9 @@ class StreamMixer(StreamOptions, Mixer):
         large = isqrt(FRAGMENTS * size // LARGE_FRAGMENT) // self.largest_group * self.largest_group
         count = max(min(FRAGMENTS, size // FEWEST_NUMBERS), large, 1)
         # Each owner has a fragment in flight all the time, which should be a small part of the model.
-        count = max(count, min(FEWEST_OWNED * self.largest_group, FEWEST_OWNED * size // LARGE_FRAGMENT))
+        count = max(count, min(FEWEST_OWNED * self.largest_group, size // FEWEST_OWNED_NUMBERS))
         # Fast streams within a slow one cannot average those fragments.
-        count = max(count, min(FEWEST_OWNED * self._largest_outer_group, size // FEWEST_NESTED_NUMBERS))
+        count = max(count, min(FEWEST_NESTED * self._largest_outer_group, size // FEWEST_NESTED_NUMBERS))
         return count + -count % self.largest_group  # so that its members own equally many
 
     def split_model(self, size: int) -> list[slice]:
