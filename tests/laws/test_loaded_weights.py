@@ -55,6 +55,15 @@ def train_until_break(loop: Loop, steps: int) -> None:
         loop.train([number])
 
 
+def take_steps_with_all(loop: Loop, steps: int, together: Barrier) -> None:
+    """Do as `take_steps`, but let no rank take another's steps: one without any misses the vote on loaded weights."""
+    optimizer: Any = loop.optimizer
+    for number, step in enumerate(optimizer.steps(steps)):
+        if number == 0:
+            together.wait(60)
+        loop.train([step])
+
+
 def list_loops(name: str) -> list[Train]:
     """Return the ways to train; where a node computes on request, a rank may have no pass in which to leave."""
     return [take_steps, train_in_own_loop, train_until_break] if has_own_loop(name) else [take_steps]
@@ -80,7 +89,11 @@ def check_that_training_recovers(loop: Loop, name: str) -> None:
 
 def diverge_and_go_back(loop: Loop, train: Train, have_diverged: Barrier) -> None:
     load(loop, GOOD * 1e4)
-    train(loop, 3)
+    rounds = loop.wrapped.rounds
+    if train is take_steps and rounds.is_asynchronous and not rounds.works_on_request:
+        take_steps_with_all(loop, 3, have_diverged)
+    else:
+        train(loop, 3)
     if train is train_until_break:  # after which ranks differ in their steps, and need a common place
         have_diverged.wait(60)
     load(loop, GOOD)
