@@ -73,7 +73,6 @@ SYNONYMS: dict[str, tuple[str, ...]] = {
     "ddp": ("DistributedDataParallel",),
     "ef14": ("Error feedback", "EF-SGD", "D-EF-SGD", "dist-EF-SGD", "Mem-SGD"),
     "ef14 with compression: sign": ("signSGD", "EF-signSGD"),
-    "ef14 with compression: low-rank": ("PowerSGD",),
     "ef14 with compression: top-k": ("Top-k SGD", "Sparsified SGD"),
     "dqsgd with compression: qsgd": ("QSGD",),
     # graphs

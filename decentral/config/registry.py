@@ -68,6 +68,7 @@ METHODS: dict[str, str] = {
     "fedbuff": "decentral.algorithms.hub.fedbuff:FedBuff",
     "fedfix": "decentral.algorithms.hub.fedfix:FedFix",
     "allreduce": "decentral.algorithms.centralized.allreduce:AllReduceSGD",
+    "powersgd": "decentral.algorithms.centralized.powersgd:PowerSGD",
     "ef14": "decentral.algorithms.centralized.ef14:EF14",
     "ef21": "decentral.algorithms.centralized.ef21:EF21",
     "ef21-sgdm": "decentral.algorithms.centralized.ef21_sgdm:EF21SGDM",

@@ -4,14 +4,15 @@ As in `oracle`: X is (n, d) with one row per node, here all equal, and `grad(X)`
 compressor makes of each row comes from the plain NumPy references of the compressors' own battery.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import numpy as np
 import torch
 
 from decentral.compression import RandomKey, Space, build_compressor
-from decentral.seeding import derive_seed
+from decentral.interface.peer import Layout
+from decentral.seeding import build_generator, derive_seed
 from tests.compression.reference import decoded
 from tests.contract.oracle import Equations, Gradients, Matrix, Sgd
 
@@ -39,6 +40,30 @@ def ef14(C: Compress) -> Equations:
             P = E + sgd.step(grad(X), at=X)
             M = C(P, k)
             E, X = P - M, X - M.mean(axis=0)
+        return X
+
+    return equations
+
+
+def powersgd(layout: Layout, factored: Collection[str], period: int = 1) -> Equations:
+    """Of rank 1. It is linear, so one error E and the mean gradient stand for the nodes' own."""
+
+    def equations(X: Matrix, W: Matrix, grad: Gradients, sgd: Sgd, rounds: int, every: int = 1) -> Matrix:
+        E, random = np.zeros(X.shape[1]), build_generator(0, -1, f"powersgd {period - 1}")
+        matrices = [block for block in layout if block.name in factored]
+        Q = {block.name: random.standard_normal(int(np.prod(block.shape[1:]))) for block in matrices}
+        for k in range(rounds):
+            E = E + grad(X).mean(axis=0) / period
+            if (k + 1) % period:
+                continue
+            G = E.copy()
+            for block in matrices:
+                place = slice(block.start, block.start + int(np.prod(block.shape)))
+                M = E[place].reshape(block.shape[0], -1)
+                P = M @ Q[block.name] / np.linalg.norm(M @ Q[block.name])
+                Q[block.name] = M.T @ P
+                G[place] = np.outer(P, Q[block.name]).reshape(-1)
+            E, X = E - G, X - sgd.step(np.tile(G, (len(X), 1)), at=X)
         return X
 
     return equations

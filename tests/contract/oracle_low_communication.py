@@ -97,7 +97,7 @@ def epidemic(topology: Callable[[int], Topology]) -> Equations:
     return equations
 
 
-def sparseloco(H: int, alpha: float, beta: float, gamma: float, C: Compression) -> Equations:
+def sparseloco(H: int, alpha: float, beta: float, gamma: float, C: Compression, by_senders: bool) -> Equations:
     """E = beta E + Z - X, D = C(E), E - D is kept, Z+ = Z - alpha W D + gamma (W - I) K, K the public copies of Z."""
 
     def equations(X: Matrix, W: Matrix, grad: Gradients, sgd: Sgd, rounds: int, every: int = 1) -> Matrix:
@@ -108,7 +108,8 @@ def sparseloco(H: int, alpha: float, beta: float, gamma: float, C: Compression) 
                 E = beta * E + Z - X
                 D = C(E)
                 E, K = E - D, K + C(Z - K)
-                X = Z = Z - alpha * W @ D + gamma * (W @ K - K)
+                senders = np.maximum(W @ (D != 0), 1e-300) if by_senders else 1.0
+                X = Z = Z - alpha * (W @ D) / senders + gamma * (W @ K - K)
         return X
 
     return equations

@@ -300,7 +300,7 @@ def sparta(order: str, fraction: float) -> Case:
     return Case(settings=settings, equations=equations, bytes_sent=bytes_sent, **CORRECTED)
 
 
-def sparseloco(compression: Any, C: oracle_compressed.Compression, gamma: float) -> Case:
+def sparseloco(compression: Any, C: oracle_compressed.Compression, gamma: float, by_senders: bool = False) -> Case:
     """Two messages of the compressor's size in one."""
 
     def bytes_sent(rounds: int, degree: int, nodes: int, size: int) -> int:
@@ -308,10 +308,10 @@ def sparseloco(compression: Any, C: oracle_compressed.Compression, gamma: float)
         packed = build_compressor(compression, Space(DIMENSION, dtype)).message_bytes
         return gossip_bytes(rounds, degree, nodes, packed, every=3, vectors=2)
 
-    settings = {"every": 3, "outer_lr": 0.7, "decay": 0.9, "consensus_step": gamma}
+    settings = {"every": 3, "outer_lr": 0.7, "decay": 0.9, "consensus_step": gamma, "by_senders": by_senders}
     return Case(
         settings={**settings, "compression": compression},
-        equations=oracle_low_communication.sparseloco(3, 0.7, 0.9, gamma, C),
+        equations=oracle_low_communication.sparseloco(3, 0.7, 0.9, gamma, C, by_senders),
         bytes_sent=bytes_sent,
         alone=False,
         mean=False,
@@ -338,6 +338,11 @@ def epidemic(recipients: int, balanced: bool) -> Case:
 
 TOP_3 = {"name": "top-k", "k": 3}
 HALF = {"name": "random-k", "fraction": 0.5, "unbiased": True}
+
+
+def powersgd_bytes(rounds: int, degree: int, nodes: int, size: int) -> int:
+    """Of the layout's matrix (3, 2), P with its seven other numbers, and then Q."""
+    return sum(ring_all_reduce_bytes(rounds, degree, nodes, numbers * size // DIMENSION) for numbers in (3 + 7, 2))
 
 
 def central(
@@ -556,6 +561,7 @@ CASES: dict[str, dict[str, Case]] = {
     "sparseloco": {
         "": sparseloco("none", oracle_compressed.everything, gamma=1.0),
         "top-k": sparseloco(TOP_3, oracle_compressed.largest(3), gamma=0.2),
+        "by senders": sparseloco(TOP_3, oracle_compressed.largest(3), gamma=0.2, by_senders=True),
     },
     "epidemic": {"local": epidemic(2, balanced=False), "oracle": epidemic(2, balanced=True)},
     "diloco": {
@@ -564,6 +570,18 @@ CASES: dict[str, dict[str, Case]] = {
     "fedavg": {"": outer(oracle_low_communication.fedavg, averaging_bytes, 1e-6)},
     "allreduce": {
         "": Case(equations=oracle.allreduce, bytes_sent=ring_all_reduce_bytes, tolerance=1e-6, centralized=True),
+    },
+    "powersgd": {
+        "": Case(
+            equations=oracle_central.powersgd(LAYOUTS["many blocks"], ["layer.weight"]),
+            bytes_sent=powersgd_bytes,
+            tolerance=1e-5,
+            centralized=True,
+            layout=LAYOUTS["many blocks"],
+            alone=False,
+            mean=False,
+            **CORRECTED,
+        ),
     },
     "ef14": {
         "": central(oracle_central.ef14(coded(TOP)), TOP),

@@ -16,8 +16,8 @@ from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import TorchOptimizerFactory
 from decentral.interface.peer import Block, LossAndGradient
 from tests.contract.oracle import Equations, Matrix, Sgd
-from tests.contract.oracle_central import Compress, ec_sgd_diana, econtrol, ef14, ef21_sgdm
-from tests.contract.problems import Quadratics, graph
+from tests.contract.oracle_central import Compress, ec_sgd_diana, econtrol, ef14, ef21_sgdm, powersgd
+from tests.contract.problems import LAYOUTS, Quadratics, graph
 from tests.contract.runs import Recorder, Run, same, sgd, simulate
 from tests.contract.test_algorithms import CASES, built, common_start
 
@@ -163,6 +163,16 @@ def test_less_what_is_kept_back_the_model_is_that_of_uncompressed_sgd(options: d
     virtual = run.final[0] - means(run, "residual").numpy()
     np.testing.assert_allclose(virtual, expected, rtol=0, atol=1e-12)
     assert rounds < 3 or np.abs(means(run, "residual").numpy()).max() > 1e-3, "else nothing was kept back"
+
+
+def test_powersgd_steps_with_the_mean_of_several_minibatches() -> None:
+    problem, layout = Quadratics.draw(4, noisy_rounds=10), LAYOUTS["many blocks"]
+    method, start = made({"name": "powersgd", "every": 3}, sgd(0.05, momentum=0.5)), common_start(problem)
+    run = simulate(method, graph("path-4"), problem.answers(), start, 10, layout=layout)
+    expected = powersgd(layout, ["layer.weight"], 3)(
+        start, np.eye(4), problem.gradients(), Sgd(lr=0.05, momentum=0.5), 10
+    )
+    np.testing.assert_allclose(run.final, expected, rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from decentral.algorithms.gossip.gasloc import GASLoC
 from decentral.algorithms.gossip.noloco import NoLoCo
 from decentral.algorithms.gossip.sparseloco import SparseLoCo
 from decentral.algorithms.gossip.sparta import Sparta
+from decentral.compression import Space, build_compressor
 from decentral.errors import ConfigError
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.optimizer import TorchOptimizerFactory
@@ -215,12 +216,15 @@ def test_epidemic_learning_moves_the_mean_in_no_direction_of_its_own() -> None:
     assert (np.abs(np.mean(moved, axis=0)) < 4 * error).all()
 
 
-def test_sparseloco_on_the_complete_graph_is_the_papers_own_with_one_model_for_all() -> None:
-    """Whatever gamma is: the public copies are equal, and their differences 0."""
+@pytest.mark.parametrize("by_senders", [False, True])
+def test_sparseloco_on_the_complete_graph_is_the_papers_own_with_one_model_for_all(by_senders: bool) -> None:
+    """Whatever gamma is, and with one message: the public copies would be equal."""
     problem, z, rest = Quadratics.draw(8, noisy_rounds=30), Quadratics.draw(8).starts()[0], np.zeros((8, DIMENSION))
+    top = {"name": "top-k", "k": 3}
     method = SparseLoCo(
-        local=sgd(0.05), every=3, outer_lr=0.7, compression={"name": "top-k", "k": 3}, consensus_step=0.3
-    )
+        local=sgd(0.05), every=3, outer_lr=0.7, compression=top, consensus_step=0.3, by_senders=by_senders
+    ).for_topology(WHOLE)
+    assert not method.for_topology(graph("star-32")).averages_all
     gradient, keep = problem.gradients(), largest(3)
     for _ in range(10):
         X = np.tile(z, (8, 1))
@@ -228,8 +232,12 @@ def test_sparseloco_on_the_complete_graph_is_the_papers_own_with_one_model_for_a
             X = X - 0.05 * gradient(X)
         rest = 0.95 * rest + z - X
         sent = keep(rest)
-        rest, z = rest - sent, z - 0.7 * sent.mean(axis=0)
-    np.testing.assert_allclose(run(method, WHOLE, problem).final, np.tile(z, (8, 1)), rtol=0, atol=1e-12)
+        senders = np.maximum(np.count_nonzero(sent, axis=0), 1) if by_senders else 8
+        rest, z = rest - sent, z - 0.7 * sent.sum(axis=0) / senders
+    found = run(method, WHOLE, problem)
+    np.testing.assert_allclose(found.final, np.tile(z, (8, 1)), rtol=0, atol=1e-12)
+    message_bytes = build_compressor(top, Space(DIMENSION, torch.float64)).message_bytes
+    assert found.bytes_sent[0] == 10 * 7 * (64 + -(-message_bytes // 8) * 8)
 
 
 @pytest.mark.long

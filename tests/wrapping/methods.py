@@ -40,6 +40,7 @@ COMPRESSED: dict[str, dict[str, Any]] = {
 
 CENTRAL: dict[str, dict[str, Any]] = {
     "ef14": {"name": "ef14", "compression": {"name": "top-k", "fraction": 0.1}},
+    "powersgd": {"name": "powersgd", "every": 2},
     "ef21": {"name": "ef21"},
     "ef21-sgdm": {"name": "ef21-sgdm", "double": True, "compression": "low-rank"},
     "dqsgd": {"name": "dqsgd"},
@@ -82,7 +83,7 @@ METHODS: dict[str, dict[str, Any]] = {
     "dsgd combine-then-adapt every other round": {"name": "dsgd", "every": 2, "order": "combine-then-adapt"},
 }
 
-REDUCING = ("allreduce", "hierarchical", "diloco", "fedavg")
+REDUCING = ("allreduce", "hierarchical", "diloco", "fedavg", "powersgd")
 """Those that use the engine's sums; the first two in place of the node's own gradient."""
 
 

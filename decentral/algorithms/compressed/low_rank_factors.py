@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.interface.peer import Block, Layout, Peer
+from decentral.interface.peer import Block, Layout
 from decentral.seeding import build_generator
 from decentral.topology.stochastic_matrices import Floats
 
@@ -29,18 +29,34 @@ class MatrixBlock(NamedTuple):
         return matrix.T if odd else matrix
 
 
-def split_layout(layout: Layout, rank: int) -> tuple[list[MatrixBlock], list[MatrixBlock]]:
-    """Return the matrices to send as factors of rank r, and the tensors to send as they are."""
-    matrices = [_to_matrix_block(block, rank) for block in layout]
+def split_layout(layout: Layout, rank: int, *, sends_both: bool = False) -> tuple[list[MatrixBlock], list[MatrixBlock]]:
+    """Return the matrices to send as factors of rank r, and the tensors to send as they are.
+
+    Args:
+        sends_both: whether a round sends both factors, and not one of them in turn.
+    """
+    matrices = [_to_matrix_block(block, rank, 1.0 if sends_both else 0.5) for block in layout]
     return [matrix for matrix in matrices if matrix.rank], [matrix for matrix in matrices if not matrix.rank]
 
 
-def _to_matrix_block(block: Block, rank: int) -> MatrixBlock:
+def _to_matrix_block(block: Block, rank: int, sent_share: float) -> MatrixBlock:
     rows = block.shape[0] if block.shape else 1
     columns = torch.Size(block.shape[1:]).numel()
     rank = min(rank, rows, columns)
-    is_smaller = len(block.shape) > 1 and rank * (rows + columns) < 2 * rows * columns
+    is_smaller = len(block.shape) > 1 and sent_share * rank * (rows + columns) < rows * columns
     return MatrixBlock(block, rows, columns, rank if is_smaller else 0)
+
+
+def join_tensors(x: Tensor, tensors: list[MatrixBlock]) -> Tensor:
+    """Return a copy of some tensors of `x: (d,)`, as a flat vector."""
+    return torch.cat([x[:0], *(each.block.of(x).reshape(-1) for each in tensors)])
+
+
+def add_tensors_(x: Tensor, tensors: list[MatrixBlock], joined: Tensor) -> None:
+    """Add a flat vector, such as one from `join_tensors`, to those tensors of `x: (d,)`."""
+    parts = torch.split(joined, [each.rows * each.columns for each in tensors])
+    for each, part in zip(tensors, parts, strict=True):
+        each.block.of(x).add_(part.view(each.block.shape))
 
 
 def _split(factors: Tensor, sizes: Sequence[tuple[int, int]]) -> list[Tensor]:
@@ -70,29 +86,31 @@ def add_products(
 
 
 def orthonormalize(
-    factors: Tensor | None, x: Tensor, matrices: list[MatrixBlock], peer: Peer, j: int, turn: int
+    factors: Tensor | None, x: Tensor, matrices: list[MatrixBlock], seed: int, purpose: str, *, of_rows: bool
 ) -> Tensor:
-    """Return the factors that both ends of the edge to j share, orthonormalized by matrix, as a flat vector."""
-    sizes = _sizes(matrices, of_rows=turn % 2 == 1)
+    """Return factors that several nodes share, orthonormalized by matrix, as a flat vector.
+
+    Args:
+        factors: P^T of each matrix if they are `of_rows`, or else Q^T; None for random ones.
+        purpose: names the random numbers, which also replace dependent rows; those nodes must give the same.
+    """
+    sizes = _sizes(matrices, of_rows)
     total = sum(rank * length for rank, length in sizes)
     if x.is_meta:
         return x.new_empty(total)
-    initial = _draw_normal(total, peer, j, turn) if factors is None else factors.cpu().double().numpy()
-    result, start = np.array(initial), 0
+
+    def draw() -> Floats:
+        return build_generator(seed, -1, purpose).standard_normal(total)
+
+    result, start = np.array(draw() if factors is None else factors.cpu().double().numpy()), 0
     for rank, length in sizes:
         rows = result[start : start + rank * length].reshape(rank, length)
         for i in range(rank):
             if not _orthonormalize_row(rows, i):
-                rows[i] = _draw_normal(total, peer, j, turn)[start : start + rank * length].reshape(rank, length)[i]
+                rows[i] = draw()[start : start + rank * length].reshape(rank, length)[i]
                 _orthonormalize_row(rows, i)
         start += rank * length
     return torch.from_numpy(result).to(x.device, x.dtype)
-
-
-def _draw_normal(size: int, peer: Peer, j: int, turn: int) -> Floats:
-    """Draw normally distributed numbers, the same at both ends of an edge."""
-    edge = f"power gossip {min(peer.node, j)}-{max(peer.node, j)} {turn}"
-    return build_generator(peer.seed, -1, edge).standard_normal(size)
 
 
 def _orthonormalize_row(rows: Floats, i: int) -> bool:

@@ -35,7 +35,9 @@ from torch import Tensor
 from decentral.algorithms.compressed.low_rank_factors import (
     MatrixBlock,
     add_products,
+    add_tensors_,
     compute_products,
+    join_tensors,
     orthonormalize,
     split_layout,
 )
@@ -118,9 +120,10 @@ class PowerIteration(Mixer):
         """Compute what a node sends in an iteration; `turn` counts them over all rounds."""
         matrices, others = split_layout(peer.layout, self.rank)
         to, is_odd = peer.row().to, turn % 2 == 1
-        known = {j: orthonormalize(state.factors.get(j), x, matrices, peer, j, turn) for j in to}
+        edges = {j: f"power gossip {min(peer.node, j)}-{max(peer.node, j)} {turn}" for j in to}
+        known = {j: orthonormalize(state.factors.get(j), x, matrices, peer.seed, edges[j], of_rows=is_odd) for j in to}
         found = {j: compute_products(x, matrices, factors, is_odd) for j, factors in known.items()}
-        rest = torch.cat([x[:0], *(other.block.of(x).reshape(-1) for other in others if iteration == 0)])
+        rest = join_tensors(x, others if iteration == 0 else [])
         return _Sent(known, found, rest, is_odd)
 
     def _add(
@@ -155,10 +158,7 @@ class PowerIteration(Mixer):
         change = torch.zeros_like(rest)
         for j, payload in sorted(received.items()):
             change.add_(payload[-1] - rest, alpha=weights[j])
-        parts = torch.split(change, [other.rows * other.columns for other in others])
-        for other, part in zip(others, parts, strict=True):
-            view = other.block.of(x)
-            view.add_(part.view(view.shape))
+        add_tensors_(x, others, change)
 
 
 @dataclass(frozen=True, kw_only=True)

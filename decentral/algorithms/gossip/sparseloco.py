@@ -13,8 +13,11 @@ steps. e is error feedback and replaces outer momentum.
 
 The paper averages D over all nodes, so that all have one z: h = z = s, and the third term is 0. On a graph, each node
 receives different D_j, and nothing would bring the models together again. The third term does, by CHOCO's public
-copies, at the cost of a second message of the same size. With W = J both are the same up to rounding. Without
+copies, at the cost of a second message of the same size. With W = J in every round, it is not sent. Without
 compression and with gamma = 1 it is z+ = W (z + alpha (x - z)): GASLoC without momentum.
+
+`by_senders` divides each number of sum_j w_ij D_j by the weights of those j that have sent it, as the authors' program
+does.
 
 A node that returns after a failure starts z from the model that it has taken, and e from 0. The copies of a lost edge
 are dropped, and start from the initial model if it comes back.
@@ -22,9 +25,11 @@ are dropped, and start from the initial model if it comes back.
 Reference: Sarfi, Therien, Lidin and Belilovsky 2025 (arXiv:2508.15706), Algorithm 1; for h and s, `choco`.
 """
 
-from dataclasses import dataclass
-from typing import Annotated, ClassVar
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Annotated, ClassVar, Self
 
+import numpy as np
 import torch
 from pydantic import Field
 from torch import Tensor
@@ -38,11 +43,13 @@ from decentral.algorithms.compressed.public_copy import (
     check_consensus_step,
 )
 from decentral.algorithms.updates.outer_step import OUTER_LIMITS
-from decentral.compression import CompressorSpec, RandomKey, Space, build_compressor
+from decentral.compression import Compressor, CompressorSpec, RandomKey, Space, build_compressor
+from decentral.config.options import Internal
 from decentral.interface.algorithm import Algorithm, State, buffer
 from decentral.interface.guarantees import Limits
 from decentral.interface.peer import Payload, Peer
 from decentral.topology.stochastic_matrices import MatrixKind
+from decentral.topology.topology import Topology
 
 
 @dataclass(slots=True)
@@ -69,13 +76,22 @@ class SparseLoCo(Algorithm):
     """Compressor of the changes and of the differences to public copies; any contractive one. The paper's is nearly
     `{name: block-top-k, block: 4096, keep: 64, values: {name: qsgd, bits: 2, norm: inf, unbiased: false}}`."""
     every: Annotated[int, Field(ge=1)] = 50
-    """H: rounds between outer steps; each outer step exchanges two compressed vectors."""
+    """H: rounds between outer steps; each exchanges two compressed vectors, or one if all nodes average all."""
     outer_lr: Annotated[float, Field(gt=0)] = 1.0
     """alpha: size of the outer steps."""
     decay: Annotated[float, Field(ge=0, le=1)] = 0.95
     """beta: share of the unsent part that is kept for the next outer step."""
     consensus_step: ConsensusStep = "auto"
     """gamma: how far a model moves to its neighbors' copies. auto: by a search, as in choco."""
+    by_senders: bool = False
+    """Take the mean of each number over the nodes that have sent it, not over all; so rare numbers count more."""
+    averages_all: Internal[bool] = False
+    """Whether W = J, set by `for_topology`."""
+
+    def for_topology(self, graph: Topology) -> Self:
+        is_complete = graph.schedule.period == 1 and len(graph.edges) == graph.nodes * (graph.nodes - 1) // 2
+        is_uniform = is_complete and np.allclose(graph.schedule.matrix(0).to_dense(), 1 / graph.nodes, 1e-12, 0)
+        return replace(self, averages_all=is_uniform)
 
     def init(self, x: Tensor, peer: Peer) -> SparseLoCoState:
         anchor = buffer(x).copy_(x)
@@ -97,7 +113,11 @@ class SparseLoCo(Algorithm):
             state.copies.forget(neighbor)
 
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
-        return decode_messages(self.compression, payload, buffer(x.to("meta")), peer, streams=(0, 0))
+        streams = (0, 0) if self._sends_copies(peer) else (0,)
+        return decode_messages(self.compression, payload, buffer(x.to("meta")), peer, streams)
+
+    def _sends_copies(self, peer: Peer) -> bool:
+        return not (self.averages_all and peer.static)
 
     async def step(self, state: SparseLoCoState, peer: Peer) -> Tensor:
         if state.is_new:
@@ -114,15 +134,44 @@ class SparseLoCo(Algorithm):
         compressor = build_compressor(self.compression, Space.of(z, peer.layout))
         state.rest.mul_(self.decay).add_(torch.sub(z, state.x))
         compressor.encode_residual(state.rest, state.packed, key, state.memory)
-        copy_payloads = state.copies.encode_messages(z, compressor, peer, turn)
+        if self._sends_copies(peer):
+            received = await self._exchange_with_copies(state, compressor, peer, turn)
+        else:
+            received = await peer.exchange((state.packed,), turn)
+        drifts = {peer.node: state.packed} | {j: payload[0] for j, payload in received.items()}
+        self._subtract_drifts_(z, drifts, peer.row(turn).weights, compressor, key)
+        state.copies.record_distance(peer, turn)
+        if self._sends_copies(peer):
+            state.copies.pull_(z, check_consensus_step(self.consensus_step), peer, turn)
+        state.x.copy_(z)
+
+    async def _exchange_with_copies(
+        self, state: SparseLoCoState, compressor: Compressor, peer: Peer, turn: int
+    ) -> Mapping[int, Payload]:
+        """Send D_i and q_i, and move the public copies; return the neighbors' messages."""
+        copy_payloads = state.copies.encode_messages(state.anchor, compressor, peer, turn)
         # Join each distinct payload once: receivers that share one object share its encoding.
         joined = {id(payload): (state.packed, *payload) for payload in copy_payloads.values()}
         payloads = {j: joined[id(payload)] for j, payload in copy_payloads.items()}
         received = await peer.exchange_each(payloads, turn, like=(state.packed, state.copies.packed))
-        weights = {j: -self.outer_lr * weight for j, weight in peer.row(turn).weights.items()}
-        drifts = {peer.node: state.packed} | {j: drift for j, (drift, _) in received.items()}
-        compressor.add(z, weights, drifts, key)
         state.copies.receive({j: (copy,) for j, (_, copy) in received.items()}, compressor, peer)
-        state.copies.record_distance(peer, turn)
-        state.copies.pull_(z, check_consensus_step(self.consensus_step), peer, turn)
-        state.x.copy_(z)
+        return received
+
+    def _subtract_drifts_(
+        self,
+        z: Tensor,
+        drifts: Mapping[int, Tensor],
+        weights: Mapping[int, float],
+        compressor: Compressor,
+        key: RandomKey,
+    ) -> None:
+        """Subtract alpha times the weighted mean of the messages D_j from `z: (d,)`."""
+        if not self.by_senders:
+            compressor.add(z, {j: -self.outer_lr * weight for j, weight in weights.items()}, drifts, key)
+            return
+        drift, total, senders = buffer(z), buffer(z), buffer(z)
+        for j, weight in sorted(weights.items()):
+            compressor.decode(drifts[j], drift, key)
+            total.add_(drift, alpha=weight)
+            senders.add_(drift.ne_(0), alpha=weight)
+        z.addcdiv_(total, senders.masked_fill_(senders == 0, 1), value=-self.outer_lr)

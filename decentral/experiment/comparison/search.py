@@ -13,7 +13,7 @@ Settings = Mapping[str, Any]
 Trial = Callable[[Settings, Candidate | None], Candidate]
 """Called as trial(settings, the best candidate so far)."""
 
-SEARCHED = ("lr", "every", "bits", "outer_momentum", "outer_lr", "server_lr", "buffer")
+SEARCHED = ("lr", "every", "bits", "rank", "outer_momentum", "outer_lr", "server_lr", "buffer")
 """The settings that a search moves, in its order."""
 FACTOR, BITS = 1.5, (2, 4, 8, 16)
 _OUTER_MOMENTA = {"torch.optim.SGD": SGD_OUTER_MOMENTUM, None: "default"}
@@ -30,6 +30,8 @@ def list_options(section: Algorithm, topology: str, optimizer: str | None = None
         options["bits"] = "auto" if topology == "auto" else 16
     if section.name == "streaming" and options["outer_momentum"] is None and not options["keep_optimizer"]:
         options["outer_momentum"] = _OUTER_MOMENTA.get(optimizer, OUTER_MOMENTUM)
+    if section.name == "ddp" and options["compression"] != "low-rank":
+        del options["rank"]
     return {key: options[key] for key in SEARCHED if options.get(key) is not None}
 
 
@@ -70,7 +72,7 @@ def move(key: str, value: Any, direction: int) -> Any:
     if key == "outer_momentum":
         rest = 1 - (OUTER_MOMENTUM if value == "default" else value)
         return min(max(0.0, round(1 - rest / FACTOR**direction, 2)), 0.99)
-    if key in ("every", "buffer"):
+    if key in ("every", "rank", "buffer"):
         return max(1, (max if direction > 0 else min)(value + direction, round(value * FACTOR**direction)))
     return float(f"{value * FACTOR**direction:.3g}")
 

@@ -136,6 +136,7 @@ VARIATIONS: dict[str, dict[str, Any]] = {
     "motef": {"algorithm": {"name": "motef", "compression": {"name": "low-rank"}, "consensus_step": 0.2}},
     "deepsqueeze": {"algorithm": {"name": "deepsqueeze", "compression": "sign", "consensus_step": 0.2}},
     "ecd": {"algorithm": {"name": "ecd", "compression": "int8"}},
+    "powersgd": {"algorithm": {"name": "powersgd", "every": 3}, "optimizer": COSINE},
     "ef14": {"algorithm": {"name": "ef14", "compression": {"name": "random-k", "shared": False}}, "optimizer": COSINE},
     "ef21-sgdm": {"algorithm": {"name": "ef21-sgdm", "double": True, "compression": "low-rank"}},
     "econtrol": {"algorithm": "econtrol", "optimizer": DROP},
