@@ -11,8 +11,8 @@ from torch import Tensor
 from decentral.interface.peer import Block
 from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.launch.world import World
-from decentral.runtime.low_digits import count_words, pack_rows, unpack_rows
 from decentral.runtime.merge import BLOCK, merge_models
+from decentral.runtime.merge.low_digits import count_words, pack_rows, unpack_rows
 from decentral.runtime.transport.messaging import channel
 from tests.contract.ranks import on_ranks
 from tests.transport.groups.test_graph_group import link

@@ -97,7 +97,7 @@ class SiteResult(Document):
 
 
 class MergeCost(Document):
-    """What one merge of all models costs a node: an all-reduce of 16 bits a number."""
+    """What one merge of all models costs a node: an all-reduce of about 8 bits a number, or up to 16."""
 
     seconds: float
     bytes: int

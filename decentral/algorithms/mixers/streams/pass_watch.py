@@ -7,7 +7,7 @@ from typing import Literal
 from decentral.errors import find_stack_level
 
 LONG_PASS_STEPS = 20
-"""Steps of a pass over the model from which on the user is warned; the method is made for 1.5 to 6."""
+"""Steps of a pass over the model from which on the user is warned; the method is made for 2 to 5."""
 MEMORY_STEPS = 2 * LONG_PASS_STEPS
 """Steps over which a pass is measured; earlier ones count less and less."""
 Limit = Literal["link", "latency", "processor"]
