@@ -13,7 +13,7 @@ from decentral.interface.peer import Layout
 from decentral.runtime.merge.low_digits import WORD_BITS, draw_factors
 
 BLOCK = 1024
-_AT_ONCE = 1 << 18  # numbers, which bounds the memory of intermediate results
+_AT_ONCE = 1 << 17  # numbers, which bounds the memory of intermediate results
 _HASHES, _PROJECTIONS = 2, 8  # of a block
 _EXACT_BITS = 24  # of an integer in float32
 

@@ -35,6 +35,9 @@ MOST_SPREAD = 1 / 16
 """The models' distance from their mean, over a block's largest magnitude, up to which they count as near."""
 _TINY = 1e-30  # above 0, also in float32
 
+Piece = list[tuple[Span, Tensor]]
+"""The spans of one sum, each with the indices of its blocks that are sent."""
+
 
 class Merge(NamedTuple):
     """The merged model, and what it has cost each node."""
@@ -158,16 +161,15 @@ class _Merging:
         for piece in self._split_pieces(chosen, bits):
             if self.living != self.driver.living_nodes:
                 break
-            words = {node: [self._encode(node, *each, units, bits) for each in piece] for node in self.vectors}
-            total = self._add_up({node: torch.cat(own) for node, own in words.items()})
-            parts = torch.split(total, [len(each) for each in words[self._reader]])
+            total = self._add_up({node: self._encode_piece(node, piece, units, bits) for node in self.vectors})
+            parts = torch.split(total, [len(rows) * count_words(span.length, bits) for span, rows in piece])
             for (span, rows), part in zip(piece, parts, strict=True):
                 for node in self.vectors:
                     wrong[node][span.blocks][rows] = self._decode(node, span, rows, units, bits, part).int()
         return wrong
 
-    def _split_pieces(self, chosen: Tensor, bits: int) -> Iterator[list[tuple[Span, Tensor]]]:
-        """Yield the spans of each sum, with the indices of their chosen blocks."""
+    def _split_pieces(self, chosen: Tensor, bits: int) -> Iterator[Piece]:
+        """Yield the pieces that have the chosen blocks."""
         on_host, piece, nbytes = chosen.cpu(), [], 0
         for span in self.spans:
             if len(rows := on_host[span.blocks].nonzero()[:, 0]):
@@ -182,12 +184,15 @@ class _Merging:
         x = self.vectors[node]
         return span.view(x).index_select(0, rows).div_(units[span.blocks][rows, None].to(x.dtype))
 
-    def _encode(self, node: int, span: Span, rows: Tensor, units: Tensor, bits: int) -> Tensor:
-        """Return a node's words for some blocks of a span, as a vector."""
+    def _encode_piece(self, node: int, piece: Piece, units: Tensor, bits: int) -> Tensor:
+        """Return a node's words for one sum, as a vector."""
         # With these offsets, the errors of nodes that have nearly the same number cancel.
         offset = (self.living.index(node) + 0.5) / len(self.living) if node in self.living else 0.5
-        levels = self._divide(node, span, rows, units).add_(offset).floor_()
-        return pack_rows(_to_integers(levels), bits).view(-1)
+        words = []
+        for span, rows in piece:
+            levels = self._divide(node, span, rows, units).add_(offset).floor_()
+            words.append(pack_rows(_to_integers(levels), bits).view(-1))
+        return torch.cat(words)
 
     def _decode(self, node: int, span: Span, rows: Tensor, units: Tensor, bits: int, words: Tensor) -> Tensor:
         """Write those blocks of the model from the sum of all words; return which of them the node has got wrong."""
