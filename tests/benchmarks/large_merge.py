@@ -24,7 +24,7 @@ def main() -> None:
         for parameter in model.parameters():
             parameter.grad = torch.randn_like(parameter)
         optimizer.step()
-    decentral.finish_steps(optimizer)  # so that no fragment counts
+    decentral.finish_steps(model)  # so that no fragment counts
     before = decentral.stats(optimizer)
     with decentral.evaluate_averaged(model):
         after = decentral.stats(optimizer)

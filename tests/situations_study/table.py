@@ -12,9 +12,11 @@ METHODS = {  # title, color and marker
     "Streaming DiLoCo": ("Streaming DiLoCo", "#3b82d6", "s"),
     "two levels": ("two levels", "#2f9e77", "^"),
     "slow nodes left out": ("slow nodes left out", "#8a5fc2", "v"),
+    "SparseLoCo": ("SparseLoCo", "#1f8fa8", "h"),
     "DiLoCo": ("DiLoCo", "#55606e", "P"),
     "local SGD": ("local SGD", "#7c8694", "X"),
     "FedBuff": ("FedBuff", "#a87a58", "*"),
+    "PowerSGD": ("PowerSGD", "#7a7a2e", "x"),
     "DDP": ("DDP", "#111111", "|"),
 }
 OUTCOMES = {"faster": "win", "slower": "**loss**", "no difference shown": "tie"}

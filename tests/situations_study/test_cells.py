@@ -8,7 +8,7 @@ import yaml
 from tests.situations_study import cells
 from tests.situations_study.__main__ import check
 from tests.situations_study.cells import ROOT, SITUATIONS, find_missing, read_cells, select
-from tests.situations_study.table import METHODS, build_table
+from tests.situations_study.table import build_table
 
 
 def test_the_readme_has_the_table_of_the_kept_cells() -> None:
@@ -25,7 +25,7 @@ def test_no_cell_is_missing() -> None:
     [
         ("# Two sites", "# Other words", []),
         ("name: fedbuff, every: 24", "name: fedbuff, every: 25", ["FedBuff"]),
-        ("batch_size: 16", "batch_size: 8", [*METHODS]),
+        ("batch_size: 16", "batch_size: 8", [*select(read_cells(), "two_sites")]),
     ],
 )
 def test_a_change_of_a_file_outdates_the_cells_that_it_concerns(
