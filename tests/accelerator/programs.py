@@ -36,7 +36,7 @@ def run_wrapped_loops(folder: Path) -> dict[str, bool]:
         ready = wrapped.prepared(folder, algorithm, optimizer=optimizer, topology=topology, model=model)
         one, other = (wrapped.in_ordinary_loops(ready, algorithm, 6, device=place) for place in ("cpu", device.NAME))
         # On some processors, the last bit of a product of matrix and vector depends on their alignment.
-        tolerance = 1e-6 if name == "power-gossip" else 0
+        tolerance = 1e-6 if name in ("power-gossip", "powersgd") else 0
         found[name] = all((x - y).abs().max() <= tolerance for x, y in zip(one, other, strict=True))
     return found
 

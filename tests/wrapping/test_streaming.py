@@ -64,4 +64,5 @@ def test_the_statistics_count_the_merge() -> None:
         with wrapped.use_average(20.0):
             return wrapped.read_statistics()["bytes_sent"] - before
 
-    assert in_sessions(work) == [round(2 * (NODES - 1) / NODES * (2 * 128 + 24))] * NODES
+    # Equal models send only the weight and the summary of their one block, and the distances of nodes and block.
+    assert in_sessions(work) == [round(2 * (NODES - 1) / NODES * 4 * (12 + NODES + 1))] * NODES
