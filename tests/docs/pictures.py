@@ -79,7 +79,8 @@ def draw_curves(path: Path, _: Path) -> None:
     axes.set_yticks([0.4, 0.6, 1, 2], ["0.4", "0.6", "1", "2"])
     axes.minorticks_off()
     cells = select(read_cells(), "one_slow_link")
-    for name, (title, color, marker) in METHODS.items():
+    for name in (name for name in METHODS if name in cells):
+        title, color, marker = METHODS[name]
         seconds, loss = zip(*((row.seconds, row.test_loss) for row in repeat(cells[name])[1:]), strict=True)
         axes.plot(seconds, loss, marker=marker, color=color, markersize=4, label=title.replace("`", ""))
     axes.spines[["top", "right"]].set_visible(False)
