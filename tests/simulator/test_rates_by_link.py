@@ -50,6 +50,13 @@ def test_lines_are_full_when_all_send_to_all():
     assert max(send(build_time(8, rates=[8e3] * 8), *[*permutations(range(8), 2)] * 10)) == pytest.approx(70, rel=0.1)
 
 
+def test_an_exchange_of_all_with_all_takes_only_the_time_of_its_bytes():
+    """If all began with the same receiver, lines would stand idle, and methods such as SparseLoCo lose time."""
+    clock = {"rates": [8e3] * 6, "latency_s": 0, "gradient_s": 0.001}
+    last = simulate(SMALL | {"nodes": 6, "rounds": 1, "topology": "complete", "clock": clock}).evaluations[-1]
+    assert last.seconds == pytest.approx(0.001 + last.bytes_sent[0] / 1000)
+
+
 def test_a_line_gives_each_byte_its_first_free_second():
     line, taken, random = SimulatedLine(1.0), set(), Random(0)
     for _ in range(200):

@@ -103,7 +103,8 @@ class ExchangeSimulator(Simulator):
         exchange = round, self._began[node]
         self._began[node] += 1
         nbytes = HEADER_BYTES + payload_bytes(messages.like)
-        for receiver in messages.to:
+        # Each node begins with the receiver after itself. In one order, all would queue at one line after another.
+        for receiver in sorted(messages.to, key=lambda receiver: (receiver < node, receiver)):
             found = self._time.transfer(node, receiver, nbytes, self._time.now_s[node])
             self._arrivals[node, receiver, exchange] = found.arrivals_s[0]
             self.bytes_sent[node] += (found.tries - 1) * nbytes  # the lockstep driver counts the first try
