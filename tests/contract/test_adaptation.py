@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import replace
-from math import inf
+from math import inf, nan
 from random import Random
 from typing import Any
 
@@ -68,6 +68,34 @@ def test_bits_follow_a_link_that_drops_and_comes_back() -> None:
     fast, slow, again = (job.read_at(at_s) for at_s in (29, 89, 130))
     assert [each["bits"] for each in (fast, slow, again)] == [8, 2, 8]
     assert 1.5 <= fast["pass_s"] < 2.5 < slow["pass_s"] < 10
+
+
+@pytest.mark.parametrize(
+    ("data", "groups", "model_steps", "bits"),
+    [
+        ("agree", [[0, 1, 2, 3, 4]], 200.0, (1, 2)),
+        ("independent", [[0, 1, 2, 3, 4]], 200.0, (2, 2)),
+        ("cancel", [[0, 1, 2, 3, 4]], 200.0, (4, 2)),
+        ("agree", [[0, 1, 2, 3, 4], [4, 5]], 200.0, (2, 2)),
+        ("cancel", [[0, 1, 2, 3, 4]], 0.5, (8, 8)),
+    ],
+)
+def test_the_data_choose_the_bits_of_offers_on_a_slow_link(
+    data: str, groups: list[list[int]], model_steps: float, bits: tuple[int, int]
+) -> None:
+    job = Job(f"{{nodes: {max(map(max, groups)) + 1}, groups: {groups}}}", lambda *_: (model_steps, 0.01))
+    ways = job.ways
+    job.ways = {"agree": ways[0] + 0.1 * ways, "independent": ways, "cancel": ways - ways.mean(0)}[data]
+    found = job.read_at(100 if model_steps > 1 else 30)
+    assert (found["offer_bits"], found["bits"]) == bits
+    assert found["apart_steps"] < 25, "without averages, independent ways would be 100 steps apart"
+
+
+def test_offers_that_are_zero_or_not_finite_leave_their_bits_alone() -> None:
+    own = Adaptation(window=1, slowness=2.0, agreement=4.0)
+    own.record_agreement(nan)
+    own.choose_offer_bits(has_one_group=True)
+    assert (own.agreement, own.offer_bits) == (4.0, 1)
 
 
 @pytest.mark.parametrize(("owned", "bundle", "window"), [(16, 1, 2), (32, 2, 4), (64, 4, 8)])

@@ -38,7 +38,7 @@ def test_fragments_grow_with_the_model_and_few_are_in_flight(nodes: int) -> None
 
 def test_the_next_fragments_of_each_owner_are_due() -> None:
     due = DueFragments()
-    due.add_stream(0, [0, 1], [0.0] * 40)
+    due.add_stream(0, [0, 1], 0.0, [0.0] * 40)
     asked = {0: iter([*range(0, 40, 2)] * 9), 1: iter([*range(1, 40, 2)] * 9)}
     for _ in range(30):  # one owner is three times as fast as the other
         predicted = due.end_step([], room=40)

@@ -76,6 +76,20 @@ def test_on_a_fast_network_a_method_follows_its_equations(name: str, bits: int) 
     assert abs(run.after(STEPS) - expected).max() < (2e-3 if bits == 16 else 2e-2)
 
 
+def test_in_one_group_all_nodes_have_the_same_outer_momentum() -> None:
+    problem, method = Quadratics.draw(4), STREAMING_METHODS["streaming-diloco"](local=sgd(0.05), fragment=2)
+    time = VirtualTime([1.0] * 4, lambda i, j: SimulatedLink(1e-3))
+    run, _ = play_freely(method, graph("complete-4"), problem.answers(), np.ones((4, DIMENSION)), time, rounds=3)
+    velocities = torch.stack([state.mixer.momentum.velocity for state in run.states])
+    assert velocities.std(0).max() < 1e-2 * velocities.abs().max()
+
+
+def test_the_rows_of_a_grid_begin_together_and_half_a_model_from_the_columns() -> None:
+    grid = np.arange(9).reshape(3, 3)
+    mixer = Streams(groups=[*grid.tolist(), *grid.T.tolist()]).for_topology(shipped("complete", 9))
+    assert [mixer.find_phase(stream) for stream in range(6)] == [0, 0, 0, 0.5, 0.5, 0.5]
+
+
 def test_a_slow_link_or_node_holds_up_no_step() -> None:
     time = VirtualTime([1.0, 1.0, 1.0, 30.0], lambda i, j: SimulatedLink(20.0 if 0 in (i, j) else 0.1))
     method, problem = STREAMING_METHODS["streaming"](local=sgd(0.01)), Quadratics.draw(4)

@@ -338,7 +338,7 @@ def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
     Free-running streams add `pass_steps`, the recent steps of a pass over the model, and a 1 for what limits it:
     `limited_by_link`, `limited_by_latency` or `limited_by_processor`; for none if it is as short as the method allows.
     Those that fit themselves to their links also add `streams`, the node's number of them, and of its slowest one:
-    `bits`, `fragment` (numbers in a message), `window` (messages), `pass_s` and `round_trip_s`.
+    `bits`, `offer_bits`, `fragment` (numbers in a message), `window` (messages), `pass_s` and `round_trip_s`.
 
     Args:
         optimizer: the optimizer that `wrap` returned, or the model.

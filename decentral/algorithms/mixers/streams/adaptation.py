@@ -3,18 +3,28 @@
 It counts exchanges for a while, and so finds how many steps a pass over the model takes. Bits are halved while that is
 too many, and doubled while twice as many would do, or while the processor's budget is the limit, and not the link.
 The window covers the round trip of an idle link. Members only follow each request, so owners need not agree.
+
+At the fewest bits, the data decide those of the offers. The members' rounding errors are independent, so they weigh
+little in a mean of offers that agree, and much in one of offers that cancel, as on non-IID data.
 """
 
 from dataclasses import dataclass, field
-from math import inf
+from math import inf, isfinite
 
 WIDTHS = (2, 4, 8)
-"""With error feedback, 16 bits learn no faster than 8. One bit hardly ever gains, and fails on non-IID data."""
+"""Bits by the link. With error feedback, 16 learn no faster than 8; replies of one bit learn more slowly than 2."""
+OFFER_WIDTHS = (1, 2, 4)
+"""Bits of the offers by the data, while replies have the fewest."""
+LEAST_COMPARED = 3
+"""Offers of an exchange that are needed to measure their agreement."""
 LEAST_PASS, MOST_PASS = 1.5, 4.5
 """Steps of a pass: fewer bring nothing, and from more on fewer bits are better."""
 MOST_IN_FLIGHT = 12
 _PERIOD_STEPS, _STEADY_PERIODS = 8, 8
 _ROOMY = {2: 0.52, 4: 0.45}  # by bits, the slowness below which they are doubled; 2 lose more than 4
+# Both are by the offers' present bits, since rounding moves the agreement toward 1.
+_AGREEING = {1: 1.3, 2: 3.0, 4: inf}  # the agreement above which they have one bit
+_CANCELLING = {1: 0.0, 2: 0.9, 4: 1.0}  # the agreement below which they have four
 
 
 def count_allowed_steps(least_steps: float) -> float:
@@ -28,6 +38,8 @@ class Adaptation:
 
     window: int  # exchanges at a time
     bits: int = WIDTHS[0]  # at first the fewest, since the link may be slow
+    offer_bits: int = WIDTHS[0]
+    agreement: float | None = None  # |sum of the offers|^2 / sum of |offer|^2, which is 1 if they are independent
     bundle: int = 1  # exchanges that begin together, and so share their messages
     exchanges_s: float = 0.0  # in the last period
     slowness: float = 0.0  # time of a pass with these bits, over the time that it may take
@@ -87,6 +99,25 @@ class Adaptation:
                 self.bits, self.slowness, self.steady = self.bits // 2, self.slowness / 2, _STEADY_PERIODS
         if is_roomy and self.bits < WIDTHS[-1]:
             self.bits, self.slowness = self.bits * 2, self.slowness * 2
+
+    @property
+    def measures_agreement(self) -> bool:
+        """Whether the exchange that ends now is to be measured: the first of a period, on a link that is slow."""
+        return self.exchanges == 0 and self.bits == WIDTHS[0] and self.slowness > 0
+
+    def record_agreement(self, agreement: float) -> None:
+        """Add the agreement of one exchange's offers to the moving average."""
+        if isfinite(agreement):
+            self.agreement = agreement if self.agreement is None else (self.agreement + agreement) / 2
+
+    def choose_offer_bits(self, *, has_one_group: bool) -> None:
+        """Choose the bits of the offers after those of the replies. One bit is for a single group that is too slow."""
+        if self.bits > WIDTHS[0] or self.agreement is None:
+            self.offer_bits, self.agreement = self.bits, None
+        elif self.agreement > _AGREEING[self.offer_bits] and self.slowness > 1 and has_one_group:
+            self.offer_bits = 1
+        else:
+            self.offer_bits = 4 if self.agreement < _CANCELLING[self.offer_bits] else 2
 
     def choose_bundle(self, owned: int, most_window: int) -> None:
         """Fill messages to the size that 8 bits give, as far as that has no more than an eighth of a pass in flight."""

@@ -14,16 +14,17 @@ _DECAY, _IDLE_DECAY = 0.7, 0.97  # of the expectation, in a step with fewer exch
 
 
 def list_owned(
-    owner: int, members: Sequence[int], present: Sequence[int], stream: int, turns_s: Sequence[float]
+    owner: int, members: Sequence[int], present: Sequence[int], stream: int, phase: float, turns_s: Sequence[float]
 ) -> list[int]:
     """Return the fragments of an owner, the next one first: its share, and a share of those of absent members.
 
     Args:
         stream: its index.
+        phase: the share of the model at which the stream's first pass begins.
         turns_s: by fragment, the time of its last exchange in the stream.
     """
     count = len(turns_s)
-    first = int(stream * 0.618 * count)  # multiples of the golden ratio spread the streams over the model
+    first = int(phase * count)
 
     def find_owner(fragment: int) -> int:
         lap, place = divmod(fragment + stream, len(members))
@@ -54,9 +55,9 @@ class DueFragments:
     rounds: dict[int, dict[int, _Round]] = field(default_factory=dict)
     missed: dict[int, None] = field(default_factory=dict)
 
-    def add_stream(self, stream: int, members: Sequence[int], turns_s: Sequence[float]) -> None:
+    def add_stream(self, stream: int, members: Sequence[int], phase: float, turns_s: Sequence[float]) -> None:
         """Begin to follow a stream, of whose pace nothing is known."""
-        orders = {owner: list_owned(owner, members, members, stream, turns_s) for owner in members}
+        orders = {owner: list_owned(owner, members, members, stream, phase, turns_s) for owner in members}
         self.rounds[stream] = {owner: _Round(dict.fromkeys(order), len(order)) for owner, order in orders.items()}
 
     def record_exchange(self, stream: int, owner: int, fragment: int) -> None:

@@ -7,11 +7,10 @@ a fragment in flight twice, and no stream ever waits.
 """
 
 from fractions import Fraction
-from itertools import count
 from math import ceil
 from typing import NamedTuple
 
-from decentral.algorithms.mixers.streams.groups import Stream
+from decentral.algorithms.mixers.streams.groups import Stream, color_streams
 from decentral.algorithms.mixers.streams.stream_options import FEWEST_NUMBERS, FRAGMENTS
 from decentral.errors import ConfigError
 
@@ -39,7 +38,7 @@ class FixedSchedule:
     def __init__(
         self, streams: tuple[Stream, ...], size: int, fragment: int | None, per_step: float, delay: int
     ) -> None:
-        self._streams, self._colors = streams, _color_streams(streams)
+        self._streams, self._colors = streams, color_streams(streams)
         rate = Fraction(per_step).limit_denominator(10**6)
         self._begun, self._turns = rate.numerator, rate.denominator
         needed = max(len(self._colors) * ceil(rate * (delay + 1)), 1)
@@ -67,12 +66,3 @@ class FixedSchedule:
         # The owner changes with each pass: others then average a dead node's fragments, without having to agree.
         owner = members[(fragment + lap) % len(members)]
         return Booking(n * colors + color, stream, fragment, self.parts[fragment], owner)
-
-
-def _color_streams(streams: tuple[Stream, ...]) -> list[dict[int, int]]:
-    """Return for each color the stream of each node that has one; a stream takes the first color that is free."""
-    colors: dict[int, dict[int, int]] = {}
-    for index, stream in enumerate(streams):
-        color = next(c for c in count() if colors.get(c, {}).keys().isdisjoint(stream.members))
-        colors.setdefault(color, {}).update(dict.fromkeys(stream.members, index))
-    return [*colors.values()]

@@ -27,7 +27,7 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.algorithms.mixers.mixer import LOCAL_STEP
-from decentral.algorithms.mixers.streams.adaptation import MOST_IN_FLIGHT, WIDTHS
+from decentral.algorithms.mixers.streams.adaptation import MOST_IN_FLIGHT, OFFER_WIDTHS, WIDTHS
 from decentral.algorithms.mixers.streams.allocation import VectorPool
 from decentral.algorithms.mixers.streams.groups import Stream
 from decentral.algorithms.mixers.streams.messages import list_kinds, read_letters
@@ -148,7 +148,7 @@ class Streams(PacingOptions, StreamMixer):
         own = {index: stream for index, stream in enumerate(self.streams) if node in stream.members}
         parts, shared = self.split_model(size), Counter(j for s in own.values() for j in s.members if j != node)
         window = self.choose_window(len(parts))
-        widths = {stream.bits for stream in self.streams}.union(WIDTHS if self.adapts else ())
+        widths = {stream.bits for stream in self.streams}.union(WIDTHS + OFFER_WIDTHS if self.adapts else ())
         spares = {
             other: {j for stream in self.streams if other in stream.members for j in stream.members} & shared.keys()
             for other in (sum(link) - node for link in self.spares or () if node in link)

@@ -1,7 +1,7 @@
 """The streams of a graph: groups of nodes that are all neighbors."""
 
 from collections.abc import Mapping, Sequence
-from itertools import combinations, pairwise
+from itertools import combinations, count, pairwise
 from typing import Any, Literal, NamedTuple
 
 import networkx as nx
@@ -77,6 +77,15 @@ def cover_with_cliques(topology: Topology) -> list[tuple[int, ...]]:
         cliques.append(tuple(sorted(clique)))
         left -= {*combinations(cliques[-1], 2)}
     return cliques
+
+
+def color_streams(streams: Sequence[Stream]) -> list[dict[int, int]]:
+    """Return for each color the index of each node's stream, if it has one; a stream takes the first free color."""
+    colors: dict[int, dict[int, int]] = {}
+    for index, stream in enumerate(streams):
+        color = next(c for c in count() if colors.get(c, {}).keys().isdisjoint(stream.members))
+        colors.setdefault(color, {}).update(dict.fromkeys(stream.members, index))
+    return [*colors.values()]
 
 
 def _check_members(members: tuple[int, ...], topology: Topology) -> None:

@@ -31,7 +31,7 @@ def follow_model(node: StreamingNode, x: Tensor, *, is_training: bool) -> None:
         _start_anew(node, x)
     for index, stream in state.streams.items():
         members = (node.streams.get(index) or build_pair(node, index)).members
-        node.shadow.due.add_stream(index, members, stream.turns_s)
+        node.shadow.due.add_stream(index, members, node.options.find_phase(index), stream.turns_s)
     state.room = node.room
 
 

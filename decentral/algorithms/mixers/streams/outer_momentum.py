@@ -6,8 +6,9 @@ With s the snapshot, a what the node offered last time plus all changes by avera
 
 On skewed data a node's own b would point at the optimum of its own data, and multiply its drift (Lin et al. 2021,
 arXiv:2102.04761). j counts the outer steps since the stream's last change, over which d has grown. With j = 1 and
-g = 1 / (1 + mu), members with the same a and b all get the mean of their b+, without a message for it. But g is at most
-(1 - mu) / mu, so that all later outer steps together carry a node less than d further, whenever the next average comes.
+g = 1 / (1 + mu), members with the same a and b all get the mean of their b+, without a message for it: the momentum is
+the group's. Where groups overlap, and on a fixed schedule, g is at most (1 - mu) / mu. Then all later outer steps
+together carry a node less than d further, whenever the next average comes.
 
 With eta = 1 the offer is s + mu (s - c), where c = a - mu b. So one vector does. In this form the momentum may also
 grow, as in Nesterov's own schedule: a fragment's k-th step has min(mu, k / (k + 3)).
@@ -69,9 +70,21 @@ class OuterMomentum:
             self.velocity[part].zero_()
 
     def follow(
-        self, fused: FusedPass, stream: int, part: slice, change: Vector, options: StreamMixer, *, has_stepped: bool
+        self,
+        fused: FusedPass,
+        stream: int,
+        part: slice,
+        change: Vector,
+        options: StreamMixer,
+        *,
+        has_stepped: bool,
+        is_shared: bool = False,
     ) -> float:
-        """Take note of a stream's change; without an outer step before, it leaves the momentum alone.
+        """Add a stream's change to the anchor, and a share of it to the momentum.
+
+        Args:
+            has_stepped: whether an outer step came before the change; if not, the momentum gets nothing.
+            is_shared: whether the momentum is that of one group of all nodes.
 
         Returns:
             The share of the change that the anchor has got.
@@ -80,7 +93,10 @@ class OuterMomentum:
         steps = self.steps.get(part.start, 0)
         since = max(steps - self.averaged.get((stream, part.start), 0), 1)
         self.averaged[stream, part.start] = steps
-        share = min(1 / (1 + momentum), (1 - momentum) / momentum) / since if has_stepped and momentum else 0.0
+        share = 0.0
+        if has_stepped and momentum:
+            most = 1.0 if is_shared else (1 - momentum) / momentum
+            share = min(1 / (1 + momentum), most) / since
         anchor_share = 1 - momentum * share if self.velocity is None else 1.0
         fused.add_(self.anchor[part], change, anchor_share)
         if self.velocity is not None:

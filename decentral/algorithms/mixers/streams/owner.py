@@ -1,11 +1,11 @@
 """The owner's part of an exchange: it asks the members for a fragment, and replies with the mean."""
 
-from math import inf
+from math import inf, nan
 
 from numpy import float32
 from torch import Tensor
 
-from decentral.algorithms.mixers.streams.adaptation import LEAST_PASS
+from decentral.algorithms.mixers.streams.adaptation import LEAST_COMPARED, LEAST_PASS
 from decentral.algorithms.mixers.streams.due_fragments import list_owned
 from decentral.algorithms.mixers.streams.member import find_holder
 from decentral.algorithms.mixers.streams.messages import Act, Head, Numbers, add_differences_, group_by_bits
@@ -28,7 +28,8 @@ def begin_polls(node: StreamingNode, index: int) -> None:
     present = [j for j in present if ((index, j) in state.partners) == has_left] if state.partners else present
     if present != stream.present:
         stream.present = present
-        stream.queue = list_owned(me, node.streams[index].members, present, index, stream.turns_s)
+        phase = node.options.find_phase(index)
+        stream.queue = list_owned(me, node.streams[index].members, present, index, phase, stream.turns_s)
     if present == [me] and (state.momentum is None or has_left):  # alone, an exchange is only an outer step
         return
     if pace.is_done and all(j == me or pace.neighbors[j].is_done for j in present):
@@ -71,7 +72,7 @@ def _begin(node: StreamingNode, index: int, fragment: int) -> None:
         stream.tags[fragment] = (stream.tags[fragment] + 1) % (1 << 32)
     turn_s = float(float32(stream.turns_s[fragment]))  # as the members read it: all must agree on the order
     head = Head(Act.REQUEST.value, 0, False, False, index, fragment, state.requests, stream.tags[fragment], turn_s)
-    head = head._replace(width=(stream.adaptation or node.streams[index]).bits)
+    head = head._replace(width=node.streams[index].bits if stream.adaptation is None else stream.adaptation.offer_bits)
     # Each owner begins with the member after itself. In one order for all, they would queue at one line after another.
     awaited = sorted((j for j in stream.present if j != me), key=lambda j: (j < me, j))
     deadline_s = node.now_s + max(map(state.pace.compute_patience_s, awaited), default=0.0)
@@ -149,6 +150,10 @@ def _average(node: StreamingNode, fused: FusedPass, poll: OwnerPoll, own: Vector
     head = poll.request
     reference = node.get_reference(head)
     relative = [offer for offer in poll.offers if offer.is_relative]
+    if (adaptation := node.state.streams[head.stream].adaptation) is not None:
+        head = head._replace(width=adaptation.bits)
+        if adaptation.measures_agreement and len(relative) >= LEAST_COMPARED:
+            adaptation.record_agreement(_measure_agreement(node, head.fragment, relative))
     absolute = [offer for offer in poll.offers if not offer.is_relative]
     mean = fused.create_temporary() if copies else own
     for bits, messages in group_by_bits(poll.offers).items():
@@ -174,6 +179,21 @@ def _average(node: StreamingNode, fused: FusedPass, poll: OwnerPoll, own: Vector
         if reply is not None:
             add_differences_(fused, change, reply, offers, -1.0)
     return change
+
+
+def _measure_agreement(node: StreamingNode, fragment: int, offers: list[Numbers]) -> float:
+    """Return the squared norm of the offers' sum over the sum of their squared norms; NaN if all are 0."""
+
+    def measure_square(terms: list[Numbers]) -> float:
+        fused = node.shadow.begin_pass(fragment)
+        total = fused.create_temporary()
+        for bits, messages in group_by_bits(terms).items():
+            fused.add_decoded_(total, bits, messages)
+        fused.measure_norm(total)
+        return fused.run() ** 2
+
+    squares = sum(measure_square([offer]) for offer in offers)
+    return measure_square(offers) / squares if squares else nan
 
 
 def _send_replies(node: StreamingNode, poll: OwnerPoll, step: Numbers | None, whole: Numbers | None) -> None:

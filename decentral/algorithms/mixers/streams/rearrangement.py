@@ -34,7 +34,8 @@ def follow_pairs(node: StreamingNode) -> list[int]:
         if (index := _number_pair(node, other)) not in state.streams:
             pair = build_pair(node, index)
             node.open_stream(index, pair, has_common_start=False)
-            node.shadow.due.add_stream(index, pair.members, state.streams[index].turns_s)
+            phase = node.options.find_phase(index)
+            node.shadow.due.add_stream(index, pair.members, phase, state.streams[index].turns_s)
         if other not in neighbors:
             state.pace.meet(other, node.now_s)
     for index in [index for index in state.streams if index >= planned]:

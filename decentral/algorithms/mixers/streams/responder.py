@@ -172,6 +172,7 @@ class StreamResponder:
             steps = count_allowed_steps(node.least_pass_steps)
             most = node.window if self.fixes_window else max(min(owned, MOST_IN_FLIGHT), node.window)
             own.choose(owned, steps * pace.step_s, pace.find_round_trip_s(stream.present), node.window, most)
+            own.choose_offer_bits(has_one_group=node.has_one_group)
             is_bundled = not self.fixes_fragment and node.parts[0].stop < LARGE_FRAGMENT
             own.choose_bundle(owned if is_bundled else 0, most)
             if node.options.spares is not None and index < len(node.options.streams):

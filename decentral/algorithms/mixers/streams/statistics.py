@@ -29,6 +29,7 @@ def read_choices(node: StreamingNode) -> dict[str, int | float]:
     return {
         "streams": len(owning),
         "bits": chosen.bits,
+        "offer_bits": chosen.offer_bits,
         "fragment": chosen.bundle * node.parts[0].stop,
         "window": chosen.window // chosen.bundle,
         "pass_s": len(stream.queue) / chosen.exchanges_s if stream and chosen.exchanges_s else 0.0,

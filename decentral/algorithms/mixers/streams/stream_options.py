@@ -9,7 +9,7 @@ from typing import Annotated, Any, ClassVar, Self
 from pydantic import Field
 
 from decentral.algorithms.mixers.mixer import Mixer
-from decentral.algorithms.mixers.streams.groups import Groups, Stream, Width, build_streams
+from decentral.algorithms.mixers.streams.groups import Groups, Stream, Width, build_streams, color_streams
 from decentral.config.options import InFile, Internal
 from decentral.interface.guarantees import Guarantee, Limits
 from decentral.topology.stochastic_matrices import MatrixKind
@@ -86,6 +86,20 @@ class StreamMixer(StreamOptions, Mixer):
         """The members of the largest group that contains another one, as that across two sites does; or 0."""
         groups = [{*stream.members} for stream in self.streams if len(stream.members) > 1]
         return max((len(outer) for outer in groups if len(outer) > 2 and any(g < outer for g in groups)), default=0)
+
+    @cached_property
+    def _phases(self) -> dict[int, float]:
+        colors = color_streams(self.streams)
+        return {index: color / len(colors) for color, by_node in enumerate(colors) for index in by_node.values()}
+
+    def find_phase(self, stream: int) -> float:
+        """Return the share of the model at which a stream's first pass begins.
+
+        A node has a fragment in one exchange at a time, so its streams begin far apart. Streams of one color, such as
+        the rows of a grid, begin together, and so all keep clear of the columns. Pairs that open later are spread by
+        multiples of the golden ratio.
+        """
+        return self._phases.get(stream, stream * 0.618 % 1)
 
     def count_fragments(self, size: int) -> int:
         """Return the number of fragments of a model of `size` numbers."""

@@ -85,6 +85,11 @@ class StreamingNode:
         """Steps of a pass in each stream, if only that memory limits it."""
         return len(self.streams) * len(self.parts) / self.room
 
+    @property
+    def has_one_group(self) -> bool:
+        """Whether all nodes are in one stream, and this node has no pair beside it."""
+        return len(self.options.streams) == len(self.state.streams) == 1
+
     def open_stream(self, index: int, stream: Stream, *, has_common_start: bool) -> None:
         """Begin a stream; without a common start, each fragment first travels in 16 bits."""
         reference, tags = None, [0] * len(self.parts)
@@ -237,7 +242,15 @@ class StreamingNode:
         if momentum is None:
             fused.add_(self.shadow.base[part], change)
             return total
-        share = momentum.follow(fused, request.stream, part, change, self.options, has_stepped=leap is not None)
+        share = momentum.follow(
+            fused,
+            request.stream,
+            part,
+            change,
+            self.options,
+            has_stepped=leap is not None,
+            is_shared=self.has_one_group,
+        )
         if leap is not None and momentum.velocity is None:  # otherwise the anchor has got all
             fused.scale(change, change, -share)
             fused.add_(change, total)
