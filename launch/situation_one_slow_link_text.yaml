@@ -42,6 +42,12 @@ baselines:                                    # with the settings from which the
   - label: FedBuff
     algorithm: {name: fedbuff, every: 32, buffer: 3, compression: bf16}
     topology: star
+  - label: SparseLoCo
+    algorithm: {name: sparseloco, every: 30, by_senders: true, consensus_step: 1, compression: {name: top-k, fraction: 0.025, values: sign}}
+    topology: complete
+    optimizer: {name: adamw, lr: 0.006, betas: [0.9, 0.99], weight_decay: 0.05, schedule: {name: linear, warmup: 50}}
+  - label: PowerSGD
+    algorithm: {name: powersgd, rank: 2, every: 1, compression: bf16}
   - label: two levels
     algorithm: {name: streaming, bits: auto, groups: [[0, 1, 2, 3, 4, 5, 6], [6, 7]]}
     topology: complete

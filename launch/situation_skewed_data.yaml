@@ -46,8 +46,8 @@ baselines:                                    # with the settings from which the
     topology: star
     optimizer: {name: sgd, lr: 0.036, momentum: 0.9, schedule: {name: linear, warmup: 50}}
   - label: SparseLoCo
-    algorithm: {name: sparseloco, every: 3, by_senders: true, consensus_step: 1, compression: {name: top-k, fraction: 0.025, values: sign}}
+    algorithm: {name: sparseloco, every: 4, outer_lr: 0.667, by_senders: true, consensus_step: 1, compression: {name: top-k, fraction: 0.025, values: sign}}
     topology: complete
-    optimizer: {name: sgd, lr: 0.2, momentum: 0, schedule: {name: linear, warmup: 50}}
+    optimizer: {name: sgd, lr: 0.3, momentum: 0, schedule: {name: linear, warmup: 50}}
   - label: PowerSGD
     algorithm: {name: powersgd, rank: 2, every: 1, compression: bf16}

@@ -42,3 +42,9 @@ baselines:                                    # with the settings from which the
   - label: FedBuff
     algorithm: {name: fedbuff, every: 200, buffer: 4, discount: false, compression: bf16}
     topology: star
+  - label: SparseLoCo
+    algorithm: {name: sparseloco, every: 30, by_senders: true, consensus_step: 1, compression: {name: top-k, fraction: 0.025, values: sign}}
+    topology: complete
+    optimizer: {name: adamw, lr: 0.006, betas: [0.9, 0.99], weight_decay: 0.05, schedule: {name: linear, warmup: 50}}
+  - label: PowerSGD
+    algorithm: {name: powersgd, rank: 2, every: 1, compression: bf16}
