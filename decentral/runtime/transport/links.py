@@ -73,6 +73,11 @@ class Link(ABC):
         """Whether threads other than the node's own may send and receive messages."""
         return self.supports_messages
 
+    @property
+    def background_s(self) -> float:
+        """Seconds of a processor that the link's own threads have used, as far as it can tell."""
+        return 0.0
+
     @abstractmethod
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
         """Begin to send a frame, to receive one, or both.
@@ -118,6 +123,11 @@ class Link(ABC):
     def send(self, frame: Tensor) -> Wait | None:
         """Begin to send a message, a frame of the node's pool; return None if the frame may be released at once."""
         raise NotImplementedError(f"{self.name} links do not support messages")
+
+    def send_and_wait(self, frame: Tensor) -> None:
+        """Send a message, and return once its frame may be released; on a link that only one thread sends over."""
+        if (wait := self.send(frame)) is not None:
+            wait(FOR_EVER_S)
 
     def receive(self, size: int) -> Tensor:
         """Sleep until a message arrives, in a thread of its own; return a frame as `Finish` does, or a longer one.

@@ -10,6 +10,8 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
+from decentral.errors import MissingEnvironmentError
+
 _GET_ADDRESSES = 0x8912  # SIOCGIFCONF
 _ENTRY_BYTES = 40  # of struct ifreq
 _MAX_ENTRIES = 1024
@@ -85,6 +87,13 @@ def _list_ipv6_addresses() -> Iterable[tuple[str, str]]:
     for line in table.read_text(encoding="ascii").splitlines():
         digits, *_, name = line.split()
         yield name, str(ip_address(bytes.fromhex(digits)))
+
+
+def check_interface(interface: str) -> None:
+    """Raise MissingEnvironmentError if this host has no interface of a name."""
+    known = [name for _, name in socket.if_nameindex()]
+    if interface not in known:
+        raise MissingEnvironmentError(f"no network interface {interface!r}; this machine has {', '.join(known)}")
 
 
 def find_interface(address: str) -> str | None:

@@ -1,0 +1,159 @@
+"""Where an endpoint listens, and the addresses that it tells others to dial."""
+
+import errno
+import os
+import socket
+from collections.abc import Iterable
+from dataclasses import dataclass
+from ipaddress import IPv6Address, ip_address
+from typing import NamedTuple
+
+from decentral.errors import ConfigError, MissingEnvironmentError
+from decentral.runtime.transport.forks import close_in_forks
+from decentral.runtime.transport.media.interfaces import list_interface_addresses, list_outward_addresses
+
+PORT_VARIABLE = "DECENTRAL_PORT"
+"""Variable with the port at which this host listens; further ranks of the host take the following ones."""
+ADDRESS_VARIABLE = "DECENTRAL_ADDRESS"
+"""Variable with `HOST` or `HOST:PORT`, which other hosts dial in place of this one's own addresses."""
+LOOPBACK = "127.0.0.1"
+_MOST_ADDRESSES = 6
+_PORTS = range(1, 1 << 16)
+
+
+class Address(NamedTuple):
+    """A host's name or address, and a port."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    @classmethod
+    def parse(cls, text: str) -> "Address | None":
+        """Read `HOST:PORT`, `[IPV6]:PORT` or a host alone, whose port is then 0; return None for anything else."""
+        host, port = text.strip(), ""
+        if host.count(":") == 1 or "]:" in host:
+            host, _, port = host.rpartition(":")
+            if _parse_port(port) is None:
+                return None
+        host = host.removeprefix("[").removesuffix("]")
+        if not host or not all(character.isalnum() or character in ".-_:%" for character in host):
+            return None
+        return cls(host, int(port or 0))
+
+
+def _parse_port(text: str) -> int | None:
+    return int(text) if text.isascii() and text.isdecimal() and int(text) in _PORTS else None
+
+
+def is_loopback(host: str) -> bool:
+    """Whether a name or an address leads only to this host, by its spelling."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def read_host(socket_address: tuple[str, ...]) -> str:
+    """Return the host of a socket's address; that of IPv4, if a socket for both families has wrapped it."""
+    address = ip_address(socket_address[0])
+    return str(address.ipv4_mapped or address) if isinstance(address, IPv6Address) else str(address)
+
+
+@dataclass(frozen=True)
+class Place:
+    """The settings of one endpoint.
+
+    Args:
+        loopback: the only address to listen at, if no other host is to connect; empty for all addresses.
+        port: to listen at; 0 for a free one.
+        needs_port: whether it is an error if that port is taken; otherwise a free one is used.
+        announced: the only address that others are told; with port 0, that at which the endpoint listens.
+        interface: the only one that links may use.
+        known_as: a name or address by which other hosts know this one.
+    """
+
+    loopback: str = ""
+    port: int = 0
+    needs_port: bool = False
+    announced: Address | None = None
+    interface: str = ""
+    known_as: str = ""
+
+    @classmethod
+    def read(
+        cls, loopback: str, interface: str = "", local_rank: int | None = None, port: int = 0, known_as: str = ""
+    ) -> "Place":
+        """Return the place of a process, with what the environment says. Either variable opens it to other hosts.
+
+        Args:
+            port: to take if it is free, unless the environment names one.
+
+        Raises:
+            ConfigError: a variable is invalid.
+        """
+        offset = local_rank or 0
+        fixed_port = os.environ.get(PORT_VARIABLE, "").strip()
+        if fixed_port:
+            if _parse_port(fixed_port) is None or int(fixed_port) + offset not in _PORTS:
+                raise ConfigError(f"found {PORT_VARIABLE}={fixed_port!r}; required: a port from 1 to {65535 - offset}")
+            port = int(fixed_port) + offset
+        announced = None
+        if text := os.environ.get(ADDRESS_VARIABLE):
+            announced = Address.parse(text)
+            if announced is None:
+                raise ConfigError(f"found {ADDRESS_VARIABLE}={text!r}; required: HOST or HOST:PORT, as others dial it")
+            if announced.port:
+                announced = Address(announced.host, announced.port + offset)
+        is_open = bool(fixed_port or announced or (interface and list_interface_addresses(interface)))
+        return cls("" if is_open else loopback, port, bool(fixed_port), announced, interface, known_as)
+
+    def open_socket(self) -> socket.socket:
+        """Return a listening socket.
+
+        Raises:
+            MissingEnvironmentError: the port is needed, and cannot be had.
+        """
+        try:
+            return self._bind(self.port)
+        except OSError as error:
+            if self.port and not self.needs_port:
+                return self._bind(0)
+            variable = PORT_VARIABLE if os.environ.get(PORT_VARIABLE) else "MASTER_PORT"
+            problem = f"this process cannot listen at port {self.port} ({error.strerror})"
+            if error.errno == errno.EADDRINUSE:
+                problem = f"another program on this host uses port {self.port}"
+            raise MissingEnvironmentError(f"{problem}; set {variable} to a free port") from error
+
+    def _bind(self, port: int) -> socket.socket:
+        is_dual = not self.loopback and socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if is_dual or ":" in self.loopback else socket.AF_INET
+        address = self.loopback, port
+        listener = socket.create_server(address, family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=is_dual)
+        listener.setblocking(False)
+        return close_in_forks(listener)
+
+    def allows(self, own_host: str) -> bool:
+        """Whether links may use a connection that has this address at this end."""
+        return not self.interface or is_loopback(own_host) or own_host in list_interface_addresses(self.interface)
+
+    def list_addresses(self, port: int, learned: Iterable[Address]) -> list[Address]:
+        """Return what others are to dial, the most promising first.
+
+        Args:
+            port: at which the endpoint listens.
+            learned: addresses of this endpoint in its latest sessions, as either end has seen them.
+        """
+        if self.announced is not None:
+            return [Address(self.announced.host, self.announced.port or port)]
+        if self.loopback:
+            return [Address(self.loopback, port)]
+        if self.interface:
+            hosts = list_interface_addresses(self.interface)
+        else:
+            hosts = [*filter(None, [self.known_as]), *(host for _, host in list_outward_addresses())]
+        found = [*learned, *(Address(host, port) for host in hosts)]
+        outward = [address for address in dict.fromkeys(found) if not is_loopback(address.host)]
+        return outward[:_MOST_ADDRESSES] or [Address(LOOPBACK, port)]

@@ -1,0 +1,276 @@
+"""One process's port, and its sessions with the other endpoints of its job."""
+
+import asyncio
+import os
+import socket
+import ssl
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from secrets import token_hex
+from typing import Any, NamedTuple
+
+from decentral.runtime.transport.authentication import read_secret
+from decentral.runtime.transport.links import NO_ANSWER
+from decentral.runtime.transport.tcp.addresses import Address, Place
+from decentral.runtime.transport.tcp.certificates import derive_contexts
+from decentral.runtime.transport.tcp.event_loop import Tasks, get_loop, is_loop_thread, run_in_loop
+from decentral.runtime.transport.tcp.listener import FOR_SESSION, HANDSHAKE_S, Listener, RefusedError, dial
+from decentral.runtime.transport.tcp.session import Session
+
+TICK_S = 0.5
+SILENT_S = 5.0
+"""Seconds without a message after which a session ends. No link depends on it, and a new one is dialed."""
+_BEAT_TICKS = 2
+_SPARE_TICKS = 20  # after which a second session with the same peer is closed; no call that uses it takes so long
+_NEXT_ADDRESS_S = 0.25  # after which a further address is tried beside the earlier ones
+_LOOK_S = 0.02
+
+
+class WrongSecretError(RefusedError):
+    """The endpoint at an address has another secret; the message says what this process has."""
+
+
+class Hello(NamedTuple):
+    """The first message of each end of a session."""
+
+    job: str  # empty if the sender belongs to none yet
+    sender: str
+    receiver: str  # the endpoint that the sender wants; empty for any
+    seen_as: list[Any]  # the receiver's host as the sender knows it, and its port, or 0
+    allows_links: bool
+    round_trip_s: float = 0.0
+    refusal: str = ""
+
+
+class Endpoint:
+    """A port and its sessions. Methods are called in the loop, but for `start`, `close` and `list_addresses`.
+
+    Args:
+        job: a random name that all endpoints of the job share; empty until this one has met another.
+
+    Attributes:
+        id: a random name of this endpoint.
+        handlers: by the first word of a message, called with its session and its further words.
+        on_change: called after a session has begun or ended.
+        known_addresses: by endpoint, those that replace what callers say.
+        refusals: number of processes that have failed to prove the secret.
+
+    Raises:
+        MissingEnvironmentError: the port cannot be had.
+    """
+
+    def __init__(self, place: Place, job: str = "") -> None:
+        secret = read_secret()
+        self.place = place
+        self.job = job
+        self.id = token_hex(6)
+        self._has_secret = secret is not None
+        self._contexts = derive_contexts(secret)
+        listening = place.open_socket()
+        self.port: int = listening.getsockname()[1]
+        self.listener = Listener(listening, self._has_secret, self._accept_session)
+        self.sessions: list[Session] = []
+        self.handlers: dict[str, Callable[..., None]] = {}
+        self.on_change: Callable[[], None] = lambda: None
+        self.known_addresses: dict[str, list[Address]] = {}
+        self.refusals = 0
+        self.tasks = Tasks()
+        self.is_closed = False
+        self._process = os.getpid()
+        self._learned: deque[Address] = deque(maxlen=4)
+        self._dialing: dict[str, asyncio.Task[str]] = {}
+
+    def start(self) -> None:
+        """Begin to accept connections, once all handlers are set."""
+        run_in_loop(self._start())
+
+    async def _start(self) -> None:
+        self.listener.start()
+        self.tasks.start(self._watch_sessions())
+
+    @property
+    def is_open_here(self) -> bool:
+        """Whether the endpoint is open, and this process is not a fork of the one that has it."""
+        return not self.is_closed and self._process == os.getpid()
+
+    def list_addresses(self) -> list[Address]:
+        """Return what other endpoints are to dial."""
+        return self.place.list_addresses(self.port, self._learned.copy())
+
+    def find_session(self, peer: str) -> Session | None:
+        """Return the session over which to link with an endpoint; of several, both ends take the same."""
+        found = [session for session in self.sessions if session.peer == peer and session.carries_links]
+        return max(reversed(found), key=lambda session: (session.dialed is None) == (peer < self.id), default=None)
+
+    async def reach(self, peer: str, addresses: Sequence[Address]) -> Session:
+        """Return a session with an endpoint, which is dialed unless it has dialed this one.
+
+        Raises:
+            ConnectionError: there is none; the message names each address and what happened there.
+        """
+        dialing = None
+        while (session := self.find_session(peer)) is None:
+            if self.is_closed:
+                raise ConnectionAbortedError("the port is closed")
+            if dialing is None:
+                dialing = self._dialing.get(peer) or self._start_dialing(peer, addresses)
+            elif dialing.done():
+                raise ConnectionError(dialing.result() or "the connection is not on the interface that was named")
+            await asyncio.wait([dialing], timeout=_LOOK_S)
+        return session
+
+    def _start_dialing(self, peer: str, addresses: Sequence[Address]) -> "asyncio.Task[str]":
+        dialing = self._dialing[peer] = self.tasks.start(self._dial_any(peer, addresses))
+        dialing.add_done_callback(lambda _: self._dialing.pop(peer))
+        return dialing
+
+    async def _dial_any(self, peer: str, addresses: Sequence[Address]) -> str:
+        """Dial the addresses of an endpoint until one leads to it; return what has failed."""
+        failures: list[str] = []
+
+        async def attempt(address: Address) -> None:
+            try:
+                await self.dial_session(address, peer)
+            except OSError as error:
+                failures.append(f"{address}: {describe_failure(error)}")
+
+        attempts: set[asyncio.Task[None]] = set()
+        untried = deque(self.known_addresses.get(peer, addresses))
+        while (untried or attempts) and self.find_session(peer) is None:
+            if untried:
+                attempts.add(self.tasks.start(attempt(untried.popleft())))
+            _, attempts = await asyncio.wait(attempts, timeout=_NEXT_ADDRESS_S, return_when=asyncio.FIRST_COMPLETED)
+        return "; ".join(failures)
+
+    async def dial_session(self, address: Address, peer: str = "") -> Session:
+        """Open a session with the endpoint at an address; this one then belongs to its job, if it had none.
+
+        Raises:
+            WrongSecretError: that one has another secret.
+            OSError: nothing answers there, or not the wanted `peer`.
+        """
+        dialed = await dial(address, FOR_SESSION)
+        async with asyncio.timeout(HANDSHAKE_S):
+            try:
+                session = await Session.start_tls(dialed.connection, self._contexts, has_dialed=True)
+            except ssl.SSLCertVerificationError:
+                raise WrongSecretError(_describe_secrets(self._has_secret, dialed.has_secret)) from None
+            session.dialed = Address(session.other_host, address.port)
+            session.round_trip_s = dialed.round_trip_s
+            try:
+                session.send(*self._build_hello(session, peer, address))
+                answer = Hello(*await session.receive())
+                if answer.refusal:
+                    raise RefusedError(answer.refusal)
+            except BaseException:
+                session.abort()
+                raise
+        self.job = answer.job
+        self._add_session(session, answer)
+        return session
+
+    async def _accept_session(self, connection: socket.socket) -> None:
+        try:
+            session = await Session.start_tls(connection, self._contexts, has_dialed=False)
+        except OSError:
+            self.refusals += 1
+            raise
+        try:
+            hello = Hello(*await session.receive())
+        except BaseException:
+            session.abort()
+            raise
+        answer = self._build_hello(session, hello.sender, Address(session.other_host, 0))
+        if refusal := self._find_refusal(hello):
+            session.send(*answer._replace(job="", refusal=refusal))
+            await session.close()
+            return
+        session.send(*answer)
+        session.round_trip_s = hello.round_trip_s
+        self._add_session(session, hello)
+
+    def _build_hello(self, session: Session, receiver: str, seen_as: Address) -> Hello:
+        allows_links = self.place.allows(session.own_host)
+        return Hello(self.job, self.id, receiver, list(seen_as), allows_links, session.round_trip_s)
+
+    def _find_refusal(self, hello: Hello) -> str:
+        if not self.job or self.is_closed:
+            return "no job runs there"
+        if hello.job not in ("", self.job):
+            return "another job answers"
+        if hello.sender == self.id or hello.receiver not in ("", self.id):
+            return "another process of the job answers"
+        return ""
+
+    def _add_session(self, session: Session, hello: Hello) -> None:
+        session.peer = hello.sender
+        is_allowed_here = self.place.allows(session.own_host)
+        session.carries_links = is_allowed_here and hello.allows_links
+        if is_allowed_here:
+            # A router in between may forward the same port, as clouds do.
+            seen_host, seen_port = hello.seen_as
+            for address in (Address(session.own_host, self.port), Address(seen_host, seen_port or self.port)):
+                if address not in self._learned:
+                    self._learned.appendleft(address)
+        self.sessions.append(session)
+        self.tasks.start(self._read_messages(session))
+        self.on_change()
+
+    async def _read_messages(self, session: Session) -> None:
+        try:
+            with suppress(OSError):
+                while True:
+                    if words := await session.receive():
+                        self.handlers[words[0]](session, *words[1:])
+        finally:
+            session.abort()
+            self.sessions.remove(session)
+            self.on_change()
+
+    async def _watch_sessions(self) -> None:
+        """Send signs of life, and end silent sessions. It counts ticks, since this process may have stood still."""
+        while True:
+            await asyncio.sleep(TICK_S)
+            for session in self.sessions:
+                session.silent_ticks += 1
+                session.quiet_ticks += 1
+                is_spare = session.dialed is not None and self.find_session(session.peer) not in (None, session)
+                session.spare_ticks = session.spare_ticks + 1 if is_spare else 0
+                if session.silent_ticks * TICK_S > SILENT_S or session.spare_ticks > _SPARE_TICKS:
+                    session.abort()
+                elif session.quiet_ticks >= _BEAT_TICKS:
+                    session.send()
+
+    def close(self) -> None:
+        """Free the port, and end the sessions once their messages have arrived. Streams stay open."""
+        if not self.is_open_here:
+            return
+        self.is_closed = True
+        closing = asyncio.run_coroutine_threadsafe(self._close(), get_loop())
+        if not is_loop_thread():  # the garbage collector may call this anywhere
+            closing.result()
+
+    async def _close(self) -> None:
+        await self.listener.close()
+        await asyncio.gather(*(session.close() for session in self.sessions))
+        await self.tasks.cancel()
+
+
+def describe_failure(error: OSError) -> str:
+    """Describe in a few words why an address could not be dialed."""
+    if isinstance(error, TimeoutError):
+        return NO_ANSWER
+    if isinstance(error, socket.gaierror):
+        return "unknown host"
+    if isinstance(error, WrongSecretError):
+        return "another secret"
+    if isinstance(error, ssl.SSLError):
+        return f"TLS failed, {error.reason}"
+    return os.strerror(error.errno).lower() if error.errno else str(error) or "connection closed"
+
+
+def _describe_secrets(has_own: bool, has_other: bool) -> str:
+    if not has_own:
+        return "no secret, and the job has one"
+    return "another secret than the job" if has_other else "a secret, and the job has none"

@@ -1,0 +1,51 @@
+"""The port of a rank that has no other: it opens when it is first used, since most jobs never need one."""
+
+from collections.abc import Callable, Sequence
+from secrets import token_hex
+from threading import Lock
+from typing import Any
+from weakref import finalize
+
+from torch.distributed import Store  # type: ignore[attr-defined]
+
+from decentral.runtime.transport.tcp.addresses import Place
+from decentral.runtime.transport.tcp.calls import Call, Calls, Contact, Line
+from decentral.runtime.transport.tcp.endpoint import Endpoint
+from decentral.runtime.transport.tcp.sealed_stream import StreamEnd
+
+
+class OwnPort:
+    """A `Port` that closes with its last reference.
+
+    Args:
+        store: of the job, in which its ranks agree on the job's name.
+    """
+
+    def __init__(self, place: Place, store: Store) -> None:
+        self._place = place
+        self._store = store
+        self._lock = Lock()
+        self._calls: Calls | None = None
+        self._close: Callable[[], object] = lambda: None
+
+    def _open(self) -> Calls:
+        with self._lock:
+            if self._calls is None:
+                endpoint = Endpoint(self._place, self._store.compare_set("job of ports", "", token_hex(16)).decode())
+                self._calls = Calls(endpoint)
+                self._close = finalize(self, endpoint.close)
+                endpoint.start()
+            return self._calls
+
+    def listen(self, answer: Callable[[Call], None]) -> Line:
+        return self._open().listen(answer)
+
+    def call(self, contact: Contact, words: Sequence[Any], are_bulk: Sequence[bool]) -> list[StreamEnd]:
+        return self._open().call(contact, words, are_bulk)
+
+    def reach(self, contact: Contact) -> None:
+        self._open().reach(contact)
+
+    def close(self) -> None:
+        """Free the port, if it was opened."""
+        self._close()

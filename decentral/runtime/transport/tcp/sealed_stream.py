@@ -1,0 +1,240 @@
+"""Messages between two processes, sealed by AES-GCM, over one TCP connection or several.
+
+The bytes of a direction are cut into records: a length, the ciphertext and its tag. A record's nonce is its number, so
+one that is altered, repeated, dropped or moved fails. Each direction has a random key, which travels over TLS. After
+64 GiB, HKDF derives the next one.
+
+On a long link, one connection is limited by its buffer. So records go to the connections in turn, and the reader takes
+them in the same order. All calls block, and release Python's lock while they copy, seal or wait.
+"""
+
+import fcntl
+import socket
+import sys
+import termios
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from struct import Struct
+from threading import Lock
+from typing import NamedTuple
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from decentral.runtime.transport.forks import close_in_forks
+from decentral.runtime.transport.links import CLOSED, NO_ANSWER, BrokenLinkError, WrongSizeError
+
+KEY_BYTES = 16
+"""As strong as the exchange of keys in TLS; AES-256 would take a tenth more time."""
+RECORD_BYTES = 1 << 20
+"""Most bytes that one record seals."""
+STRIPE_BYTES = 1 << 18
+"""Bytes after which the next connection has its turn."""
+REKEY_BYTES = 1 << 36
+_COPIED_BYTES = 1 << 16  # messages up to this size share records; larger ones are sealed where they lie
+_TAG_BYTES = 16
+_RECORD_SIZE = Struct("<I")
+_MESSAGE_SIZE = Struct("<Q")
+_WAIT_FOR_ALL = socket.MSG_WAITALL if sys.platform == "linux" else 0  # which can hang on macOS
+
+Buffer = bytes | bytearray | memoryview
+
+
+class StreamEnd(NamedTuple):
+    """What one process has of a new stream."""
+
+    connections: list[socket.socket]
+    send_key: bytes
+    receive_key: bytes
+
+    def close(self) -> None:
+        """Close this process's copies of the connections, if it will not use them."""
+        for connection in self.connections:
+            connection.close()
+
+
+class _Direction:
+    """The connection, cipher and nonce of the next record, which both ends compute alike."""
+
+    def __init__(self, connections: Sequence[socket.socket], key: bytes) -> None:
+        self._connections = connections
+        self._key = key
+        self.cipher = AESGCM(key)
+        self.lock = Lock()
+        self._fault: BrokenLinkError | None = None
+        self._records = 0
+        self._turns = 0
+        self._bytes_in_turn = 0
+        self._bytes_under_key = 0
+        self._sealed = memoryview(bytearray())
+
+    @property
+    def connection(self) -> socket.socket:
+        return self._connections[self._turns % len(self._connections)]
+
+    @property
+    def nonce(self) -> bytes:
+        return self._records.to_bytes(12, "big")
+
+    @contextmanager
+    def use(self) -> Iterator[None]:
+        """Lock the direction. A failure is final: a reader would lose its place, and a writer would reuse a nonce."""
+        with self.lock:
+            if self._fault is not None:
+                raise self._fault
+            try:
+                with _raise_as_link_error():
+                    yield
+            except BaseException as error:
+                self._fault = error if isinstance(error, BrokenLinkError) else BrokenLinkError(CLOSED)
+                raise
+
+    def get_buffer(self, size: int) -> memoryview:
+        """Return memory for a sealed record, which grows with the records."""
+        if len(self._sealed) < size:
+            self._sealed = memoryview(bytearray(size))
+        return self._sealed[:size]
+
+    def count_record(self, size: int) -> None:
+        self._records += 1
+        self._bytes_in_turn += size
+        self._bytes_under_key += size + _TAG_BYTES
+        if self._bytes_in_turn >= STRIPE_BYTES:
+            self._turns += 1
+            self._bytes_in_turn = 0
+        if self._bytes_under_key >= REKEY_BYTES:
+            self._key = HKDF(SHA256(), KEY_BYTES, None, b"decentral next key").derive(self._key)
+            self.cipher = AESGCM(self._key)
+            self._bytes_under_key = 0
+
+
+class SealedStream:
+    """One end of a stream. One thread may send while another receives; both raise BrokenLinkError if it has ended.
+
+    Args:
+        timeout_s: after which a call without progress fails; None to wait until the stream is closed.
+    """
+
+    def __init__(self, end: StreamEnd, timeout_s: float | None = None) -> None:
+        self._connections = [close_in_forks(connection) for connection in end.connections]
+        for connection in self._connections:
+            connection.settimeout(timeout_s)
+        self._sending = _Direction(self._connections, end.send_key)
+        self._receiving = _Direction(self._connections, end.receive_key)
+        self._record_bytes = RECORD_BYTES if len(self._connections) == 1 else STRIPE_BYTES
+        self._unread = memoryview(b"")  # of the last record
+
+    def send(self, *messages: Buffer) -> None:
+        """Send messages; return once the system has taken all of their bytes."""
+        with self._sending.use():
+            gathered = bytearray()
+            for message in messages:
+                gathered += _MESSAGE_SIZE.pack(len(message))
+                if len(message) <= _COPIED_BYTES:
+                    gathered += message
+                else:
+                    self._write_records(memoryview(gathered))
+                    self._write_records(memoryview(message))
+                    gathered = bytearray()
+            self._write_records(memoryview(gathered))
+
+    def _write_records(self, content: memoryview) -> None:
+        direction = self._sending
+        for start in range(0, len(content), self._record_bytes):
+            plain = content[start : start + self._record_bytes]
+            record = direction.get_buffer(_RECORD_SIZE.size + len(plain) + _TAG_BYTES)
+            _RECORD_SIZE.pack_into(record, 0, len(plain))
+            direction.cipher.encrypt_into(direction.nonce, plain, None, record[_RECORD_SIZE.size :])
+            direction.connection.sendall(record)
+            direction.count_record(len(plain))
+
+    def receive_into(self, buffer: memoryview, least_bytes: int = 0) -> int:
+        """Write the next message to the start of a buffer, and return its size.
+
+        Raises:
+            WrongSizeError: the message is longer than the buffer, or shorter than `least_bytes`; none of it is read.
+        """
+        with self._receiving.use():
+            size = self._read_size(least_bytes, len(buffer))
+            self._read(buffer[:size])
+        return size
+
+    def receive(self, most_bytes: int) -> bytearray:
+        """Return the next message; raise WrongSizeError, and take no memory, if it is longer than `most_bytes`."""
+        with self._receiving.use():
+            message = bytearray(self._read_size(0, most_bytes))
+            self._read(memoryview(message))
+        return message
+
+    def _read_size(self, least_bytes: int, most_bytes: int) -> int:
+        prefix = bytearray(_MESSAGE_SIZE.size)
+        self._read(memoryview(prefix))
+        size: int = _MESSAGE_SIZE.unpack(prefix)[0]
+        if not least_bytes <= size <= most_bytes:
+            raise WrongSizeError(size, most_bytes)
+        return size
+
+    def _read(self, rest: memoryview) -> None:
+        while rest:
+            if self._unread:
+                count = min(len(rest), len(self._unread))
+                rest[:count] = self._unread[:count]
+                self._unread = self._unread[count:]
+            else:
+                count = self._open_record(rest)
+            rest = rest[count:]
+
+    def _open_record(self, target: memoryview) -> int:
+        """Open the next record into `target`, and return its size; or keep it, and return 0, if it does not fit."""
+        direction = self._receiving
+        (size,) = _RECORD_SIZE.unpack(_fill(direction.connection, direction.get_buffer(_RECORD_SIZE.size)))
+        if size > RECORD_BYTES:
+            raise InvalidTag
+        sealed = _fill(direction.connection, direction.get_buffer(size + _TAG_BYTES))
+        fits = size <= len(target)
+        if fits:
+            direction.cipher.decrypt_into(direction.nonce, sealed, None, target[:size])
+        else:
+            self._unread = memoryview(direction.cipher.decrypt(direction.nonce, sealed, None))
+        direction.count_record(size)
+        return int(size) if fits else 0
+
+    def count_unacknowledged_bytes(self) -> int:
+        """Return the sent bytes that have not reached the other host; 0 where the system does not tell."""
+        with suppress(OSError, ValueError):
+            counts = [fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)) for connection in self._connections]
+            return sum(int.from_bytes(count, sys.byteorder) for count in counts)
+        return 0
+
+    def close(self) -> None:
+        """End the stream, and with it the calls of other threads."""
+        for connection in self._connections:
+            with suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+        with self._sending.lock, self._receiving.lock:  # a descriptor's number must not be reused under a waiting call
+            for connection in self._connections:
+                connection.close()
+
+
+def _fill(connection: socket.socket, buffer: memoryview) -> memoryview:
+    rest = buffer
+    while rest:
+        count = connection.recv_into(rest, 0, _WAIT_FOR_ALL)
+        if not count:
+            raise ConnectionResetError
+        rest = rest[count:]
+    return buffer
+
+
+@contextmanager
+def _raise_as_link_error() -> Iterator[None]:
+    try:
+        yield
+    except InvalidTag:
+        raise BrokenLinkError("a message was altered on its way") from None
+    except TimeoutError as error:
+        raise BrokenLinkError(NO_ANSWER) from error
+    except OSError as error:
+        raise BrokenLinkError(CLOSED) from error
