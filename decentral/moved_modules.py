@@ -40,7 +40,7 @@ MOVED_DOWN: dict[str, str] = {
     "surviving_group tree_messages",
     "runtime.transport.survival": "activity bridges control_links courier edges liveness losses membership notices "
     "partitions readmission relinking round_agreement surviving_neighbors",
-    "runtime.transport.store": "checkpoint_coordinator clock_offset signed_store store_mailbox timed_store",
+    "runtime.transport.store": "checkpoint_coordinator clock_offset signed_store timed_store",
     "runtime.transport.gpu": "devices pinned_memory streams transfer_watch",
     "runtime.launch.launchers": "detection mpi_library rank_count slurm torchrun",
     "runtime.launch.rendezvous": "admission job_secret link_address link_probes meeting store_keeper stores tls",

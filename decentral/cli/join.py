@@ -1,6 +1,5 @@
 """`decentral join RUN`: bring a failed node back to a running job, or fill a vacant one."""
 
-from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -11,7 +10,10 @@ from decentral.experiment.report.console import stdout
 
 
 def join(
-    run: Annotated[Path, typer.Argument(metavar="RUN", help="Run folder of a job with `transport.survive`.")],
+    run: Annotated[
+        str,
+        typer.Argument(metavar="RUN", help="Run folder of a job with `transport.survive`, or HOST:PORT of a member."),
+    ],
     node: Annotated[
         int | None, typer.Option("--node", metavar="N", help="The node; by default one that is missing.")
     ] = None,
@@ -23,8 +25,8 @@ def join(
     """
     from decentral.experiment.jobs.supervised import join_job
 
-    joined = join_job(run, node)
+    joined, folder = join_job(run, node)
     if json:
-        print_json({"node": joined, "run": str(run)})
+        print_json({"node": joined, "run": str(folder)})
     else:
-        stdout().print(f"node {joined} has trained to the end; recorded in {run}")
+        stdout().print(f"node {joined} has trained to the end; recorded in {folder}")

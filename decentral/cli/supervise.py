@@ -20,6 +20,10 @@ def supervise(
     restarts: Annotated[
         int, typer.Option("--restarts", min=0, max=1000, metavar="K", help="How often each rank is started again.")
     ] = 3,
+    join: Annotated[
+        str | None,
+        typer.Option("--join", metavar="HOST:PORT", help="Add ranks to the running job that has a host there."),
+    ] = None,
     is_module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module, as for `python -m`.")] = False,
     interface: Annotated[
         str | None, typer.Option("--interface", metavar="NAME", help="Network interface between hosts, such as eth0.")
@@ -34,8 +38,15 @@ def supervise(
     failure. The script calls `decentral.init({"survive": True})`. Options of this command come before the script.
     """
     with import_without_collection():
-        from decentral.runtime.launch.supervision.script_job import build_command, build_transport, supervise_script
+        from decentral.runtime.launch.supervision.script_job import (
+            build_command,
+            build_transport,
+            join_script,
+            supervise_script,
+        )
 
     command, transport = build_command(words, is_module=is_module), build_transport(interface, connect_timeout_s)
     # Not typer.Exit, to which `run` adds a line about an experiment's results.
+    if join is not None:
+        raise SystemExit(join_script(command, join, nproc or 1, restarts, transport, print_stderr))
     raise SystemExit(supervise_script(command, nproc, restarts, transport, print_stderr))

@@ -23,9 +23,10 @@ from decentral.errors import ConfigError
 class Transport(Section):
     """Transport of messages, over one link per edge of the graph."""
 
-    name: Literal["auto", "gloo", "shared-memory", "mpi", "nccl"] = "auto"
+    name: Literal["auto", "gloo", "tcp", "shared-memory", "mpi", "nccl"] = "auto"
     """auto, edge by edge: NCCL between different GPUs; shared memory on one host; else MPI under mpirun, or gloo. An
-    all-reduce, and DDP, use NCCL or shared memory if all ranks can; else gloo."""
+    all-reduce, and DDP, use NCCL or shared memory if all ranks can; else gloo. tcp is encrypted, and needs one port a
+    host. It replaces gloo with `survive`, and in auto for methods that never wait, such as streaming."""
     timeout_s: float = Field(30.0, gt=0, le=86_400)
     """Seconds that a node waits for a neighbor in one exchange before the run fails (exit code 4); a large message gets
     more time, one second for each 10 MB."""
@@ -36,7 +37,7 @@ class Transport(Section):
     emulate: NetworkOrName = None
     """A network to whose rates and latencies the messages between processes of one machine are paced, over gloo."""
     survive: bool = False
-    """Whether `train` goes on when nodes fail or stand still; over gloo or shared memory."""
+    """Whether `train` goes on when nodes fail or stand still; over tcp or shared memory."""
     patience_s: float = Field(5.0, gt=0, le=86_400)
     """Seconds that a node waits for a neighbor that stands still or lags, with `survive`."""
     late: Literal["skip", "drop", "wait"] = "skip"

@@ -125,6 +125,7 @@ class Peer:
         survives: True if the run goes on when nodes fail.
         lost: neighbors that have failed. The answer to an exchange in which one fails lacks it, and so does `row` from
             then on.
+        absent: number of nodes that do not train with this one at present: vacant, failed, or beyond a partition.
         bridges: weights of the links that replace lost ones under `transport.heal`, by the node at the other end. `row`
             has them; one that ends is among `lost`.
         meter: of the distance to the neighbors, for `decentral.stats`. It sees by itself where `state.x` is exchanged;
@@ -146,6 +147,7 @@ class Peer:
     meter: DistanceMeter = field(default_factory=DistanceMeter)
     bridges: Mapping[int, float] = field(default_factory=dict)
     processor: Processor = field(default_factory=Processor)
+    absent: int = 0
 
     def row(self, turn: int | None = None) -> Row:
         """Return this node's row of the mixing matrix in a turn of the schedule; the current round's by default.

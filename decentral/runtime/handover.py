@@ -4,6 +4,8 @@ The rest of a State is of the neighbor's own edges, and starts anew. The bytes a
 `state_serialization` in their header: nothing that a neighbor sends becomes code.
 """
 
+import re
+from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol, runtime_checkable
@@ -16,7 +18,10 @@ from decentral.interface.algorithm import State
 from decentral.interface.optimizer import FlatOptimizer
 from decentral.runtime.state_serialization import pack, read_bytes, unpack, write_bytes
 
-_INITIAL_X = "initial x"
+UNTRAINED = "model"
+"""Name of the shared state with a model's buffers and frozen parameters."""
+_INITIAL_X, _X = "initial x", "state.x"
+_STATE_OF_PARAMETER = re.compile(r".*\.state\.\d+\.")  # as torch's optimizers number it
 
 
 @runtime_checkable
@@ -51,6 +56,22 @@ class Handover:
             document["shared"][name], more = pack_shared(name, holder, state.x)
             tensors |= more
         return cls(document, tensors if initial_x is None else tensors | {_INITIAL_X: initial_x})
+
+    def list_constants(self) -> list[str]:
+        """Return the names of the tensors that steps leave alone, and that a node which comes back may have."""
+        return [name for name in self.tensors if name == _INITIAL_X or name.startswith(f"shared.{UNTRAINED}.")]
+
+    def list_separable(self) -> list[list[str]]:
+        """Return the names of tensors that may be of another step or neighbor than the rest, in groups that may not.
+
+        One group is the model. The others are the optimizer's state of one parameter each: Adam's first moment must not
+        meet a second moment that has not seen the same gradients.
+        """
+        groups = defaultdict(list)
+        for name in self.tensors:
+            if match := _STATE_OF_PARAMETER.match(name):
+                groups[match[0]].append(name)
+        return [[_X], *groups.values()]
 
     def to_bytes(self) -> bytes:
         """Return everything, for another process."""

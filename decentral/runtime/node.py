@@ -188,6 +188,8 @@ class Node:
                 self.round = min(back.round, self.last_round)
             has_returned = True
         self._forget_lost_neighbors()
+        if (cohort := self.driver.find_cohort(self.peer.node)) is not None:
+            self.peer.absent = self.peer.nodes - len(cohort)
         return has_returned
 
     def _forget_lost_neighbors(self) -> None:
@@ -265,16 +267,15 @@ class Node:
         self.state = self.algorithm.init(self.x.copy_(self._initial_x), self.peer)
         page_out(self._initial_x)
 
-    def hand_over(self) -> bytes:
-        """Return what a neighbor that comes back goes on from; between two steps."""
+    def hand_over(self) -> Handover:
+        """Return what a neighbor that comes back goes on from; its tensors hold until the next step begins."""
         # Copies start from the initial model, which a new process draws otherwise if the user's model is not seeded.
         initial_x = self._initial_x if self.algorithm.needs_common_init else None
         elapsed_s = self._rank.now_s() if self.is_in_segment else self.elapsed_s
-        return Handover.build(self.state, initial_x, self.round, self.origin, elapsed_s, self.shared).to_bytes()
+        return Handover.build(self.state, initial_x, self.round, self.origin, elapsed_s, self.shared)
 
-    def take_over(self, content: bytes, x: Tensor | None = None) -> None:
-        """Start anew from what a neighbor's `hand_over` has returned; with `x: (d,)` in place of its model."""
-        handover = Handover.from_bytes(content)
+    def take_over(self, handover: Handover, x: Tensor | None = None) -> None:
+        """Start anew from a copy of a neighbor's `hand_over`; with `x: (d,)` in place of its model."""
         self._initial_x = handover.read_initial_x(self._initial_x)
         self.reset()
         self.round, self.origin, self.elapsed_s = handover.restore(self.state, self.shared)

@@ -25,6 +25,7 @@ import torch
 import decentral
 from decentral.errors import LostNeighborError
 from decentral.integrations.loop.session import Session
+from decentral.runtime.launch import driver_building
 from decentral.runtime.launch import world as world_module
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.frames import RunInfo
@@ -118,7 +119,7 @@ def test_a_rank_that_has_joined_answers_one_that_waits_for_its_gpu(
     algorithm: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ignore_headers(monkeypatch)
-    monkeypatch.setattr(world_module, "end_rank", lambda *_: None)
+    monkeypatch.setattr(driver_building, "end_rank", lambda *_: None)
 
     def work(world: World) -> int:
         loop = Loop(world, algorithm, timeout_s=20.0)
@@ -146,7 +147,7 @@ def test_a_frozen_neighbor_is_named_with_the_round(algorithm: str, monkeypatch: 
         errors.append(str(error))
         has_ended.set()
 
-    monkeypatch.setattr(world_module, "end_rank", end_rank)
+    monkeypatch.setattr(driver_building, "end_rank", end_rank)
 
     def work(world: World) -> None:
         loop = Loop(world, algorithm, timeout_s=PATIENCE_S)
@@ -193,7 +194,7 @@ def test_the_gradients_of_ddp_are_watched_too(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(stream, "record_event", Reached)  # which is never reached
     monkeypatch.setattr(transfer_watch, "GRACE_S", 0.0)
     monkeypatch.setattr(world_module, "choose_backend", lambda *_: Backend("NCCL", lambda *_: None, stream))
-    monkeypatch.setattr(world_module, "end_rank", lambda *given: errors.put(given[3]))
+    monkeypatch.setattr(driver_building, "end_rank", lambda *given: errors.put(given[3]))
     monkeypatch.delenv("RANK", raising=False)
     decentral.init(timeout_s=0.1)
     try:

@@ -1,7 +1,7 @@
 """What a rank costs in jobs of several sizes: `python -m tests.benchmarks.scale [PART]...`, on Linux.
 
-Ranks are forked processes on a ring, linked by gloo. The parts are `ranks` (of a wrapped loop), `experiment`, `virtual`
-and `memory`. docs/results/failures.md has the tables.
+Ranks are forked processes on a ring, linked by gloo, or by TCP with `survive`. The parts are `ranks` (of a wrapped
+loop), `experiment`, `virtual` and `memory`. docs/results/failures.md has the tables.
 """
 
 import json
@@ -11,6 +11,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from functools import partial
 from importlib import import_module
 from multiprocessing import get_context
@@ -113,30 +114,24 @@ def measure_memory(survive: bool, rounds: int = ROUNDS) -> Figures:
 
 def run_ranks(count: int, measure: Callable[[bool], Figures], survive: bool) -> list[Figures]:
     """Return the figures of each rank of a job that is started by hand, or that survives under a supervisor."""
+    os.environ["DECENTRAL_SECRET"] = "of the benchmark"
     with socket.create_server((LOOPBACK, 0)) as free:
-        job = JobStore(None, LOOPBACK, free.getsockname()[1])  # type: ignore[arg-type]
+        by_hand = {"WORLD_SIZE": str(count), "MASTER_ADDR": LOOPBACK, "MASTER_PORT": str(free.getsockname()[1])}
     context = get_context("fork")
     results = context.SimpleQueue()
 
-    def run(rank: int) -> None:
-        variables = job.build_environment(rank, count) | {SUPERVISED_SCRIPT: "1"}
-        by_hand = {name: variables[name] for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")}
-        os.environ.update(variables if survive else by_hand, LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
+    def run(rank: int, variables: dict[str, str]) -> None:
+        os.environ.update(variables, RANK=str(rank), LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
         results.put(json.dumps([rank, measure(survive)]))
         decentral.shutdown()
 
-    def keep_store() -> None:
-        kept = survive and JobStore.keep(LOOPBACK, 120, job.port)
-        while kept:
-            sleep(1)
-
-    os.environ["DECENTRAL_SECRET"] = "of the benchmark"
-    store, *ranks = context.Process(target=keep_store), *(context.Process(target=run, args=[i]) for i in range(count))
-    for process in (store, *ranks):
-        process.start()
-    for process in ranks:
-        process.join()
-    store.kill()
+    with closing(JobStore.keep("", 120)) as job:
+        variables = job.build_environment(0, count) | {SUPERVISED_SCRIPT: "1"} if survive else by_hand
+        ranks = [context.Process(target=run, args=(rank, variables)) for rank in range(count)]
+        for process in ranks:
+            process.start()
+        for process in ranks:
+            process.join()
     assert [process.exitcode for process in ranks] == [0] * count
     return [figures for _, figures in sorted(json.loads(results.get()) for _ in ranks)]
 

@@ -1,7 +1,7 @@
 """What `decentral join` refuses, of a job that is a store in this process; and settings that are refused with it."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -12,8 +12,7 @@ from decentral.experiment.jobs.running_job import JOB_FILE, announce_job
 from decentral.experiment.results.run_folder import create_run_folder
 from decentral.experiment.run import experiment_digest
 from decentral.runtime.launch.process_settings import use_environment
-from decentral.runtime.launch.rendezvous.admission import count_refusals, publish_experiment
-from decentral.runtime.launch.rendezvous.stores import LOOPBACK
+from decentral.runtime.launch.rendezvous.admission import publish_experiment
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
@@ -24,12 +23,12 @@ from tests.cli.conftest import Command
 @contextmanager
 def running(file: Path, *more: str) -> Iterator[JobStore]:
     with use_environment({SECRET_VARIABLE: "made"}):
-        job, overrides = JobStore.keep(LOOPBACK, 30), ["transport.survive=true", *more]
+        job, overrides = JobStore.keep("", 30), ["transport.survive=true", *more]
         publish_experiment(job.store, experiment_digest(load_experiment(file, overrides).experiment))
     for rank in range(4):
         announce_linked(job.store, rank)
     folder = create_run_folder(file.with_name("run"), "")
-    with use_environment({SECRET_VARIABLE: ""}), announce_job(job, folder, file, overrides, [], "made"):
+    with closing(job), use_environment({SECRET_VARIABLE: ""}), announce_job(job, folder, file, overrides, [], "made"):
         yield job
 
 
@@ -46,7 +45,7 @@ def test_only_a_missing_node_with_the_secret_and_the_experiment_joins(decentral:
         assert refuse(decentral).startswith("all 4 nodes of the job have a process")
         with use_environment({SECRET_VARIABLE: "wrong"}):
             assert "another secret than the job" in refuse(decentral)
-        assert count_refusals(job.server) == 1
+        assert job.endpoint.refusals == 1
         small.write_text(small.read_text().replace("rounds: 12", "rounds: 13"))
         assert "reads another experiment" in refuse(decentral)
 
@@ -80,7 +79,7 @@ def test_a_method_that_rules_it_out_is_not_joined(
         ("{vacant: [1]}", "vacant nodes without survive"),
         ("{survive: true, vacant: [0]}", "required: different nodes from 1 to 3"),
         ("{survive: true, vacant: [4]}", "required: different nodes from 1 to 3"),
-        ("{survive: true, name: nccl}", "survive over nccl, which ends with the first failure; use gloo"),
+        ("{survive: true, name: nccl}", "survive over nccl, which ends with the first failure; use auto"),
     ],
 )
 def test_settings_are_refused_before_the_start(decentral: Command, small: Path, transport: str, line: str) -> None:

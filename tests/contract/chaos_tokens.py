@@ -27,7 +27,6 @@ from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, PContext
 from decentral.cli.main import run
 from decentral.experiment.results.run_folder import create_run_folder
 from decentral.runtime.launch.launchers.detection import STARTED_BY
-from decentral.runtime.launch.rendezvous.stores import LOOPBACK
 from decentral.runtime.launch.supervision.independent_ranks import Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
 from tests.cli.test_processes import start
@@ -128,7 +127,7 @@ class Forked(Supervisor):
 def forked(folder: Path, arguments: Sequence[str]) -> tuple[int, str]:
     told: list[str] = []
     create_run_folder(folder / "run", "")
-    job = Forked(JobStore.keep(LOOPBACK, PATIENCE_S), NODES, told.append)
+    job = Forked(JobStore.keep("", PATIENCE_S), NODES, told.append)
     for rank in range(NODES):
         job.claim([rank])
     logging.disable(logging.CRITICAL)  # torch's own lines

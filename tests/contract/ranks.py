@@ -14,12 +14,15 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.streams import BlockingStream
 from decentral.runtime.transport.media.gloo import create_gloo_device, create_gloo_group
 from decentral.runtime.transport.media.process_group_links import Backend
+from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
+from decentral.runtime.transport.tcp.own_port import OwnPort
 
 T = TypeVar("T")
 
 
 WIRES = ("gloo", "shared-memory", "colored")
-"""The transports that threads can be linked by; colored links, which are for NCCL, over gloo groups that block."""
+"""The transports of rounds that threads can be linked by; colored links, which are for NCCL, over gloo groups that
+block. `tcp` links them too, and replaces gloo in a run that survives."""
 
 
 def _gloo_group(device: Any, store: Store, rank: int, size: int, connect_s: float) -> Any:
@@ -36,7 +39,8 @@ def on_ranks(
     transport = Transport(name=name, timeout_s=timeout_s, connect_timeout_s=timeout_s, survive=survive)
     device = create_gloo_device(None, one_machine=True)
     engine = Backend("gloo, colored", partial(_gloo_group, device), BlockingStream()) if wire == "colored" else None
-    worlds = [World(rank, nodes, store, device, transport, backend=engine) for rank in range(nodes)]
+    ports = [OwnPort(Place(LOOPBACK), store) for _ in range(nodes)]
+    worlds = [World(rank, nodes, store, device, transport, ports[rank], backend=engine) for rank in range(nodes)]
     with ThreadPoolExecutor(nodes) as pool:
         futures = [pool.submit(work, world) for world in worlds]
     errors = {rank: error for rank, future in enumerate(futures) if (error := future.exception()) is not None}

@@ -12,6 +12,7 @@ from decentral.runtime.drivers.asynchronous import TimeOverError
 from decentral.runtime.drivers.driver import AsynchronousRun, GradientFunction, Step
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
+from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
 from decentral.topology.topology import Topology
@@ -63,8 +64,8 @@ class SteppedRank:
 def build_rank(
     world: World, topology: Topology | None, gradient: GradientFunction, *arguments: Any, **keywords: Any
 ) -> Any:
-    """Return what `world.build_driver` does, as a SteppedRank."""
-    return SteppedRank(world.build_driver(topology, *arguments, **keywords), gradient)
+    """Return what `build_driver` does, as a SteppedRank."""
+    return SteppedRank(build_driver(world, topology, *arguments, **keywords), gradient)
 
 
 def trace_rank(rank: Any, timeline: Any) -> Any:

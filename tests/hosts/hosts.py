@@ -174,12 +174,32 @@ class Hosts:
             for namespace, interface in ((host, "eth0"), ("hub", f"port{host}")):
                 _run("tc", "-n", self._get_namespace(namespace), "qdisc", "del", "dev", interface, "root")
 
-    def hide_behind_nat(self, host: int, router: int) -> str:
-        """Plug a host into another one, which masquerades it; return its new address."""
+    def replace_address(self, host: int, address: str) -> None:
+        """Give a host another address in place of all that it has, as DHCP may."""
+        _run("ip", "-n", self._get_namespace(host), "addr", "flush", "dev", "eth0")
+        self.add_address(host, address)
+
+    def close_ports(self, host: int, but: int) -> None:
+        """Let a firewall drop all new connections to a host, but those to one port."""
+        rules = f"iifname lo accept; ct state established,related accept; tcp dport {but} accept; drop;"
+        table = f"table ip filter {{ chain in {{ type filter hook input priority 0; {rules} }}; }}"
+        _run("ip", "netns", "exec", self._get_namespace(host), "nft", table)
+
+    def hide_behind_nat(self, host: int, router: int, forwards: bool | tuple[int, int] = False) -> str:
+        """Plug a host into another one, which masquerades it; return its new address.
+
+        Args:
+            forwards: whether the router leads all its ports to the host, as in a cloud; or one of them, and to which.
+        """
         inner, outer, address = self._get_namespace(host), self._get_namespace(router), "10.1.7.2"
         _run("ip", "-n", inner, "link", "del", "eth0")
         _run("ip", "-n", outer, "link", "add", "name", "lan", "type", "veth", "peer", "name", "eth0", "netns", inner)
-        rules = "table ip nat { chain out { type nat hook postrouting priority 100; oifname eth0 masquerade; }; }"
+        chains = "chain out { type nat hook postrouting priority 100; oifname eth0 masquerade; };"
+        if forwards:
+            target = f"dnat to {address}"
+            rule = target if forwards is True else f"tcp dport {forwards[0]} {target}:{forwards[1]}"
+            chains += f" chain in {{ type nat hook prerouting priority -100; iifname eth0 {rule}; }};"
+        rules = f"table ip nat {{ {chains} }}"
         scripts = {
             outer: f"ip addr add 10.1.7.1/24 dev lan; ip link set lan up; echo '{rules}' | nft -f -; "
             "echo 1 > /proc/sys/net/ipv4/ip_forward",

@@ -1,4 +1,4 @@
-"""A host behind NAT: the job fails with the addresses and the cause, and trains over the manual's private network."""
+"""A host behind NAT in a job over gloo: that fails with the cause, and trains over the manual's private network."""
 
 import re
 import shutil

@@ -63,7 +63,7 @@ def test_gossip_takes_the_link_that_the_system_has(
 
     simulated = simulate(algorithm, RING, problem.answers(), start, ROUNDS, layout=layout)
     for rank, (names, run) in enumerate(on_ranks(3, work, wire="auto", survive=survive)):
-        assert names == {expected}
+        assert names == {"TCP" if survive and expected == "gloo" else expected}
         assert same(run.states[rank], simulated.states[rank])
     assert (shared_memory_finding().verdict == "ok") == (expected == "shared memory")
 
@@ -106,7 +106,7 @@ def test_no_module_uses_a_name_that_condas_python_lacks() -> None:
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.unforked
-@pytest.mark.parametrize(("imitate", "expected"), SYSTEMS[:2])
+@pytest.mark.parametrize(("imitate", "expected"), [(imitate_conda, "shared memory"), (imitate_macos, "TCP")])
 def test_a_killed_rank_comes_back(jobs: Jobs, imitate: Imitate, expected: str) -> None:
     """Without shared memory a node could not come back, since its new links began with a pool of shared frames."""
     variables = imitate_in_children(imitate, jobs.folder)

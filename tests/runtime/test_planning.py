@@ -18,6 +18,7 @@ from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
 from decentral.integrations.loop.session import Session
 from decentral.interface.peer import Exchange, ExchangeMessages
 from decentral.runtime.launch.world import World
+from decentral.runtime.planning import node_plan
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.transport.frames import HEADER_BYTES
 from tests.contract.ranks import on_ranks
@@ -86,7 +87,7 @@ def test_a_class_is_refused_like_its_name() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_wrap_gives_the_driver_its_frame_size(dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch) -> None:
-    sizes, build_driver = [], World.build_driver
+    sizes, build_driver = [], node_plan.build_driver
 
     def record(*args: Any, **kwargs: Any) -> Any:
         sizes.append(kwargs["largest"])
@@ -100,7 +101,7 @@ def test_wrap_gives_the_driver_its_frame_size(dtype: torch.dtype, monkeypatch: p
             optimizer.step()
             return session.find_wrapped(model).driver.bytes_sent[world.rank]
 
-    monkeypatch.setattr(World, "build_driver", record)
+    monkeypatch.setattr(node_plan, "build_driver", record)
     assert on_ranks(2, work) == sizes == [HEADER_BYTES + 64 * dtype.itemsize] * 2
 
 

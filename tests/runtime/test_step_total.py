@@ -1,6 +1,7 @@
-"""The job's count of steps in a signed store, for a rank so far away that others step during each of its requests."""
+"""The job's step, for a rank so far away that others step during each of its requests, and as nodes come and go."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -11,15 +12,12 @@ from decentral.runtime.launch.rendezvous.stores import LOOPBACK, StoreAddress, h
 from decentral.runtime.launch.world import World
 from decentral.runtime.step_total import StepTotal
 from decentral.runtime.transport.store.signed_store import SignedStore
-from decentral.runtime.transport.store.timed_store import CopiedStore, TimedStore
+from decentral.runtime.transport.store.timed_store import TimedStore
 
 pytestmark = pytest.mark.timeout(60)
-NEAR, VACANT, FAR = range(3)
+
 NEAR_STEPS = 100
-WRAPPERS: dict[str, Callable[[Store], Store]] = {
-    "plain job": lambda store: TimedStore(lambda: store, 30),
-    "survive": lambda store: CopiedStore(lambda: store, 30, HashStore()),
-}
+Cohorts = dict[int, tuple[int, ...]]
 
 
 class FarClient:
@@ -34,20 +32,10 @@ class FarClient:
         return getattr(self._client, name)
 
 
-@pytest.fixture
-def server(monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.setenv("DECENTRAL_SECRET", "secret")
-    return host_store(StoreAddress(LOOPBACK, LOOPBACK), 30)
-
-
-def sign(client: Any) -> SignedStore:
-    return SignedStore(client, b"secret")
-
-
-def open_total(rank: int, store: Store) -> StepTotal:
+def open_total(rank: int, store: Store, cohorts: Cohorts | None = None, known: int = 0) -> StepTotal:
     """Return a rank's count without its thread, so that the test decides when it is updated."""
-    world = World(rank, 3, store, None, Transport(survive=True, vacant=(VACANT,)))
-    total = StepTotal(world, 0, "loop", nodes=2)
+    world = replace(World.single_rank(Transport()), rank=rank, size=2, store=store)
+    total = StepTotal(world, 0, "loop", known, None if cohorts is None else lambda: cohorts[rank])
     total.close(30)
     return total
 
@@ -58,12 +46,13 @@ def report_steps(total: StepTotal, steps: int) -> None:
     total.update()
 
 
-@pytest.mark.parametrize("wrapper", WRAPPERS)
-def test_a_far_rank_reports_while_a_near_one_keeps_stepping(server: Any, wrapper: str) -> None:
+def test_a_far_rank_reports_while_a_near_one_keeps_stepping(monkeypatch: pytest.MonkeyPatch) -> None:
     """All ranks added to one signed key, by compare-and-set. The far rank lost until the near one had finished."""
-    client = FarClient(server.clone())
-    near = open_total(NEAR, sign(server))
-    far = open_total(FAR, WRAPPERS[wrapper](sign(client)))
+    monkeypatch.setenv("DECENTRAL_SECRET", "secret")
+    server = host_store(StoreAddress(LOOPBACK, LOOPBACK), 30)
+    client: Any = FarClient(server.clone())
+    stores = SignedStore(server, b"secret"), TimedStore(lambda: SignedStore(client, b"secret"), 30)
+    near, far = (open_total(rank, store) for rank, store in enumerate(stores))
     steps_left = list(range(NEAR_STEPS))
 
     def step_near_rank() -> None:
@@ -72,18 +61,43 @@ def test_a_far_rank_reports_while_a_near_one_keeps_stepping(server: Any, wrapper
             report_steps(near, 1)
 
     client.meanwhile = step_near_rank
-    report_steps(far, 7)
+    report_steps(far, 8)
+
     assert steps_left, "the far rank got through only after the near one's last step"
     near_steps = NEAR_STEPS - len(steps_left)
-    assert 7 < far.total <= 7 + near_steps
     steps_left.clear()
     near.update()
     far.update()
-    assert near.total == far.total == 7 + near_steps
+    assert near.steps == far.steps == (8 + near_steps) // 2
 
 
-def test_the_steps_of_a_rank_still_count_when_it_is_started_again(server: Any) -> None:
-    report_steps(open_total(FAR, sign(server)), 5)
-    returned = open_total(FAR, sign(server))
-    report_steps(returned, 2)
-    assert returned.total == open_total(NEAR, sign(server)).total == 7
+def train(totals: dict[int, StepTotal], steps: dict[int, int]) -> list[int]:
+    """Let some nodes take steps; return the job's step as each of them then knows it."""
+    for node, count in steps.items():
+        report_steps(totals[node], count)
+    for node in steps:
+        totals[node].update()
+    return [totals[node].steps for node in steps]
+
+
+def test_the_step_goes_by_the_nodes_that_train() -> None:
+    store, cohorts = HashStore(), dict.fromkeys((0, 1), (0, 1))
+    totals = {node: open_total(node, store, cohorts) for node in cohorts}
+    assert train(totals, {0: 30, 1: 10}) == [20, 20]
+    cohorts |= dict.fromkeys(range(4), (0, 1, 2, 3))
+    totals |= {node: open_total(node, store, cohorts, known=20) for node in (2, 3)}
+    assert train(totals, {0: 10, 1: 10, 2: 15, 3: 5}) == [30] * 4
+    cohorts |= dict.fromkeys((0, 1), (0, 1))  # as at first
+    assert train(totals, {0: 4, 1: 6}) == [35, 35]
+
+
+def test_the_parts_of_a_partition_advance_side_by_side_and_go_on_from_the_faster() -> None:
+    """Nodes that had once lost the first host's store counted their steps for all, and then waited for the rest."""
+    store, cohorts = HashStore(), dict.fromkeys(range(3), (0, 1, 2))
+    totals = {node: open_total(node, store, cohorts) for node in cohorts}
+    assert train(totals, dict.fromkeys(range(3), 10)) == [10] * 3
+    cohorts |= {0: (0,), 1: (1, 2), 2: (1, 2)}
+    assert train(totals, {0: 15, 1: 20, 2: 20}) == [25, 30, 30]
+    cohorts |= dict.fromkeys(range(3), (0, 1, 2))
+    assert train(totals, dict.fromkeys(range(3), 0)) == [30] * 3
+    assert train(totals, dict.fromkeys(range(3), 10)) == [40] * 3

@@ -131,7 +131,7 @@ def ready(folder: Path, **more: Any) -> PreparedRun:
         ),
         (
             {**WALK, "transport": {"name": "mpi", "survive": True}},
-            "survive over mpi, which ends with the first failure; use gloo or shared-memory",
+            "survive over mpi, which ends with the first failure; use auto, tcp or shared-memory",
             ("transport", "survive"),
         ),
     ],

@@ -27,7 +27,7 @@ SHORT_S = 0.05
 """For a wait that is in vain."""
 
 
-KINDS = [(wire, 0) for wire in WIRES] + [("gloo", 100)]
+KINDS = [(wire, 0) for wire in (*WIRES, "tcp")] + [("gloo", 100)]
 """Each transport, and gloo with receives posted ahead for frames of up to 100 bytes."""
 
 every_kind = pytest.mark.parametrize(("wire", "largest"), KINDS)
@@ -91,14 +91,14 @@ def test_nobody_there_is_told_within_the_time_to_connect(degree: int, store: str
     )
 
 
-@pytest.mark.parametrize("wire", [*WIRES, "auto"])
+@pytest.mark.parametrize("wire", [*WIRES, "tcp", "auto"])
 def test_every_neighbor_gets_the_link_that_was_asked_for(wire: str) -> None:
     def work(world: World) -> dict[int, str]:
         others = [other for other in range(4) if other != world.rank]
         wires = world.build_connector(epoch=0).connect(reversed(others))
         return {neighbor: wires.by_neighbor[neighbor].name for neighbor in sorted(wires.by_neighbor)}
 
-    name = {"gloo": "gloo", "colored": "gloo, colored"}.get(wire, "shared memory")
+    name = {"gloo": "gloo", "tcp": "TCP", "colored": "gloo, colored"}.get(wire, "shared memory")
     assert on_ranks(4, work, wire=wire) == [{other: name for other in range(4) if other != rank} for rank in range(4)]
 
 
@@ -180,7 +180,7 @@ def test_silence_is_told_in_time(wire: str, largest: int) -> None:
 
 
 @pytest.mark.parametrize("size", [100, 1_200_000])
-@pytest.mark.parametrize(("wire", "ahead"), [(wire, False) for wire in WIRES] + [("gloo", True)])
+@pytest.mark.parametrize(("wire", "ahead"), [(wire, False) for wire in (*WIRES, "tcp")] + [("gloo", True)])
 @pytest.mark.diagonal
 def test_each_exchange_uses_the_directions_that_both_ends_name(wire: str, ahead: bool, size: int) -> None:
     """Rank 0 sends alone three times, then both do, then rank 1 alone, then nobody ever again: whoever has received is

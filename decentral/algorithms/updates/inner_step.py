@@ -1,6 +1,7 @@
 """The local step below an outer momentum mu: the optimizer's, without its own momentum, and at a smaller rate.
 
-Outer momentum makes each step count 1 / (1 - mu) times. So that a rate that suits all-reduce on n nodes suits here:
+Outer momentum makes each step count 1 / (1 - mu) times. So that a rate that suits all-reduce on the n nodes that train
+suits here:
 
     SGD with momentum beta     lr (1 - mu) / (1 - beta)       the same way for each gradient, in the end
     Adam and AdamW             lr (1 - mu) n^(1/3)            a node's gradient is noisier than the mean of n, so Adam
@@ -51,7 +52,7 @@ class InnerStep(UpdateRule):
 
     def update_(self, state: GossipState, gradient: Tensor, peer: Peer, mixes: bool) -> None:  # noqa: ARG002
         groups = state.local.groups
-        inner = [compute_inner_settings(group, self.outer_momentum, peer.nodes) for group in groups]
+        inner = [compute_inner_settings(group, self.outer_momentum, peer.nodes - peer.absent) for group in groups]
         given = [{key: group[key] for key in settings} for group, settings in zip(groups, inner, strict=True)]
         try:
             for group, settings in zip(groups, inner, strict=True):

@@ -21,6 +21,7 @@ from decentral.experiment.benchmarks.resident_memory import read_peak_bytes, res
 from decentral.experiment.run import experiment_digest
 from decentral.experiment.training.ddp import ddp_group
 from decentral.integrations.loop.session import Session
+from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.world import World
 
 PLAIN = "plain loop"
@@ -64,7 +65,7 @@ def bench_large(world: World, experiment: Experiment, loop: LargeLoop, report: C
         is_ddp = method.algorithm.name == "ddp"
         run = partial(_run_ddp, world, epochs) if is_ddp else partial(_run_wrapped, world, epochs, method)
         subjects[method.label] = partial(run, loop.steps)
-    with closing(world.build_driver(None, experiment_digest(experiment), next(epochs))) as driver:
+    with closing(build_driver(world, None, experiment_digest(experiment), next(epochs))) as driver:
 
         def average(numbers: list[float]) -> list[float]:
             means: list[float] = np.mean(driver.gather({world.rank: numbers}, world.transport.timeout_s), 0).tolist()

@@ -27,6 +27,7 @@ from decentral.experiment.setup.preparation import PreparedRun, prepare_all
 from decentral.experiment.training.ddp import ddp_group
 from decentral.integrations.loop.session import Session
 from decentral.interface.fused import warm_up
+from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.process_settings import free_at_once
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
@@ -61,7 +62,7 @@ def bench_memory(world: World, experiment: Experiment, folder: Path, report: Cal
         f"decentral train, {main.label}": partial(run_main_method, world, experiment, recording),
     }
     _train(main, world.rank)  # which loads code
-    with closing(world.build_driver(None, experiment_digest(experiment), next(epochs))) as driver:
+    with closing(build_driver(world, None, experiment_digest(experiment), next(epochs))) as driver:
         peaks = {}
         for name, run in subjects.items():
             report(name)

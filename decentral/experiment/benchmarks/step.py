@@ -36,6 +36,7 @@ from decentral.interface.fused import warm_up
 from decentral.interface.peer import Exchange, ExchangeMessages
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.transport.gpu.devices import synchronize
@@ -95,7 +96,7 @@ def bench_step(
     warm_up(prepared[0].task.dtype)  # as before training: gossip is timed with its compiled loops
     with ExitStack() as stack:
         ring = None if read_network() is None else Topology.static("ring", nx.cycle_graph(world.size), "metropolis")
-        driver = stack.enter_context(closing(world.build_driver(ring, experiment_digest(experiment), 0)))
+        driver = stack.enter_context(closing(build_driver(world, ring, experiment_digest(experiment), 0)))
         driver.gather({world.rank: [0.0]})
         machine = probe_machine(world.size, experiment.threads, prepared[0].meta_vector().nbytes, alone=False)
         carried = None if ring is None else _measure_ring_rate(driver, world.rank, ring)

@@ -5,7 +5,7 @@ import shlex
 import signal
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -37,7 +37,7 @@ from decentral.runtime.launch.launchers.rank_count import REMEDY, describe_idle_
 from decentral.runtime.launch.own_device import describe_shared_gpu, resolve_own_device
 from decentral.runtime.launch.process_settings import end_with_parent, use_environment
 from decentral.runtime.launch.rendezvous.admission import publish_experiment
-from decentral.runtime.launch.rendezvous.meeting import choose_store_host
+from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.rendezvous.tls import check_tls
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
@@ -242,22 +242,23 @@ def _supervise_all(
     made_secret: str | None,
     disturb: "Disturb | None",
 ) -> "JobOutcome":
-    """Run the ranks of a job that survives failures, and keep its store until those that join it have ended, too."""
+    """Run the ranks of a job that survives failures, and stay until those that join it have ended, too."""
     from decentral.experiment.jobs.running_job import advise_join, announce_job
     from decentral.experiment.run import experiment_digest
     from decentral.runtime.launch.supervision.independent_ranks import Supervisor
     from decentral.runtime.launch.supervision.job_store import JobStore
 
     transport = experiment.transport
-    job = JobStore.keep(choose_store_host(transport, one_machine=True), transport.connect_timeout_s)
-    publish_experiment(job.store, experiment_digest(experiment))
-    advice = advise_join(experiment, folder)
-    supervisor = Supervisor(job, experiment.nodes, print_stderr, transport.restarts, disturb, advice=advice)
     starting = transport.list_starting_nodes(experiment.nodes)
-    for node in starting:
-        supervisor.claim([node])
-    with announce_job(job, folder, invocation.file, invocation.overrides, invocation.more, made_secret):
-        return supervisor.run(invocation.list_arguments(folder), {**variables, "LOCAL_WORLD_SIZE": str(len(starting))})
+    variables = {**variables, "LOCAL_WORLD_SIZE": str(len(starting))}
+    with closing(JobStore.keep(get_named_interface(transport), transport.connect_timeout_s)) as job:
+        publish_experiment(job.store, experiment_digest(experiment))
+        advice = advise_join(experiment, folder)
+        supervisor = Supervisor(job, experiment.nodes, print_stderr, transport.restarts, disturb, advice=advice)
+        for node in starting:
+            supervisor.claim([node])
+        with announce_job(job, folder, invocation.file, invocation.overrides, invocation.more, made_secret):
+            return supervisor.run(invocation.list_arguments(folder), variables)
 
 
 def build_rank_variables(experiment: Experiment) -> dict[str, str]:

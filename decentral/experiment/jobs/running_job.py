@@ -16,6 +16,7 @@ from decentral.experiment.results.run_folder import read_start, write_json
 from decentral.runtime.launch.rendezvous.job_secret import keep_secret
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.planning.method_loading import can_return
+from decentral.runtime.transport.tcp.addresses import Address
 
 JOB_FILE = "job.json"
 JOB_KEY = "running job"
@@ -28,26 +29,24 @@ class RunningJob(BaseModel):
     id: str  # tells it from a later job at the same port
     host: str
     port: int = Field(gt=0, lt=1 << 16)
-    machine: str  # name of the host that keeps the store
+    machine: str  # name of the first host
     working_folder: Path
     folder: Path
     file: Path
     overrides: list[str]
     options: list[str]
     secret_file: Path | None
-    stores: list[
-        Annotated[str, Field(pattern=r"^\S+ \d{1,5}$")]
-    ] = []  # addresses of those of all nodes, as far as known
+    stores: list[Annotated[str, Field(pattern=r"^\S+ \d{1,5}$")]] = []  # hosts and ports of all nodes, as far as known
     start: str = ""  # the run's started.json
 
     def write(self) -> None:
         """Write this to the run folder."""
         write_json(self.folder / JOB_FILE, self.model_dump(mode="json"))
 
-    def list_stores(self) -> list[tuple[str, int]]:
-        """Return the hosts and ports at which the job may answer."""
-        others = [(host, int(port)) for host, port in map(str.split, self.stores)]
-        return [*dict.fromkeys([(self.host, self.port), *others])]
+    def list_addresses(self) -> list[Address]:
+        """Return those at which the job may answer."""
+        others = [Address(host, int(port)) for host, port in map(str.split, self.stores)]
+        return [*dict.fromkeys([Address(self.host, self.port), *others])]
 
 
 @contextmanager
@@ -62,8 +61,8 @@ def announce_job(
     with keep_secret(made_secret) as secret_file:
         running = RunningJob(
             id=uuid4().hex,
-            host=job.host,
-            port=job.port,
+            host=job.address.host,
+            port=job.address.port,
             machine=socket.gethostname(),
             working_folder=Path.cwd(),
             folder=folder,
@@ -73,20 +72,19 @@ def announce_job(
             secret_file=secret_file,
             start=read_start(folder),
         )
-        job.store.set(f"{JOB_KEY}/{running.id}", "1")
-        running.write()
         job.store.set(JOB_KEY, running.model_dump_json())
+        running.write()
         try:
             yield
         finally:
             (folder / JOB_FILE).unlink(missing_ok=True)
 
 
-def list_stores_in(folder: Path, addresses: list[str]) -> None:
-    """Add the addresses of stores to the description in a run folder, so that no single host is needed to join."""
+def add_addresses(folder: Path, addresses: list[Address]) -> None:
+    """Add the addresses of members to the description in a run folder, so that no single host is needed to join."""
     with suppress(ConfigError, OSError):
         running = read_running_job(folder)
-        stores = [*dict.fromkeys([*addresses, *running.stores])]
+        stores = [*dict.fromkeys([*(f"{host} {port}" for host, port in addresses), *running.stores])]
         write_json(folder / JOB_FILE, running.model_dump(mode="json") | {"stores": stores})
 
 

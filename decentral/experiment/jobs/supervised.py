@@ -3,13 +3,12 @@
 import os
 import signal
 import socket
-from contextlib import chdir
+from contextlib import chdir, closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from time import monotonic, sleep
 
-from decentral.config import Experiment
+from decentral.config import Experiment, Transport
 from decentral.config.loading import load_experiment
 from decentral.config.notices import print_stderr
 from decentral.errors import ConfigError, LostNeighborError
@@ -20,9 +19,9 @@ from decentral.experiment.jobs.running_job import (
     JOB_FILE,
     JOB_KEY,
     RunningJob,
+    add_addresses,
     advise_join,
     announce_job,
-    list_stores_in,
     read_running_job,
 )
 from decentral.experiment.main_method import write_missing_comparison
@@ -43,16 +42,19 @@ from decentral.runtime.launch.launchers.detection import (
     count_restarts,
 )
 from decentral.runtime.launch.process_settings import end_with_parent, raise_file_limit, use_environment
-from decentral.runtime.launch.rendezvous.admission import admit, check_experiment
+from decentral.runtime.launch.rendezvous.admission import admit, check_experiment, runs_experiment
+from decentral.runtime.launch.rendezvous.endpoint_meeting import meet_endpoints
 from decentral.runtime.launch.rendezvous.job_secret import MADE_VARIABLE, read_kept_secret
-from decentral.runtime.launch.rendezvous.stores import ANSWER_S, LOOPBACK
+from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.rendezvous.tls import check_tls
 from decentral.runtime.launch.supervision.independent_ranks import Supervisor
-from decentral.runtime.launch.supervision.job_store import JobStore, meet_supervisors
-from decentral.runtime.launch.supervision.roster import RENEW_EVERY_S, Roster
+from decentral.runtime.launch.supervision.job_store import JobStore
+from decentral.runtime.launch.supervision.newcomers import claim_missing, explain_occupied, find_job, wait_for_start
+from decentral.runtime.launch.supervision.script_job import SCRIPT_DIGEST
 from decentral.runtime.planning.method_loading import can_return
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
-from decentral.runtime.transport.survival.liveness import Liveness, are_all_linked, was_linked
+from decentral.runtime.transport.survival.liveness import was_linked
+from decentral.runtime.transport.tcp.addresses import Address, is_loopback
 
 
 def supervise_launched_rank(
@@ -71,18 +73,20 @@ def supervise_launched_rank(
         JobFailedError: the job failed.
     """
     job, node = _meet(this, experiment)
-    resuming.report_checkpoints(job.store, node, out, resume_point)
-    if not job.is_kept_here:
-        running = _receive_job(job, node)
-        _run_launched(this, job, node, replace(invocation, more=running.options), experiment, running.folder)
-        return running.folder
-    continues = continues or (out is not None and (job.follows_another or count_restarts() > 0))
-    folder, resume_point = resuming.choose_run_folder(job.store, experiment, out, resume_point, continues)
-    options = [*(resume_point.options if resume_point else ()), *invocation.more]
-    made_secret = os.environ.get(SECRET_VARIABLE) if os.environ.get(MADE_VARIABLE) else None
-    file, overrides = invocation.file, invocation.overrides
-    with lock_run_folder(folder), announce_job(job, folder, file, overrides, options, made_secret):
-        _run_launched(this, job, node, replace(invocation, more=options), experiment, folder)
+    with closing(job):
+        resuming.report_checkpoints(job.store, node, out, resume_point)
+        if not job.is_first:
+            running = _receive_job(job, f"node {node}")
+            _adopt_job(job, running)
+            _run_launched(this, job, node, replace(invocation, more=running.options), experiment, running.folder)
+            return running.folder
+        continues = continues or (out is not None and (job.follows_another or count_restarts() > 0))
+        folder, resume_point = resuming.choose_run_folder(job.store, experiment, out, resume_point, continues)
+        options = [*(resume_point.options if resume_point else ()), *invocation.more]
+        made_secret = os.environ.get(SECRET_VARIABLE) if os.environ.get(MADE_VARIABLE) else None
+        file, overrides = invocation.file, invocation.overrides
+        with lock_run_folder(folder), announce_job(job, folder, file, overrides, options, made_secret):
+            _run_launched(this, job, node, replace(invocation, more=options), experiment, folder)
     return folder
 
 
@@ -102,24 +106,26 @@ def _meet(this: LaunchedRank, experiment: Experiment) -> tuple[JobStore, int]:
             end_with_parent(signal.SIGKILL)  # SIGTERM would ask the whole job to end
         raise_file_limit()
         ranks.warn_of_separate(this)
-        job, node = meet_supervisors(this, transport), starting[this.rank]
+        job, node = meet_endpoints(this, transport), starting[this.rank]
     admit(job.store, node, starting, experiment_digest(experiment))
     if was_linked(job.store, node):
         _check_can_return(experiment)
     return job, node
 
 
-def _receive_job(job: JobStore, node: int) -> RunningJob:
-    """Wait for what node 0 has chosen; without a shared disk, leave it in the run folder of this host."""
+def _receive_job(job: JobStore, who: str) -> RunningJob:
+    """Wait for what node 0 has chosen."""
     try:
-        running = RunningJob.model_validate_json(job.store.get(JOB_KEY))
+        return RunningJob.model_validate_json(job.store.get(JOB_KEY))
     except RuntimeError as error:
-        raise LostNeighborError(f"node {node} got no run folder from node 0; see what rank 0 has printed") from error
-    job.store.check([f"{JOB_KEY}/{running.id}"])  # so that this host's copy of the store has it
+        raise LostNeighborError(f"{who} got no run folder from node 0; see what rank 0 has printed") from error
+
+
+def _adopt_job(job: JobStore, running: RunningJob) -> None:
+    """Make the job's run folder on this host, with its description, unless the hosts share a disk."""
     adopt_run_folder(running.folder, running.start, resumes="--resume" in running.options)
     if running.machine != socket.gethostname() or not (running.folder / JOB_FILE).exists():
-        running.model_copy(update={"host": job.host, "port": job.port, "working_folder": Path.cwd()}).write()
-    return running
+        running.model_copy(update={**job.address._asdict(), "working_folder": Path.cwd()}).write()
 
 
 def _run_launched(
@@ -131,7 +137,7 @@ def _run_launched(
     stays, advice = this.launcher != BY_HAND.launcher, advise_join(experiment, folder)
     supervisor = Supervisor(job, experiment.nodes, print_stderr, restarts, stays=stays, advice=advice)
     if supervisor.claim([node], lambda _: this.local_rank) is None:
-        raise _explain_occupied(job, node)
+        raise explain_occupied(job, node)
     with use_environment({"LOCAL_WORLD_SIZE": str(this.local_size)} if this.local_size else {}):
         _run(supervisor, invocation, experiment, folder)
     if not (folder / COMPARISON_FILE).exists():
@@ -146,79 +152,85 @@ def _run_launched(
 
 def _run(supervisor: Supervisor, invocation: Invocation, experiment: Experiment, folder: Path) -> None:
     variables = ranks.build_rank_variables(experiment) | {SUPERVISED_ALONE: "1"}
-    supervisor.on_linked = partial(list_stores_in, folder)
+    supervisor.on_linked = partial(add_addresses, folder)
     ranks.raise_on_failure(supervisor.run(invocation.list_arguments(folder), variables), invocation, folder)
 
 
-def join_job(run: Path, node: int | None) -> int:
-    """Run a node that is missing in a running job until the job ends, and return its number.
+def join_job(run: str, node: int | None) -> tuple[int, Path]:
+    """Run a node that is missing in a running job until the job ends; return its number and the run folder.
+
+    Args:
+        run: the job's run folder, or `HOST:PORT` of one of its hosts.
 
     Raises:
         ConfigError: the job is over or has another secret, or the node is not missing or cannot come back.
         JobFailedError: the node or the job failed.
     """
-    running, folder = read_running_job(run), run.resolve()
+    address = Address.parse(run)
+    if address is not None and address.port and not Path(run).exists():
+        return _join_by_address(run, node)
+    running, folder = read_running_job(Path(run)), Path(run).resolve()
     secret = os.environ.get(SECRET_VARIABLE) or read_kept_secret(running.secret_file)
     here = running.working_folder if running.working_folder.is_dir() else Path.cwd()
     with use_environment({SECRET_VARIABLE: secret}), chdir(here):
-        job = _find_job(running, run)
-        try:
-            experiment = load_experiment(running.file, running.overrides).experiment
-            job = job.keep_copy(experiment.transport)
-            job.store.check([JOB_KEY, f"{JOB_KEY}/{running.id}"])  # so that the copy has them
-            check_experiment(
-                job.store, f"this process, with {running.file} as it is now,", experiment_digest(experiment)
+        experiment = load_experiment(running.file, running.overrides).experiment
+        with closing(_find_job(running, experiment.transport, run)) as job:
+            supervisor, node = _take_place(job, running, experiment, f"in {run}", node)
+            _run(supervisor, Invocation("train", running.file, running.overrides, running.options), experiment, folder)
+    return node, Path(run)
+
+
+def _join_by_address(address: str, node: int | None) -> tuple[int, Path]:
+    """Join with the experiment's file of this host, and record in a run folder of the job's name."""
+    defaults = Transport()
+    with closing(find_job(address, get_named_interface(defaults), defaults.connect_timeout_s)) as job:
+        if runs_experiment(job.store, "this process", SCRIPT_DIGEST):
+            raise ConfigError(
+                f"the job at {address} runs a script; join it by `decentral supervise --join {address} SCRIPT`"
             )
-            _check_can_return(experiment)
-            _wait_for_start(job, experiment, run)
-            supervisor = Supervisor(job, experiment.nodes, print_stderr, experiment.transport.restarts)
-            node = _claim_missing(supervisor, job, experiment.nodes, node)
-        except RuntimeError as error:  # of the store
-            raise _explain_over(run) from error
-        print_stderr(f"node {node} joins the job in {run}")
+        running = _receive_job(job, "this process")
+        experiment = load_experiment(running.file, running.overrides).experiment
+        job.use_interface(get_named_interface(experiment.transport))
+        supervisor, node = _take_place(job, running, experiment, f"at {address}", node)
+        _adopt_job(job, running)
         invocation = Invocation("train", running.file, running.overrides, running.options)
-        _run(supervisor, invocation, experiment, folder)
-    return node
+        _run(supervisor, invocation, experiment, running.folder)
+    return node, running.folder
 
 
-def _find_job(running: RunningJob, run: Path) -> JobStore:
-    if running.host == LOOPBACK and running.machine != socket.gethostname():
+def _find_job(running: RunningJob, transport: Transport, run: str) -> JobStore:
+    if is_loopback(running.host) and running.machine != socket.gethostname():
         raise ConfigError(
             f"the job in {run} listens on {running.machine} alone; join it there, or start it with transport.interface"
         )
-    for host, port in (stores := running.list_stores()):
-        job = JobStore.find(host, port, 6 * ANSWER_S)
-        if job is not None and job.store.check([f"{JOB_KEY}/{running.id}"]):
-            return job
-    raise _explain_over(run, f", or does not answer at {', '.join(f'{host}:{port}' for host, port in stores[:4])}")
+    addresses = running.list_addresses()
+    for address in addresses:
+        with suppress(ConnectionError):
+            job = JobStore.find(address, get_named_interface(transport), transport.connect_timeout_s)
+            if job.store.check([JOB_KEY]) and _receive_job(job, "this process").id == running.id:
+                return job
+            job.close()  # a later job has the port
+    raise _explain_over(f"in {run}", f", or does not answer at {', '.join(map(str, addresses[:4]))}")
 
 
-def _wait_for_start(job: JobStore, experiment: Experiment, run: Path) -> None:
-    """Wait until the nodes that start the job are linked."""
-    roster, timeout_s = Roster(job.store), experiment.transport.connect_timeout_s
-    deadline = monotonic() + timeout_s
-    while not (roster.has_finished() or roster.read_outcome()):
-        if are_all_linked(job.store, experiment.nodes):
-            return
-        if monotonic() > deadline:
-            raise LostNeighborError(f"the job in {run} has not begun to train within {timeout_s:g} s; join it later")
-        sleep(RENEW_EVERY_S)
-    raise _explain_over(run)
-
-
-def _claim_missing(supervisor: Supervisor, job: JobStore, nodes: int, node: int | None) -> int:
-    if node is not None and not 0 <= node < nodes:
+def _take_place(
+    job: JobStore, running: RunningJob, experiment: Experiment, where: str, node: int | None
+) -> tuple[Supervisor, int]:
+    """Return a supervisor that has claimed a missing node, and that node; `where` names the job in messages."""
+    check_experiment(job.store, f"this process, with {running.file} as it is now,", experiment_digest(experiment))
+    _check_can_return(experiment)
+    if not wait_for_start(job, experiment.nodes, experiment.transport.connect_timeout_s, where):
+        raise _explain_over(where)
+    if node is not None and not 0 <= node < experiment.nodes:
         raise ConfigError(
-            f"--node {node}: no such node; the job has nodes 0 to {nodes - 1}, and new ones need a place in "
+            f"--node {node}: no such node; the job has nodes 0 to {experiment.nodes - 1}, and new ones need a place in "
             "transport.vacant from its start"
         )
-    liveness, is_local = Liveness(job.store), job.host == LOOPBACK and "LOCAL_RANK" not in os.environ
-    missing = [each for each in range(nodes) if node in (None, each) and liveness.is_dead(each)]
-    if (claimed := supervisor.claim(missing, lambda rank: rank if is_local else None)) is not None:
-        return claimed
-    if node is None:
-        raise ConfigError(f"all {nodes} nodes of the job have a process; only a failed or vacant node can join")
-    raise _explain_occupied(job, node)
+    supervisor = Supervisor(job, experiment.nodes, print_stderr, experiment.transport.restarts)
+    is_local = is_loopback(job.address.host) and "LOCAL_RANK" not in os.environ
+    node = claim_missing(supervisor, job, experiment.nodes, node, lambda rank: rank if is_local else None)
+    print_stderr(f"node {node} joins the job {where}")
+    return supervisor, node
 
 
 def _check_can_return(experiment: Experiment) -> None:
@@ -226,13 +238,5 @@ def _check_can_return(experiment: Experiment) -> None:
         raise ConfigError(f"nodes of {experiment.algorithm.name} cannot come back; the job goes on without them")
 
 
-def _explain_occupied(job: JobStore, node: int) -> ConfigError:
-    if Liveness(job.store).is_dead(node):
-        return ConfigError(
-            f"node {node} has a process that is on its way back, or stands still; wait for it, or end it"
-        )
-    return ConfigError(f"node {node} is alive; only a failed or vacant node can join")
-
-
-def _explain_over(run: Path, alternative: str = "") -> ConfigError:
-    return ConfigError(f"the job in {run} is over{alternative}; `decentral train --resume` goes on from a checkpoint")
+def _explain_over(where: str, alternative: str = "") -> ConfigError:
+    return ConfigError(f"the job {where} is over{alternative}; `decentral train --resume` goes on from a checkpoint")

@@ -14,6 +14,7 @@ from decentral.experiment.training.snapshot import Snapshot, capture
 from decentral.interface.algorithm import State
 from decentral.interface.fused import warm_up
 from decentral.runtime.drivers.driver import Driver, Simulator
+from decentral.runtime.handover import Handover
 from decentral.runtime.node import Node
 from decentral.runtime.simulator.surviving_rounds import SurvivingRoundSimulator
 from decentral.runtime.transport.gpu.devices import synchronize
@@ -129,8 +130,8 @@ def train(
 def _prepare_all(driver: Driver, nodes: Mapping[int, Node]) -> bool:
     """Bring back nodes that were left out, and prepare the next step; return whether this process has come back."""
     if isinstance(driver, SurvivingRoundSimulator):
-        for number, content in driver.bring_back(lambda neighbor: nodes[neighbor].hand_over()):
-            nodes[number].take_over(content)
+        for number, content in driver.bring_back(lambda neighbor: nodes[neighbor].hand_over().to_bytes()):
+            nodes[number].take_over(Handover.from_bytes(content))
     returns = [node.prepare() for node in nodes.values()]
     return any(returns)
 

@@ -35,6 +35,7 @@ from decentral.runtime.launch.launchers.rank_count import describe_separate_jobs
 from decentral.runtime.launch.world import World
 
 _RUN_NUMBERS = count()
+_world: World | None = None
 _session: Session | None = None
 _default_group: DefaultGroup | None = None
 _crash_report: CrashReport | None = None
@@ -48,6 +49,7 @@ def init(
     timeout_s: float | None = None,
     connect_timeout_s: float | None = None,
     ranks_per_node: int = 1,
+    max_nodes: int | None = None,
 ) -> None:
     """Connect to the other ranks of the job that a launcher started; without a launcher, run as the only rank.
 
@@ -59,6 +61,8 @@ def init(
             evaluate or save while the others wait. A neighbor that has ended is noticed at once.
         connect_timeout_s: how long ranks wait for each other here and in `wrap`; half an hour by default.
         ranks_per_node: how many ranks, numbered one after the other, share one model that FSDP divides over them.
+        max_nodes: with `survive` under `decentral supervise`, how many nodes the job may grow to. `size` is then this
+            number, and `decentral supervise --join` fills the places that no rank has at the start.
 
     Raises:
         ConfigError: called twice, with an unknown transport, or with ranks that cannot be divided so.
@@ -68,7 +72,7 @@ def init(
     Example:
         >>> decentral.init(timeout_s=60)
     """
-    global _session, _default_group, _crash_report, _overrides, _log
+    global _world, _session, _default_group, _crash_report, _overrides, _log
     if _session is not None:
         raise ConfigError("decentral.init() was called before; call it once, or decentral.shutdown() in between")
     if getattr(current_process(), "_inheriting", False):
@@ -83,7 +87,15 @@ def init(
     launched = detect_launcher()
     if (warning := describe_separate_jobs(launched)) is not None and (launched is None or launched.rank == 0):
         warnings.warn(warning, stacklevel=find_stack_level())
-    world = World.single_rank(section) if launched is None else World.join(launched, section, launched.size, 0, None)
+    if max_nodes is not None and (not section.survive or launched is None):
+        raise ConfigError(
+            'found max_nodes without `survive` or without a supervisor; call decentral.init({"survive": True}, ...), '
+            "and start the script with `decentral supervise`"
+        )
+    if launched is None:
+        world = _world = World.single_rank(section)
+    else:
+        world = _world = World.join(launched, section, launched.size, 0, None, max_nodes=max_nodes)
     _overrides = Overrides.of_job(world)
     _log = None if _overrides.measurement is None else StepLog.open(world, _overrides.measurement)
     _session = Session(world.select_counterparts(ranks_per_node), _RUN_NUMBERS, _log)
@@ -391,12 +403,12 @@ def shutdown() -> None:
     Example:
         >>> decentral.shutdown()
     """
-    global _session, _default_group, _crash_report, _overrides, _log
+    global _world, _session, _default_group, _crash_report, _overrides, _log
     atexit.unregister(shutdown)
-    for part in (_log, _crash_report, _session, _default_group):
+    for part in (_log, _crash_report, _session, _default_group, _world):
         if part is not None:
             part.close()
-    _session = _default_group = _crash_report = _log = None
+    _world = _session = _default_group = _crash_report = _log = None
     _overrides = Overrides()
 
 

@@ -31,7 +31,8 @@ class CrashReport:
 
     def __init__(self, world: World, counts: StepCounts) -> None:
         self._world, self._node, self._nodes, self._counts = world, world.rank, world.size, counts
-        self._roster, self._is_supervised = Roster(world.store), SUPERVISED_SCRIPT in os.environ
+        self._roster = Roster(world.supervisors_store or world.store)
+        self._is_supervised = SUPERVISED_SCRIPT in os.environ
         if self._is_supervised and not world.transport.survive:
             self._roster.require_all_ranks()
         elif not self._is_supervised and world.transport.survive and world.rank == 0:

@@ -45,7 +45,9 @@ from decentral.interface.fused import warm_up
 from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_consensus_step
+from decentral.runtime.handover import UNTRAINED
 from decentral.runtime.initial_model import broadcast_initial_model
+from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.process_settings import return_freed_memory
 from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.world import World
@@ -132,7 +134,7 @@ class Session:
             if world.transport.survive:
                 check_shareable("optimizer", optimizer, flat.x)
                 check_shareable("model", untrained := UntrainedTensors(flat), flat.x)
-                rounds.shared.update(model=untrained, optimizer=optimizer)
+                rounds.shared.update({UNTRAINED: untrained, "optimizer": optimizer})
             wrapped = WrappedModel(world, driver, flat, rounds, outer, plan, buffers, epoch, self.counts, matching)
         except BaseException:
             driver.close()
@@ -162,7 +164,7 @@ class Session:
                 "decentral.neighbors with the same"
             )
         with prefix_errors_with_key():
-            driver = self.world.with_device(device).build_driver(graph, digest, number)
+            driver = build_driver(self.world.with_device(device), graph, digest, number)
         explain = partial(self.counts.explain_loss, number=number, neighbors=())
         self._neighbors.add(neighbors := Neighbors(ProgramPeer(network, self.world.rank), driver, explain))
         finalize(neighbors, self._abandoned.append, driver).atexit = False

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from decentral.interface.peer import AllReduce, Effect, Gradient, Payload
 from decentral.interface.processor import Processor
+from decentral.runtime.handover import Handover
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 from decentral.runtime.transport.survival.liveness import Return
 
@@ -120,13 +121,17 @@ class Driver(ABC):
         """Return the neighbors that a hosted node has lost since the last call, also those that have returned since."""
         return []
 
-    def rejoin(self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes]) -> Return | None:  # noqa: ARG002
+    def find_cohort(self, node: int) -> tuple[int, ...] | None:  # noqa: ARG002
+        """Return the nodes that train together with a hosted one, which is among them; None if those are always all."""
+        return None
+
+    def rejoin(self, round: int, rounds: int | None, hand_over: Callable[[], Handover]) -> Return | None:  # noqa: ARG002
         """Let nodes that have failed take part again, before a round, if the run survives failures.
 
         Args:
             round: the next one; in an asynchronous run, the number of the segment.
             rounds: number of rounds of the run; None in an asynchronous run.
-            take_snapshot: returns a snapshot of the hosted node, for a neighbor that comes back.
+            hand_over: returns the state of the hosted node, for a neighbor that comes back.
 
         Returns:
             The round and the snapshot with which the hosted node goes on, if the others had gone on without it.

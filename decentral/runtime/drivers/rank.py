@@ -32,6 +32,7 @@ from decentral.interface.peer import (
 from decentral.runtime.drivers.asynchronous import MAX_SLOWDOWN, MessageReceiver, TerminationDetector, TimeOverError
 from decentral.runtime.drivers.driver import Driver, FinishedStep, Step, advance_step, mixed_communication_error
 from decentral.runtime.drivers.rank_collectives import BuildGroup, RankCollectives
+from decentral.runtime.handover import Handover
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
@@ -135,6 +136,9 @@ class RankDriver(Driver):
     def take_losses(self, node: int) -> list[int]:  # noqa: ARG002
         return self.membership.take_losses() if self.membership else []
 
+    def find_cohort(self, node: int) -> tuple[int, ...] | None:  # noqa: ARG002
+        return self.membership.find_cohort() if self.membership else None
+
     @property
     def is_left_out(self) -> bool:
         return self.membership is not None and self.membership.is_excluded
@@ -161,15 +165,15 @@ class RankDriver(Driver):
     def _count_links(self) -> int:
         return len(self._neighbors.links.keys() - self._neighbors.lost)
 
-    def rejoin(self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes]) -> Return | None:
+    def rejoin(self, round: int, rounds: int | None, hand_over: Callable[[], Handover]) -> Return | None:
         if self.membership is None:
             return None
         if self.is_left_out:
             self._responses.stop()
-            back = self.membership.rejoin()
+            back = self.membership.rejoin(hand_over())
             self._world_group.skip_round(back.round - 1)
             return back
-        self.membership.admit(round, rounds, take_snapshot)
+        self.membership.admit(round, rounds, hand_over)
         if not self._exchanges.is_used:
             self._channel.update()
         return None

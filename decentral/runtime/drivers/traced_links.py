@@ -77,6 +77,10 @@ class TracedLink(Link):
     def supports_pushes(self) -> bool:
         return self._link.supports_pushes
 
+    @property
+    def background_s(self) -> float:
+        return self._link.background_s
+
     def receive(self, size: int) -> Tensor:
         return self._link.receive(size)
 

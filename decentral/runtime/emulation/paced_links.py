@@ -21,6 +21,7 @@ from decentral.runtime.simulator.lines import SimulatedLine
 from decentral.runtime.simulator.tcp_headers import PAYLOAD_SHARE
 from decentral.runtime.transport.links import CLOSED, FOR_EVER_S, NO_ANSWER, BrokenLinkError, Finish, Link, Wait
 from decentral.runtime.transport.media.gloo import GlooLink
+from decentral.runtime.transport.media.tcp import TcpLink
 
 T = TypeVar("T")
 
@@ -74,7 +75,7 @@ class Pacer:
             arrival_s = self._incoming.carry(nbytes, due_s)
         return arrival_s if nbytes > _PACKET_BYTES else due_s + nbytes / self._incoming.bytes_s
 
-    def pace(self, link: GlooLink, neighbor: int) -> Link:
+    def pace(self, link: GlooLink | TcpLink, neighbor: int) -> Link:
         """Return a link to a neighbor that is as slow as the network."""
         return PacedLink(link, neighbor, self)
 
@@ -84,7 +85,7 @@ class PacedLink(Link):
 
     name = "gloo, emulated"
 
-    def __init__(self, link: GlooLink, neighbor: int, pacer: Pacer) -> None:
+    def __init__(self, link: GlooLink | TcpLink, neighbor: int, pacer: Pacer) -> None:
         self._link, self._neighbor, self._pacer, self._is_closed = link, neighbor, pacer, Event()
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:

@@ -19,7 +19,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 from decentral.errors import LostNeighborError
 from decentral.runtime.events import log_event
 from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
-from decentral.runtime.transport.store.timed_store import raise_number, read_number
+from decentral.runtime.transport.store.operations import is_first_to_ask, raise_number, read_number
 
 LOOK_S = 0.25
 """Seconds that a round may wait before this rank looks for questions, and between two looks."""
@@ -114,7 +114,7 @@ class StepCounts:
         if (waited_s := monotonic() - since) < NOTICE_S or since == self._reported:
             return
         self._reported = since
-        if self._store.add(f"notices/{number}", 1) == 1:
+        if is_first_to_ask(self._store, f"notices/{number}"):
             line = (
                 f"node {self._node} has waited {waited_s:.0f} s for a neighbor in step {number}, and fails "
                 f"after {self._timeout_s:g} s (timeout_s of decentral.init)"

@@ -5,21 +5,18 @@ import socket
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
-import networkx as nx
 import torch
-from torch.distributed import HashStore, PrefixStore, Store  # type: ignore[attr-defined]
+from torch.distributed import HashStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.errors import ConfigError, DecentralError, LostNeighborError
-from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.drivers.rank_collectives import BuildGroup
-from decentral.runtime.drivers.traced_links import trace_links
 from decentral.runtime.emulation.paced_links import Pacer
 from decentral.runtime.events import log_membership
+from decentral.runtime.launch.groups.link_groups import link_tree
 from decentral.runtime.launch.groups.process_groups import GroupBuilder
 from decentral.runtime.launch.groups.transport_choice import (
     check_emulated_device,
@@ -32,43 +29,28 @@ from decentral.runtime.launch.process_settings import (
     end_with_parent,
     raise_file_limit,
     use_environment,
-    warn_of_file_limit,
 )
-from decentral.runtime.launch.rendezvous.admission import admit
-from decentral.runtime.launch.rendezvous.link_address import choose_link_address, select_nccl_interface
-from decentral.runtime.launch.rendezvous.meeting import meet
+from decentral.runtime.launch.rendezvous.arrival import arrive, read_place
+from decentral.runtime.launch.rendezvous.link_address import select_nccl_interface
+from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
 from decentral.runtime.launch.rendezvous.tls import check_tls
-from decentral.runtime.launch.supervision.first_fault import end_rank, read_first_fault, report_fault
-from decentral.runtime.launch.supervision.job_store import RankStores, open_rank_stores
-from decentral.runtime.launch.supervision.survival import Survival, connect_again
-from decentral.runtime.timeline import Timeline
-from decentral.runtime.transport.connect import (
-    Connector,
-    Links,
-    MakeLink,
-)
-from decentral.runtime.transport.frames import RunInfo
-from decentral.runtime.transport.gpu.devices import CPU, describe_device
-from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
-from decentral.runtime.transport.groups.collectives import WorldGroup
-from decentral.runtime.transport.groups.graph_group import GraphGroup
-from decentral.runtime.transport.groups.spanning_tree import choose_parents
-from decentral.runtime.transport.groups.surviving_group import SteppingGroup
+from decentral.runtime.launch.supervision.first_fault import read_first_fault, report_fault
+from decentral.runtime.launch.supervision.supervisor_socket import SupervisorClient
+from decentral.runtime.transport.connect import Connector, MakeLink
+from decentral.runtime.transport.gpu.devices import CPU
 from decentral.runtime.transport.groups.tree_messages import TreeMessages
 from decentral.runtime.transport.links import Link
-from decentral.runtime.transport.media.gloo import (
-    INTERFACE_VARIABLE,
-    create_gloo_device,
-    loopback_interface,
-)
+from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE, create_gloo_device, loopback_interface
+from decentral.runtime.transport.media.interfaces import check_interface
 from decentral.runtime.transport.media.mpi import MPILink
 from decentral.runtime.transport.media.mpi_context import MPIContext
 from decentral.runtime.transport.media.process_group_links import Backend
-from decentral.runtime.transport.store.signed_store import select_part
-from decentral.runtime.transport.survival.liveness import Liveness, announce_linked, was_linked
-from decentral.runtime.transport.survival.notices import Rumor
-from decentral.topology.edge_coloring import split_into_matchings
+from decentral.runtime.transport.store.operations import add_prefix, select_part
+from decentral.runtime.transport.survival.liveness import was_linked
+from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
+from decentral.runtime.transport.tcp.calls import Port
+from decentral.runtime.transport.tcp.own_port import OwnPort
 from decentral.topology.topology import Topology
 
 MOST_IN_PAIRS = 16
@@ -82,8 +64,9 @@ class World:
     rank: int
     size: int
     store: Store
-    device: Any
+    device: Any  # on which gloo listens, as `create_gloo_group` takes it
     transport: Transport
+    port: Port  # for links over TCP
     one_machine: bool = True
     mpi_context: MPIContext | None = None  # if MPI started the ranks and may be used
     backend: Backend | None = None  # of process-group links (NCCL), if this node computes on a GPU
@@ -92,11 +75,12 @@ class World:
     on_linked: Callable[[str], None] | None = None  # called with a description of the first run's links
     notify: Callable[[str], None] = log_membership  # called with a line about a node that fails or comes back
     returns: bool = False  # whether this process comes to a running job, whose agreements it only reads
-    own_store: Store | None = None  # in which neighbors call this rank, if another store than `store`
-    own_address: str = ""  # of that store, if it is a supervisor's
+    supervisors_store: Store | None = None  # in which they agree on the job's end; None for a single rank
+    close: Callable[[], None] = lambda: None  # frees the port
     keeper: StoreKeeper | None = None  # of `store`, which so lives as long as this world
+    prefers_tcp: bool = False  # whether `auto` takes it in place of gloo
     pacer: Pacer | None = None  # if the network is emulated
-    address: str = ""  # at which this rank's links listen; empty for loopback, and if it is not known
+    address: str = ""  # at which gloo listens; empty for loopback, and if it is not known
 
     @classmethod
     def join(
@@ -107,6 +91,7 @@ class World:
         digest: int,
         device: torch.device | None = CPU,
         folder: Path = Path(),
+        max_nodes: int | None = None,
     ) -> "World":
         """Connect to the other ranks.
 
@@ -114,6 +99,7 @@ class World:
             digest: digest of the experiment, which must be the same on all ranks.
             device: on which this rank computes; None if it is not known yet: see `with_device`.
             folder: in which relative paths of `transport.emulate` start.
+            max_nodes: of a script's job, whose further places are vacant at first.
 
         Raises:
             ConfigError: there are more or fewer ranks than nodes, or rank 0 has another experiment or secret.
@@ -123,37 +109,40 @@ class World:
         check_tls()
         if launched.launcher == TORCHRUN.launcher and SUPERVISED_ALONE not in os.environ:
             end_with_parent()
-        compute_device, pacer = device or CPU, None
-        if (table := read_emulated_links(transport, nodes, folder, compute_device, launched.one_machine)) is not None:
-            transport, pacer = transport.model_copy(update={"name": "gloo"}), Pacer(launched.rank, table)
-        backend = choose_backend(transport, device) if device is not None else None
         if launched.size != nodes:
             raise ConfigError(
                 f"{launched.launcher} started {launched.size} ranks for nodes: {nodes}; one rank is one node, "
                 f"so start {nodes} ranks or set -s nodes={launched.size}"
             )
-        mpi_context = init_mpi(launched, transport)
-        meeting = meet(launched, transport, mpi_context)
-        store, own_store, own_address = open_rank_stores(meeting.store, transport, launched.one_machine)
-        admit(store, launched.rank, transport.list_starting_nodes(nodes), digest)
-        interface, address = choose_link_address(launched, transport, meeting._replace(store=store))
+        if named := get_named_interface(transport):
+            check_interface(named)
+        supervisor = SupervisorClient.find(transport.connect_timeout_s)
+        launched, transport = read_place(launched, transport, supervisor, max_nodes)
+        nodes, compute_device, pacer = launched.size, device or CPU, None
+        if (table := read_emulated_links(transport, nodes, folder, compute_device, launched.one_machine)) is not None:
+            transport, pacer = transport.model_copy(update={"name": "gloo"}), Pacer(launched.rank, table)
+        backend = choose_backend(transport, device) if device is not None else None
+        mpi_context = None if transport.survive else init_mpi(launched, transport)
+        arrival = arrive(launched, transport, digest, supervisor, mpi_context)
+        interface, address = arrival.link_address
         if interface is not None:
             transport = transport.model_copy(update={"interface": interface})
             select_nccl_interface(interface, address)
         return cls(
             launched.rank,
             nodes,
-            store,
-            create_gloo_device(interface, launched.one_machine, address),
+            arrival.store,
+            cache(partial(create_gloo_device, interface, launched.one_machine, address)),
             transport,
+            arrival.port,
             launched.one_machine,
-            None if transport.survive else mpi_context,
+            mpi_context,
             backend,
             compute_device,
-            returns=transport.survive and was_linked(store, launched.rank),
-            own_store=own_store,
-            own_address=own_address,
-            keeper=meeting.keeper,
+            returns=transport.survive and was_linked(arrival.store, launched.rank),
+            supervisors_store=arrival.supervisors_store,
+            close=arrival.close,
+            keeper=arrival.keeper,
             pacer=pacer,
             address=address,
         )
@@ -162,12 +151,14 @@ class World:
     def single_rank(cls, transport: Transport) -> "World":
         """Build the world of a process that no launcher started: one rank."""
         check_tls()
-        return cls(0, 1, HashStore(), create_gloo_device(transport.interface, one_machine=True), transport)
+        store, device = HashStore(), create_gloo_device(transport.interface, one_machine=True)
+        port = OwnPort(Place(LOOPBACK), store)
+        return cls(0, 1, store, device, transport, port, close=port.close)
 
     @property
     def connects_all_pairs(self) -> bool:
         """Whether ranks connect with more than their neighbors, also if nothing needs that."""
-        return self.one_machine and self.size <= MOST_IN_PAIRS
+        return self.one_machine and self.size <= MOST_IN_PAIRS and not self.transport.vacant
 
     @property
     def node_ranks(self) -> range:
@@ -267,112 +258,26 @@ class World:
 
     def open_store(self, name: str) -> Store:
         """Return the part of the store for one purpose of the whole job."""
-        return PrefixStore(name, self.store)
+        return add_prefix(self.store, name)
 
     def run_store(self, epoch: int, name: str) -> Store:
         """Return the part of the store for one purpose in one run."""
         return self.open_store(f"run/{epoch}/{name}")
 
-    def build_driver(
-        self,
-        topology: Topology | None,
-        run: int,
-        epoch: int,
-        largest: int = 0,
-        timeline: Timeline | None = None,
-        waits: bool = True,
-        pushed: int = 0,
-    ) -> RankDriver:
-        """Build this node's driver for one run, with links to its neighbors.
-
-        Args:
-            topology: None for a centralized method, which has no links.
-            run: 64-bit digest of the experiment.
-            epoch: number of the run in this job; no two runs share one.
-            largest: bytes of the receives that are posted a round ahead, until a frame needs more; 0 for none.
-            timeline: records the use of the links, if given.
-            waits: whether nodes wait for each other; only then can NCCL links be used.
-            pushed: upper bound on the bytes of a pushed message; 0 if unknown.
-        """
-        neighbors = len(topology.neighbors(self.rank)) if topology else 0
-        is_over_tcp = self.transport.name == "gloo" or not self.one_machine
-        warn_of_file_limit(self.size, neighbors if is_over_tcp else 0)
-        world = self if waits else replace(self, backend=None)
-        returns = self.transport.survive and was_linked(self.store, self.rank)
-        if topology is None:
-            links = Links()
-        elif returns:
-            links = self.build_connector(epoch, largest).connect_nobody()
-        else:
-            links = world._connect(topology, epoch, largest, pushed)
-        if self.on_linked is not None and epoch == 0 and not returns:
-            self.on_linked(self._describe_links(links))
-        if timeline is not None:
-            links = trace_links(links, timeline)
-        transport, membership = self.transport, None
-        info = RunInfo(run, epoch, self.rank, self.size, transport.timeout_s, transport.survive)
-        build_group: BuildGroup
-        if transport.survive and topology is not None:
-            stores = RankStores(self.store, self.own_store or self.store, self.own_address)
-            survival = Survival(stores, self.build_connector(epoch), transport, self.notify)
-            membership, living = survival.build(info, topology, links, returns)
-            world_group: WorldGroup = living
-            build_group = partial(SteppingGroup, living, self.rank)
-        else:
-            groups = world.prepare_groups(epoch)
-            world_group = all_pairs = groups.build_world_group()
-            build_group = partial(groups.build_group, all_pairs)
-            if topology is not None and not self.connects_all_pairs and transport.name not in ("mpi", "shared-memory"):
-                world_group = self._build_graph_group(epoch, topology.graph) or all_pairs
-        stream = None if world.backend is None else world.backend.stream
-        watch = TransferWatch(info, stream, partial(end_rank, self.store, epoch, self.rank))
-        return RankDriver(info, links, world_group, build_group, membership, watch)
+    @property
+    def links_by_tcp(self) -> bool:
+        """Whether neighbors that share no memory are linked through their ports, and not by gloo or MPI."""
+        return self.transport.survive or self.transport.name == "tcp" or self.prefers_tcp
 
     def prepare_groups(self, epoch: int) -> GroupBuilder:
         """Return what builds this rank's process groups in one run."""
         parts = self.device, self.transport, self.one_machine, self.mpi_context, self.backend, self.compute_device
         return GroupBuilder(self.rank, self.size, self.open_store(f"run/{epoch}"), *parts, self.pacer)
 
-    def _build_graph_group(self, epoch: int, graph: nx.Graph) -> WorldGroup | None:
-        """Build the group of all ranks over a spanning tree of the graph: hosts may reach only their neighbors."""
-        if nx.density(graph) >= 1 or not nx.is_connected(graph):  # if all are neighbors, gloo is faster
-            return None
-        parents, links = self._link_tree(epoch, "collectives", graph)
-        return GraphGroup(self.rank, nx.Graph([edge for edge in parents.items() if None not in edge]).adj, links)
-
     def connect_tree(self, epoch: int, purpose: str, topology: Topology | None) -> TreeMessages:
         """Link all ranks in a tree, for messages of their own; all call this together."""
-        graph = topology.graph if topology is not None and nx.is_connected(topology.graph) else None
-        return TreeMessages(self.rank, *self._link_tree(epoch, purpose, graph))
-
-    def _link_tree(self, epoch: int, purpose: str, graph: nx.Graph | None) -> tuple[dict[int, int | None], Links]:
-        """Return each rank's parent in a tree of the graph, or of any pairs, and new links to this one's neighbors."""
-        ranks = range(self.size)
-        parents = choose_parents(0, {rank: ranks if graph is None else sorted(graph[rank]) for rank in ranks})
-        neighbors = [rank for rank in ranks if parents[rank] == self.rank or rank == parents[self.rank]]
-        return parents, connect_again(self.build_connector(epoch), purpose, neighbors)
-
-    def _describe_links(self, links: Links) -> str:
-        """Describe this node's device and links, as `node 0 on host1 computes on cuda:0, linked by NCCL to 1, 3`."""
-        interface = self.transport.interface
-        sent = f"linked by {described}" if (described := links.describe()) else "without links to neighbors"
-        over = f", over {interface}" if interface else ""
-        host = "" if self.one_machine else f" on {socket.gethostname()}"  # where the run is recorded
-        return f"node {self.rank}{host} computes on {describe_device(self.compute_device)}, {sent}{over}"
-
-    def _connect(self, topology: Topology, epoch: int, largest: int, pushed: int = 0) -> Links:
-        connector, neighbors = self.build_connector(epoch, largest, pushed), topology.neighbors(self.rank)
-        for vacant in self.transport.vacant:  # as if it had failed at once
-            Liveness(self.store).record(Rumor(vacant, 1))
-            announce_linked(self.store, vacant)
-        if self.transport.survive:
-            present = [neighbor for neighbor in neighbors if neighbor not in self.transport.vacant]
-            return connector.connect(present) if present else connector.connect_nobody()
-        if self.backend is None:  # only NCCL links need an order of edges, and coloring a large graph takes long
-            return connector.connect(neighbors)
-        colored = enumerate(split_into_matchings(topology.graph))
-        colors = {sum(edge) - self.rank: color for color, edges in colored for edge in edges if self.rank in edge}
-        return connector.connect(neighbors, colors)
+        graph = None if topology is None else topology.graph
+        return TreeMessages(self.rank, *link_tree(self.build_tcp_connector(epoch), purpose, self.size, graph))
 
     def build_connector(self, epoch: int, largest: int = 0, pushed: int = 0) -> Connector:
         """Build the connector that links this node to others in one run."""
@@ -392,10 +297,14 @@ class World:
             self.backend,
             transport.timeout_s,
             self.compute_device.type == "cuda",
-            transport.survive,
+            self.port if self.links_by_tcp else None,
             "" if self.one_machine else self.address or socket.gethostname(),
         )
         return connector if self.pacer is None else replace(connector, pace=self.pacer.pace)
+
+    def build_tcp_connector(self, epoch: int) -> Connector:
+        """Build a connector that has this rank's port, whatever the transport."""
+        return replace(self.build_connector(epoch), port=self.port)
 
     def _mpi_link_factory(self, mpi_context: MPIContext, epoch: int, largest: int, pushed: int) -> MakeLink:
         # Otherwise shared memory links the ranks of this host.

@@ -20,6 +20,7 @@ from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Layout, Peer
 from decentral.runtime.batch_agreement import is_size
 from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.graph_fit import fit_graph
 from decentral.runtime.planning.method_loading import bind_to_graph, check_optimizer, check_survival, count_vertices
@@ -164,7 +165,8 @@ class NodePlan:
         """
         x = torch.empty(x.shape, dtype=x.dtype, device="meta")
         frame_bytes = self.estimate_frame_bytes(torch.empty(x.shape, dtype=sent_dtype or x.dtype, device="meta"))
-        driver = world.build_driver(
+        driver = build_driver(
+            world,
             self.topology,
             experiment_digest,
             run_index,
@@ -172,6 +174,7 @@ class NodePlan:
             timeline=timeline,
             waits=not self.is_asynchronous,
             pushed=x.nbytes + PUSH_OVERHEAD_BYTES if self.is_asynchronous else 0,
+            runs_free=self.algorithm is not None and self.is_asynchronous and self.algorithm.never_waits,
         )
         if driver.membership is not None and (algorithm := self.algorithm) is not None:
             peer = self.build_peer(world.rank, layout)
@@ -212,7 +215,8 @@ def plan_node(
     """
     if algorithm is not None:
         taken = check_optimizer(algorithm, keys.name, keys.optimizer)
-        for notice in filter(None, (taken, algorithm.describe_changes(keys.name, nodes), _label(algorithm, keys))):
+        changes = algorithm.describe_changes(keys.name, max(nodes - len(transport.vacant), 1))
+        for notice in filter(None, (taken, changes, _label(algorithm, keys))):
             if warns:
                 warnings.warn(notice, Notice, stacklevel=find_stack_level())
     check_survival(algorithm, transport, nodes, keys.name)

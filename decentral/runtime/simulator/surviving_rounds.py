@@ -71,6 +71,9 @@ class SurvivingRoundSimulator(Simulator):
     def take_losses(self, node: int) -> list[int]:
         return self.cluster.memberships[node].pop_lost_neighbors()
 
+    def find_cohort(self, node: int) -> tuple[int, ...]:
+        return self.cluster.memberships[node].find_cohort()
+
     @property
     def living_nodes(self) -> tuple[int, ...]:
         return tuple(node for node in self.hosted_nodes if node not in self.cluster.down)

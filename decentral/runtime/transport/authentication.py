@@ -1,8 +1,9 @@
 """Both ends of a link prove that they know the job's secret, before anything else is sent over it.
 
-Each sends random bytes, and answers those of the other end with their HMAC (RFC 2104, SHA-256). The secret itself is
-never sent. This keeps out a process with another secret, but no attacker: an answer names neither the job nor the link,
-so it can be passed on from another link, and gloo interprets what arrives before this module sees it.
+It is for links over gloo and shared memory; those of `tcp/` have TLS. Each end sends random bytes, and answers with an
+HMAC (RFC 2104, SHA-256) of both ends' numbers and bytes, so that an answer holds on no other link. The secret itself is
+never sent. This keeps out a process with another secret, but no attacker: gloo interprets what arrives before this
+module sees it, and nothing later is signed.
 """
 
 import hmac
@@ -39,8 +40,8 @@ def authenticate(link: Link, frame_pool: FramePool, secret: bytes, ends: tuple[i
     node, neighbor = ends
     own = secrets.token_bytes(_BYTES)
     theirs = _swap(link, frame_pool, own, timeout_s)
-    answer = _swap(link, frame_pool, _sign(secret, node, theirs), timeout_s)
-    if not hmac.compare_digest(answer, _sign(secret, neighbor, own)):
+    answer = _swap(link, frame_pool, _sign(secret, node, b"link %d " % neighbor + theirs + own), timeout_s)
+    if not hmac.compare_digest(answer, _sign(secret, neighbor, b"link %d " % node + own + theirs)):
         raise ConfigError(
             f"node {neighbor} does not know the secret of node {node}; set the same {SECRET_VARIABLE} for all ranks"
         )

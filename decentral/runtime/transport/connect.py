@@ -17,7 +17,7 @@ from decentral.errors import DecentralError, LostNeighborError, MissingEnvironme
 from decentral.runtime.transport.authentication import authenticate, read_secret
 from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
 from decentral.runtime.transport.media import shared_memory
-from decentral.runtime.transport.media.gloo import GlooLink, GuardedGlooLink, describe_error
+from decentral.runtime.transport.media.gloo import GlooLink, describe_error
 from decentral.runtime.transport.media.process_group_links import Backend, ProcessGroupLink, StreamFramePool
 from decentral.runtime.transport.media.shared_memory import (
     NO_DOMAIN,
@@ -26,7 +26,11 @@ from decentral.runtime.transport.media.shared_memory import (
     SharedLink,
     connect_locally,
 )
+from decentral.runtime.transport.media.tcp import TcpLink
 from decentral.runtime.transport.store.timed_store import call_within
+from decentral.runtime.transport.tcp.calls import Port
+from decentral.runtime.transport.tcp.pairing import Pairing
+from decentral.runtime.transport.tcp.sealed_stream import StreamEnd
 
 _CONNECTING_AT_ONCE, _GRACE_S = 8, 2.0
 MAIN_MEMORY = "main memory"
@@ -87,17 +91,18 @@ class Connector:
 
     node: int
     store: Store  # of this run alone, shared by all nodes
-    device: Any  # gloo device to listen on
+    device: Any  # on which gloo listens, as `create_gloo_group` takes it
     timeout_s: float  # to connect all links together
-    transport: str = "auto"  # or `gloo`, `shared-memory`, `mpi`, `nccl`
+    transport: str = "auto"  # or `gloo`, `tcp`, `shared-memory`, `mpi`, `nccl`
     make_mpi_link: MakeLink | None = None  # None in a process without MPI
     largest: int = 0  # bytes of the receives that are posted ahead at first; 0 for none
     backend: Backend | None = None  # of process group links; None if there are none
     transfer_timeout_s: float = 30.0  # for one exchange over a process group link
     pinned: bool = False  # whether the node computes on a GPU, so that frames in main memory should be page-locked
-    survive: bool = False  # whether the node must outlive whatever a neighbor sends
+    port: Port | None = None  # through which to link hosts by encrypted TCP; None for gloo or MPI
     address: str = ""  # of this host, for errors
-    pace: Callable[[GlooLink, int], Link] = lambda link, _: link  # returns the link to a neighbor as the node uses it
+    pace: Callable[[GlooLink | TcpLink, int], Link] = lambda link, _: link  # returns a link as the node uses it
+    is_bulk: bool = True  # whether links over TCP may need several connections
 
     def connect(self, neighbors: Iterable[int], colors: Mapping[int, int] | None = None) -> Links:
         """Connect to each neighbor.
@@ -176,22 +181,24 @@ class Connector:
         links: dict[int, Link] = {}
         if isinstance(frame_pool, SharedFramePool):
             links = {neighbor: SharedLink(connection, frame_pool) for neighbor, connection in near.items()}
-        return self._authenticate(LinkGroup({**links, **self._between_hosts(far, deadline)}, frame_pool), deadline)
+        links |= self._between_hosts(far, deadline)
+        # TLS has proven the secret for links over TCP.
+        self._authenticate(
+            {j: link for j, link in links.items() if j in near or self.port is None}, frame_pool, deadline
+        )
+        return LinkGroup(links, frame_pool)
 
-    def _authenticate(self, link_group: LinkGroup, deadline: float) -> LinkGroup:
-        """Return the links, whose other ends know the job's secret, if there is one."""
+    def _authenticate(self, links: Mapping[int, Link], frame_pool: FramePool, deadline: float) -> None:
+        """Check that the other ends of some links know the job's secret, if there is one."""
         if (secret := read_secret()) is None:
-            return link_group
+            return
         # All nodes take their edges in the same order, so no two can wait for each other.
-        for neighbor in sorted(link_group.links, key=lambda neighbor: sorted((self.node, neighbor))):
+        for neighbor in sorted(links, key=lambda neighbor: sorted((self.node, neighbor))):
             try:
                 timeout_s = max(deadline - monotonic(), 1e-3)
-                authenticate(
-                    link_group.links[neighbor], link_group.frame_pool, secret, (self.node, neighbor), timeout_s
-                )
+                authenticate(links[neighbor], frame_pool, secret, (self.node, neighbor), timeout_s)
             except BrokenLinkError as error:
                 raise self._connect_error(neighbor, error) from error
-        return link_group
 
     def _connect_within_host(self, neighbors: Sequence[int], deadline: float) -> dict[int, socket]:
         """Connect to the neighbors that share memory with this node."""
@@ -221,6 +228,9 @@ class Connector:
             raise self._connect_error(neighbor, error) from error
 
     def _between_hosts(self, neighbors: Sequence[int], deadline: float) -> dict[int, Link]:
+        if self.port is not None:
+            links = self.connect_over_tcp(neighbors, deadline - monotonic())
+            return {neighbor: self.pace(link, neighbor) for neighbor, link in links.items()}
         if self.transport in ("auto", "mpi") and self.make_mpi_link is not None:
             return {neighbor: self.make_mpi_link(neighbor) for neighbor in neighbors}
         if self.transport == "mpi":
@@ -237,8 +247,8 @@ class Connector:
                 thread_local.store = getattr(thread_local, "store", None) or self.store.clone()  # type: ignore[attr-defined]
                 edge = PrefixStore(f"edge/{low}-{high}", thread_local.store)
                 timeout_s = max(deadline - monotonic(), 0.001)
-                kind = GuardedGlooLink if self.survive else GlooLink
-                link = partial(kind, edge, int(self.node == high), self.device, timeout_s, self.largest, self.pinned)
+                end = int(self.node == high)
+                link = partial(GlooLink, edge, end, self.device, timeout_s, self.largest, self.pinned)
                 # gloo tries again and again if packets vanish, far beyond its timeout.
                 return self.pace(call_within(timeout_s + _GRACE_S, link), neighbor)
             except (RuntimeError, TimeoutError) as error:
@@ -247,12 +257,32 @@ class Connector:
         with ThreadPoolExecutor(_CONNECTING_AT_ONCE) as pool:
             return dict(zip(neighbors, pool.map(make_link, neighbors), strict=True))
 
+    def connect_over_tcp(self, neighbors: Sequence[int], timeout_s: float) -> dict[int, TcpLink]:
+        """Link with some nodes through the port, also with those of this host; raises LostNeighborError."""
+        assert self.port is not None
+        if not neighbors:
+            return {}
+        try:
+            outcomes = Pairing(self.node, self.port, self.store, timeout_s, is_bulk=self.is_bulk).connect(neighbors)
+        except RuntimeError as error:  # of the store
+            raise self._connect_error(neighbors[0], error) from error
+        links = {j: TcpLink(end, self.pinned) for j, end in outcomes.items() if isinstance(end, StreamEnd)}
+        for neighbor, outcome in outcomes.items():
+            if isinstance(outcome, StreamEnd):
+                continue
+            for link in links.values():
+                link.close()
+            if isinstance(outcome, TimeoutError):
+                raise self._connect_error(neighbor, outcome)
+            raise LostNeighborError(str(outcome))
+        return links
+
     def _connect_error(self, neighbor: int, error: Exception, address: str = "") -> LostNeighborError:
         if address:
             return LostNeighborError(
                 f"node {self.node} at {self.address} could not connect to node {neighbor} at {address} "
-                f"({str(error).splitlines()[0]}); neighbors must reach each other at these addresses, on all TCP "
-                "ports above 1023: check firewalls, NAT and transport.interface"
+                f"({str(error).splitlines()[0]}); gloo needs all TCP ports above 1023 at these addresses: check "
+                "firewalls, NAT and transport.interface, or use transport: tcp, which needs one port"
             )
         return LostNeighborError(
             f"node {self.node} could not connect to node {neighbor} within {self.timeout_s:g} s "

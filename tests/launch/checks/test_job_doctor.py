@@ -73,7 +73,7 @@ def test_hosts_that_do_not_reach_each_other_are_named() -> None:
     done = netlab("run", "--hosts", "2", "--debian", *wrong, "--", "decentral", "doctor", seconds=200)
     assert done.returncode == 3, done.stderr
     assert re.search(
-        r"broken +link +host0-host1: host0 does not reach 172\.17\.0\.1 .*; host1 does not .*; open all TCP",
+        r"broken +link +host0-host1: host0 does not reach 172\.17\.0\.1 .*; host1 does not .*; for gloo open all TCP",
         done.stdout,
     )
     assert "link broken, but every run needs this" in done.stderr

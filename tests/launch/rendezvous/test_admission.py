@@ -41,7 +41,6 @@ def test_another_secret_is_refused_and_changes_nothing_for_the_others(
                 admit(1, other)
             admit(1, common)
             assert [each.result() for each in waiting] == [None, None]
-    assert admission.count_refusals(store) == 2
 
 
 def test_a_stranger_that_is_first_in_a_launchers_store_keeps_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:

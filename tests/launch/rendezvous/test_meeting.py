@@ -121,4 +121,4 @@ def test_supervisors_find_stores_on_a_host_whose_name_is_loopback_to_itself(tmp_
     survive = ("-s", "transport={survive: true, vacant: [1]}")
     done = netlab(*by_hand, *TRAIN, *survive, "--out", str(tmp_path / "run"), seconds=200)
     assert done.returncode == 0, done.stderr[-3000:]
-    assert "linked by gloo to 2, over eth0\n" in done.stderr
+    assert "linked by TCP to 2, over eth0\n" in done.stderr

@@ -11,7 +11,7 @@ from time import monotonic, sleep
 import pytest
 
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
-from decentral.runtime.launch.rendezvous.stores import LOOPBACK, is_port_free
+from decentral.runtime.launch.rendezvous.stores import LOOPBACK
 
 SCRIPT = """
 import os, signal, sys, time, torch, torch.distributed as dist, decentral
@@ -31,6 +31,14 @@ for _ in range(2):
         break
     time.sleep(1)
 """
+
+
+def is_port_free(host: str, port: int) -> bool:
+    try:
+        socket.create_server((host, port)).close()
+    except OSError:
+        return False
+    return True
 
 
 @pytest.mark.long

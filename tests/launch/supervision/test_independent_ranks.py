@@ -6,6 +6,7 @@ import shlex
 import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from threading import Barrier, Lock
 from time import sleep
@@ -15,8 +16,7 @@ from torch.distributed.elastic.multiprocessing import SignalException
 
 from decentral.errors import LostNeighborError
 from decentral.runtime.launch.launchers.torchrun import JobOutcome
-from decentral.runtime.launch.rendezvous.stores import LOOPBACK
-from decentral.runtime.launch.supervision import independent_ranks, roster
+from decentral.runtime.launch.supervision import independent_ranks
 from decentral.runtime.launch.supervision.first_fault import read_first_fault, report_fault
 from decentral.runtime.launch.supervision.independent_ranks import Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
@@ -35,7 +35,7 @@ outlive() { until [ -s pid$1 ] && ! kill -0 $(cat pid$1) 2> /dev/null; do sleep 
 @pytest.fixture(autouse=True)
 def quick_looks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(independent_ranks, "LOOK_EVERY_S", 0.005)
-    monkeypatch.setattr(independent_ranks, "RENEW_EVERY_S", 0.025)
+    monkeypatch.setattr(independent_ranks, "FOLLOW_EVERY_S", 0.025)
 
 
 def build_command(script: str, folder: Path) -> list[str]:
@@ -47,7 +47,8 @@ def build_command(script: str, folder: Path) -> list[str]:
 def store() -> Iterator[JobStore]:
     """And the signals as they were: a launching context catches some."""
     before = {number: signal.getsignal(number) for number in CAUGHT}
-    yield JobStore.keep(LOOPBACK, 30)
+    with closing(JobStore.keep("", 30)) as job:
+        yield job
     for number, handler in before.items():
         signal.signal(number, handler)
 
@@ -64,10 +65,11 @@ def link(store: JobStore, ranks: int) -> None:
         announce_linked(store.store, rank)
 
 
-def connect(store: JobStore) -> JobStore:
-    found = JobStore.find(store.host, store.port, 30)
-    assert found is not None
-    return found
+@pytest.fixture
+def other(store: JobStore) -> Iterator[JobStore]:
+    """The part of a second supervisor."""
+    with closing(JobStore.find(store.address, "", 30)) as job:
+        yield job
 
 
 @pytest.fixture
@@ -230,15 +232,15 @@ def test_exit_code_4_ends_the_job_unless_the_rank_was_left_out_before(
     ids=["keeper waits", "keeper ends all", "other ends all", "failed join harms nobody", "late join ends"],
 )
 def test_two_supervisors(
-    store: JobStore, tmp_path: Path, first: str, second: str, joins: bool, codes: list[int]
+    store: JobStore, other: JobStore, tmp_path: Path, first: str, second: str, joins: bool, codes: list[int]
 ) -> None:
-    supervisors = [Supervisor(job, 2, print) for job in (store, connect(store))]
+    supervisors = [Supervisor(job, 2, print) for job in (store, other)]
     assert [each.claim([rank]) for rank, each in enumerate(supervisors)] == [0, 1]
     if joins:
-        announce_linked(store.store, 1)
-    started = Barrier(2, lambda: link(store, 2))
-    release = supervisors[1]._roster.release
-    supervisors[1]._roster.release = lambda rank: (release(rank), sleep(0.1))  # meanwhile the keeper ends the job
+        announce_linked(other.store, 1)
+    started = Barrier(2, lambda: [link(job, 2) for job in (store, other)])
+    release = supervisors[1]._claims.release
+    supervisors[1]._claims.release = lambda rank: (release(rank), sleep(0.1))  # meanwhile the keeper ends the job
 
     def run(supervisor: Supervisor, script: str) -> int:
         with supervisor.run_ranks(build_command(script, tmp_path), tmp_path):
@@ -247,14 +249,3 @@ def test_two_supervisors(
 
     with ThreadPoolExecutor(2) as pool:
         assert [*pool.map(run, supervisors, (first, second))] == codes
-
-
-def test_a_rank_is_taken_only_from_a_silent_supervisor(store: JobStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    first, second = roster.Roster(store.store), roster.Roster(store.store)
-    assert first.claim([1]) == 1
-    with monkeypatch.context() as patch:
-        patch.setattr(roster, "sleep", lambda _: first.renew())
-        assert second.claim([1]) is None
-    monkeypatch.setattr(roster, "SILENT_S", 0.05)
-    assert second.claim([1]) == 1
-    assert (first.renew(), second.renew()) == ([1], [])

@@ -13,7 +13,7 @@ from torch.distributed import HashStore
 
 from decentral.runtime.transport.links import CLOSED, FOR_EVER_S, BrokenLinkError
 from decentral.runtime.transport.media import gloo_waits
-from decentral.runtime.transport.media.gloo import GlooLink, GuardedGlooLink, abort_gloo_group, create_gloo_device
+from decentral.runtime.transport.media.gloo import GlooLink, abort_gloo_group, create_gloo_device
 from decentral.runtime.transport.store.timed_store import resolve_future
 
 LARGE = 1 << 27
@@ -21,19 +21,20 @@ WATCHED = LARGE // 16
 """The byte whose arrival shows that a frame is on its way; memory that no byte reaches is never touched."""
 SENDER, RECEIVER = 0, 1
 
-every_kind = pytest.mark.parametrize("kind", [GlooLink, GuardedGlooLink])
 every_end = pytest.mark.parametrize("end", [SENDER, RECEIVER], ids=["sender", "receiver"])
 
 
-def connect(kind: type[GlooLink]) -> list[GlooLink]:
+def connect() -> list[GlooLink]:
     store = HashStore()
     with ThreadPoolExecutor(2) as pool:
-        return list(pool.map(lambda end: kind(store, end, create_gloo_device(None, True), 60.0), (SENDER, RECEIVER)))
+        return list(
+            pool.map(lambda end: GlooLink(store, end, create_gloo_device(None, True), 60.0), (SENDER, RECEIVER))
+        )
 
 
-def break_off_frame(kind: type[GlooLink], end: int, event: str) -> BaseException | None:
+def break_off_frame(end: int, event: str) -> BaseException | None:
     """Return the error of an end's wait for a frame; None if the frame was faster than the event."""
-    links, outcome = connect(kind), Future[Any]()
+    links, outcome = connect(), Future[Any]()
     leaving, arriving = (torch.empty(LARGE, dtype=torch.uint8) for _ in range(2))
     leaving[WATCHED], arriving[WATCHED] = 1, 0
     links[RECEIVER]._buffers.release(arriving)
@@ -46,7 +47,7 @@ def break_off_frame(kind: type[GlooLink], end: int, event: str) -> BaseException
         waiter.start()
     while not arriving[WATCHED]:
         sleep(0.001)
-    links[end].close() if event == "is closed" else abort_gloo_group(links[1 - end]._group)
+    abort_gloo_group(links[1 - end]._group)
     if event == "has died":
         waiter.start()
     assert wait([outcome], 20).done
@@ -55,27 +56,20 @@ def break_off_frame(kind: type[GlooLink], end: int, event: str) -> BaseException
     return outcome.exception()
 
 
-def find_error(kind: type[GlooLink], end: int, event: str) -> BaseException | None:
-    return next(filter(None, (break_off_frame(kind, end, event) for _ in range(20))), None)
+def find_error(end: int, event: str) -> BaseException | None:
+    return next(filter(None, (break_off_frame(end, event) for _ in range(20))), None)
 
 
 @pytest.mark.parametrize("event", ["dies", "has died"])
 @every_end
-@every_kind
-def test_the_wait_for_half_a_frame_ends_with_the_neighbor(kind: type[GlooLink], end: int, event: str) -> None:
-    error = find_error(kind, end, event)
+def test_the_wait_for_half_a_frame_ends_with_the_neighbor(end: int, event: str) -> None:
+    error = find_error(end, event)
     assert isinstance(error, BrokenLinkError)
     assert str(error) == CLOSED
 
 
-@every_end
-def test_closing_a_guarded_link_ends_the_wait_for_half_a_frame(end: int) -> None:
-    assert isinstance(find_error(GuardedGlooLink, end, "is closed"), BrokenLinkError)
-
-
-@every_kind
-def test_a_frame_that_has_arrived_is_read_after_the_connection_has_ended(kind: type[GlooLink]) -> None:
-    sender, receiver = connect(kind)
+def test_a_frame_that_has_arrived_is_read_after_the_connection_has_ended() -> None:
+    sender, receiver = connect()
     frames = [torch.full((100,), content, dtype=torch.uint8) for content in (1, 2)]
     sends = [sender.start_exchange(frame, 0, False) for frame in frames]
     first, second, third = (receiver.start_exchange(None, 100, False) for _ in range(3))
@@ -87,10 +81,9 @@ def test_a_frame_that_has_arrived_is_read_after_the_connection_has_ended(kind: t
     assert torch.equal(first(FOR_EVER_S), frames[0])
 
 
-@every_kind
-def test_no_thread_outlives_a_link_that_is_closed_or_forgotten(kind: type[GlooLink]) -> None:
+def test_no_thread_outlives_a_link_that_is_closed_or_forgotten() -> None:
     before = set(threading.enumerate())
-    links = connect(kind)
+    links = connect()
     watching = [thread for thread in {*threading.enumerate()} - before if thread.name == "gloo watch"]
     assert len(watching) == 2
     links.pop().close()
@@ -102,7 +95,7 @@ def test_no_thread_outlives_a_link_that_is_closed_or_forgotten(kind: type[GlooLi
 def test_a_torch_whose_waits_cannot_be_aborted_is_reported_and_works(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gloo_waits, "_load_abort_methods", dict)
     with pytest.warns(UserWarning, match="in the middle of a message"):
-        sender, receiver = connect(GlooLink)
+        sender, receiver = connect()
     frame = torch.ones(100, dtype=torch.uint8)
     sent = sender.start_exchange(frame, 0, False)
     assert torch.equal(receiver.start_exchange(None, 100, False)(20.0), frame)

@@ -18,13 +18,9 @@ SHARE = 0.1
 class Machine:
     wall_s: float = 100.0
     responder_s: float = 0.0
-    gloo_s: float = 0.0  # since it was last read
+    link_s: float = 0.0
     training_s: float = 0.0
     waiting_s: float = 0.0
-
-    def take_used_s(self) -> float:
-        used_s, self.gloo_s = self.gloo_s, 0.0
-        return used_s
 
     def run(self, budget: ProcessorBudget, message_s: float, messages: int, waiting: float, training: float) -> bool:
         """Take steps of a second with so many messages; return whether the last step's had to pause.
@@ -53,7 +49,6 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
     monkeypatch.setattr(processor_budget, "time", time)
     monkeypatch.setattr(compile_time, "time", time)
     monkeypatch.setattr(compile_time, "_thread", SimpleNamespace())
-    monkeypatch.setattr(processor_budget, "GlooTime", lambda: own)
     monkeypatch.setattr(
         processor_budget, "read_training_times", lambda: TrainingTimes(own.training_s, {1: own.waiting_s})
     )
@@ -61,8 +56,8 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
 
 
 def test_messages_pause_until_the_share_has_paid(machine: Machine) -> None:
-    budget = ProcessorBudget(Processor())
-    machine.responder_s, machine.gloo_s = START_S + 0.04, 0.01
+    budget = ProcessorBudget(Processor(), lambda: machine.link_s)
+    machine.responder_s, machine.link_s = START_S + 0.04, 0.01
     budget.charge_work(0.04, SHARE)
     assert budget.paused_until_s == pytest.approx(machine.wall_s + 0.5 - BURST_S)
     machine.responder_s = 60.0

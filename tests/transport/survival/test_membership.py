@@ -14,6 +14,7 @@ from decentral.errors import ExcludedNodeError, LostNeighborError
 from decentral.experiment.chaos.invariants import find_one_sided_exchanges
 from decentral.interface.peer import Collect, Exchange, ExchangeMessages, LossAndGradient, Poll, Post, Push
 from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.handover import Handover
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node
 from decentral.runtime.transport.survival import activity, membership, readmission
@@ -27,7 +28,7 @@ from tests.drivers.test_rank import rank_driver
 from tests.topology.topologies import named
 
 pytestmark = pytest.mark.timeout(60)
-every_wire = pytest.mark.parametrize("wire", ["shared-memory", "gloo"])
+every_wire = pytest.mark.parametrize("wire", ["shared-memory", "tcp"])
 
 FOR_EVER, PATIENCE_S = 10**9, 20.0
 COMPLETE, RING, PATH = nx.complete_graph(4), nx.cycle_graph(4), nx.path_graph(3)
@@ -37,6 +38,10 @@ COMPLETE, RING, PATH = nx.complete_graph(4), nx.cycle_graph(4), nx.path_graph(3)
 def quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(readmission, "RETRY_INTERVAL_S", 0.02)
     monkeypatch.setattr(membership, "RETRY_INTERVAL_S", 0.02)
+
+
+def hand_over(x: torch.Tensor) -> Handover:
+    return Handover({}, {"state.x": x})
 
 
 @dataclass
@@ -74,9 +79,9 @@ class Job:
         (node,), round = driver.hosted_nodes, 0
         x = torch.tensor([float(node**2)], dtype=torch.float64)
         while round < self.last_round:
-            if (back := driver.rejoin(round, self.last_round, lambda: str(x.item()).encode())) is not None:
+            if (back := driver.rejoin(round, self.last_round, lambda: hand_over(x))) is not None:
                 round = back.round
-                x.fill_(x.item() if back.snapshot is None else float(back.snapshot))
+                x.fill_(x.item() if back.snapshot is None else back.snapshot.tensors["state.x"].item())
                 continue
             self.rounds[node] = round
             driver.begin_round(round)
@@ -235,7 +240,7 @@ def test_a_node_that_lags_is_waited_for_if_that_is_asked_for() -> None:
 @pytest.mark.parametrize("waits_in", ["an exchange", "an evaluation", "a poll"])
 def test_a_process_that_does_not_respond_is_left_out(waits_in: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(activity, "RESPONSE_S", 0.2)
-    job, together, x = Job(nx.path_graph(2), "gloo", {"patience_s": 0.1}), Barrier(2), torch.ones(3)
+    job, together, x = Job(nx.path_graph(2), "tcp", {"patience_s": 0.1}), Barrier(2), torch.ones(3)
     is_frozen = Event()
 
     def live(world: World) -> None:
@@ -278,7 +283,7 @@ WRONG: dict[str, tuple[torch.Tensor, str]] = {
 @every_wire
 @pytest.mark.parametrize("wrong", [*WRONG, "round"])
 @pytest.mark.long_except(
-    *(f"{wrong}-shared-memory" for wrong in ("nan", "short", "long", "round")), "short-gloo", "long-gloo"
+    *(f"{wrong}-shared-memory" for wrong in ("nan", "short", "long", "round")), "short-tcp", "long-tcp"
 )
 def test_a_wrong_message_is_refused_and_its_sender_named(wrong: str, wire: str) -> None:
     job, together, x = Job(COMPLETE, wire), Barrier(4), torch.ones(6)
@@ -301,7 +306,7 @@ def test_a_wrong_message_is_refused_and_its_sender_named(wrong: str, wire: str) 
 
 @every_wire
 @pytest.mark.parametrize("wrong", WRONG)
-@pytest.mark.long_except(*(f"{wrong}-shared-memory" for wrong in WRONG), "nan-gloo", "short-gloo", "long-gloo")
+@pytest.mark.long_except(*(f"{wrong}-shared-memory" for wrong in WRONG), "nan-tcp", "short-tcp", "long-tcp")
 def test_a_wrong_push_is_refused_and_its_fault_named(wrong: str, wire: str) -> None:
     job, together, (sent, fault) = Job(nx.path_graph(2), wire), Barrier(2), WRONG[wrong]
 
@@ -327,7 +332,7 @@ def test_an_edge_is_quarantined_after_the_configured_number_of_refusals() -> Non
         driver, round, told = job.link(world), 0, ""
         try:
             while not gone.wait(0.002):
-                if (back := driver.rejoin(round, FOR_EVER, lambda: b"model")) is None:
+                if (back := driver.rejoin(round, FOR_EVER, lambda: hand_over(torch.ones(1)))) is None:
                     exchange(driver, round, torch.full((3,), torch.nan if world.rank else 1.0))
                 round = round + 1 if back is None else back.round
         except ExcludedNodeError as error:

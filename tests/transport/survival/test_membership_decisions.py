@@ -73,7 +73,7 @@ def test_a_node_denies_a_false_rumor_of_its_end() -> None:
         nodes.all[node].lose(neighbor, "connection closed")
     nodes.run(10)
     assert [node._census.describe_partition() for node in nodes.all] == [None] * 6
-    assert all(version % 2 == 0 for node in nodes.all for _, version, _ in node._census.rumors)
+    assert all(version % 2 == 0 for node in nodes.all for _, version in node._census.rumors)
 
 
 @pytest.mark.parametrize("first", [0, 1])

@@ -17,7 +17,7 @@ from decentral.runtime.transport.survival.liveness import Liveness
 from tests.contract.ranks import on_ranks
 from tests.drivers.test_rank import LOSS, PATIENCE_S, advance, lost, rank_driver, surviving
 
-pytestmark = [pytest.mark.timeout(60), pytest.mark.parametrize("wire", ["gloo", "shared-memory"])]
+pytestmark = [pytest.mark.timeout(60), pytest.mark.parametrize("wire", ["tcp", "shared-memory"])]
 
 BIG, SMALL = (torch.zeros(5000),), (torch.zeros((), dtype=torch.int64),)
 KINDS: tuple[Payload, ...] = BIG, SMALL

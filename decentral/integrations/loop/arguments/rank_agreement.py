@@ -15,6 +15,7 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.devices import count_devices, gpu_uuid
+from decentral.runtime.transport.store.operations import is_first_to_ask
 
 PROGRESS = (
     ("step", "take the same number of steps on every node"),
@@ -30,15 +31,16 @@ def check_own_device(world: World, epoch: int, device: torch.device) -> None:
     if world.returns:  # it was counted when the job began
         return
     store, host = world.run_store(epoch, "devices"), f"host {gethostname()}"
-    store.add(host, 1)
-    store.add("ranks", 1)
-    if device.type == "cpu" or (count := count_devices(device.type)) < 2:
+    count = 1 if device.type == "cpu" else count_devices(device.type)
+    name = (gpu_uuid(device) or f"{host} {device}") if count > 1 else ""
+    for key in filter(None, (host, name, "ranks")):
+        store.add(key, 1)
+    if not name or is_first_to_ask(store, f"first on {name}"):
         return
-    if (sharing := store.add(gpu_uuid(device) or f"{host} {device}", 1)) == 1:
-        return
-    if not poll(lambda: store.add("ranks", 0) == world.size, world.transport.connect_timeout_s):
+    starting = len(world.transport.list_starting_nodes(world.size))
+    if not poll(lambda: store.add("ranks", 0) == starting, world.transport.connect_timeout_s):
         raise LostNeighborError(f"node {world.rank} waited in decentral.wrap for all others until the timeout")
-    if sharing > (share := ceil(store.add(host, 0) / count)):
+    if store.add(name, 0) > (share := ceil(store.add(host, 0) / count)):
         number = "decentral.local_rank()" + (f" % {count}" if share > 1 else "")
         raise ConfigError(
             f"node {world.rank} has its model on {device}, like another node, and this host has {count} devices; call "

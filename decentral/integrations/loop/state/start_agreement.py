@@ -7,13 +7,13 @@ from typing import NamedTuple
 from decentral.errors import LostNeighborError
 from decentral.runtime.launch.step_counts import LOOK_S, StepCounts, poll
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.store.timed_store import is_copy
 from decentral.runtime.transport.survival.liveness import Liveness
 
 STANDSTILL_S = 4.0
 """Seconds without a step of any other rank, after which a node of an asynchronous method expects no further vote."""
 STEPS_TO_VOTE = 3
 """Steps that each other node of an asynchronous method may take, on average, until it votes too."""
+_INCOMPLETE = "incomplete"  # the result of a ballot, in place of the number of nodes that have said yes
 
 
 class Vote(NamedTuple):
@@ -58,15 +58,17 @@ def have_all_come(world: World, counts: StepCounts, number: int, place: str, ste
 
     def has_lost_ranks() -> bool:  # those that came back count their steps otherwise
         ranks = range(world.size) if world.transport.survive else ()
-        return any(map(liveness.read_version, ranks)) or is_copy(world.store)
+        return any(map(liveness.read_version, ranks))
 
     store = world.run_store(number, place)
     began = monotonic()
-    if store.add("ranks", 1) == world.size:
-        store.compare_set("voters", "", "all")
+    store.add("ranks", 1)
+
+    def have_all() -> bool:
+        return bool(store.add("ranks", 0) == world.size)
 
     def is_decided() -> bool:
-        return store.check(["voters"])
+        return bool(store.check(["voters"]) or (have_all() and store.compare_set("voters", "", "all")))
 
     if not poll(is_decided, LOOK_S):
         with counts.ask():
@@ -80,7 +82,8 @@ def have_all_come(world: World, counts: StepCounts, number: int, place: str, ste
                     )
                 elif (failure := counts.find_failure()) is not None:
                     raise LostNeighborError(f"node {world.rank} ends, since {failure}")
-    return store.get("voters") == b"all"
+    # In a replica, the decision may be here before what all have written.
+    return store.get("voters") == b"all" and poll(have_all, world.transport.timeout_s)
 
 
 class AsynchronousBallots:
@@ -108,25 +111,30 @@ class AsynchronousBallots:
             step: number of steps that this process has taken; None where the ranks' numbers cannot be compared.
             is_patient: whether to wait for the others longer than a moment.
         """
-        if is_copy(self._world.store):  # which only some of the ranks use
-            return None
         while self._is_closed():
             self._ballot += 1
         self._store.add(f"{self._ballot}/yes", int(says_yes))
-        if self._store.add(f"{self._ballot}/ranks", 1) >= self._count_living_nodes():
-            self._close("all")
-        if not poll(self._is_closed, LOOK_S) and is_patient:
+        self._store.add(f"{self._ballot}/ranks", 1)
+        if not poll(self._close_if_complete, LOOK_S) and is_patient:
             self._wait_for_votes(step)
-        if self._close("some") != "all":
-            return None
-        return self._store.add(f"{self._ballot}/yes", 0)
+        result = self._close(_INCOMPLETE)
+        return None if result == _INCOMPLETE else int(result)
 
     def _is_closed(self) -> bool:
-        return self._store.check([f"{self._ballot}/voters"])
+        return self._store.check([f"{self._ballot}/result"])
 
-    def _close(self, voters: str) -> str:
-        """Close the ballot, unless a node has done so; return whether "all" or only "some" have voted."""
-        return self._store.compare_set(f"{self._ballot}/voters", "", voters).decode()
+    def _close_if_complete(self) -> bool:
+        """Close the ballot if all living nodes have voted; return whether it is closed."""
+        if self._is_closed():
+            return True
+        if self._store.add(f"{self._ballot}/ranks", 0) < self._count_living_nodes():
+            return False
+        self._close(str(self._store.add(f"{self._ballot}/yes", 0)))
+        return True
+
+    def _close(self, result: str) -> str:
+        """Close the ballot with a result, unless a node has done so; return the one that holds."""
+        return self._store.compare_set(f"{self._ballot}/result", "", result).decode()
 
     def _count_living_nodes(self) -> int:
         if not self._world.transport.survive:
@@ -140,7 +148,7 @@ class AsynchronousBallots:
         steps = first_steps
         stepped_at = monotonic()
         with self._counts.ask():
-            while not poll(self._is_closed, LOOK_S):
+            while not poll(self._close_if_complete, LOOK_S):
                 new_steps = self._counts.read_watched_steps(self._number)
                 if new_steps > steps:
                     steps = new_steps

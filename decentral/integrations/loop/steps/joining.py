@@ -9,7 +9,7 @@ from torch import nn
 from decentral.errors import ConfigError, LostNeighborError
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.runtime.launch.step_counts import StepCounts, choose_pause
-from decentral.runtime.transport.store.timed_store import raise_number, read_number
+from decentral.runtime.transport.store.operations import raise_number, read_number
 
 _MANY = 1 << 60
 """More rounds than any run has; the store keeps the largest number, and this minus a number makes it the smallest."""

@@ -11,7 +11,7 @@ rank to reach an end decides for all:
 from contextlib import suppress
 
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.store.timed_store import raise_number, read_number
+from decentral.runtime.transport.store.operations import raise_number, read_number
 
 
 class LoopEnd:

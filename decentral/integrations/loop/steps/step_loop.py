@@ -41,7 +41,7 @@ class Budget:
     end: int = 0  # with `seconds`: the step at which nodes with rounds compare their clocks next
     first: int = 0  # the job's step at which it has really started
     seconds: float | None = None
-    total: int = 0  # steps of all nodes of an asynchronous method since then
+    done: int = 0  # the job's steps of an asynchronous method since then
 
 
 class StepLoop:
@@ -63,7 +63,6 @@ class StepLoop:
         self._list_rounds = list_rounds
         self._answers_before: dict[int, int] = {}  # by model, its gradients before this loop
         self._world, self._driver, self._rounds, self._run_index = world, driver, rounds, run_index
-        self._nodes = len(world.transport.list_starting_nodes(world.size))
         self._budget, self._calls, self._began = Budget(), 0, monotonic()
         self._step_count = 0  # the rounds' at the end of the last call
         self._finished_steps = 0  # the job's at that time, for an asynchronous method
@@ -85,8 +84,8 @@ class StepLoop:
             return self._rounds.round
         if not self._rounds.is_in_loop:
             return self._finished_steps + self._rounds.step_count - self._step_count
-        total = self._budget.total if self._total is None or self._world.ranks_per_node > 1 else self._total.total
-        step = self._budget.first + total // self._nodes
+        done = self._budget.done if self._total is None or self._world.ranks_per_node > 1 else self._total.steps
+        step = self._budget.first + done
         return step if self._budget.seconds is not None else min(step, max(self._budget.end, self._budget.first))
 
     @job_step.setter
@@ -265,7 +264,9 @@ class StepLoop:
             self._rounds.drain()
             return False
         if self._total is None:
-            self._total = StepTotal(self._world, self._run_index, str(budget.call), self._nodes, budget.total)
+            membership = self._driver.membership
+            find_cohort = None if membership is None else membership.find_cohort
+            self._total = StepTotal(self._world, self._run_index, str(budget.call), budget.done, find_cohort)
         self._rounds.start_segment()
         self._agree_on_total(self._total)
         if self.job_step < budget.end if budget.seconds is None else self._agree_on_spent_s() < budget.seconds:
@@ -295,7 +296,7 @@ class StepLoop:
         return self._max_in_node(monotonic() - self._began)
 
     def _agree_on_total(self, total: StepTotal) -> None:
-        self._budget.total = int(self._max_in_node(total.total))
+        self._budget.done = int(self._max_in_node(total.steps))
 
     def _pass(self) -> Iterator[int]:
         rounds = self._rounds
@@ -368,9 +369,9 @@ class StepLoop:
 
     def state_dict(self) -> dict[str, Any]:
         """Return where the job is, for a node that comes back."""
-        total = self._budget.total if self._total is None else self._total.total
+        done = self._budget.done if self._total is None else self._total.steps
         return {
-            "budget": asdict(self._budget) | {"total": total},
+            "budget": asdict(self._budget) | {"done": done},
             "spent_s": monotonic() - self._began,
             "schedulers": self._schedulers.list_states(),
         }

@@ -8,11 +8,13 @@ import platform
 import resource
 import socket
 from collections.abc import Sequence
+from contextlib import closing
 from time import perf_counter, sleep, time_ns
 from typing import Any
 
 import networkx as nx
 import torch
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral import __version__
 from decentral.config import Transport
@@ -20,14 +22,16 @@ from decentral.errors import LostNeighborError
 from decentral.runtime.launch.checks.doctor import Finding
 from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.process_settings import count_cores
-from decentral.runtime.launch.rendezvous.link_probes import ANSWER_S, Probe, choose_pairs, connect_both_ways
+from decentral.runtime.launch.rendezvous.link_probes import Probe, choose_pairs
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.media.gloo import describe_error
+from decentral.runtime.transport.links import BrokenLinkError
+from decentral.runtime.transport.media.gloo import GlooLink, describe_error
 from decentral.runtime.transport.store.clock_offset import measure_clock_offset
 from decentral.topology.edge_coloring import split_into_matchings
 
 MAX_CLOCK_DIFFERENCE_S = 1.0
 FEW_FILES = 4096
+ANSWER_S, _CONNECT_S = 20.0, 3.0
 _MAX_BYTES, _MEASURED_S, _POLL_S = 1 << 26, 0.5, 0.02
 
 
@@ -100,17 +104,35 @@ def _measure_link(world: World, ends: Sequence[int], names: str) -> dict[str, An
     """Measure round trips and rates of the link between two ranks, which both call this."""
     own = ends.index(world.rank)
     store = world.run_store(0, f"link/{ends[0]}/{ends[1]}")
-    if problems := connect_both_ways(world, store, own):
-        remedy = "open all TCP ports above 1023, or set GLOO_SOCKET_IFNAME on each host"
+    if problems := _connect_both_ways(world, store, own):
+        remedy = "for gloo open all TCP ports above 1023, or set GLOO_SOCKET_IFNAME; transport: tcp needs one port"
         return _describe_broken_link(names, f"{'; '.join(problems)}; {remedy}")
     try:
-        probe = Probe(world, store, own, _MAX_BYTES)
-        rate_bit_s, round_trip_s = probe.measure_rate(_MEASURED_S), probe.round_trip_s
-    except RuntimeError as error:
+        with closing(GlooLink(store, own, world.device, ANSWER_S)) as link:
+            probe = Probe(link, own, _MAX_BYTES, ANSWER_S)
+            round_trip_s = probe.measure_round_trip()
+            rate_bit_s = probe.measure_rate(_MEASURED_S, round_trip_s)
+    except (BrokenLinkError, RuntimeError) as error:
         return _describe_broken_link(names, describe_error(error))
     text = f"{names}: {rate_bit_s / 1e6:,.0f} Mbit/s, round trip {1e3 * round_trip_s:.2f} ms"
     facts = {"hosts": names, "rate_bit_s": rate_bit_s, "round_trip_s": round_trip_s}
     return {"topic": "link", "verdict": "ok", "text": text, "facts": facts}
+
+
+def _connect_both_ways(world: World, store: Store, own: int) -> list[str]:
+    """Let both ends of a link connect to each other's address, as gloo may, and return what failed."""
+    host = world.address or "127.0.0.1"
+    with socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as server:
+        store.set(f"address/{own}", f"{host} {server.getsockname()[1]}")
+        host, port = store.get(f"address/{1 - own}").decode().split()
+        try:
+            socket.create_connection((host, int(port)), _CONNECT_S).close()
+            problem = ""
+        except OSError as error:
+            problem = f"{socket.gethostname()} does not reach {host} ({error.strerror or error})"
+        store.set(f"problem/{own}", problem)
+        found = [store.get(f"problem/{end}").decode() for end in (0, 1)]
+    return [problem for problem in found if problem]
 
 
 def _describe_broken_link(names: str, problem: str) -> dict[str, Any]:

@@ -107,7 +107,7 @@ class CollectiveGuard:
         try:
             lost = next((rank for rank in (*members, self._world.rank) if self._liveness.read_version(rank)), None)
         except RuntimeError:
-            return "the store on the host of node 0 is gone"
+            return "the job's store is gone"
         return None if lost is None else f"node {lost} has failed or was left out"
 
     def watch(self, call: str, members: Sequence[int], function: Callable[[], Result]) -> Result:

@@ -18,7 +18,7 @@ def check_surviving_transport(transport: Transport) -> None:
     """Raise ConfigError if a run is to survive failures over links that cannot be made anew."""
     if transport.survive and transport.name in ("mpi", "nccl"):
         raise ConfigError(
-            f"survive over {transport.name}, which ends with the first failure; use gloo or shared-memory",
+            f"survive over {transport.name}, which ends with the first failure; use auto, tcp or shared-memory",
             (*transport.path, "survive"),
         )
 

@@ -1,9 +1,9 @@
 """Whether a process belongs to a job: it has the same secret and the same experiment as node 0.
 
-With a secret, the job uses only a signed part of each store. A process finds out there whether it has the secret,
-before it links with anybody: a mistake is named at once, and disturbs nobody. Links check the secret once more
-(`transport.authentication`). The part's name is drawn anew for each store, but it is signed by the secret alone:
-whoever has read an earlier job with the same secret can write that job's name and values again.
+Under `survive`, TLS proves the secret. Other jobs with a secret use only a signed part of torch's store. A process
+finds out there whether it has the secret, before it links with anybody: a mistake is named at once, and disturbs
+nobody. Links check the secret once more. The part's name is drawn anew for each store, but it is signed by the secret
+alone: whoever has read an earlier job with the same secret can write that job's name and values again.
 """
 
 from collections.abc import Sequence
@@ -13,11 +13,12 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import ConfigError, LostNeighborError
 from decentral.runtime.transport.authentication import SECRET_VARIABLE, read_secret
-from decentral.runtime.transport.store.signed_store import SignedStore, select_part
+from decentral.runtime.transport.store.operations import select_part
+from decentral.runtime.transport.store.signed_store import SignedStore
 from decentral.runtime.transport.store.timed_store import wait_for_keys
 
 _PART = "decentral/part"
-_HAS_SECRET, _REFUSALS = "decentral/has secret", "decentral/refusals"  # not signed; they only choose words for the user
+_HAS_SECRET = "decentral/has secret"  # not signed; it only chooses words for the user
 
 
 def prepare_store(store: Store) -> Store:
@@ -49,15 +50,9 @@ def enter_store(store: Store, who: str, timeout_s: float, is_public: bool = Fals
         return select_part(gate, gate.get(_PART).decode())
     if not is_prepared(store):
         raise _explain_absence(who, "node 0")
-    store.append(_REFUSALS, "+")  # type: ignore[attr-defined]
     fault = "another secret than the job" if store.get(_HAS_SECRET) == b"yes" else "a secret, and the job has none"
     fault = "no secret, and the job has one" if gate is store else fault
     raise ConfigError(f"{who} is refused: it has {fault}; set the same {SECRET_VARIABLE} for all ranks")
-
-
-def count_refusals(store: Store) -> int:
-    """Return how many processes say that `enter_store` has refused them."""
-    return len(store.compare_set(_REFUSALS, "", ""))
 
 
 def _sign(store: Store) -> Store:
@@ -69,9 +64,14 @@ def publish_experiment(store: Store, digest: int) -> None:
     store.compare_set("admission/experiment", "", str(digest))
 
 
+def runs_experiment(store: Store, who: str, digest: int) -> bool:
+    """Whether the job runs the experiment of a digest; raises LostNeighborError if node 0 does not say in time."""
+    return _read(store, "experiment", who, "node 0") == str(digest)
+
+
 def check_experiment(store: Store, who: str, digest: int) -> None:
     """Raise ConfigError if the job runs another experiment."""
-    if _read(store, "experiment", who, "node 0") != str(digest):
+    if not runs_experiment(store, who, digest):
         raise ConfigError(f"{who} reads another experiment than node 0; give every rank the same file and -s options")
 
 

@@ -1,4 +1,4 @@
-"""At which interface and address the links of a rank listen: where it has met the others, unless the user names one."""
+"""Where gloo and NCCL listen for a rank: at the address of its meeting, unless the user names an interface."""
 
 import os
 from typing import NamedTuple
@@ -10,6 +10,7 @@ from decentral.errors import LostNeighborError, MissingEnvironmentError
 from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.rendezvous.meeting import Meeting, describe_interfaces, get_named_interface
 from decentral.runtime.launch.rendezvous.stores import ANSWER_S
+from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.transport.media.gloo import loopback_interface
 from decentral.runtime.transport.media.interfaces import (
     Route,
@@ -20,7 +21,6 @@ from decentral.runtime.transport.media.interfaces import (
     list_outward_addresses,
     resolve_host,
 )
-from decentral.runtime.transport.survival.liveness import was_linked
 
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
 NCCL_FAMILY_VARIABLE = "NCCL_SOCKET_FAMILY"
@@ -34,11 +34,16 @@ class LinkAddress(NamedTuple):
     address: str  # empty for loopback, and if it is not known
 
 
-def choose_link_address(launched: LaunchedRank, transport: Transport, meeting: Meeting) -> LinkAddress:
+def choose_link_address(
+    launched: LaunchedRank, transport: Transport, meeting: Meeting, met_at: str | None = None
+) -> LinkAddress:
     """Return where the other ranks reach this one; all call this together.
 
     It is the address over which this rank has met them. If that is not on the interface that the user has named, or is
     of IPv6 while some rank uses IPv4, it is the first address of the interface.
+
+    Args:
+        met_at: that address, if an endpoint knows it; empty for loopback.
 
     Raises:
         LostNeighborError: another rank did not take part.
@@ -49,15 +54,15 @@ def choose_link_address(launched: LaunchedRank, transport: Transport, meeting: M
         return LinkAddress(None, "")
     store = PrefixStore("interfaces", meeting.store)
     ranks = launched.size - len(transport.vacant)
-    returns = transport.survive and was_linked(meeting.store, launched.rank)
-    route = _find_route_to_store(meeting.host, launched.port)
     try:
-        met_at = _find_meeting_address(launched, store, route, ranks, returns)
-        interface = named or _choose_interface(launched.rank, met_at)
+        if met_at is None:
+            met_at = _find_meeting_address(launched, store, _find_route_to_store(meeting.host, launched.port), ranks)
+        interface = named or _choose_interface(launched.rank, met_at or _ONE_HOST)
         addresses = list_interface_addresses(interface)
         first = next(iter(addresses), "")
         address = met_at if met_at in addresses else first
-        return LinkAddress(interface, address if _agree_on_family(store, address, ranks) else first)
+        may_keep = _agree_on_family(store, address, ranks, transport.connect_timeout_s)
+        return LinkAddress(interface, address if may_keep else first)
     except RuntimeError as error:
         raise LostNeighborError(
             f"node {launched.rank} waited in vain for the others' addresses at the start; check that all ranks run"
@@ -72,7 +77,7 @@ def _find_route_to_store(host: str, port: int | None) -> Route | None:
     return find_route(find_reachable(resolve_host(host) or [host], port, ANSWER_S))
 
 
-def _find_meeting_address(launched: LaunchedRank, store: Store, route: Route | None, ranks: int, returns: bool) -> str:
+def _find_meeting_address(launched: LaunchedRank, store: Store, route: Route | None, ranks: int) -> str:
     """Return the address over which this host has met the others, or `_ONE_HOST`.
 
     Ranks on the store's own host cannot see it themselves, so a rank of another host tells them the address at which it
@@ -81,10 +86,6 @@ def _find_meeting_address(launched: LaunchedRank, store: Store, route: Route | N
     if route is not None and not route.is_local:
         store.compare_set("address", "", route.other)
         return route.own
-    if route is not None and returns:
-        told = str(store.compare_set("address", "", route.own).decode())
-        # It has met at its own supervisor's store, which need not be on the host whose address the others have told.
-        return told if told == _ONE_HOST or find_interface(route.own) is None else route.own
     if store.add("local ranks", 1) == ranks:
         store.compare_set("address", "", _ONE_HOST)
     return _ONE_HOST if launched.one_machine else str(store.get("address").decode())
@@ -104,14 +105,15 @@ def _choose_interface(rank: int, address: str) -> str | None:
     return next(iter(candidates), None)
 
 
-def _agree_on_family(store: Store, address: str, ranks: int) -> bool:
+def _agree_on_family(store: Store, address: str, ranks: int, timeout_s: float) -> bool:
     """Return whether a rank may keep its address. gloo cannot link IPv6 with IPv4, so all must have IPv6 to use it."""
     if ":" not in address:
-        store.compare_set("family", "", "IPv4")
+        store.set("has IPv4", "1")
         return True
-    if store.add("ranks with IPv6", 1) == ranks:
-        store.compare_set("family", "", "IPv6")
-    return bool(store.get("family") == b"IPv6")
+    store.add("ranks with IPv6", 1)
+    if not poll(lambda: store.check(["has IPv4"]) or store.add("ranks with IPv6", 0) >= ranks, timeout_s):
+        raise RuntimeError("wait timeout")
+    return not store.check(["has IPv4"])
 
 
 def select_nccl_interface(interface: str, address: str) -> None:

@@ -1,30 +1,34 @@
 """Short probes of the links between ranks: whether two reach each other, their round trip and their rate."""
 
 import json
-import socket
-from collections.abc import Collection, Sequence
-from concurrent.futures import ThreadPoolExecutor
+import logging
+from collections.abc import Sequence
+from contextlib import closing
 from itertools import combinations
-from math import nan
+from math import inf, nan
 from time import perf_counter
-from typing import Any
 
 import networkx as nx
 import numpy as np
 import torch
-from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.errors import LostNeighborError
+from decentral.runtime.events import log_event
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.authentication import authenticate_group
-from decentral.runtime.transport.media.gloo import create_gloo_group, describe_error
+from decentral.runtime.transport.links import BrokenLinkError, Link
+from decentral.runtime.transport.media.gloo import describe_error
+from decentral.runtime.transport.media.tcp import TcpLink
+from decentral.runtime.transport.tcp.pairing import Pairing
+from decentral.runtime.transport.tcp.sealed_stream import StreamEnd
 from decentral.topology.auto.planner import Links
 from decentral.topology.edge_coloring import split_into_matchings
 
 ALL_PAIRS = 12
 """Up to so many hosts, each pair is measured; of more, each host with those 1, 2, 4, ... further."""
-ANSWER_S, _CONNECT_S = 20.0, 3.0
+DIALING_S = 6.0
+"""Seconds after which two ranks count as unable to reach each other."""
 _FIRST_BYTES, _GROWTH, _PINGS = 1 << 14, 16, 5
+_PING_BYTES, _MOST_BYTES = 8, 1 << 22
 
 
 def choose_pairs(hosts: int) -> list[tuple[int, int]]:
@@ -35,67 +39,73 @@ def choose_pairs(hosts: int) -> list[tuple[int, int]]:
     return [(host, (host + step) % hosts) for host in range(hosts) for step in steps]
 
 
-def connect_both_ways(world: World, store: Store, own: int) -> list[str]:
-    """Let both ends of a link connect to each other's address, and return what failed."""
-    host = world.address or "127.0.0.1"
-    with socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as server:
-        store.set(f"address/{own}", f"{host} {server.getsockname()[1]}")
-        host, port = store.get(f"address/{1 - own}").decode().split()
-        try:
-            socket.create_connection((host, int(port)), _CONNECT_S).close()
-            problem = ""
-        except OSError as error:
-            problem = f"{socket.gethostname()} does not reach {host} ({error.strerror or error})"
-        store.set(f"problem/{own}", problem)
-        found = [store.get(f"problem/{end}").decode() for end in (0, 1)]
-    return [problem for problem in found if problem]
-
-
 class Probe:
     """One end of a link: end 0 sends, measures and ends each measurement, and end 1 sends all back.
+
+    Each ping says how long the next message is; 0 ends a measurement.
 
     Args:
         most_bytes: of a message.
 
     Raises:
-        RuntimeError: the other end did not answer; also in the methods.
+        BrokenLinkError: the other end did not answer; also in the methods.
     """
 
-    def __init__(self, world: World, store: Store, own: int, most_bytes: int, timeout_s: float = ANSWER_S) -> None:
-        self._group = authenticate_group(create_gloo_group(store, own, 2, world.device, timeout_s), store)
-        self._own, self._buffer = own, torch.empty(most_bytes // 8, dtype=torch.int64)  # begins with the size
-        self.round_trip_s = self._echo() if own else self._end(min(self._time_trip(8) for _ in range(_PINGS)))
+    def __init__(self, link: Link, own: int, most_bytes: int, timeout_s: float) -> None:
+        self._link = link
+        self._own = own
+        self._most_bytes = most_bytes
+        self._timeout_s = timeout_s
 
-    def measure_rate(self, seconds: float) -> float:
+    def measure_round_trip(self) -> float:
+        """Return the seconds of the quickest of some pings; NaN at end 1."""
+        if self._own:
+            return self._echo()
+        round_trip_s = min(self._ping(_PING_BYTES) for _ in range(_PINGS))
+        self._ping(0)
+        return round_trip_s
+
+    def measure_rate(self, seconds: float, round_trip_s: float) -> float:
         """Return the bits per second, from messages that grow until one takes some seconds there and back."""
         if self._own:
             return self._echo()
         size = _FIRST_BYTES
-        self._time_trip(8)  # the other end may still measure another link
-        while (spent_s := max(self._time_trip(size) - self.round_trip_s, 1e-6)) < seconds / 2:
-            if size == self._buffer.nbytes:
+        while True:
+            self._ping(size)
+            spent_s = max(self._time_trip(torch.zeros(size, dtype=torch.uint8)) - round_trip_s, 1e-6)
+            if spent_s >= seconds / 2 or size == self._most_bytes:
                 break
-            size = min(int(size * min(_GROWTH, seconds / spent_s)) // 8 * 8, self._buffer.nbytes)
-        return self._end(16 * size / spent_s)
+            size = min(int(size * min(_GROWTH, seconds / spent_s)), self._most_bytes)
+        self._ping(0)
+        return 16 * size / spent_s
 
-    def _time_trip(self, size: int) -> float:
-        self._buffer[: size // 8] = size
-        began, answer = perf_counter(), self._group.recv([torch.empty_like(self._buffer[: size // 8])], 1, 0)
-        self._group.send([self._buffer[: size // 8]], 1, 0).wait()
-        answer.wait()
+    def _ping(self, next_bytes: int) -> float:
+        return self._time_trip(torch.tensor([next_bytes]).view(torch.uint8))
+
+    def _time_trip(self, message: torch.Tensor) -> float:
+        began = perf_counter()
+        finish_sending = self._link.start_exchange(message, 0, False)
+        finish_receiving = self._link.start_exchange(None, len(message), False)
+        finish_sending(self._timeout_s)
+        answer = finish_receiving(self._timeout_s)
+        assert answer is not None
+        self._link.release(answer)
         return perf_counter() - began
 
-    def _end(self, result: float) -> float:
-        self._group.send([torch.zeros(1, dtype=torch.int64)], 1, 0).wait()
-        return result
-
     def _echo(self) -> float:
-        arrival = self._group.recv([self._buffer], 0, 0)  # a shorter message fits too
-        while arrival.wait() and (size := int(self._buffer[0])):
-            answer = self._buffer[: size // 8].clone()
-            arrival = self._group.recv([self._buffer], 0, 0)  # now, or the next message would wait for this notice
-            self._group.send([answer], 0, 0).wait()
+        while size := int(self._send_back(_PING_BYTES).view(torch.int64)):
+            if size > _PING_BYTES:
+                self._send_back(size)
         return nan
+
+    def _send_back(self, size: int) -> torch.Tensor:
+        """Return the first bytes of the next message, once it is sent back."""
+        message = self._link.start_exchange(None, size, False)(self._timeout_s)
+        assert message is not None
+        self._link.start_exchange(message, 0, False)(self._timeout_s)
+        head = message[:_PING_BYTES].clone()
+        self._link.release(message)
+        return head
 
 
 def probe_links(world: World, key: str, graph: nx.Graph | None) -> Links | None:
@@ -108,16 +118,19 @@ def probe_links(world: World, key: str, graph: nx.Graph | None) -> Links | None:
     pairs = _select_pairs(starting, graph)
     store = world.open_store(f"{key}/probes")
     try:
-        store.set(f"found/{world.rank}", json.dumps(_probe_own_links(world, store, pairs)))
+        store.set(f"found/{world.rank}", json.dumps(_probe_own_links(world, key, pairs)))
         if world.rank != 0:
             return None
         found = [link for rank in starting for link in json.loads(store.get(f"found/{rank}"))]
-    except RuntimeError as error:
+    except (BrokenLinkError, RuntimeError, TimeoutError) as error:
         raise LostNeighborError(f"node {world.rank} could not probe its links: {describe_error(error)}") from error
     # If some pairs cannot connect and no graph says which, those that were not tried may fail as well.
     may_fail = graph is None and any(not rate for *_, rate, _ in found)
     rates, latencies = np.full((world.size,) * 2, 0.0 if may_fail else nan), np.zeros((world.size,) * 2)
-    rates[world.transport.vacant] = rates[:, world.transport.vacant] = nan
+    # A vacant place counts as a host on the slowest link, so that it gets groups with the others, not a pair with one.
+    vacant = world.transport.vacant
+    rates[vacant] = rates[:, vacant] = min((rate for *_, rate, _ in found if rate), default=inf)
+    latencies[vacant] = latencies[:, vacant] = max((round_trip_s for *_, round_trip_s in found), default=0.0) / 2
     for i, j, rate, round_trip_s in found:
         rates[i, j] = rates[j, i] = rate
         latencies[i, j] = latencies[j, i] = round_trip_s / 2
@@ -135,18 +148,23 @@ def _select_pairs(ranks: Sequence[int], graph: nx.Graph | None) -> nx.Graph:
     return pairs
 
 
-def _probe_own_links(world: World, store: Store, pairs: nx.Graph) -> list[tuple[int, int, float, float]]:
+def _probe_own_links(world: World, key: str, pairs: nx.Graph) -> list[tuple[int, int, float, float]]:
     """Connect all links at once, and then measure one at a time; return those to later ranks."""
     rank, timeout_s = world.rank, world.transport.connect_timeout_s
-
-    def connect(other: int) -> Probe | None:
-        own: Any = PrefixStore(f"{min(rank, other)}-{max(rank, other)}", store.clone())  # type: ignore[attr-defined]
-        is_blocked = connect_both_ways(world, own, int(rank > other))
-        return None if is_blocked else Probe(world, own, int(rank > other), 1 << 22, timeout_s)
-
-    edges: Collection[tuple[int, int]] = [edge for matching in split_into_matchings(pairs) for edge in matching]
-    others = [sum(edge) - rank for edge in edges if rank in edge]
-    with ThreadPoolExecutor(len(others) or 1) as pool:
-        probes = dict(zip(others, pool.map(connect, others), strict=True))
-    found = {j: (probe.measure_rate(0.3), probe.round_trip_s) if probe else (0.0, 0.0) for j, probe in probes.items()}
-    return [(rank, other, *link) for other, link in found.items() if rank < other]
+    others = [sum(edge) - rank for matching in split_into_matchings(pairs) for edge in matching if rank in edge]
+    pairing = Pairing(rank, world.port, world.open_store(f"{key}/pairs"), timeout_s, DIALING_S)
+    found = []
+    for other, outcome in pairing.connect(others).items():
+        rate = round_trip_s = 0.0
+        if isinstance(outcome, StreamEnd):
+            with closing(TcpLink(outcome)) as link:
+                probe = Probe(link, int(rank > other), _MOST_BYTES, timeout_s)
+                round_trip_s = probe.measure_round_trip()
+                rate = probe.measure_rate(0.3, round_trip_s)
+        elif isinstance(outcome, TimeoutError):
+            raise outcome
+        else:
+            log_event(logging.WARNING, "not_linked", f"the plan does without a link: {outcome}", node=rank)
+        if rank < other:
+            found.append((rank, other, rate, round_trip_s))
+    return found

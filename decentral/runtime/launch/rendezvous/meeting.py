@@ -1,4 +1,4 @@
-"""How the ranks of a job meet at a store."""
+"""How the ranks of a job meet at torch's store on the first host; `endpoint_meeting.py` is for `survive`."""
 
 import os
 from datetime import timedelta
@@ -16,7 +16,6 @@ from decentral.runtime.launch.rendezvous.stores import (
     LOOPBACK,
     StoreAddress,
     connect_to_store,
-    find_own_address,
     host_store,
     locate_store,
     select_only_address,
@@ -25,10 +24,11 @@ from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE
 from decentral.runtime.transport.media.interfaces import (
     find_reachable,
     list_addresses,
+    list_interface_addresses,
     list_outward_addresses,
 )
 from decentral.runtime.transport.media.mpi_context import MPIContext
-from decentral.runtime.transport.store.signed_store import select_part
+from decentral.runtime.transport.store.operations import select_part
 from decentral.runtime.transport.store.timed_store import call_within
 
 _MAX_ADDRESSES = 16
@@ -47,9 +47,9 @@ class Meeting(NamedTuple):
 
 
 def meet(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext | None) -> Meeting:
-    """Return the part of `open_meeting`'s store for this attempt."""
+    """Return the part of `open_meeting`'s store for this attempt; torchrun keeps the addresses of the last one."""
     meeting = open_meeting(launched, transport, mpi_context, is_apart=launched.size > MOST_CLIENTS)
-    return meeting._replace(store=select_attempt(meeting.store, count_restarts()))
+    return meeting._replace(store=select_part(meeting.store, f"attempt/{count_restarts()}"))
 
 
 def open_meeting(
@@ -70,7 +70,7 @@ def open_meeting(
             return _meet_by_mpi(launched, transport, mpi_context, is_apart)
         connect = partial(_meet_at_address, launched, transport, is_apart)
         store, keeper = call_within(transport.connect_timeout_s + _PATIENCE_S, connect)
-        return Meeting(_enter(store, launched, transport, _uses_launcher_store()), str(launched.master), keeper)
+        return Meeting(_enter(store, launched, transport, uses_launcher_store()), str(launched.master), keeper)
     except TimeoutError as error:
         raise MissingEnvironmentError(
             f"rank {launched.rank} reaches {launched.master}:{launched.port}, where another program than rank 0 "
@@ -87,11 +87,6 @@ def open_meeting(
         ) from error
 
 
-def select_attempt(store: Store, restarts: int) -> Store:
-    """Return the part of a job's store for one attempt, since torchrun keeps the addresses of the last one in it."""
-    return select_part(store, f"attempt/{restarts}")
-
-
 def _enter(store: Store, launched: LaunchedRank, transport: Transport, is_public: bool = False) -> Store:
     if launched.rank == 0:
         return prepare_store(store)
@@ -99,17 +94,20 @@ def _enter(store: Store, launched: LaunchedRank, transport: Transport, is_public
     return call_within(transport.connect_timeout_s + _PATIENCE_S, enter)
 
 
-def _uses_launcher_store() -> bool:
+def uses_launcher_store() -> bool:
+    """Whether the launcher has a store at MASTER_PORT, as torchrun has."""
     return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == str(True)
 
 
 def _meet_at_address(launched: LaunchedRank, transport: Transport, is_apart: bool) -> tuple[Store, StoreKeeper | None]:
     timeout_s, url = transport.connect_timeout_s, launched.rendezvous_url
-    if _uses_launcher_store():
+    if uses_launcher_store():
         store, _, _ = next(rendezvous(url, launched.rank, launched.size, timeout=timedelta(seconds=timeout_s)))
         return store, None
     # With a named interface, rank 0 may call its host localhost although the others are elsewhere.
-    is_alone = launched.local_size == launched.size or choose_store_host(transport, launched.one_machine) == LOOPBACK
+    is_alone = launched.local_size == launched.size or (
+        launched.one_machine and not list_interface_addresses(get_named_interface(transport))
+    )
     address, port = locate_store(str(launched.master), is_alone), launched.port or 0
     if launched.rank != 0:
         return connect_to_store(address.host, port, timeout_s, launched.size), None
@@ -139,11 +137,6 @@ def _meet_by_mpi(launched: LaunchedRank, transport: Transport, mpi_context: MPIC
     port, *hosts = mpi_context.broadcast_text("").split()
     host = find_reachable(hosts, int(port), timeout_s)
     return Meeting(_enter(connect_to_store(host, int(port), timeout_s), launched, transport), host)
-
-
-def choose_store_host(transport: Transport, one_machine: bool, meeting_host: str = "") -> str:
-    """Return the address for a further store on this host: one of a named interface, or loopback; else ""."""
-    return find_own_address(get_named_interface(transport), meeting_host) or (LOOPBACK if one_machine else "")
 
 
 def get_named_interface(transport: Transport) -> str:

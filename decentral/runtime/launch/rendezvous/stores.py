@@ -7,17 +7,11 @@ from datetime import timedelta
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from torch.distributed import Store, TCPStore  # type: ignore[attr-defined]
+from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
-from decentral.runtime.transport.media.interfaces import (
-    find_route,
-    list_interface_addresses,
-    list_outward_addresses,
-    resolve_host,
-)
-from decentral.runtime.transport.store.timed_store import call_within
+from decentral.runtime.transport.media.interfaces import find_route, list_outward_addresses
+from decentral.runtime.transport.tcp.addresses import LOOPBACK as LOOPBACK
 
-LOOPBACK = "127.0.0.1"
 ANSWER_S = 5.0
 """Seconds in which a store that runs accepts a connection."""
 
@@ -44,21 +38,6 @@ def select_only_address(addresses: Sequence[str]) -> str | None:
     """Return the only IPv4 address, or without any the only other one; None if there is a choice."""
     found = [address for address in addresses if ":" not in address] or addresses
     return found[0] if len(found) == 1 else None
-
-
-def find_own_address(interface: str | None, meeting_host: str = "") -> str | None:
-    """Return the address of an interface at which to listen; None for loopback, and without an interface.
-
-    Args:
-        meeting_host: where the job has met. An address that is this host's, or leads to it, prevails over the first.
-    """
-    addresses = list_interface_addresses(interface)
-    if addresses and meeting_host:
-        route = find_route(meeting_host)
-        for preferred in (resolve_host(meeting_host), [route.own] if route else []):
-            if common := [address for address in addresses if address in preferred]:
-                return common[0]
-    return next(iter(addresses), None)
 
 
 def host_store(address: StoreAddress, timeout_s: float, port: int = 0, ranks: int | None = None) -> TCPStore:
@@ -89,24 +68,6 @@ def host_store(address: StoreAddress, timeout_s: float, port: int = 0, ranks: in
     )
 
 
-def is_port_free(host: str, port: int) -> bool:
-    """Whether a store can listen at a port of one of this host's addresses."""
-    try:
-        socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
-    except OSError:
-        return False
-    return True
-
-
 def connect_to_store(host: str, port: int, timeout_s: float, ranks: int | None = None) -> TCPStore:
     """Connect to a store, and wait for it if it has not started."""
     return TCPStore(host, port, ranks, is_master=False, timeout=timedelta(seconds=timeout_s))
-
-
-def find_running_store(host: str, port: int, timeout_s: float) -> Store | None:
-    """Connect to a store; return None if none runs at that address now."""
-    try:
-        socket.create_connection((host, port), ANSWER_S).close()
-        return call_within(3 * ANSWER_S, lambda: connect_to_store(host, port, timeout_s))
-    except (OSError, RuntimeError):
-        return None

@@ -25,16 +25,17 @@ from decentral.runtime.events import disable_logging
 from decentral.runtime.launch.launchers.detection import RETURNS
 from decentral.runtime.launch.launchers.torchrun import JobOutcome, explain_failures, forward_signal
 from decentral.runtime.launch.process_settings import collect_signals, use_environment
-from decentral.runtime.launch.rendezvous.admission import count_refusals
-from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.supervision.first_fault import has_reported
 from decentral.runtime.launch.supervision.job_store import JobStore
-from decentral.runtime.launch.supervision.roster import RENEW_EVERY_S, SILENT_S, Roster
-from decentral.runtime.transport.store.timed_store import is_copy
+from decentral.runtime.launch.supervision.places import Claims, count_places
+from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.transport.survival.liveness import Liveness, are_all_linked, was_linked
-from decentral.runtime.transport.survival.relinking import stop_calls
+from decentral.runtime.transport.tcp.addresses import Address
 
-LOOK_EVERY_S = 0.05
+LOOK_EVERY_S, FOLLOW_EVERY_S = 0.05, 0.25
+"""Seconds between two looks at the own ranks, and at what the other supervisors say."""
+REFUSALS_EVERY_S = 60.0
+"""Seconds between two lines about strangers, who could otherwise fill the log."""
 END_S = 30
 """Time that ranks have to exit after a signal."""
 NO_SURVIVAL = 'the others were stopped; they go on if the script calls decentral.init({"survive": True})'
@@ -52,17 +53,17 @@ class Supervisor:
     """Runs some ranks of a job, which end independently of each other.
 
     Args:
-        size: number of nodes of the job.
+        size: number of ranks that the launcher or the experiment declares.
         notify: called with a line for each node that is lost or started again.
         restarts: how often the process of each node is started again.
         disturb: called many times a second, to injure the job on purpose.
         stays: whether to wait for the job's outcome after the loss of all own ranks, since a launcher would take a
-            failure for that of the job. The supervisor that keeps the store always waits.
+            failure for that of the job. The first supervisor always waits.
         advice: how the user can bring back a lost node, said at once; empty if that is not possible.
-        on_end: called with the outcome as soon as it is known, while the store still runs.
+        on_end: called with the outcome as soon as it is known.
 
     Attributes:
-        on_linked: called once all ranks are linked, with the addresses of the job's stores.
+        on_linked: called once all ranks are linked, with addresses at which the job answers.
         finished_host: one on which a rank has trained to the end; empty as long as none is known.
     """
 
@@ -78,7 +79,8 @@ class Supervisor:
         advice: str = "",
         on_end: Callable[[JobOutcome], None] = lambda _: None,
     ) -> None:
-        self._job, self._store, self._size, self._notify = job, job.store, size, notify
+        self._job, self._store, self._declared, self._notify = job, job.store, size, notify
+        self._claims = Claims(job)
         self._max_restarts, self._disturb, self._stays, self._advice = restarts, disturb, stays, advice
         self._liveness, self._roster, self._on_end = Liveness(job.store), Roster(job.store), on_end
         self._restarts: dict[int, int] = {}  # left, for each own rank
@@ -88,8 +90,17 @@ class Supervisor:
         self._lost: dict[int, str] = {}  # by lost rank, what ended it and when
         self._causes: dict[int, ProcessFailure] = {}  # of lost ranks that have said why
         self._are_linked, self._refusals, self.finished_host = False, 0, ""
-        self.on_linked: Callable[[list[str]], None] = lambda _: None
-        self._renewed_at, self._over_at = -inf, inf
+        self.on_linked: Callable[[list[Address]], None] = lambda _: None
+        self._followed_at, self._over_at = -inf, inf
+        self._refusals_due_at = -inf
+
+    @property
+    def _size(self) -> int:
+        return count_places(self._store, self._declared)
+
+    def was_claimed(self, rank: int) -> bool:
+        """Whether some supervisor has run a rank, and may come back for it."""
+        return self._claims.was_claimed(rank)
 
     def claim(self, ranks: Collection[int], local_rank: Callable[[int], int | None] = lambda rank: rank) -> int | None:
         """Take on one of some ranks that nobody runs, and return it; None if there is none.
@@ -97,10 +108,7 @@ class Supervisor:
         Args:
             local_rank: returns its number on this host, if that is known.
         """
-        if is_copy(self._store):  # whose roster lacks other hosts; their neighbors may need a while to miss them
-            poll(lambda: any(map(self._liveness.is_dead, ranks)), 2 * SILENT_S)
-            ranks = [*filter(self._liveness.is_dead, ranks)]
-        if (rank := self._roster.claim(ranks)) is not None:
+        if (rank := self._claims.claim(ranks)) is not None:
             self._restarts[rank] = self._max_restarts
             self._variables[rank] = {} if (number := local_rank(rank)) is None else {"LOCAL_RANK": str(number)}
         return rank
@@ -131,25 +139,22 @@ class Supervisor:
             yield
         except SignalException as error:
             number = error.sigval
-            if self._job.is_kept_here:
+            if self._job.is_first:
                 self._roster.end_job(_describe_signal(number))
             self._on_end(_describe_signal(number))
             raise
         finally:
             self._end([*self._running], number)
-            deadline = monotonic() + END_S
-            while self._job.is_kept_here and self._roster.list_held(self._size) and monotonic() < deadline:
-                sleep(LOOK_EVERY_S)  # without the store, the others would not learn of the end, and train on
 
     def _begin(self, rank: int) -> None:
         if was_linked(self._store, rank):
             self._liveness.declare_dead(rank)
             self._replaced[rank] = self._liveness.read_version(rank)
-            stop_calls(self._job.own.store, rank)
         logs = self._logs / f"{rank}-{self._restarts[rank]}"
         logs.mkdir()
-        variables = self._job.build_environment(rank, self._size, returns := rank in self._replaced)
-        variables |= {**self._variables[rank], **({RETURNS: "1"} if returns else {})}
+        variables = {**self._job.build_environment(rank, self._size), **self._variables[rank]}
+        if rank in self._replaced:
+            variables[RETURNS] = "1"
         self._running[rank] = self._start(self._command, variables, DefaultLogsSpecs(log_dir=str(logs)))
 
     def _start(self, command: Sequence[str], variables: dict[str, str], logs: DefaultLogsSpecs) -> PContext:
@@ -161,7 +166,7 @@ class Supervisor:
             if self._disturb is not None:
                 self._disturb(self._list_members())
             sleep(LOOK_EVERY_S)
-        if self._job.is_kept_here:
+        if self._job.is_first:
             self._roster.end_job(outcome)
         self._on_end(outcome)
         for rank, how in sorted(self._lost.items()) if outcome.code == 0 else ():
@@ -170,7 +175,7 @@ class Supervisor:
 
     def _look(self) -> JobOutcome | None:
         """Handle what has happened since the last call; return the outcome once this supervisor is done."""
-        if monotonic() > self._renewed_at + RENEW_EVERY_S and (outcome := self._follow_job()):
+        if monotonic() > self._followed_at + FOLLOW_EVERY_S and (outcome := self._follow_job()):
             return outcome
         for rank, context in [*self._running.items()]:
             if (result := _poll_rank(context)) is not None:
@@ -179,24 +184,22 @@ class Supervisor:
                     _signal_rank(context, signal.SIGKILL)
                 else:
                     self.finished_host = gethostname()
-                stop_calls(self._job.own.store, rank)
                 if outcome := self._handle_exit(rank, result.failures.get(0)):
                     return outcome
         return None if self._running else self._conclude()
 
     def _follow_job(self) -> JobOutcome | None:
-        """Keep the own ranks, end those that are of no more use, and return the job's outcome if it has one."""
-        self._renewed_at = monotonic()
-        self._give_up(self._roster.renew(), "was taken over by another process")
+        """End the own ranks that are of no more use, and return the job's outcome if it has one."""
+        self._followed_at = monotonic()
+        self._give_up([*self._running.keys() & self._claims.pop_taken()], "was taken over by another process")
         if not self._are_linked and are_all_linked(self._store, self._size):
             self._are_linked = True
-            for rank in range(self._size):  # so that the own copy of the store has it
-                self._liveness.read_version(rank)
-            self.on_linked([*filter(None, map(self._liveness.read_address, range(self._size)))])
-        if (server := self._job.own.server) is not None and (refusals := count_refusals(server)) > self._refusals:
+            self.on_linked(self._job.list_addresses())
+        if (refusals := self._job.endpoint.refusals) > self._refusals and monotonic() > self._refusals_due_at:
             self._refusals = refusals
+            self._refusals_due_at = monotonic() + REFUSALS_EVERY_S
             self._notify(f"refused a process that does not have the job's secret ({refusals} so far)")
-        outcome = self._roster.read_outcome()  # first: the end of a late rank lets the keeper report success
+        outcome = self._roster.read_outcome()  # first: the end of a late rank lets the first supervisor report success
         if self._roster.has_finished():
             self.finished_host = self._roster.read_finished_host()
             self._lost = {rank: how for rank, how in self._lost.items() if not self._roster.has_finished(rank)}
@@ -206,7 +209,7 @@ class Supervisor:
     def _end_late_ranks(self) -> None:
         """End the ranks that have not come back before all others finished."""
         is_dead = self._liveness.is_dead
-        if all(map(is_dead, self._running)) and all(map(is_dead, self._roster.list_held(self._size))):
+        if all(map(is_dead, self._running)) and all(map(is_dead, self._claims.list_held(self._size))):
             self._over_at = min(self._over_at, monotonic())
             is_overdue = monotonic() > self._over_at + END_S  # one that was left out at the end may be saving its model
             late = [rank for rank in self._running if is_overdue or self._is_arriving(rank)]
@@ -214,13 +217,11 @@ class Supervisor:
 
     def _conclude(self) -> JobOutcome | None:
         """Return the outcome when no own rank runs; None while there are ranks of others to wait for."""
-        if not self._job.is_kept_here:
-            if self._lost and not self._stays:
-                return self._explain_loss("the job goes on without it, if it is not over")
-            if self._lost and not is_copy(self._store):
-                return None
-            return JobOutcome(0) if self.finished_host else self._explain_loss("no node is known to have finished")
-        if self._roster.list_held(self._size):
+        if not self._job.is_first and not self._lost:
+            return JobOutcome(0)
+        if not self._job.is_first and not self._stays:
+            return self._explain_loss("the job goes on without it, if it is not over")
+        if self._claims.list_held(self._size):
             return None
         if outcome := self._follow_job():
             return outcome
@@ -248,7 +249,7 @@ class Supervisor:
         elif outcome := self._handle_failure(rank, failure):
             self._roster.end_job(outcome)
         if rank not in self._running:
-            self._roster.release(rank)
+            self._claims.release(rank)
         return outcome
 
     def _handle_failure(self, rank: int, failure: ProcessFailure) -> JobOutcome | None:
@@ -310,11 +311,10 @@ class Supervisor:
             with suppress(SignalException):  # the launcher may end the job at the same time
                 contexts = [context for context in contexts if _poll_rank(context) is None]
                 sleep(LOOK_EVERY_S)
-                self._roster.renew()
         for context in contexts:
             context.close(signal.SIGKILL)
         for rank in ranks:
-            self._roster.release(rank)
+            self._claims.release(rank)
 
 
 def _poll_rank(context: PContext) -> RunProcsResult | None:

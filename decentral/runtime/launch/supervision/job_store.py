@@ -1,193 +1,160 @@
-"""The stores of a job that survives failures. Each supervisor keeps one, which outlives its ranks.
+"""A process's part in a job that survives failures: its one port, and its replica of the job's store.
 
-All meet in that of node 0. The others are copies of it, in which a host's own ranks are called, and a node that comes
-back can learn all about the job. No host needs another one's store after the start.
+Each supervisor has one, which outlives its ranks; a rank without a supervisor has its own. The first one begins the
+job. The others join through any that runs, so no host is needed after the start.
 """
 
+import atexit
 import os
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from functools import partial
-from time import monotonic, sleep
-from typing import NamedTuple
+from collections.abc import Iterable
+from dataclasses import replace
+from secrets import token_hex
 
-from torch.distributed import HashStore, Store  # type: ignore[attr-defined]
+from decentral.errors import ConfigError
+from decentral.runtime.launch.supervision.script_store import ScriptStore
+from decentral.runtime.launch.supervision.supervisor_socket import SOCKET_VARIABLE, RankServer
+from decentral.runtime.transport.authentication import SECRET_VARIABLE
+from decentral.runtime.transport.media.interfaces import list_addresses
+from decentral.runtime.transport.store.mesh import Mesh
+from decentral.runtime.transport.store.replicated_store import ReplicatedStore
+from decentral.runtime.transport.tcp.addresses import LOOPBACK, Address, Place, is_loopback
+from decentral.runtime.transport.tcp.calls import Calls
+from decentral.runtime.transport.tcp.endpoint import Endpoint, WrongSecretError, describe_failure
 
-from decentral.config import Transport
-from decentral.errors import ConfigError, MissingEnvironmentError
-from decentral.runtime.launch.groups.transport_choice import init_mpi
-from decentral.runtime.launch.launchers.detection import BY_HAND, LaunchedRank
-from decentral.runtime.launch.rendezvous.admission import enter_store, is_prepared, prepare_store
-from decentral.runtime.launch.rendezvous.meeting import choose_store_host, open_meeting, select_attempt
-from decentral.runtime.launch.rendezvous.stores import (
-    ANSWER_S,
-    LOOPBACK,
-    find_running_store,
-    host_store,
-    is_port_free,
-    locate_store,
-)
-from decentral.runtime.transport.media.interfaces import find_route
-from decentral.runtime.transport.store.timed_store import CopiedStore, TimedStore, call_within
-
-_ADDRESS_KEY = "decentral/job store"
-_OWN_VARIABLE, _ORIGINAL_VARIABLE = "DECENTRAL_OWN_STORE", "DECENTRAL_ORIGINAL_STORE"
-_RETRY_S = 0.2
+_ADDRESSES_OF_EACH = 2
 
 
-@dataclass(frozen=True)
 class JobStore:
-    """A connection to the store, and its address as all hosts of the job know it."""
+    """An endpoint with its replica, which belongs to no job until `begin` or `join`.
 
-    store: Store
-    host: str
-    port: int
-    server: Store | None = None  # the whole store, if this process keeps it
-    follows_another: bool = False  # whether the launcher has started all ranks before
-    launcher_store: Store | None = None  # where a rank that is started again finds the address; lives with this
-    copy: "JobStore | None" = None  # which `store` writes to, and falls back on
+    Args:
+        timeout_s: how long the store waits for a key.
 
-    @property
-    def is_kept_here(self) -> bool:
-        """Whether the store runs in this process."""
-        return self.server is not None
+    Attributes:
+        store: the job's.
+        calls: the port, as nodes use it.
+        is_first: whether this process has begun the job.
+        follows_another: whether the launcher has started all ranks before.
 
-    @property
-    def own(self) -> "JobStore":
-        """The store that this supervisor keeps."""
-        return self.copy or self
+    Raises:
+        MissingEnvironmentError: the port cannot be had.
+    """
 
-    @property
-    def address(self) -> str:
-        """Host and port, for `find_job_store`."""
-        return f"{self.host} {self.port}"
-
-    @classmethod
-    def keep(cls, host: str, timeout_s: float, port: int = 0) -> "JobStore":
-        """Start the store in this process; a supervisor may take it for the launcher's, and find it there."""
-        store = prepare_store(server := host_store(locate_store(host, host == LOOPBACK), timeout_s, port))
-        store.set(_ADDRESS_KEY, f"{server.port} ")
-        return cls(select_attempt(store, 0), host, server.port, server)
+    def __init__(self, place: Place, timeout_s: float) -> None:
+        self.endpoint = Endpoint(place)
+        self.calls = Calls(self.endpoint)
+        self.mesh = Mesh(self.endpoint)
+        self.store = ReplicatedStore(self.mesh, timeout_s)
+        self.is_first = False
+        self.follows_another = False
+        self._timeout_s = timeout_s
+        self._joined_at: Address | None = None
+        self._rank_server: RankServer | None = None
+        self._script_store: ScriptStore | None = None
+        atexit.register(self.close)  # so that the others get this process's last words
 
     @classmethod
-    def find(cls, host: str, port: int, timeout_s: float) -> "JobStore | None":
-        """Connect to the store; return None if it does not run, and raise ConfigError if it has another secret."""
-        store = _enter_running_store(locate_store(host, host == LOOPBACK).host, port, timeout_s)
-        return None if store is None else cls(select_attempt(store, 0), host, port)
+    def keep(cls, interface: str, timeout_s: float) -> "JobStore":
+        """Begin a job on this machine; other hosts can join it if an interface or a port is named."""
+        job = cls(Place.read(LOOPBACK, interface), timeout_s)
+        job.begin()
+        return job
 
-    def keep_copy(self, transport: Transport, port: int = 0) -> "JobStore":
-        """Return this store of another supervisor with a copy in this process, at a port if that is free."""
-        route, original, timeout_s = find_route(self.host), self.store, transport.connect_timeout_s
-        is_local = route is None or route.is_local
-        named = "" if self.host == LOOPBACK else choose_store_host(transport, False, self.host)
-        host = named or (self.host if route is None or is_local else route.own)
-        copy = JobStore.keep(host, timeout_s, port if not is_local and is_port_free(host, port) else 0)
-        return replace(self, store=CopiedStore(lambda: original, timeout_s, copy.store), copy=copy)
+    @classmethod
+    def find(cls, address: Address, interface: str, timeout_s: float) -> "JobStore":
+        """Join the running job that has a member at an address, and listen at the same port if it is free.
 
-    def build_environment(self, rank: int, size: int, returns: bool = False) -> dict[str, str]:
-        """Return the variables that give a rank its number and its stores; they prevail over any launcher's."""
-        meeting = self.own if returns else self
+        Raises:
+            ConfigError: the job has another secret.
+            ConnectionError: no job answers there.
+        """
+        host, port = address
+        place = Place.read(LOOPBACK, interface) if is_loopback(host) else Place.read("", interface, port=port)
+        job = cls(place, timeout_s)
+        try:
+            job.join([address], "this process")
+        except BaseException:
+            job.close()
+            raise
+        return job
+
+    def begin(self) -> None:
+        """Make this the first endpoint of a new job."""
+        self.is_first = True
+        self.mesh.found(token_hex(16))
+
+    def join(self, addresses: Iterable[Address], who: str, peer: str = "") -> None:
+        """Join the job at the first of some addresses that answers, and that has the endpoint `peer`, if one is named.
+
+        Raises:
+            ConfigError: the job has another secret; `who` names this process.
+            ConnectionError: none answers; the message names them.
+        """
+        failures: list[tuple[Address, OSError]] = []
+        for address in addresses:
+            try:
+                self.mesh.join(address, peer)
+            except OSError as error:
+                failures.append((address, error))
+            else:
+                self._joined_at = address
+                return
+        for _, failure in failures:
+            if isinstance(failure, WrongSecretError):
+                raise ConfigError(f"{who} is refused: it has {failure}; set the same {SECRET_VARIABLE} for all ranks")
+        raise ConnectionError(", ".join(f"{address} ({describe_failure(failure)})" for address, failure in failures))
+
+    @property
+    def address(self) -> Address:
+        """Where this process has found the job; its own address if it is the first."""
+        return self._joined_at or self.endpoint.list_addresses()[0]
+
+    def use_interface(self, interface: str) -> None:
+        """Allow further links only on an interface, of which this process has learned from the job."""
+        self.endpoint.place = replace(self.endpoint.place, interface=interface)
+
+    def list_addresses(self) -> list[Address]:
+        """Return addresses of the job's endpoints that can be reached, the oldest first."""
+        cards = sorted(card for endpoint, card in self.mesh.cards.copy().items() if endpoint in self.mesh.reachable)
+        return [address for card in cards for address in card.addresses[:_ADDRESSES_OF_EACH]]
+
+    def describe_host(self) -> tuple[str, bool]:
+        """Return the address over which this host has met the job, and whether other hosts are kept out.
+
+        The address is empty on loopback. A process that has met the first one on its own host takes that one's.
+        """
+        if self.endpoint.place.loopback:
+            return "", True
+        met_at = [session.own_host for session in [*self.endpoint.sessions]]
+        told = [address.host for address in (*self.list_addresses(), *self.endpoint.list_addresses())]
+        own = {address for _, address in list_addresses()}
+        return next((host for host in (*met_at, *told) if host in own), ""), False
+
+    def open_script_store(self) -> None:
+        """Let the ranks that this process starts find torch's own store."""
+        self._script_store = ScriptStore(self.store, self.calls, self._timeout_s, self.is_first)
+
+    def build_environment(self, rank: int, size: int) -> dict[str, str]:
+        """Return the variables that give a rank its number and its supervisor; they prevail over any launcher's."""
+        if self._rank_server is None:
+            self._rank_server = RankServer(self.mesh, self.calls, self.describe_host)
         return {
             "RANK": str(rank),
             "WORLD_SIZE": str(size),
-            "MASTER_ADDR": locate_store(meeting.host, meeting.host == LOOPBACK).host,
-            "MASTER_PORT": str(meeting.port),
-            _OWN_VARIABLE: self.own.address,
-            _ORIGINAL_VARIABLE: self.address if self.copy else "",
+            "MASTER_ADDR": LOOPBACK,
+            "MASTER_PORT": str((self._script_store or self.endpoint).port),
+            SOCKET_VARIABLE: self._rank_server.path,
             "TORCHELASTIC_RUN_ID": f"decentral-{os.getpid()}",
             "TORCHELASTIC_RESTART_COUNT": "0",
             "TORCHELASTIC_USE_AGENT_STORE": str(True),
         }
 
-
-class RankStores(NamedTuple):
-    """The stores of one rank."""
-
-    job: Store
-    own: Store  # in which neighbors call it
-    address: str  # of that one, if it is a supervisor's
-
-    def find(self, address: str) -> Store:
-        """Return the store of a rank that has this address; raises RuntimeError if it does not run."""
-        return self.own if address in ("", self.address) else find_job_store(address)
-
-
-def find_job_store(address: str, timeout_s: float = ANSWER_S) -> Store:
-    """Connect to a supervisor's store; raises RuntimeError if it does not run."""
-    host, port = address.split()
-    with suppress(ConfigError):  # another job has the port now
-        if (found := JobStore.find(host, int(port), timeout_s)) is not None:
-            return found.store
-    raise RuntimeError(f"no store of the job answers at {host}:{port}")
-
-
-def _enter_running_store(host: str, port: int, timeout_s: float) -> Store | None:
-    store = find_running_store(host, port, timeout_s)
-    with suppress(RuntimeError, TimeoutError):  # it may end meanwhile
-        if store is not None:
-            return call_within(ANSWER_S, lambda: enter_store(store, "this process", 0) if is_prepared(store) else None)
-    return None
-
-
-def open_rank_stores(met: Store, transport: Transport, one_machine: bool) -> RankStores:
-    """Return the stores that the variables of this rank name; no call waits for a host that has fallen silent.
-
-    Args:
-        met: the store to which the rank's variables have led.
-    """
-    timeout_s, address = transport.connect_timeout_s, os.environ.get(_OWN_VARIABLE, "")
-    if not transport.survive:
-        return RankStores(met if one_machine else TimedStore(lambda: met, timeout_s), met, "")
-    if not address:
-        return RankStores(CopiedStore(lambda: met, timeout_s, HashStore()), met, "")
-    if not (original := os.environ.get(_ORIGINAL_VARIABLE)):
-        return RankStores(met, met, address)
-    own = find_job_store(address, timeout_s)
-    return RankStores(CopiedStore(partial(find_job_store, original, timeout_s), timeout_s, own), own, address)
-
-
-def meet_supervisors(launched: LaunchedRank, transport: Transport) -> JobStore:
-    """Return the job's store to each process that a launcher has started.
-
-    It is a new one: torchrun keeps its own when it starts all ranks again, with all that they had agreed on.
-
-    Raises:
-        MissingEnvironmentError: it cannot be reached.
-    """
-    mpi_context, timeout_s = init_mpi(launched, transport), transport.connect_timeout_s
-    # Started by hand, each host answers at MASTER_PORT, so that any of them can be the MASTER_ADDR of one that returns.
-    own_port = launched.port or 0 if launched.launcher == BY_HAND.launcher else 0
-    if launched.rank == 0 and own_port and (running := _find_running_job(str(launched.master), own_port, timeout_s)):
-        return running.keep_copy(transport, own_port)
-    meeting = open_meeting(launched, transport, mpi_context)
-    if mpi_context is not None:
-        mpi_context.finalize()  # while all live: it waits for every rank
-    named = choose_store_host(transport, launched.one_machine, meeting.host)
-    if launched.rank == 0:
-        kept, follows = JobStore.keep(named or meeting.host, timeout_s), meeting.store.check([_ADDRESS_KEY])
-        meeting.store.set(_ADDRESS_KEY, f"{kept.port} {named}")
-        return replace(kept, follows_another=follows, launcher_store=meeting.store)
-    deadline, store = monotonic() + timeout_s, TimedStore(lambda: meeting.store, timeout_s)
-    while monotonic() < deadline:  # the address may still be that of the attempt before
-        try:
-            port, _, host = store.get(_ADDRESS_KEY).decode().partition(" ")
-        except RuntimeError:
-            break
-        if (found := JobStore.find(host or meeting.host, int(port), timeout_s)) is not None:
-            return found.keep_copy(transport, own_port)
-        sleep(_RETRY_S)
-    raise MissingEnvironmentError(
-        f"rank {launched.rank} finds no store of the job on {meeting.host}; check that rank 0 runs, and that no "
-        "firewall is between the hosts"
-    )
-
-
-def _find_running_job(host: str, port: int, timeout_s: float) -> JobStore | None:
-    """Return the store of another host's supervisor, if one answers at an address."""
-    route = find_route(host)
-    store = _enter_running_store(host, port, timeout_s) if route and not route.is_local else None
-    with suppress(RuntimeError):
-        if store is not None and store.check([_ADDRESS_KEY]):
-            found_port, _, named = store.get(_ADDRESS_KEY).decode().partition(" ")
-            return JobStore.find(named or host, int(found_port), timeout_s)
-    return None
+    def close(self) -> None:
+        """Pass on what the others lack of the store, and free the port."""
+        atexit.unregister(self.close)
+        if self.endpoint.is_open_here:
+            self.mesh.close()
+            for part in (self._rank_server, self._script_store):
+                if part is not None:
+                    part.close()
+            self._script_store = None

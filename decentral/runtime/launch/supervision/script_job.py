@@ -1,4 +1,4 @@
-"""Supervise the ranks of a user's script: all of them, or the one that a launcher has given to this process."""
+"""Supervise the ranks of a user's script: all, the one that a launcher has given to this process, or further ones."""
 
 import os
 import shlex
@@ -6,6 +6,7 @@ import shutil
 import signal
 import sys
 from collections.abc import Sequence
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from secrets import token_hex
@@ -18,21 +19,26 @@ from decentral.runtime.launch.launchers.detection import (
     SUPERVISED_SCRIPT,
     TORCHRUN,
     LaunchedRank,
+    advise_unset,
     detect_launcher,
 )
 from decentral.runtime.launch.launchers.rank_count import describe_separate_jobs
 from decentral.runtime.launch.launchers.torchrun import JobOutcome
 from decentral.runtime.launch.process_settings import bind_to_parent, end_with_parent, raise_file_limit, use_environment
-from decentral.runtime.launch.rendezvous.admission import admit, publish_experiment
-from decentral.runtime.launch.rendezvous.meeting import choose_store_host
+from decentral.runtime.launch.rendezvous.admission import admit, publish_experiment, runs_experiment
+from decentral.runtime.launch.rendezvous.endpoint_meeting import meet_endpoints
+from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.supervision.independent_ranks import Notify, Supervisor
-from decentral.runtime.launch.supervision.job_store import JobStore, meet_supervisors
+from decentral.runtime.launch.supervision.job_store import JobStore
+from decentral.runtime.launch.supervision.newcomers import claim_missing, find_job, wait_for_start
+from decentral.runtime.launch.supervision.places import announce_start, count_places, count_starting
 from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
-from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE, create_gloo_device
+from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE
+from decentral.runtime.transport.media.interfaces import check_interface
 
 _LAUNCHERS = ("torchrun", "torch.distributed.run", "mpirun", "mpiexec", "srun")
-_SCRIPT_DIGEST = 0  # that with which `decentral.init` admits its ranks
+SCRIPT_DIGEST = 0  # that with which `decentral.init` admits its ranks
 
 
 def build_command(words: Sequence[str], *, is_module: bool = False) -> list[str]:
@@ -70,7 +76,7 @@ def build_transport(interface: str | None, connect_timeout_s: float) -> Transpor
         MissingEnvironmentError: this host has no such interface.
     """
     if interface is not None:
-        create_gloo_device(interface, one_machine=False)
+        check_interface(interface)
     options = {"survive": True, "interface": interface, "connect_timeout_s": connect_timeout_s}
     try:
         return validate_sections(transport=options).transport
@@ -96,12 +102,16 @@ def supervise_script(
     size = _count_ranks(launched, nproc, notify)
     raise_file_limit()
     made_secret = launched is None and not os.environ.get(SECRET_VARIABLE)
-    with use_environment({SECRET_VARIABLE: token_hex(32)} if made_secret else {}):
-        if launched is None:
-            job = JobStore.keep(choose_store_host(transport, one_machine=True), transport.connect_timeout_s)
-            publish_experiment(job.store, _SCRIPT_DIGEST)
-        else:
-            job = _meet(launched, transport)
+    with (
+        use_environment({SECRET_VARIABLE: token_hex(32)} if made_secret else {}),
+        closing(_open_job(launched, transport)) as job,
+    ):
+        job.open_script_store()
+        if job.is_first:
+            announce_start(job.store, size)
+            publish_experiment(job.store, SCRIPT_DIGEST)
+        if launched is not None:
+            _admit(job, launched)
         stays = launched is not None and launched.launcher != BY_HAND.launcher
         supervisor = Supervisor(job, size, notify, restarts, stays=stays, on_end=partial(_report_end, job, notify))
         if launched is None:
@@ -113,12 +123,61 @@ def supervise_script(
         return supervisor.run_command(bind_to_parent(command), _build_variables(local_size, transport)).code
 
 
-def _meet(launched: LaunchedRank, transport: Transport) -> JobStore:
+def join_script(
+    command: Sequence[str], address: str, nproc: int, restarts: int, transport: Transport, notify: Notify
+) -> int:
+    """Run a command as further ranks of a running job until that ends, and return the exit code.
+
+    Args:
+        address: `HOST:PORT` of any of the job's hosts.
+
+    Raises:
+        ConfigError: no job of a script answers there, it has another secret, or it has too few free places.
+    """
+    if (launched := detect_launcher()) is not None:
+        raise ConfigError(
+            f"found `--join` in rank {launched.rank} of {launched.launcher}, but a newcomer gets its rank from the "
+            f"job; start it alone, or {advise_unset()}"
+        )
+    raise_file_limit()
+    with closing(find_job(address, get_named_interface(transport), transport.connect_timeout_s)) as job:
+        _check_is_script(job, address)
+        starting = count_starting(job.store)
+        if not wait_for_start(job, starting, transport.connect_timeout_s, f"at {address}"):
+            raise ConfigError(f"the job at {address} is over; start a new one")
+        job.open_script_store()
+        supervisor = Supervisor(job, starting, notify, restarts, on_end=partial(_report_end, job, notify))
+        places = count_places(job.store, starting)
+        for number in range(nproc):
+            node = claim_missing(supervisor, job, places, None, partial(lambda own, _: own, number))
+            notify(f"node {node} of at most {places} joins the job at {address}")
+        return supervisor.run_command(bind_to_parent(command), _build_variables(nproc, transport)).code
+
+
+def _open_job(launched: LaunchedRank | None, transport: Transport) -> JobStore:
+    if launched is None:
+        return JobStore.keep(get_named_interface(transport), transport.connect_timeout_s)
     if launched.launcher == TORCHRUN.launcher:
         end_with_parent(signal.SIGKILL)  # SIGTERM would ask the whole job to end
-    job = meet_supervisors(launched, transport)
-    admit(job.store, launched.rank, range(launched.size), _SCRIPT_DIGEST)
-    return job
+    return meet_endpoints(launched, transport)
+
+
+def _admit(job: JobStore, launched: LaunchedRank) -> None:
+    """Wait for the other supervisors; raise ConfigError if this one does not fit the job."""
+    _check_is_script(job, str(job.address))
+    if (starting := count_starting(job.store)) != launched.size:
+        raise ConfigError(
+            f"found rank {launched.rank} of {launched.size}, but the job at {job.address} has started with {starting}; "
+            f"give all the same WORLD_SIZE, or add a host by `decentral supervise --join {job.address} SCRIPT`"
+        )
+    admit(job.store, launched.rank, range(launched.size), SCRIPT_DIGEST)
+
+
+def _check_is_script(job: JobStore, address: str) -> None:
+    if not runs_experiment(job.store, "this process", SCRIPT_DIGEST):
+        raise ConfigError(
+            f"the job at {address} runs an experiment, not a script; join it by `decentral join {address}`"
+        )
 
 
 def _count_ranks(launched: LaunchedRank | None, nproc: int | None, notify: Notify) -> int:

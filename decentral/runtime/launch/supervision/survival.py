@@ -7,11 +7,10 @@ from threading import Lock
 from time import monotonic
 
 import networkx as nx
-from torch.distributed import PrefixStore  # type: ignore[attr-defined]
+from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
 from decentral.runtime.launch.supervision.first_fault import read_first_fault, write_first_fault
-from decentral.runtime.launch.supervision.job_store import RankStores
 from decentral.runtime.transport.connect import Connector, Links
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.groups.surviving_group import SurvivingGroup
@@ -32,10 +31,12 @@ class Survival:
     """One rank in a run that survives failures.
 
     Args:
+        store: of the job.
+        connector: with a port.
         notify: called with lines for the user.
     """
 
-    stores: RankStores
+    store: Store
     connector: Connector
     transport: Transport
     notify: Callable[[str], None]
@@ -49,27 +50,26 @@ class Survival:
             links: to the neighbors that take part from the start.
             returns: whether this process comes to a run that has begun.
         """
-        (store, own_store, address), transport, lock = self.stores, self.transport, Lock()
-        kinds = [links, *(connect_again(self.connector, name, [*links.by_neighbor]) for name in ("control", "sums"))]
+        store, transport, lock = self.store, self.transport, Lock()
+        control = connect_again(replace(self.connector, is_bulk=False), "control", [*links.by_neighbor])
+        kinds = [links, control, connect_again(self.connector, "sums", [*links.by_neighbor])]
         faults = partial(read_first_fault, store, run.epoch), partial(write_first_fault, store, run.epoch)
         recorder, liveness = Recorder(store, self.notify, *faults), Liveness(store)
         weights = compute_bridge_weights(topology) if transport.heal else ()
         membership = Membership[RankEdge](
             run.node, topology.directed_graph, transport, monotonic, recorder, bridge_weights=weights
         )
-        membership.address = address
         if returns:
             membership.incarnation = liveness.read_version(run.node) | 1
             membership.note(Rumor(run.node, membership.incarnation))
+            for node in range(run.nodes):  # its neighbors pass these on, and a node that lives denies its death
+                membership.note(Rumor(node, liveness.read_version(node)))
         else:
             membership.start(RankEdge(j, *(kind.by_neighbor[j] for kind in kinds)) for j in links.by_neighbor)
-            liveness.record(Rumor(run.node, 0, address))
         graph = nx.restricted_view(topology.graph, [], [*topology.graph.edges(transport.vacant)])
         group, timeout_s = SurvivingGroup(graph, membership, lock), max(transport.patience_s, RESPONSE_S)
         pools = [kind.groups[0].frame_pool for kind in kinds]
-        relinker = Relinker(
-            self.connector, own_store, lambda node: self.stores.find(liveness.read_address(node)), pools, timeout_s
-        )
+        relinker = Relinker(self.connector, store, pools, timeout_s)
         readmission = Readmission(run, membership, lock, store, relinker, group.receive, self.notify)
         neighbors = SurvivingNeighbors(run, links, transport, readmission, recorder)
         announce_linked(store, run.node)
@@ -77,10 +77,11 @@ class Survival:
 
 
 def connect_again(connector: Connector, purpose: str, neighbors: list[int]) -> Links:
-    """Return further links to some neighbors, in main memory, whose waits end when they are closed."""
-    store = PrefixStore(purpose, connector.store)
+    """Return further links to some neighbors, over shared memory or TCP, whose waits end when they are closed.
+
+    Args:
+        connector: with a port.
+    """
     name = "auto" if connector.transport in ("nccl", "mpi") else connector.transport
-    connector = replace(
-        connector, store=store, transport=name, make_mpi_link=None, largest=0, backend=None, survive=True
-    )
+    connector = replace(connector, store=PrefixStore(purpose, connector.store), transport=name, backend=None)
     return connector.connect(neighbors) if neighbors else connector.connect_nobody()

@@ -26,8 +26,6 @@ from decentral.runtime.transport.groups.spanning_tree import Adjacency, Tree, Tr
 from decentral.runtime.transport.links import CLOSED, NO_ANSWER, BrokenLinkError
 from decentral.runtime.transport.survival.courier import NO_DATA, Courier
 
-DEPTH = 12
-"""Pieces that may travel at once over a link."""
 LOOK_S, REMIND_S = 0.05, 0.2
 """Seconds of waiting between two looks at the links, and between two reminders to the neighbors."""
 _RARELY = 10  # one in so many reminders goes also to neighbors that take part, since each takes some of a slow line
@@ -75,7 +73,7 @@ class GraphGroup(WorldGroup):
         self._passed: Key = -1, 0  # the last operation that the node has ended, or will not begin
         self._failed: Key | None = None  # one in which it was ended or left out, so that the others do it without it
         self.arrivals: dict[Courier, tuple[Key, str]] = {}
-        self._couriers = {neighbor: Courier(neighbor, link, DEPTH) for neighbor, link in links.by_neighbor.items()}
+        self._couriers = {neighbor: Courier(neighbor, link) for neighbor, link in links.by_neighbor.items()}
         for courier in self._couriers.values():
             courier.start(self.receive)
 

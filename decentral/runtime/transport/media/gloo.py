@@ -11,7 +11,7 @@ import re
 import socket
 import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from functools import partial
@@ -22,7 +22,6 @@ import torch
 from torch import Tensor
 from torch.distributed import ProcessGroupGloo, Store  # type: ignore[attr-defined]
 
-from decentral.errors import MissingEnvironmentError
 from decentral.runtime.transport.frame_bound import FrameBound
 from decentral.runtime.transport.links import (
     CLOSED,
@@ -33,10 +32,10 @@ from decentral.runtime.transport.links import (
     FramePool,
     Link,
     Wait,
-    WrongSizeError,
     count_posted,
 )
 from decentral.runtime.transport.media.gloo_waits import INSTANT, ConnectionWatch
+from decentral.runtime.transport.media.interfaces import check_interface
 
 _UNUSED_TAG, _ASIDE_TAG = 2**31 - 1, 2**31 - 2
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
@@ -163,78 +162,6 @@ class GlooLink(Link):
         self._posted = deque()  # a new one, since a reader may be at the old one
 
 
-class GuardedGlooLink(GlooLink):
-    """A link of a run that survives failures: no frame can end the receiving process, and closing ends all waits.
-
-    Each frame follows its size, and has that size as its tag. So it can only meet a buffer into which it fits. On a
-    deepened link, whose receives are posted ahead, the tag is the bound that the sender keeps, to the same effect.
-    """
-
-    def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:  # noqa: ARG002
-        self._posts_ahead = False  # receives cannot be posted ahead
-        announced, transfers, buffer = None, [], None
-        group = self._get_group()
-        with LinkErrors():
-            if incoming:
-                announced, buffer = self._receive_size(group), self._buffers.acquire(incoming)
-                transfers.append(group.recv([buffer], self._other, _choose_tag(incoming)))
-            if outgoing is not None:
-                transfers += self._send_with_size(group, outgoing)
-
-        def finish(timeout_s: float) -> Tensor | None:
-            deadline = monotonic() + timeout_s
-            if announced is not None and (size := announced(timeout_s)) != incoming:
-                raise WrongSizeError(size, incoming)
-            return self._finish(transfers, buffer, incoming, deadline - monotonic())
-
-        return finish
-
-    def send(self, frame: Tensor) -> Wait:
-        if self._message_bound:
-            return super().send(frame)
-        group = self._get_group()
-        with LinkErrors():
-            transfers = self._send_with_size(group, frame)
-
-        def wait(timeout_s: float) -> None:
-            self._finish(transfers, None, 0, timeout_s)
-
-        return wait
-
-    def receive(self, size: int) -> Tensor:
-        if self._message_bound:
-            return super().receive(size)
-        self._posts_ahead = False
-        group = self._get_group()
-        with LinkErrors():
-            if not 0 < (found := self._receive_size(group)(FOR_EVER_S)) <= size:
-                raise WrongSizeError(found, size)
-            buffer = self._buffers.acquire(found)
-            self._finish([group.recv([buffer], self._other, _choose_tag(found))], buffer, found, FOR_EVER_S)
-        return buffer
-
-    def _send_with_size(self, group: Any, frame: Tensor) -> list[Any]:
-        size = frame.numel()
-        return [group.send([torch.tensor([size])], self._other, 0), group.send([frame], self._other, _choose_tag(size))]
-
-    def _receive_size(self, group: Any) -> Callable[[float], int]:
-        size = torch.zeros(1, dtype=torch.int64)
-        transfer = group.recv([size], self._other, 0)
-
-        def wait(timeout_s: float) -> int:
-            self._wait(transfer, max(timeout_s, 0.001))
-            return int(size)
-
-        return wait
-
-    def close(self) -> None:
-        group, self._group = self._group, None
-        if group is not None:
-            abort_gloo_group(group)
-            self._stop_watching()
-        self._posted = deque()
-
-
 def _choose_tag(size: int) -> int:
     return 1 + size % (_ASIDE_TAG - 1) if size else 0
 
@@ -251,10 +178,14 @@ def _receive_nothing(group: Any, rank: int) -> Any:
 
 
 def create_gloo_group(store: Store, rank: int, size: int, device: Any, timeout_s: float) -> Any:
-    """Create a gloo process group outside torch's global registry."""
+    """Create a gloo process group outside torch's global registry.
+
+    Args:
+        device: or a function that returns it; a device listens at a port, which a job may never need.
+    """
     options = ProcessGroupGloo._Options()  # type: ignore[attr-defined]
     options._timeout = timedelta(seconds=timeout_s)
-    options._devices = [device]
+    options._devices = [device() if callable(device) else device]
     return ProcessGroupGloo(store, rank, size, options)
 
 
@@ -271,9 +202,7 @@ def create_gloo_device(interface: str | None, one_machine: bool, address: str = 
         return ProcessGroupGloo.create_device(hostname=address)
     interface = interface or os.environ.get(INTERFACE_VARIABLE, "").split(",")[0] or None
     if interface is not None:
-        known = [name for _, name in socket.if_nameindex()]
-        if interface not in known:
-            raise MissingEnvironmentError(f"no network interface {interface!r}; this machine has {', '.join(known)}")
+        check_interface(interface)
         return ProcessGroupGloo.create_device(interface=interface)
     if one_machine:
         return ProcessGroupGloo.create_device(hostname="127.0.0.1")

@@ -23,6 +23,7 @@ from torch import Tensor
 
 from decentral.errors import ConfigError
 from decentral.interface.peer import Payload
+from decentral.runtime.transport.forks import close_in_forks
 from decentral.runtime.transport.frames import HEADER_BYTES, Header, check_header, copy_payload, padded_size
 from decentral.runtime.transport.links import (
     CLOSED,
@@ -166,7 +167,9 @@ class SharedLink(Link):
     name = "shared memory"
 
     def __init__(self, connection: socket.socket, frame_pool: SharedFramePool) -> None:
-        self._connection, self.frame_pool, self._reader = connection, frame_pool, frame_pool.add_reader()
+        self._connection = close_in_forks(connection)
+        self.frame_pool = frame_pool
+        self._reader = frame_pool.add_reader()
         self._lock = Lock()  # a thread may send while another closes
         self._known: set[int] = set()  # slots of this node whose descriptor the neighbor has
         self._slots: dict[int, MappedSlot] = {}  # the neighbor's

@@ -11,6 +11,7 @@ Nor does compiling a kernel, which happens once: rare ones are first needed when
 import ctypes
 import os
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from threading import local
 
@@ -19,14 +20,14 @@ import torch
 from decentral.compression.fusion.compile_time import read_compile_s
 from decentral.interface.processor import Processor
 from decentral.runtime.transport.gpu.devices import allow_calls_during_capture
-from decentral.runtime.transport.messaging.thread_times import GlooTime, read_training_times
+from decentral.runtime.transport.messaging.thread_times import read_training_times
 
 BURST_S = 0.25
 """Seconds for which an unused share is kept."""
 LEAST_PAUSE_S = 0.05
 """Shortest pause: a message that follows another one finds the caches warm, and takes a fraction of the time."""
 LONGEST_PAUSE_S = 1.0
-"""Longest pause, since gloo takes time even without messages, which a tiny share could never pay for."""
+"""Longest pause, so that with a tiny share a node still answers."""
 START_S = 0.3
 """Seconds that are free at first. The first messages take memory and load code; a pause then would look late."""
 PYTHON_S, STEP_PYTHON_S = 0.5e-3, 2e-3
@@ -44,17 +45,19 @@ class ProcessorBudget:
 
     Args:
         processor: is told the responder's load, and how many threads that may use.
+        read_link_s: returns the seconds of a processor that the threads of the node's links have used so far.
 
     Attributes:
         paused_until_s: the `monotonic()` until which messages must wait.
     """
 
-    def __init__(self, processor: Processor) -> None:
+    def __init__(self, processor: Processor, read_link_s: Callable[[], float] = float) -> None:
         self._processor = processor
         self.paused_until_s = 0.0
         self._paid_s = time.monotonic() - BURST_S  # when the share will have paid for all that was charged
         self._free_s = START_S
-        self._gloo = GlooTime()
+        self._read_link_s = read_link_s
+        self._link_s = read_link_s()
         self._thread = local()
         self._training = read_training_times()
         self._period_began_s = time.monotonic()
@@ -75,14 +78,16 @@ class ProcessorBudget:
             self._end_period(elapsed_s)
 
     def charge_work(self, worked_s: float, share: float) -> None:
-        """Count what the calling thread and gloo have done since they were last charged.
+        """Count what the calling thread and the links have done since they were last charged.
 
         Args:
             worked_s: that the responder has just taken, by the clock.
         """
         before_s = getattr(self._thread, "charged_s", 0.0)
         self._thread.charged_s = time.thread_time() - read_compile_s()
-        used_s = self._thread.charged_s - before_s + self._gloo.take_used_s()
+        link_s = self._read_link_s()  # which falls when a link is replaced
+        used_s = self._thread.charged_s - before_s + max(link_s - self._link_s, 0.0)
+        self._link_s = link_s
         self._used_s += used_s
         self._worked_s += worked_s
         self._charge(max(used_s * self._contention, min(used_s, PYTHON_S) * self._training_load), share)

@@ -138,10 +138,14 @@ class Responses:
                     f"nodes {self._run.node} and {neighbor} are linked by {link.name}, which here carries no messages "
                     "of other threads than the node's own; use transport: gloo"
                 )
-        self._budget, self._signatures = ProcessorBudget(self.processor), [*map(signature, responder.kinds)]
+        self._budget = ProcessorBudget(self.processor, self._read_link_s)
+        self._signatures = [*map(signature, responder.kinds)]
         kinds = dict(zip(self._signatures, responder.kinds, strict=True))
         self._channel.open(Receiver("responses", kinds, False, self._deliver, self._end, responder.depth))
         self._timer, self.is_used = self._channel.start_thread("timer", self._keep_time), True
+
+    def _read_link_s(self) -> float:
+        return sum(connection.link.background_s for connection in self._channel.connections.values())
 
     def _follow_links(self) -> None:
         """Give up the links that the node has dropped, and take up its new ones."""

@@ -10,34 +10,6 @@ from typing import NamedTuple
 _THREADS = "/proc/self/task"
 
 
-class GlooTime:
-    """Processor time of the threads in which gloo reads and writes its sockets; none but on Linux."""
-
-    def __init__(self) -> None:
-        self._clocks: list[int] = []
-        self._read_s = 0.0
-        self._find_clocks()
-
-    def take_used_s(self) -> float:
-        """Return the seconds that they have used since the last call."""
-        before_s = self._read_s
-        try:
-            self._read_s = sum(map(time.clock_gettime, self._clocks)) if self._clocks else 0.0
-        except OSError:  # a thread has ended
-            self._find_clocks()
-            return 0.0
-        return self._read_s - before_s
-
-    def _find_clocks(self) -> None:
-        self._clocks.clear()
-        self._read_s = 0.0
-        for thread in (each for each in _list_threads() if _read(each, "comm").startswith(b"gloo_tcp_loop")):
-            clock = ~thread << 3 | 6  # as pthread_getcpuclockid makes it of a thread's id
-            with suppress(OSError):
-                self._read_s += time.clock_gettime(clock)
-                self._clocks.append(clock)
-
-
 class TrainingTimes(NamedTuple):
     """Seconds of the threads that train, since they began."""
 

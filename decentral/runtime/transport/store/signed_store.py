@@ -17,7 +17,7 @@ from threading import local
 from time import monotonic
 from typing import NamedTuple
 
-from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.runtime.transport.store.timed_store import are_optional, wait_for_keys
 
@@ -135,11 +135,6 @@ class SignedStore(Store):
 
     def clone(self) -> Store:
         return self
-
-
-def select_part(store: Store, name: str) -> Store:
-    """Return a part of a store, which needs no other reference to that."""
-    return store.select(name) if isinstance(store, SignedStore) else PrefixStore(name, store)
 
 
 def _to_bytes(value: str | bytes) -> bytes:

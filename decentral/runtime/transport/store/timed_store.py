@@ -21,7 +21,6 @@ OPTIONAL = "?"
 """Ending of a key for which `multi_get` of a signed store returns b"" if it is missing, where torch's would wait."""
 _SLICES, _IDLE_S = 8, 0.1
 _POLL_INTERVALS_S = 1e-3, 5e-2  # first and longest pause between two queries of the store
-_IS_COPY, _IS_ALONE = "is a copy", "has lost its original"
 
 
 class SilentStoreError(LostNeighborError, RuntimeError):
@@ -104,18 +103,10 @@ class TimedStore(Store):
         connect: returns a client; called when that is first needed.
         wait_s: how long `get` and `wait` wait for a key.
         silence_s: how long a call waits for an answer.
-        is_over: returns True once waits for keys are to fail at once.
     """
 
-    def __init__(
-        self,
-        connect: Callable[[], Store],
-        wait_s: float,
-        silence_s: float = SILENCE_S,
-        is_over: Callable[[], bool] = lambda: False,
-    ) -> None:
+    def __init__(self, connect: Callable[[], Store], wait_s: float, silence_s: float = SILENCE_S) -> None:
         super().__init__()
-        self._is_over = is_over
         self._connect, self._wait_s, self._calls = cache(connect), wait_s, StoreCalls(silence_s)
         self._closed: str | None = None  # torch's client never connects again, and prints a trace for each try
 
@@ -139,7 +130,7 @@ class TimedStore(Store):
     def multi_get(self, keys: list[str]) -> list[bytes]:
         if not are_optional(keys):
             return [self.get(key) for key in keys]
-        return list(TimedStore._call(self, "multi_get", keys))  # never from a copy, which would wait for missing keys
+        return list(self._call("multi_get", keys))
 
     def add(self, key: str, value: int) -> int:
         return int(self._call("add", key, value))
@@ -155,52 +146,16 @@ class TimedStore(Store):
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         wait_s = self._wait_s if timeout is None else timeout.total_seconds()
-        if not wait_for_keys(self, keys, wait_s, self._is_over):
+        if not wait_for_keys(self, keys, wait_s):
             raise RuntimeError(f"wait timeout: {', '.join(keys)}")
 
     def clone(self) -> Store:
         return self  # no call waits in it
 
 
-class CopiedStore(TimedStore):
-    """Another host's store, of which a store of this host keeps all that was written or read.
-
-    After the first call that fails, the copy takes its place for good, in all processes that share the copy.
-    """
-
-    def __init__(self, connect: Callable[[], Store], wait_s: float, copy: Store, silence_s: float = SILENCE_S) -> None:
-        super().__init__(connect, wait_s, silence_s)
-        self._copy = copy
-        copy.set(_IS_COPY, "1")
-
-    def _call(self, name: str, *arguments: object) -> Any:
-        if not self._copy.check([_IS_ALONE]):
-            try:
-                answer, values = self._calls.call(self._call_and_read, name, *arguments)
-            except RuntimeError:
-                self._copy.set(_IS_ALONE, "1")
-            else:
-                for key, value in values.items():
-                    self._copy.set(key, value)
-                return answer
-        return getattr(self._copy, name)(*arguments)
-
-    def _call_and_read(self, name: str, keys: Any, *arguments: object) -> tuple[Any, dict[str, Any]]:
-        store = self._connect()
-        answer = getattr(store, name)(keys, *arguments)
-        if name != "check":
-            keys = [keys] if store.check([keys]) else []
-        return answer, {key: store.get(key) for key in keys if answer is not False}
-
-
 def are_optional(keys: list[str]) -> bool:
     """Whether all keys end in `OPTIONAL`."""
     return all(key.endswith(OPTIONAL) for key in keys)
-
-
-def is_copy(store: Store) -> bool:
-    """Whether a job's store is that of one host, in place of the one where all have met."""
-    return bool(store.check([_IS_COPY]))
 
 
 def wait_for_keys(store: Store, keys: list[str], timeout_s: float, is_over: Callable[[], bool] = lambda: False) -> bool:
@@ -212,15 +167,3 @@ def wait_for_keys(store: Store, keys: list[str], timeout_s: float, is_over: Call
         sleep(pause_s)
         pause_s = min(2 * pause_s, _POLL_INTERVALS_S[1])
     return True
-
-
-def raise_number(store: Store, key: str, value: int) -> None:
-    """Store a number, unless the store has a larger one."""
-    found = store.compare_set(key, "", str(value)).decode()
-    while int(found) < value:
-        found = store.compare_set(key, found, str(value)).decode()
-
-
-def read_number(store: Store, key: str) -> int:
-    """Return a number that `raise_number` stored, or 0."""
-    return int(store.get(key)) if store.check([key]) else 0

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from typing import Any, get_args
 
-from decentral.runtime.transport.groups.graph_group import DEPTH
 from decentral.runtime.transport.links import Link
 from decentral.runtime.transport.survival.courier import Courier, Receive
 from decentral.runtime.transport.survival.edges import Edge
@@ -25,8 +24,10 @@ class RankEdge(Edge):
 
     def __init__(self, neighbor: int, link: Link, control: Link, collective: Link) -> None:
         super().__init__(neighbor)
-        self.link, self.control = link, Courier(neighbor, control)
-        self.collective, self.has_ended = Courier(neighbor, collective, DEPTH), self.control.has_ended
+        self.link = link
+        self.control = Courier(neighbor, control)
+        self.collective = Courier(neighbor, collective)
+        self.has_ended = self.control.has_ended
 
     def start(self, receive: Callable[["RankEdge", Notice | None], None], receive_collective: Receive) -> None:
         """Begin to send, and to pass the neighbor's notices to `receive`."""

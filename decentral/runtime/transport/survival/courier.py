@@ -1,7 +1,6 @@
 """Messages over one link that any thread sends without waiting, and a thread of the link reads."""
 
 import json
-from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from queue import SimpleQueue
@@ -11,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.runtime.transport.links import FOR_EVER_S, BrokenLinkError, FramePool, Link, Wait
+from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
 from decentral.runtime.transport.media.shared_memory import SharedLink
 
 FRAME_BYTES = 1 << 18
@@ -28,22 +27,19 @@ Receive = Callable[["Courier", list[Any], Tensor], None]
 class Courier:
     """One end of such a link. A message is a list of words, which JSON can write, and some bytes.
 
-    Args:
-        depth: messages that may travel at once; the same at both ends.
-
     Attributes:
         has_ended: set once all messages of the neighbor are handled.
     """
 
-    def __init__(self, neighbor: int, link: Link, depth: int = 1) -> None:
-        self.neighbor, self.link, self._depth, self.has_ended = neighbor, link, depth, Event()
+    def __init__(self, neighbor: int, link: Link) -> None:
+        self.neighbor = neighbor
+        self.link = link
+        self.has_ended = Event()
         self._unsent: SimpleQueue[tuple[Sequence[Any], Tensor]] = SimpleQueue()
         self._threads: list[Thread] = []
 
     def start(self, receive: Receive) -> None:
         """Begin to send, and to pass the neighbor's messages to `receive`."""
-        if self._depth > 1:
-            self.link.deepen(FRAME_BYTES, self._depth)
         self._threads = [
             Thread(target=self._write, name=f"courier-to-{self.neighbor}", daemon=True),
             Thread(target=self._read, args=(receive,), name=f"courier-from-{self.neighbor}", daemon=True),
@@ -63,40 +59,44 @@ class Courier:
             thread.join(1.0)
 
     def _write(self) -> None:
-        frame_pool, words = get_frame_pool(self.link), ("first",)
-        under_way: deque[tuple[Tensor, Wait | None]] = deque()
+        frame_pool = get_frame_pool(self.link)
         with suppress(BrokenLinkError):
-            while words:
-                words, data = self._unsent.get()  # type: ignore[assignment]
+            while True:
+                words, data = self._unsent.get()
                 if not self._wait_for_room():
                     return
                 frame, size = _encode(words, data, frame_pool)
-                under_way.append((frame, self.link.send(frame if isinstance(self.link, SharedLink) else frame[:size])))
-                while under_way and (len(under_way) >= self._depth or self._unsent.empty() or not under_way[0][1]):
-                    frame, wait = under_way.popleft()
-                    if wait is not None:
-                        wait(FOR_EVER_S)
-                    frame_pool.release(frame)
+                self.link.send_and_wait(frame if isinstance(self.link, SharedLink) else frame[:size])
+                frame_pool.release(frame)
+                if not words:
+                    return
 
     def _wait_for_room(self) -> bool:
+        """Wait until the neighbor has read earlier messages of shared memory; return False if the link has ended."""
         pause_s = _ROOM_INTERVALS_S[0]
-        while not self.link.has_room() and not self.has_ended.wait(pause_s):
+        while isinstance(self.link, SharedLink) and not self.link.has_room() and not self.has_ended.wait(pause_s):
             pause_s = min(2 * pause_s, _ROOM_INTERVALS_S[1])
         return not self.has_ended.is_set()
 
     def _read(self, receive: Receive) -> None:
-        with suppress(BrokenLinkError, IndexError, TypeError, ValueError):  # what is no message ends the link
-            while True:
-                frame = self.link.receive(FRAME_BYTES)
-                words, data = _decode(frame)
-                self.link.release(frame)
-                if not words:
-                    break
-                receive(self, words, data)
-        receive(self, [], NO_DATA)
-        self.has_ended.set()
-        self._unsent.put(((), NO_DATA))
-        self.link.close()
+        try:
+            while (message := self._receive_message()) is not None:
+                receive(self, *message)
+        finally:
+            receive(self, [], NO_DATA)
+            self.has_ended.set()
+            self._unsent.put(((), NO_DATA))
+            self.link.close()
+
+    def _receive_message(self) -> tuple[list[Any], Tensor] | None:
+        """Return the next words and their data; None after the last ones, and for what is no message."""
+        try:
+            frame = self.link.receive(FRAME_BYTES)
+            words, data = _decode(frame)
+        except (BrokenLinkError, IndexError, TypeError, ValueError):
+            return None
+        self.link.release(frame)
+        return (words, data) if words else None
 
 
 def get_frame_pool(link: Link) -> FramePool:

@@ -1,6 +1,6 @@
 """Record of the ranks that take part in a job, in a store, for supervisors; neither steps nor collectives need it.
 
-It has the latest rumor of each rank that has reached one of the store's users, and what supervisors have seen.
+It has the latest rumor of each rank, and the deaths that supervisors have seen.
 """
 
 from collections.abc import Callable
@@ -12,7 +12,9 @@ from uuid import uuid4
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
-from decentral.runtime.transport.store.timed_store import StoreCalls, raise_number, read_number
+from decentral.runtime.handover import Handover
+from decentral.runtime.transport.store.operations import is_first_to_ask, raise_number, read_number
+from decentral.runtime.transport.store.timed_store import StoreCalls
 from decentral.runtime.transport.survival.activity import RESPONSE_S
 from decentral.runtime.transport.survival.edges import Edge, LinkRecord, Listener
 from decentral.runtime.transport.survival.notices import Failure, Rumor
@@ -24,12 +26,12 @@ class Return(NamedTuple):
     """How a node comes back: the round that it goes on with, and the snapshot of a neighbor."""
 
     round: int
-    snapshot: bytes | None  # None if the node has only skipped rounds, and keeps its own state
+    snapshot: Handover | None  # None if the node has only skipped rounds, and keeps its own state
     keeps_model: bool = False  # whether it has trained in another part of the graph, whose progress is to be mixed in
 
 
 class Liveness:
-    """Which ranks are dead, and where the others can be called.
+    """Which ranks are dead.
 
     Args:
         store: of the job.
@@ -42,14 +44,8 @@ class Liveness:
         """Return how often a rank has gone or come back."""
         return read_number(self._store, f"version/{rank}")
 
-    def read_address(self, rank: int) -> str:
-        """Return the address of the store in which a rank can be called; an empty text if it has none of its own."""
-        return self._store.get(key).decode() if self._store.check([key := f"address/{rank}"]) else ""
-
     def record(self, rumor: Rumor) -> None:
         """Record a rumor, unless a later one is known."""
-        if rumor.address and rumor.version >= self.read_version(rumor.node):
-            self._store.set(f"address/{rumor.node}", rumor.address)
         raise_number(self._store, f"version/{rumor.node}", rumor.version)
 
     def declare_dead(self, rank: int) -> None:
@@ -64,7 +60,7 @@ class Liveness:
 class Recorder(Listener):
     """Writes what one rank's membership learns to the record, in a thread, and tells the user.
 
-    Of the ranks with one record that decide the same, the first tells the user; while it does not answer, all do.
+    Of the ranks that decide the same, the first tells the user; while the store cannot say which that is, all do.
 
     Args:
         read_fault: returns the first error that is known to end the run, or None.
@@ -109,10 +105,11 @@ class Recorder(Listener):
         self.log_link(record)
 
     def _tell_if_first(self, key: str, line: str) -> None:
-        count, earlier = self._calls.submit(lambda: self._store.add(key, 1)), [*filter(Thread.is_alive, self._telling)]
+        is_first = self._calls.submit(lambda: is_first_to_ask(self._store, key))
+        earlier = [*filter(Thread.is_alive, self._telling)]
 
         def tell() -> None:
-            must_tell = _wait_for_answer(count) in (None, 1)
+            must_tell = _wait_for_answer(is_first) is not False
             for thread in earlier:
                 thread.join()
             if must_tell:

@@ -42,7 +42,6 @@ class Losses(Generic[E]):
         quarantined: neighbors with which it does not link again.
         keeps_state: whether the node, if it is left out, comes back with its own state.
         round: the current one, for the user; in an asynchronous run, the node's own step.
-        address: of the store in which the node can be called.
         tick_s: seconds between two calls of `tick`.
         on_proposal: called with each notice for the `RoundAgreement`.
     """
@@ -68,7 +67,7 @@ class Losses(Generic[E]):
         self._unforgotten: list[int] = []
         self._refusals: Counter[int] = Counter()
         self._is_admitting = False
-        self._census_due_s, self.address = inf, ""
+        self._census_due_s = inf
         self.on_proposal: Callable[[E, Proposal], None] = lambda *_: None
 
     def start(self, edges: Iterable[E]) -> None:
@@ -87,6 +86,10 @@ class Losses(Generic[E]):
     def is_first(self) -> bool:
         """Whether this node has the lowest number among those that it is connected with, as far as it has heard."""
         return self._census.is_first(self.node)
+
+    def find_cohort(self) -> tuple[int, ...]:
+        """Return the nodes that train together with this one, which is among them, as far as it has heard."""
+        return self._census.find_cohort(self.node)
 
     def tick(self) -> None:
         """Send heartbeats, and give up the neighbors that are silent or too late."""
@@ -240,7 +243,7 @@ class Losses(Generic[E]):
         if not self.note(rumor):
             return
         if rumor.node == self.node and not self.is_left_out:
-            self.note(rumor := self._census.build_rumor(self.node, False, self.address))
+            self.note(rumor := self._census.build_rumor(self.node, is_gone=False))
         self._census_due_s = self.activity.read_clock() + self._silence_s  # by then a false one is answered
         for edge in self.open_edges:
             edge.send(rumor)

@@ -195,7 +195,7 @@ class Membership(Losses[E]):
             self.activity.begin_exchange(NO_EXCHANGE)
             self._retry_s.clear()
             self.guide, self._paced_at = None, (answer.first_round, self.activity.read_clock())
-            self.note(self._census.build_rumor(self.node, False, self.address))
+            self.note(self._census.build_rumor(self.node, is_gone=False))
         self._keep(edge, answer.incarnation, answer.first_round)
         return True
 

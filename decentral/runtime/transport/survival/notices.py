@@ -44,7 +44,6 @@ class Rumor(NamedTuple):
 
     node: int
     version: int
-    address: str = ""  # of the store in which a node that is back can be called
 
 
 class Proposal(NamedTuple):

@@ -23,6 +23,7 @@ class Census:
     def __init__(self, graph: nx.DiGraph, transport: Transport) -> None:
         self._graph, self._transport = graph, transport
         self._rumors = {node: Rumor(node, 1) for node in transport.vacant}
+        self._cohorts: dict[int, tuple[int, ...]] = {}
 
     @property
     def gone(self) -> set[int]:
@@ -38,16 +39,25 @@ class Census:
         """Return the version of a node's latest rumor, which is odd if the node is gone."""
         return self._rumors[node].version if node in self._rumors else 0
 
-    def build_rumor(self, node: int, is_gone: bool, address: str = "") -> Rumor:
+    def build_rumor(self, node: int, is_gone: bool) -> Rumor:
         """Return a rumor that a node is gone, or is there; a new one unless that is known."""
         version = self.read_version(node)
-        return Rumor(node, version + (version % 2 != is_gone), address)
+        return Rumor(node, version + (version % 2 != is_gone))
 
     def add(self, rumor: Rumor) -> bool:
         """Take note of a rumor; return whether it is new."""
         if is_new := rumor.version > self.read_version(rumor.node):
             self._rumors[rumor.node] = rumor
+            self._cohorts.clear()
         return is_new
+
+    def find_cohort(self, node: int) -> tuple[int, ...]:
+        """Return a node and those that are not gone and connected with it; all of those, if the graph heals."""
+        if node not in self._cohorts:
+            living = nx.restricted_view(self._graph, self.gone - {node}, []).to_undirected(as_view=True)
+            members = living if self._transport.heal else nx.node_connected_component(living, node)
+            self._cohorts[node] = tuple(sorted(members))
+        return self._cohorts[node]
 
     def is_first(self, node: int) -> bool:
         """Whether no path leads from a node to one of a lower number, without nodes that are gone."""

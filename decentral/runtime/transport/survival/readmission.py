@@ -1,31 +1,37 @@
 """How a rank that comes back, or has lost a neighbor, gets new links; its `Membership` decides on each of them.
 
-Both ends work in threads of their own. A node that does not keep its state first asks a neighbor for a snapshot, which
-that one takes between two steps.
+Both ends work in threads of their own. A node that does not keep its state first gets that of its neighbors, by
+`state_transfer.py`.
 """
 
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import closing, contextmanager, suppress
 from functools import partial
-from queue import SimpleQueue
 from struct import Struct
 from threading import Lock, Thread
 from time import monotonic, sleep
+from typing import Any
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import ConfigError, ExcludedNodeError, LostNeighborError
+from decentral.runtime.handover import Handover
 from decentral.runtime.transport.frames import RunInfo
-from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
-from decentral.runtime.transport.media.shared_memory import SharedFramePool
+from decentral.runtime.transport.links import BrokenLinkError
+from decentral.runtime.transport.store.timed_store import resolve_future
 from decentral.runtime.transport.survival.control_links import RankEdge
 from decentral.runtime.transport.survival.courier import Receive
 from decentral.runtime.transport.survival.liveness import Liveness, Return
 from decentral.runtime.transport.survival.membership import RETRY_INTERVAL_S, Membership
 from decentral.runtime.transport.survival.notices import NEVER, NOT_NOW, LinkAnswer, LinkRequest, Notice
-from decentral.runtime.transport.survival.relinking import Call, Relinker, receive_bytes, send_bytes
+from decentral.runtime.transport.survival.relinking import Caller, Relinker, receive_bytes, send_bytes
+from decentral.runtime.transport.survival.state_transfer import Copy, StateFetch, TurnedAwayError, serve_state
+from decentral.runtime.transport.tcp.sealed_stream import SealedStream
 
-_PAIR, _REQUEST, _ANSWER = Struct("<qq"), Struct("<qq?"), Struct("<qqq")
+MOST_HELPERS = 3
+"""Further neighbors from which a node gets pieces of its state."""
+_REQUEST, _ANSWER = Struct("<qq?"), Struct("<qqq")
 _FAILURES = BrokenLinkError, LostNeighborError, OSError, RuntimeError  # the other end has failed again
 
 
@@ -53,7 +59,8 @@ class Readmission:
         self._run, self._node, self._store, self._relinker = run, run.node, store, relinker
         self._liveness, self._receive_collective, self._notify = Liveness(store), receive_collective, notify
         self._asking = Lock()  # keeps the node from beginning a round that it has offered for a link
-        self._snapshot_requests: list[SimpleQueue[tuple[int, bytes]]] = []
+        self._copy_requests: list[tuple[Copy[Any], Future[Any]]] = []  # that wait for the end of a step
+        self._serving: set[SealedStream] = set()
         self._edges: list[RankEdge] = []  # whose threads may run
         self._threads: list[Thread] = []
         self._repairing: dict[int, Thread] = {}  # by neighbor, since a silent one takes long
@@ -80,50 +87,55 @@ class Readmission:
             self._threads = [*filter(Thread.is_alive, self._threads), thread]
         return thread
 
-    def admit(self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes]) -> list[RankEdge]:
-        """Call `Membership.admit`, and take a snapshot if neighbors ask; threads send it, and call lost neighbors."""
+    def admit(self, round: int, rounds: int | None, hand_over: Callable[[], Handover]) -> list[RankEdge]:
+        """Call `Membership.admit`, and copy what neighbors ask for; threads send it, and call lost neighbors."""
         with self._asking, self.lock:
             edges = self.membership.admit(round, rounds)
             missing = self.membership.list_neighbors_to_ask() if self.membership.lost else []
         for neighbor in missing:
             if neighbor not in self._repairing or not self._repairing[neighbor].is_alive():
                 self._repairing[neighbor] = self._start_thread(self._repair, neighbor)
-        self._serve_snapshots(round, take_snapshot)
+        handover = hand_over() if self._copy_requests else None
+        while handover is not None and self._copy_requests:
+            copy, outcome = self._copy_requests.pop()
+            resolve_future(outcome, partial(copy, round, handover))
         return edges
 
     def stop_admitting(self) -> list[RankEdge]:
-        """Call `Membership.stop_admitting`, and turn away those that ask for a snapshot."""
+        """Call `Membership.stop_admitting`, and turn away those that ask for the node's state."""
         with self._asking, self.lock:
             edges = self.membership.stop_admitting()
-        self._serve_snapshots(NOT_NOW, bytes)
+        while self._copy_requests:
+            self._copy_requests.pop()[1].set_exception(TurnedAwayError(NOT_NOW))
         return edges
 
-    def _serve_snapshots(self, round: int, take_snapshot: Callable[[], bytes]) -> None:
-        content = b""
-        while self._snapshot_requests:
-            content = content or take_snapshot()
-            self._snapshot_requests.pop().put((round, content))
-
-    def _answer(self, purpose: str, call: Call) -> None:
+    def _answer(self, caller: Caller) -> None:
         try:
             with suppress(*_FAILURES):
-                self._send_snapshot(call) if purpose == "snapshot" else self._accept_link(call)
+                self._serve_state(caller) if caller.wants_state else self._accept_link(caller)
         except ConfigError as error:
             self._notify(f"refused a link: {error}")
 
-    def _send_snapshot(self, call: Call) -> None:
-        with closing(SharedFramePool("decentral")) as pool, closing(self._relinker.answer(call, pool)[0]) as link:
-            request: SimpleQueue[tuple[int, bytes]] = SimpleQueue()
+    def _serve_state(self, caller: Caller) -> None:
+        def request_copy(copy: Copy[Any]) -> Future[Any]:
+            outcome: Future[Any] = Future()
             with self.lock:
-                refusal = self.membership.find_refusal(call.node)
-                self._snapshot_requests.append(request) if refusal is None else request.put((refusal, b""))
-            round, content = request.get()
-            for part in filter(None, (_PAIR.pack(round, len(content)), content)):
-                send_bytes(link, part, self._run.allowed_s(len(part)))
-            receive_bytes(link, 1, self._run.timeout_s)  # until the other end closes, so that nothing is cut off
+                if (refusal := self.membership.find_refusal(caller.node)) is None:
+                    self._copy_requests.append((copy, outcome))
+                else:
+                    outcome.set_exception(TurnedAwayError(refusal))
+            return outcome
 
-    def _accept_link(self, call: Call) -> None:
-        edge, timeout_s = RankEdge(call.node, *self._relinker.answer(call)), self._relinker.timeout_s
+        with closing(SealedStream(caller.ends[0], self._run.timeout_s)) as stream:
+            self._serving.add(stream)
+            try:
+                serve_state(stream, request_copy)
+            finally:
+                self._serving.discard(stream)
+
+    def _accept_link(self, caller: Caller) -> None:
+        edge = RankEdge(caller.node, *self._relinker.answer(caller))
+        timeout_s = self._relinker.timeout_s
         first_round = NOT_NOW
         try:
             request = LinkRequest(*_REQUEST.unpack(receive_bytes(edge.control.link, _REQUEST.size, timeout_s)))
@@ -134,21 +146,26 @@ class Readmission:
         finally:
             self._start(edge) if first_round >= 0 else edge.abort()
 
-    def come_back(self) -> Return:
+    def come_back(self, own: Handover) -> Return:
         """Link with a first neighbor, as a new incarnation.
 
+        Args:
+            own: the node's present state, of which it need not get again what is constant and the same.
+
         Raises:
-            ConfigError: the neighbors have another secret.
             ExcludedNodeError: the run is over, or no neighbor takes this node back.
         """
-        deadline = monotonic() + self._relinker.connect_timeout_s
+        began = monotonic()
         membership, is_dead = self.membership, self._liveness.is_dead
-        while (obstacle := self._find_obstacle(deadline)) is None:
+        fetch = StateFetch(self._node, own, self._call_for_state, self._notify)
+        timeout_s = self._relinker.connect_timeout_s
+        while (obstacle := self._find_obstacle(max(began, fetch.progressed_at) + timeout_s)) is None:
             with self.lock:
                 ways = membership.list_ways_back()
+            living = [neighbor for neighbor in ways if not is_dead(neighbor) and membership.guide is None]
             for neighbor in sorted(ways, key=lambda j: (j != membership.guide, is_dead(j))):
                 with suppress(*_FAILURES):
-                    return self._come_back_through(neighbor)
+                    return self._come_back_through(neighbor, fetch, [j for j in living if j != neighbor][:MOST_HELPERS])
             sleep(RETRY_INTERVAL_S)
         raise ExcludedNodeError(f"node {self._node} cannot come back: {obstacle}")
 
@@ -161,11 +178,16 @@ class Readmission:
             return "no other node is left"
         return "no neighbor has answered within transport.connect_timeout_s" if monotonic() > deadline else None
 
-    def _come_back_through(self, neighbor: int) -> Return:
+    def _come_back_through(self, neighbor: int, fetch: StateFetch, helpers: list[int]) -> Return:
         keeps_state, keeps_model = self.membership.keeps_state, self.membership.guide is not None
-        earliest, snapshot = (self.membership.round + 1, None) if keeps_state else self._fetch_snapshot(neighbor)
+        try:
+            earliest, snapshot = (self.membership.round + 1, None) if keeps_state else fetch.run(neighbor, helpers)
+        except TurnedAwayError as error:
+            if error.refusal == NEVER:
+                self.membership.quarantined.add(neighbor)
+            raise
         first_round = self._request_link(neighbor, lambda _: self.membership.request_return(earliest))
-        model = "its own model" if keeps_state or keeps_model else f"the model of node {neighbor}"
+        model = "its own model" if keeps_state or keeps_model else f"the model of {fetch.name_sources(neighbor)}"
         self._notify(f"node {self._node} is back, with {model}")
         return Return(first_round, snapshot, keeps_model)
 
@@ -174,26 +196,26 @@ class Readmission:
             if not self.membership.is_left_out:
                 self._request_link(neighbor, self.membership.request_link)
 
-    def _call(self, purpose: str, neighbor: int, pool: FramePool | None = None) -> list[Link]:
-        links: list[Link] = []
+    @contextmanager
+    def _note_call(self, neighbor: int) -> Iterator[None]:
+        """Tell the membership whether the call within the context has reached a neighbor."""
+        is_answered = False
         try:
-            links = self._relinker.call(purpose, neighbor, self._liveness.is_dead(neighbor), pool)
+            yield
+            is_answered = True
         finally:
             with self.lock:
-                self.membership.note_call(neighbor, is_answered=bool(links))
-        return links
+                self.membership.note_call(neighbor, is_answered)
 
-    def _fetch_snapshot(self, neighbor: int) -> tuple[int, bytes]:
-        with closing(SharedFramePool("decentral")) as pool, closing(self._call("snapshot", neighbor, pool)[0]) as link:
-            round, size = _PAIR.unpack(receive_bytes(link, _PAIR.size, self._run.timeout_s))
-            if round == NEVER:
-                self.membership.quarantined.add(neighbor)
-            if round < 0:
-                raise BrokenLinkError("turned away")
-            return round, receive_bytes(link, size, self._run.allowed_s(size))
+    def _call_for_state(self, neighbor: int) -> SealedStream:
+        with self._note_call(neighbor):
+            return self._relinker.call_for_state(neighbor, self._liveness.is_dead(neighbor))
 
     def _request_link(self, neighbor: int, build_request: Callable[[int], LinkRequest | None]) -> int:
-        edge, timeout_s, answer = RankEdge(neighbor, *self._call("link", neighbor)), self._relinker.timeout_s, None
+        with self._note_call(neighbor):
+            edge = RankEdge(neighbor, *self._relinker.call_for_links(neighbor, self._liveness.is_dead(neighbor)))
+        timeout_s = self._relinker.timeout_s
+        answer = None
         with self._asking:
             with self.lock:
                 request = build_request(neighbor)
@@ -218,6 +240,8 @@ class Readmission:
             with suppress(RuntimeError):
                 self._store.set("over", "1")
         self._relinker.stop_listening()
+        for stream in self._serving.copy():
+            stream.close()
         deadline = monotonic() + 2 * self._relinker.timeout_s
         for thread in self._threads:
             thread.join(max(deadline - monotonic(), 0.0))

@@ -1,129 +1,124 @@
-"""New links between two running nodes: over shared memory on one host, else over gloo. One calls, the other answers.
+"""New links between two running nodes: over shared memory on one host, else over TCP. One calls, the other answers."""
 
-They meet in the store of the one that is called, which is on its own host if it has a supervisor.
-"""
-
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from socket import socket
 from threading import Event
 from typing import NamedTuple
-from uuid import uuid4
 
 import torch
-from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
+from torch.distributed import Store  # type: ignore[attr-defined]
 
-from decentral.runtime.transport.authentication import authenticate, read_secret
 from decentral.runtime.transport.connect import Connector
 from decentral.runtime.transport.links import BrokenLinkError, FramePool, Link
 from decentral.runtime.transport.media import shared_memory
-from decentral.runtime.transport.media.gloo import GuardedGlooLink
 from decentral.runtime.transport.media.shared_memory import LocalListener, SharedFramePool, SharedLink
-from decentral.runtime.transport.store.store_mailbox import StoreMailbox, post_text
-from decentral.runtime.transport.store.timed_store import TimedStore
+from decentral.runtime.transport.media.tcp import TcpLink
 from decentral.runtime.transport.survival.courier import get_frame_pool
+from decentral.runtime.transport.tcp.calls import NOBODY_LISTENS, Call, Contact
+from decentral.runtime.transport.tcp.sealed_stream import SealedStream, StreamEnd
 
-_ELSEWHERE, _CALLS = "-", "calls"
+_ARE_BULK = True, False, True  # the links of the method, of notices and of collectives
+_CONTROL = 1
+_READY = b"!"
 
 
-class Call(NamedTuple):
-    """What the answering end must know: the caller, a name for the link, and the caller's listener on this host."""
+class Caller(NamedTuple):
+    """A node that calls."""
 
     node: int
-    token: str
-    address: str
+    wants_state: bool  # or else links
+    local_address: str  # of its listener, if the links are to be over shared memory
+    ends: list[StreamEnd]
 
 
 class Relinker:
     """Makes new links of one node; raises BrokenLinkError, OSError or RuntimeError if the other end has failed.
 
     Args:
-        store: in which this node is called.
-        find_store: returns that of a neighbor.
-        frame_pools: of the kinds of links that an edge has; a call makes a link for each, or for its own.
+        store: of the job, in which nodes say how to call them.
+        frame_pools: of the three links that an edge has.
         timeout_s: seconds in which a running node answers.
     """
 
-    def __init__(
-        self,
-        connector: Connector,
-        store: Store,
-        find_store: Callable[[int], Store],
-        frame_pools: Sequence[FramePool],
-        timeout_s: float,
-    ) -> None:
-        self._connector, self._frame_pools, self._node = connector, frame_pools, connector.node
-        self._store, self._find_store = store, find_store
-        self.timeout_s, self.connect_timeout_s = timeout_s, connector.timeout_s
+    def __init__(self, connector: Connector, store: Store, frame_pools: Sequence[FramePool], timeout_s: float) -> None:
+        assert connector.port is not None
+        self._connector = connector
+        self._port = connector.port
+        self._node = connector.node
+        self._store = store
+        self._frame_pools = frame_pools
+        self.timeout_s = timeout_s
+        self.connect_timeout_s = connector.timeout_s
         domain = shared_memory.memory_domain() if isinstance(frame_pools[0], SharedFramePool) else None
+        self._domain = domain or f"node-{self._node}"
         self._has_stopped = Event()
-        self._domain, self._timed = domain or f"node {self._node}", self._limit_waits(store)
 
-    def _limit_waits(self, store: Store) -> Store:
-        return TimedStore(lambda: store, self.timeout_s, self.timeout_s, self._has_stopped.is_set)
+    def listen(self, answer: Callable[[Caller], object]) -> None:
+        """Pass each caller to a function that must not wait."""
 
-    def listen(self, answer: Callable[[str, Call], object]) -> None:
-        """Pass the purpose of each call, and the call, to a function that must not wait."""
+        def take_call(call: Call) -> None:
+            node, wants_state, local_address = call.words
+            answer(Caller(node, wants_state, local_address, call.ends))
 
-        def handle(text: str) -> None:
-            purpose, node, token, address = text.split()
-            answer(purpose, Call(int(node), token, address))
+        self._line = self._port.listen(take_call)
+        self._store.set(f"listens/{self._node}", f"{self._domain} {self._line.contact.to_text()}")
 
-        self._mailbox = StoreMailbox("calls", PrefixStore(_CALLS, self._store), self._node, handle, lambda _: None)
-        self._mailbox.start()
-        self._store.set(f"listens/{self._node}", self._domain)
+    def _look_up(self, neighbor: int, seems_dead: bool) -> tuple[Contact, bool]:
+        """Return a neighbor's contact, and whether it shares memory with this node.
 
-    def call(self, purpose: str, neighbor: int, seems_dead: bool, frame_pool: FramePool | None = None) -> list[Link]:
-        """Link with a neighbor; one that seems dead only on another host, to which the way may have been cut."""
-        store, token = self._limit_waits(self._find_store(neighbor)), uuid4().hex
-        domain = store.get(key).decode() if store.check([key := f"listens/{neighbor}"]) else ""
-        if not domain or (domain == self._domain and seems_dead):
-            raise BrokenLinkError("nobody listens")
+        One that seems dead is called only on another host, to which the way may have been cut.
+        """
+        if not self._store.check([key := f"listens/{neighbor}"]):
+            raise BrokenLinkError(NOBODY_LISTENS)
+        domain, _, contact = self._store.get(key).decode().partition(" ")
+        if domain == self._domain and seems_dead:
+            raise BrokenLinkError(NOBODY_LISTENS)
+        return Contact.from_text(contact), domain == self._domain
 
-        def invite(address: str) -> None:
-            post_text(PrefixStore(_CALLS, store), self._node, neighbor, f"{purpose} {self._node} {token} {address}")
+    def call_for_state(self, neighbor: int, seems_dead: bool) -> SealedStream:
+        """Return a stream over which a neighbor serves its state."""
+        contact, _ = self._look_up(neighbor, seems_dead)
+        (end,) = self._port.call(contact, [self._node, True, ""], [True])
+        return SealedStream(end, 2 * self.timeout_s)
 
-        if domain != self._domain:
-            invite(_ELSEWHERE)
-            return self._link(neighbor, PrefixStore(token, store), None, frame_pool)
-        with closing(LocalListener()) as listener:
-            invite(listener.address)
-            is_over = self._has_stopped.is_set
-            return self._link(neighbor, store, lambda: listener.accept(self.timeout_s, is_over)[1], frame_pool)
-
-    def answer(self, call: Call, frame_pool: FramePool | None = None) -> list[Link]:
-        """Link with a neighbor that calls; from any thread."""
-        connect = None if call.address == _ELSEWHERE else lambda: LocalListener.connect(call.address, self._node)
-        return self._link(call.node, PrefixStore(call.token, self._timed), connect, frame_pool)
-
-    def _link(
-        self, neighbor: int, store: Store, connect: Callable[[], socket] | None, frame_pool: FramePool | None
-    ) -> list[Link]:
-        links: list[Link] = []
-        with ExitStack() as on_failure:
-            for number, pool in enumerate([frame_pool] if frame_pool else self._frame_pools):
-                if connect is None:
-                    links.append(self._link_by_gloo(neighbor, PrefixStore(str(number), store)))
-                else:
-                    assert isinstance(pool, SharedFramePool)
-                    links.append(SharedLink(connect(), pool))
-                on_failure.callback(links[-1].close)
-                if (secret := read_secret()) is not None:
-                    authenticate(links[-1], get_frame_pool(links[-1]), secret, (self._node, neighbor), self.timeout_s)
-            on_failure.pop_all()
+    def call_for_links(self, neighbor: int, seems_dead: bool) -> list[Link]:
+        """Return the links of a new edge, once the neighbor's process has taken them."""
+        contact, is_near = self._look_up(neighbor, seems_dead)
+        if is_near:
+            with closing(LocalListener()) as listener:
+                self._port.call(contact, [self._node, False, listener.address], [])
+                return self._share_memory(lambda: listener.accept(self.timeout_s, self._has_stopped.is_set)[1])
+        links = self._wrap(neighbor, self._port.call(contact, [self._node, False, ""], _ARE_BULK))
+        with _close_on_failure(links):  # a supervisor also takes the calls of a rank that stands still
+            receive_bytes(links[_CONTROL], len(_READY), self.timeout_s)
         return links
 
-    def _link_by_gloo(self, neighbor: int, store: Store) -> Link:
-        connector = self._connector
-        link = GuardedGlooLink(store, int(self._node > neighbor), connector.device, self.timeout_s, 0, connector.pinned)
-        return connector.pace(link, neighbor)
+    def answer(self, caller: Caller) -> list[Link]:
+        """Return the links of a new edge to a neighbor that calls; from any thread."""
+        if caller.local_address:
+            return self._share_memory(lambda: LocalListener.connect(caller.local_address, self._node))
+        links = self._wrap(caller.node, caller.ends)
+        with _close_on_failure(links):
+            send_bytes(links[_CONTROL], _READY, self.timeout_s)
+        return links
+
+    def _wrap(self, neighbor: int, ends: list[StreamEnd]) -> list[Link]:
+        return [self._connector.pace(TcpLink(end, self._connector.pinned), neighbor) for end in ends]
+
+    def _share_memory(self, connect: Callable[[], socket]) -> list[Link]:
+        """Link over connections that prove the listener's own secret, which has travelled in the call."""
+        links: list[Link] = []
+        with _close_on_failure(links):
+            for frame_pool in self._frame_pools:
+                assert isinstance(frame_pool, SharedFramePool)
+                links.append(SharedLink(connect(), frame_pool))
+        return links
 
     def stop_listening(self) -> None:
         """Take no further call, and wait no longer for the other end of one; that may have died since."""
         self._has_stopped.set()
-        with suppress(RuntimeError):
-            stop_calls(self._timed, self._node)
-        self._mailbox.close(self.timeout_s)
+        self._line.close()
 
     def close(self) -> None:
         """Free the memory of all links but the method's."""
@@ -131,9 +126,14 @@ class Relinker:
             frame_pool.close()
 
 
-def stop_calls(store: Store, node: int) -> None:
-    """Let neighbors know that a node takes no calls in its store."""
-    store.set(f"listens/{node}", "")
+@contextmanager
+def _close_on_failure(links: list[Link]) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        for link in links:
+            link.close()
+        raise
 
 
 def send_bytes(link: Link, content: bytes, timeout_s: float) -> None:

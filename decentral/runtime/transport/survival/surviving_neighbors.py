@@ -9,6 +9,7 @@ from torch import Tensor
 
 from decentral.config import Transport
 from decentral.interface.peer import Payload
+from decentral.runtime.handover import Handover
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import FrameError, RunInfo
 from decentral.runtime.transport.links import FOR_EVER_S, Finish, Link
@@ -130,19 +131,24 @@ class SurvivingNeighbors(Neighbors):
         with self._lock:
             self._membership.leave(reason)
 
+    def find_cohort(self) -> tuple[int, ...]:
+        """Return the nodes that train together with this one, which is among them; called by any thread."""
+        with self._lock:
+            return self._membership.find_cohort()
+
     def take_losses(self) -> list[int]:
         """Return the neighbors lost since the last call."""
         with self._lock:
             return self._membership.pop_lost_neighbors()
 
-    def admit(self, round: int, rounds: int | None, take_snapshot: Callable[[], bytes]) -> None:
+    def admit(self, round: int, rounds: int | None, hand_over: Callable[[], Handover]) -> None:
         """Help neighbors to come back, and take the links of those that take part from now on; called between steps.
 
         Args:
             round: the next one; in an asynchronous run, the number of the segment.
             rounds: number of rounds of the run; None in an asynchronous run.
         """
-        self._use(self._readmission.admit(round, rounds, take_snapshot))
+        self._use(self._readmission.admit(round, rounds, hand_over))
 
     def stop_admitting(self) -> None:
         """Link with no further neighbor until the next `admit`."""
@@ -152,15 +158,15 @@ class SurvivingNeighbors(Neighbors):
         for edge in edges:
             self.links[edge.neighbor] = self.link_groups[0].links[edge.neighbor] = edge.link
 
-    def rejoin(self) -> Return:
-        """Come back to the run.
+    def rejoin(self, own: Handover) -> Return:
+        """Come back to the run, with the node's present state as `own`.
 
         Raises:
             ExcludedNodeError: the run is over, or no neighbor takes this node back.
         """
         self.stop_admitting()
         self.drop_all()
-        return self._readmission.come_back()
+        return self._readmission.come_back(own)
 
     def close(self) -> None:
         self.stop_admitting()

@@ -1,0 +1,133 @@
+"""Builds a rank's driver for one run: its links to the neighbors, its groups, and its membership."""
+
+import logging
+import socket
+from dataclasses import replace
+from functools import partial
+
+from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.drivers.rank_collectives import BuildGroup
+from decentral.runtime.drivers.traced_links import trace_links
+from decentral.runtime.events import log_event
+from decentral.runtime.launch.groups.link_groups import build_graph_group, build_linked_group
+from decentral.runtime.launch.process_settings import warn_of_file_limit
+from decentral.runtime.launch.supervision.first_fault import end_rank
+from decentral.runtime.launch.supervision.survival import Survival
+from decentral.runtime.launch.world import World
+from decentral.runtime.timeline import Timeline
+from decentral.runtime.transport.authentication import SECRET_VARIABLE, read_secret
+from decentral.runtime.transport.connect import Links
+from decentral.runtime.transport.frames import RunInfo
+from decentral.runtime.transport.gpu.devices import describe_device
+from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
+from decentral.runtime.transport.groups.collectives import WorldGroup
+from decentral.runtime.transport.groups.surviving_group import SteppingGroup
+from decentral.runtime.transport.store.operations import is_first_to_ask
+from decentral.runtime.transport.survival.liveness import Liveness, announce_linked, was_linked
+from decentral.runtime.transport.survival.notices import Rumor
+from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
+from decentral.topology.edge_coloring import split_into_matchings
+from decentral.topology.topology import Topology
+
+
+def build_driver(
+    world: World,
+    topology: Topology | None,
+    run: int,
+    epoch: int,
+    largest: int = 0,
+    timeline: Timeline | None = None,
+    waits: bool = True,
+    pushed: int = 0,
+    runs_free: bool = False,
+) -> RankDriver:
+    """Build this node's driver for one run, with links to its neighbors.
+
+    Args:
+        topology: None for a centralized method, which has no links.
+        run: 64-bit digest of the experiment.
+        epoch: number of the run in this job; no two runs share one.
+        largest: bytes of the receives that are posted a round ahead, until a frame needs more; 0 for none.
+        timeline: records the use of the links, if given.
+        waits: whether nodes wait for each other; only then can NCCL links be used.
+        pushed: upper bound on the bytes of a pushed message; 0 if unknown.
+        runs_free: whether no node ever waits for another; `auto` then links hosts by TCP in place of gloo.
+    """
+    neighbors = len(topology.neighbors(world.rank)) if topology else 0
+    is_over_tcp = world.transport.name in ("gloo", "tcp") or not world.one_machine
+    warn_of_file_limit(world.size, neighbors if is_over_tcp else 0)
+    if not waits:
+        world = replace(world, backend=None)
+    if runs_free and world.transport.name == "auto" and world.mpi_context is None and not world.one_machine:
+        world = replace(world, prefers_tcp=True)
+    if world.links_by_tcp:
+        _warn_if_open(world)
+    returns = world.transport.survive and was_linked(world.store, world.rank)
+    if topology is None:
+        links = Links()
+    elif returns:
+        links = world.build_connector(epoch, largest).connect_nobody()
+    else:
+        links = _connect(world, topology, epoch, largest, pushed)
+    if world.on_linked is not None and epoch == 0 and not returns:
+        world.on_linked(_describe_links(world, links))
+    if timeline is not None:
+        links = trace_links(links, timeline)
+    transport, membership = world.transport, None
+    info = RunInfo(run, epoch, world.rank, world.size, transport.timeout_s, transport.survive)
+    build_group: BuildGroup
+    if transport.survive and topology is not None:
+        survival = Survival(world.store, world.build_connector(epoch), transport, world.notify)
+        membership, living = survival.build(info, topology, links, returns)
+        world_group: WorldGroup = living
+        build_group = partial(SteppingGroup, living, world.rank)
+    else:
+        world_group, build_group = _build_groups(world, epoch, topology)
+    stream = None if world.backend is None else world.backend.stream
+    watch = TransferWatch(info, stream, partial(end_rank, world.store, epoch, world.rank))
+    return RankDriver(info, links, world_group, build_group, membership, watch)
+
+
+def _warn_if_open(world: World) -> None:
+    is_closed = world.one_machine and Place.read(LOOPBACK, world.transport.interface or "").loopback
+    if world.rank == 0 and not is_closed and read_secret() is None and is_first_to_ask(world.store, "is open"):
+        line = f"this job is open to strangers who reach its ports; set the same random {SECRET_VARIABLE} on all hosts"
+        log_event(logging.WARNING, "no_secret", line)
+
+
+def _connect(world: World, topology: Topology, epoch: int, largest: int, pushed: int = 0) -> Links:
+    connector, neighbors = world.build_connector(epoch, largest, pushed), topology.neighbors(world.rank)
+    for vacant in world.transport.vacant:  # as if it had failed at once
+        Liveness(world.store).record(Rumor(vacant, 1))
+        announce_linked(world.store, vacant)
+    if world.transport.survive:
+        present = [neighbor for neighbor in neighbors if neighbor not in world.transport.vacant]
+        return connector.connect(present) if present else connector.connect_nobody()
+    if world.backend is None:  # only NCCL links need an order of edges, and coloring a large graph takes long
+        return connector.connect(neighbors)
+    colored = enumerate(split_into_matchings(topology.graph))
+    colors = {sum(edge) - world.rank: color for color, edges in colored for edge in edges if world.rank in edge}
+    return connector.connect(neighbors, colors)
+
+
+def _describe_links(world: World, links: Links) -> str:
+    """Describe this node's device and links, as `node 0 on host1 computes on cuda:0, linked by NCCL to 1, 3`."""
+    interface = world.transport.interface
+    sent = f"linked by {described}" if (described := links.describe()) else "without links to neighbors"
+    over = f", over {interface}" if interface else ""
+    host = "" if world.one_machine else f" on {socket.gethostname()}"  # where the run is recorded
+    return f"node {world.rank}{host} computes on {describe_device(world.compute_device)}, {sent}{over}"
+
+
+def _build_groups(world: World, epoch: int, topology: Topology | None) -> tuple[WorldGroup, BuildGroup]:
+    """Return the group of all ranks that measures, and what builds the groups of a method's all-reduces."""
+    groups, connector = world.prepare_groups(epoch), world.build_tcp_connector(epoch)
+    may_use_graph = world.transport.name not in ("mpi", "shared-memory")  # hosts may reach only their neighbors
+    along_graph = None
+    if topology is not None and may_use_graph and (world.links_by_tcp or not world.connects_all_pairs):
+        along_graph = build_graph_group(connector, topology.graph)
+    if not world.links_by_tcp:
+        all_pairs = groups.build_world_group()
+        return along_graph or all_pairs, partial(groups.build_group, all_pairs)
+    world_group = along_graph or build_linked_group(connector, world.size)
+    return world_group, partial(groups.build_group, world_group)

@@ -1,0 +1,90 @@
+"""torch's own store for a supervised script, which `init_process_group` looks for at MASTER_ADDR and MASTER_PORT.
+
+It takes anything from anybody, so it listens only on the first host's loopback. The other supervisors listen on theirs,
+and carry each connection there over a sealed stream. Nothing connects unless the script uses that store, or runs
+without `survive`.
+"""
+
+import socket
+from contextlib import closing, suppress
+from threading import Thread
+
+from torch.distributed import Store  # type: ignore[attr-defined]
+
+from decentral.runtime.launch.rendezvous.stores import StoreAddress, host_store
+from decentral.runtime.transport.forks import close_in_forks
+from decentral.runtime.transport.links import BrokenLinkError
+from decentral.runtime.transport.tcp.addresses import LOOPBACK
+from decentral.runtime.transport.tcp.calls import Call, Contact, Port
+from decentral.runtime.transport.tcp.sealed_stream import SealedStream, StreamEnd
+
+_CONTACT_KEY = "script store"
+_CHUNK_BYTES = 1 << 16
+
+
+class ScriptStore:
+    """The store itself at the first supervisor, and the way to it at the others.
+
+    Args:
+        job_store: in which the first supervisor says how to call it.
+
+    Attributes:
+        port: on this host's loopback.
+    """
+
+    def __init__(self, job_store: Store, calls: Port, timeout_s: float, is_first: bool) -> None:
+        self._job_store = job_store
+        self._calls = calls
+        self._listener: socket.socket | None = None
+        if is_first:
+            self._server = host_store(StoreAddress(LOOPBACK, LOOPBACK), timeout_s)
+            self.port: int = self._server.port
+            job_store.set(_CONTACT_KEY, calls.listen(self._take_call).contact.to_text())
+        else:
+            self._listener = close_in_forks(socket.create_server((LOOPBACK, 0)))
+            self.port = self._listener.getsockname()[1]
+            Thread(target=self._accept, args=(self._listener,), name="script store", daemon=True).start()
+
+    def _take_call(self, call: Call) -> None:
+        Thread(target=self._connect_to_store, args=call.ends, name="script store", daemon=True).start()
+
+    def _connect_to_store(self, end: StreamEnd) -> None:
+        with closing(end), suppress(OSError), socket.create_connection((LOOPBACK, self.port)) as connection:
+            _carry(connection, end)
+
+    def _accept(self, listener: socket.socket) -> None:
+        with listener, suppress(OSError):
+            while True:
+                connection = close_in_forks(listener.accept()[0])
+                Thread(target=self._call_first_host, args=(connection,), name="script store", daemon=True).start()
+
+    def _call_first_host(self, connection: socket.socket) -> None:
+        with connection, suppress(OSError, RuntimeError):  # the client finds its connection closed
+            contact = Contact.from_text(self._job_store.get(_CONTACT_KEY))
+            _carry(connection, self._calls.call(contact, [], [False])[0])
+
+    def close(self) -> None:
+        """Stop listening."""
+        if self._listener is not None:
+            with suppress(OSError):
+                self._listener.shutdown(socket.SHUT_RDWR)
+
+
+def _carry(connection: socket.socket, end: StreamEnd) -> None:
+    """Pass on what comes from either side, until one of them closes."""
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    stream = SealedStream(end)
+
+    def carry_back() -> None:
+        with suppress(BrokenLinkError, OSError):
+            while True:
+                connection.sendall(stream.receive(_CHUNK_BYTES))
+        with suppress(OSError):
+            connection.shutdown(socket.SHUT_RDWR)
+
+    thread = Thread(target=carry_back, name="script store", daemon=True)
+    thread.start()
+    with closing(stream), suppress(BrokenLinkError, OSError):
+        while chunk := connection.recv(_CHUNK_BYTES):
+            stream.send(chunk)
+    thread.join()

@@ -1,0 +1,248 @@
+"""How ranks use their supervisor's replica and port: over a Unix socket in a folder that only the user can enter.
+
+The supervisor makes the connections of a call and hands them to the rank, with their keys. From then on the rank alone
+has them, so they close when it dies, and its bytes never pass through the supervisor.
+"""
+
+import json
+import os
+import select
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from struct import Struct
+from tempfile import TemporaryDirectory, gettempdir
+from threading import Thread
+from time import sleep
+from typing import Any
+
+from decentral.errors import LostNeighborError
+from decentral.runtime.transport.forks import close_in_forks
+from decentral.runtime.transport.store.replica import Merge
+from decentral.runtime.transport.store.replicated_store import Keys, ReplicatedStore
+from decentral.runtime.transport.tcp.calls import Call, Contact, Line, Port
+from decentral.runtime.transport.tcp.sealed_stream import StreamEnd
+
+SOCKET_VARIABLE = "DECENTRAL_SUPERVISOR"
+"""Variable with the path of the socket, in the ranks of a supervisor."""
+_SIZE = Struct("<I")
+_MOST_FILES = 64
+_ACCEPT_PAUSE_S = 0.1
+_LONGEST_FOLDER = 60  # the path of a socket has about 100 bytes at most
+
+
+class SupervisorGoneError(LostNeighborError, RuntimeError):
+    """Callers catch it as any error of a store; else it ends the rank with its one line."""
+
+
+class _FileLimitError(ConnectionError):
+    """A message has been read, but its streams did not fit into this process."""
+
+
+def _send(connection: socket.socket, words: Sequence[Any], ends: Sequence[StreamEnd] = ()) -> None:
+    """Send a message and some streams, of which this process keeps nothing."""
+    described = [[len(end.connections), end.send_key.hex(), end.receive_key.hex()] for end in ends]
+    text = json.dumps([words, described]).encode()
+    message = _SIZE.pack(len(text)) + text
+    try:
+        files = [each.fileno() for end in ends for each in end.connections]
+        sent = socket.send_fds(connection, [message], files) if files else 0
+        if sent < len(message):
+            connection.sendall(message[sent:])
+    finally:
+        for end in ends:
+            end.close()
+
+
+def _receive(connection: socket.socket) -> tuple[list[Any], list[StreamEnd]]:
+    """Return the next message and its streams; raises OSError if the other end has closed."""
+    head, files, _, _ = socket.recv_fds(connection, _SIZE.size, _MOST_FILES, socket.MSG_WAITALL)
+    if len(head) < _SIZE.size:
+        raise ConnectionResetError
+    sockets = [close_in_forks(socket.socket(fileno=file)) for file in files]
+    for each in sockets:
+        each.set_inheritable(False)
+    text = bytearray(_SIZE.unpack(head)[0])
+    rest = memoryview(text)
+    while rest:
+        if not (count := connection.recv_into(rest)):
+            raise ConnectionResetError
+        rest = rest[count:]
+    words, described = json.loads(text)
+    if sum(count for count, *_ in described) > len(sockets):
+        for each in sockets:
+            each.close()
+        raise _FileLimitError("this process may open no further file; raise the limit (ulimit -Hn)")
+    unused = iter(sockets)
+    return words, [StreamEnd([next(unused) for _ in range(n)], *map(bytes.fromhex, keys)) for n, *keys in described]
+
+
+class RankServer:
+    """The supervisor's end, with a thread for each connection.
+
+    Args:
+        describe_host: returns this host's address in the job, and whether other hosts are kept out.
+
+    Attributes:
+        path: of the socket.
+    """
+
+    def __init__(self, keys: Keys, port: Port, describe_host: Callable[[], tuple[str, bool]]) -> None:
+        self._keys = keys
+        self._port = port
+        self._describe_host = describe_host
+        parent = gettempdir() if len(gettempdir()) <= _LONGEST_FOLDER else "/tmp"
+        self._folder = TemporaryDirectory(prefix="decentral-", dir=parent)
+        self.path = str(Path(self._folder.name) / "socket")
+        self._listener = close_in_forks(
+            socket.create_server(self.path, family=socket.AF_UNIX, backlog=socket.SOMAXCONN)
+        )
+        self._is_closed = False
+        Thread(target=self._accept, name="rank server", daemon=True).start()
+
+    def _accept(self) -> None:
+        with self._listener:
+            while not self._is_closed:
+                try:
+                    connection = close_in_forks(self._listener.accept()[0])
+                except OSError:  # such as too many open files
+                    sleep(_ACCEPT_PAUSE_S)
+                else:
+                    Thread(target=self._serve, args=(connection,), name="rank server", daemon=True).start()
+
+    def _serve(self, connection: socket.socket) -> None:
+        with connection, suppress(OSError):  # the rank has ended
+            while (request := _receive(connection)[0]) != ["listen"]:
+                try:
+                    result, ends = self._perform(request)
+                except (ConnectionError, RuntimeError) as error:
+                    _send(connection, [type(error) is not RuntimeError, str(error)])
+                else:
+                    _send(connection, [None, result], ends)
+            self._pass_calls(connection)
+
+    def _perform(self, request: list[Any]) -> tuple[Any, list[StreamEnd]]:
+        match request:
+            case ["read", keys, timeout_s]:
+                return self._keys.read(keys, timeout_s), []
+            case ["write", key, merge, value]:
+                return self._keys.write(key, Merge(merge), value), []
+            case ["call", contact, words, are_bulk]:
+                return None, self._port.call(Contact.from_text(contact), words, are_bulk)
+            case ["reach", contact]:
+                self._port.reach(Contact.from_text(contact))
+                return None, []
+            case ["describe"]:
+                return self._describe_host(), []
+        raise RuntimeError("the rank has another release of decentral than its supervisor")
+
+    def _pass_calls(self, connection: socket.socket) -> None:
+        """Keep a line for a rank, until that closes the connection."""
+
+        def pass_call(call: Call) -> None:
+            with suppress(OSError):  # the rank has ended, or stands still with many calls; the caller finds out
+                _send(connection, call.words, call.ends)
+
+        line = self._port.listen(pass_call)
+        try:
+            connection.settimeout(0.0)
+            _send(connection, [line.contact.to_text()])
+            _wait_until_readable(connection)
+        finally:
+            line.close()
+
+    def close(self) -> None:
+        """Accept no further rank, and remove the socket."""
+        self._is_closed = True
+        with socket.socket(socket.AF_UNIX) as waker, suppress(OSError):
+            waker.connect(self.path)
+        self._folder.cleanup()
+
+
+def _wait_until_readable(connection: socket.socket) -> None:
+    """Sleep until a socket has bytes, or its other end has closed."""
+    poller = select.poll()
+    poller.register(connection, select.POLLIN)
+    poller.poll()
+
+
+class SupervisorClient:
+    """A rank's end: the `Keys` and the `Port` of its supervisor, for any thread.
+
+    Attributes:
+        store: the job's.
+    """
+
+    def __init__(self, path: str, timeout_s: float) -> None:
+        self._path = path
+        self._idle: list[socket.socket] = []
+        self.store = ReplicatedStore(self, timeout_s)
+
+    @classmethod
+    def find(cls, timeout_s: float) -> "SupervisorClient | None":
+        """Return the client of this process's supervisor; None if it has none."""
+        return cls(path, timeout_s) if (path := os.environ.get(SOCKET_VARIABLE)) else None
+
+    def _connect(self) -> socket.socket:
+        connection = close_in_forks(socket.socket(socket.AF_UNIX))
+        connection.settimeout(None)  # whatever the script has made the default
+        connection.connect(self._path)
+        return connection
+
+    def _take_connection(self) -> socket.socket:
+        with suppress(IndexError):
+            while (connection := self._idle.pop()).fileno() < 0:  # closed, since this process is a fork
+                pass
+            return connection
+        return self._connect()
+
+    def _ask(self, *request: Any) -> tuple[Any, list[StreamEnd]]:
+        try:
+            connection = self._take_connection()
+            _send(connection, request)
+            (is_of_call, result), ends = _receive(connection)
+        except OSError as error:
+            raise SupervisorGoneError(f"this rank's supervisor does not answer ({error})") from error
+        self._idle.append(connection)
+        if is_of_call is not None:
+            raise ConnectionError(result) if is_of_call else RuntimeError(result)
+        return result, ends
+
+    def describe_host(self) -> tuple[str, bool]:
+        """Return this host's address in the job, and whether other hosts are kept out."""
+        address, is_closed_to_others = self._ask("describe")[0]
+        return address, is_closed_to_others
+
+    def read(self, keys: Sequence[str], timeout_s: float = 0.0) -> list[str | None]:
+        return list(self._ask("read", keys, timeout_s)[0])
+
+    def write(self, key: str, merge: Merge, value: str) -> str:
+        return str(self._ask("write", key, merge, value)[0])
+
+    def call(self, contact: Contact, words: Sequence[Any], are_bulk: Sequence[bool]) -> list[StreamEnd]:
+        return self._ask("call", contact.to_text(), words, are_bulk)[1]
+
+    def reach(self, contact: Contact) -> None:
+        self._ask("reach", contact.to_text())
+
+    def listen(self, answer: Callable[[Call], None]) -> Line:
+        try:
+            connection = self._connect()
+            _send(connection, ["listen"])
+            (contact,), _ = _receive(connection)
+        except OSError as error:
+            raise SupervisorGoneError(f"this rank's supervisor does not answer ({error})") from error
+
+        def take_calls() -> None:
+            with connection, suppress(OSError):
+                while True:
+                    with suppress(_FileLimitError):  # the caller finds its streams closed, and calls again
+                        answer(Call(*_receive(connection)))
+
+        def close() -> None:
+            with suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+
+        Thread(target=take_calls, name="decentral line", daemon=True).start()
+        return Line(Contact.from_text(contact), close)
