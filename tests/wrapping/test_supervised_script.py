@@ -161,6 +161,7 @@ def test_a_member_of_an_asynchronous_group_fails(tmp_path: Path, mixer: str, vic
 
 
 @pytest.mark.long
+@pytest.mark.unforked
 def test_a_killed_script_returns_under_srun(slurm: SlurmLab, tmp_path: Path) -> None:
     script = ("train.py", "dsgd", str(STEPS), "0", "wait")
     done = slurm.run("srun", "-N2", "-n2", "decentral", "supervise", *script, cwd=tmp_path, seconds=PATIENCE_S)

@@ -12,7 +12,7 @@ import pytest
 from tests.cli.conftest import Command
 from tests.launch.launchers.slurm_lab import MissingSlurmError, SlurmLab, start_slurm, wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.processes]
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.unforked]
 
 ENDLESS = ("-s", "rounds=100000000", "-s", "evaluate_every=1000")
 TRAIN = ("decentral", "train", "small.yaml", "-s", "nodes=2")
