@@ -30,11 +30,11 @@ from decentral.experiment.jobs.train import train_experiment
 from decentral.experiment.report.console import print_table
 from decentral.interface.fused import warm_up
 from decentral.runtime.launch.launchers.detection import STARTED_BY, SUPERVISED_SCRIPT
-from decentral.runtime.launch.rendezvous.stores import LOOPBACK
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.simulator import Scenario, SimulatedLink, VirtualTime
 from decentral.runtime.simulator.cluster import Cluster, SimulatedEdge
 from decentral.runtime.simulator.event_queue import Phase
+from decentral.runtime.transport.tcp.addresses import LOOPBACK
 from tests.transport.media.slow_death import count_sent_bytes, list_connections
 from tests.transport.survival.test_round_agreement import count_notices as count_proposals
 

@@ -8,11 +8,12 @@ import pytest
 from torch.distributed import HashStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
-from decentral.runtime.launch.rendezvous.stores import LOOPBACK, StoreAddress, host_store
+from decentral.runtime.launch.rendezvous.stores import StoreAddress, host_store
 from decentral.runtime.launch.world import World
 from decentral.runtime.step_total import StepTotal
 from decentral.runtime.transport.store.signed_store import SignedStore
 from decentral.runtime.transport.store.timed_store import TimedStore
+from decentral.runtime.transport.tcp.addresses import LOOPBACK
 
 pytestmark = pytest.mark.timeout(60)
 

@@ -15,10 +15,11 @@ from decentral.config import Transport
 from decentral.runtime.launch.groups import guarded_collectives
 from decentral.runtime.launch.groups.default_group import DefaultGroup
 from decentral.runtime.launch.groups.guarded_collectives import BrokenCollectiveError
-from decentral.runtime.launch.rendezvous.stores import LOOPBACK, StoreAddress, host_store
+from decentral.runtime.launch.rendezvous.stores import StoreAddress, host_store
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media.gloo import create_gloo_group
 from decentral.runtime.transport.survival.liveness import Liveness
+from decentral.runtime.transport.tcp.addresses import LOOPBACK
 
 pytestmark = pytest.mark.timeout(60)
 CALLS: dict[str, Callable[[], object]] = {

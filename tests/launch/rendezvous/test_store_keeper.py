@@ -11,7 +11,7 @@ from time import monotonic, sleep
 import pytest
 
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
-from decentral.runtime.launch.rendezvous.stores import LOOPBACK
+from decentral.runtime.transport.tcp.addresses import LOOPBACK
 
 SCRIPT = """
 import os, signal, sys, time, torch, torch.distributed as dist, decentral

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 from torch.distributed import HashStore, PrefixStore
 
-from decentral.runtime.launch.rendezvous.stores import LOOPBACK, StoreAddress, host_store
+from decentral.runtime.launch.rendezvous.stores import StoreAddress, host_store
 from decentral.runtime.transport.store.signed_store import SignedStore
 from decentral.runtime.transport.store.timed_store import TimedStore
+from decentral.runtime.transport.tcp.addresses import LOOPBACK
 
 pytestmark = pytest.mark.timeout(60)
 

@@ -21,7 +21,8 @@ from decentral.errors import INTERRUPTED, LostNeighborError
 from decentral.runtime.atomic_write import replace_atomically
 from decentral.runtime.events import disable_logging
 from decentral.runtime.launch.process_settings import use_environment
-from decentral.runtime.launch.rendezvous.stores import LOOPBACK, StoreAddress, host_store
+from decentral.runtime.launch.rendezvous.stores import StoreAddress, host_store
+from decentral.runtime.transport.tcp.addresses import LOOPBACK
 
 _STORE_TIMEOUT_S = 60.0
 

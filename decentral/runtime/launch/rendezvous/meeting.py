@@ -13,7 +13,6 @@ from decentral.runtime.launch.launchers.detection import LaunchedRank, count_res
 from decentral.runtime.launch.rendezvous.admission import enter_store, prepare_store
 from decentral.runtime.launch.rendezvous.store_keeper import StoreKeeper
 from decentral.runtime.launch.rendezvous.stores import (
-    LOOPBACK,
     StoreAddress,
     connect_to_store,
     host_store,
@@ -30,6 +29,7 @@ from decentral.runtime.transport.media.interfaces import (
 from decentral.runtime.transport.media.mpi_context import MPIContext
 from decentral.runtime.transport.store.operations import select_part
 from decentral.runtime.transport.store.timed_store import call_within
+from decentral.runtime.transport.tcp.addresses import LOOPBACK
 
 _MAX_ADDRESSES = 16
 MOST_CLIENTS = 16

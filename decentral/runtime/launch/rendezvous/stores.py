@@ -10,7 +10,6 @@ from typing import NamedTuple
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from decentral.runtime.transport.media.interfaces import find_route, list_outward_addresses
-from decentral.runtime.transport.tcp.addresses import LOOPBACK as LOOPBACK
 
 ANSWER_S = 5.0
 """Seconds in which a store that runs accepts a connection."""

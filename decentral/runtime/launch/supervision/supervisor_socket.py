@@ -22,7 +22,7 @@ from decentral.runtime.transport.forks import close_in_forks
 from decentral.runtime.transport.store.replica import Merge
 from decentral.runtime.transport.store.replicated_store import Keys, ReplicatedStore
 from decentral.runtime.transport.tcp.calls import Call, Contact, Line, Port
-from decentral.runtime.transport.tcp.sealed_stream import StreamEnd
+from decentral.runtime.transport.tcp.sealed_stream import StreamEnd, fill_buffer
 
 SOCKET_VARIABLE = "DECENTRAL_SUPERVISOR"
 """Variable with the path of the socket, in the ranks of a supervisor."""
@@ -64,11 +64,7 @@ def _receive(connection: socket.socket) -> tuple[list[Any], list[StreamEnd]]:
     for each in sockets:
         each.set_inheritable(False)
     text = bytearray(_SIZE.unpack(head)[0])
-    rest = memoryview(text)
-    while rest:
-        if not (count := connection.recv_into(rest)):
-            raise ConnectionResetError
-        rest = rest[count:]
+    fill_buffer(connection, memoryview(text))
     words, described = json.loads(text)
     if sum(count for count, *_ in described) > len(sockets):
         for each in sockets:

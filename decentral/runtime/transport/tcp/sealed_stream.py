@@ -189,10 +189,10 @@ class SealedStream:
     def _open_record(self, target: memoryview) -> int:
         """Open the next record into `target`, and return its size; or keep it, and return 0, if it does not fit."""
         direction = self._receiving
-        (size,) = _RECORD_SIZE.unpack(_fill(direction.connection, direction.get_buffer(_RECORD_SIZE.size)))
+        (size,) = _RECORD_SIZE.unpack(fill_buffer(direction.connection, direction.get_buffer(_RECORD_SIZE.size)))
         if size > RECORD_BYTES:
             raise InvalidTag
-        sealed = _fill(direction.connection, direction.get_buffer(size + _TAG_BYTES))
+        sealed = fill_buffer(direction.connection, direction.get_buffer(size + _TAG_BYTES))
         fits = size <= len(target)
         if fits:
             direction.cipher.decrypt_into(direction.nonce, sealed, None, target[:size])
@@ -218,7 +218,8 @@ class SealedStream:
                 connection.close()
 
 
-def _fill(connection: socket.socket, buffer: memoryview) -> memoryview:
+def fill_buffer(connection: socket.socket, buffer: memoryview) -> memoryview:
+    """Read from a connection until a buffer is full, and return the buffer; raises OSError if it closes before."""
     rest = buffer
     while rest:
         count = connection.recv_into(rest, 0, _WAIT_FOR_ALL)
