@@ -37,6 +37,7 @@ _MODULES = {
         "load_state_dict",
         "local_rank",
         "log_metrics",
+        "node_mesh",
         "rank",
         "shutdown",
         "size",

@@ -19,6 +19,7 @@ from decentral.integrations.loop.api import init as init
 from decentral.integrations.loop.api import load_state_dict as load_state_dict
 from decentral.integrations.loop.api import local_rank as local_rank
 from decentral.integrations.loop.api import log_metrics as log_metrics
+from decentral.integrations.loop.api import node_mesh as node_mesh
 from decentral.integrations.loop.api import rank as rank
 from decentral.integrations.loop.api import shutdown as shutdown
 from decentral.integrations.loop.api import size as size

@@ -43,6 +43,7 @@ MAY_IMPORT_DISTRIBUTED = (
     *RUNS_ALGORITHMS,
     "decentral.runtime.ddp",
     "decentral.runtime.shards",
+    "decentral.integrations.loop.api",  # for an annotation
     "decentral.integrations.loop.state.checkpoint_planners",
     "decentral.experiment.benchmarks.baselines",
     "decentral.experiment.training.ddp",

@@ -48,5 +48,5 @@ def supervise(
     command, transport = build_command(words, is_module=is_module), build_transport(interface, connect_timeout_s)
     # Not typer.Exit, to which `run` adds a line about an experiment's results.
     if join is not None:
-        raise SystemExit(join_script(command, join, nproc or 1, restarts, transport, print_stderr))
+        raise SystemExit(join_script(command, join, nproc, restarts, transport, print_stderr))
     raise SystemExit(supervise_script(command, nproc, restarts, transport, print_stderr))

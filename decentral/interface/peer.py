@@ -48,6 +48,7 @@ from decentral.interface.effects import (
 )
 from decentral.interface.fused import is_fusible, sum_into, sum_weights
 from decentral.interface.processor import Processor
+from decentral.interface.written_parts import WrittenParts
 from decentral.seeding import derive_seed
 from decentral.topology.mixing import Row
 
@@ -131,6 +132,8 @@ class Peer:
         meter: of the distance to the neighbors, for `decentral.stats`. It sees by itself where `state.x` is exchanged;
             a method that sends something else may tell it.
         processor: on which the node's responder runs.
+        written: a method that changes only some parts of `state.x` in a step may record them, to spare the node's other
+            ranks a copy of the rest.
     """
 
     node: int
@@ -148,6 +151,7 @@ class Peer:
     bridges: Mapping[int, float] = field(default_factory=dict)
     processor: Processor = field(default_factory=Processor)
     absent: int = 0
+    written: WrittenParts = field(default_factory=WrittenParts)
 
     def row(self, turn: int | None = None) -> Row:
         """Return this node's row of the mixing matrix in a turn of the schedule; the current round's by default.

@@ -6,7 +6,7 @@ The rest of a State is of the neighbor's own edges, and starts anew. The bytes a
 
 import re
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol, runtime_checkable
 
@@ -17,9 +17,13 @@ from decentral.errors import ConfigError
 from decentral.interface.algorithm import State
 from decentral.interface.optimizer import FlatOptimizer
 from decentral.runtime.state_serialization import pack, read_bytes, unpack, write_bytes
+from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 UNTRAINED = "model"
 """Name of the shared state with a model's buffers and frozen parameters."""
+OPTIMIZER = "optimizer"
+OF_EACH_RANK = (UNTRAINED, OPTIMIZER)
+"""The shared state that each rank of a node takes from its counterpart. Its first rank takes the rest for all."""
 _INITIAL_X, _X = "initial x", "state.x"
 _STATE_OF_PARAMETER = re.compile(r".*\.state\.\d+\.")  # as torch's optimizers number it
 
@@ -81,6 +85,19 @@ class Handover:
     def from_bytes(cls, content: bytes) -> "Handover":
         """Read what `to_bytes` returned."""
         return cls(*read_bytes(content))
+
+    def with_first_ranks_state(self, ranks: NodeRanks, names: Collection[str]) -> "Handover":
+        """Return this with the progress and the rest of the shared state that the node's first rank has got.
+
+        Args:
+            names: of the shared state that this rank has.
+        """
+        own_prefixes = tuple(f"shared.{name}." for name in OF_EACH_RANK)
+        for_all = [name for name in self.tensors if name.startswith("shared.") and not name.startswith(own_prefixes)]
+        content = write_bytes(self.document, {name: self.tensors[name] for name in for_all})
+        first, tensors = read_bytes(ranks.broadcast_bytes("its return to the job", content))
+        shared = {name: tree for name, tree in first["shared"].items() if name in names} | self.document["shared"]
+        return Handover(self.document | {"progress": first["progress"], "shared": shared}, {**self.tensors, **tensors})
 
     def read_initial_x(self, own: Tensor | None) -> Tensor | None:
         """Return the neighbor's initial model `(d,)` if the method needs that, or else this node's own."""

@@ -9,6 +9,7 @@ from decentral.runtime import pieces
 from decentral.runtime.bitwise_equality import to_bytes
 from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.shards import get_shard
+from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 
 @torch.no_grad()
@@ -36,6 +37,14 @@ def broadcast_initial_model(driver: Driver, *modules: nn.Module, patience_s: flo
                 bundle = []
             bundle.append(rows)
     _broadcast_bundle(driver, bundle, patience_s)
+
+
+@torch.no_grad()
+def broadcast_within_node(ranks: NodeRanks, module: nn.Module) -> None:
+    """Overwrite all parameters and buffers with those of the node's first rank; all its ranks call this together."""
+    ranks.agree("the copying of the first model")
+    for tensor in _list_tensors(module):
+        ranks.broadcast_(tensor)
 
 
 def _select_different(driver: Driver, tensors: list[tuple[Tensor, ...]], patience_s: float) -> list[tuple[Tensor, ...]]:

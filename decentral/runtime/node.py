@@ -6,6 +6,8 @@
 
 A simulator advances the steps of all its nodes itself, and calls `prepare`, `next_step` and `end_step` between them.
 An asynchronous run consists of segments: `begin` starts one, and `drain` ends it at all nodes.
+
+If a node has several ranks, each has a `Node` for its share of the model, and all make the same calls.
 """
 
 from collections.abc import Callable, Mapping
@@ -15,17 +17,18 @@ from typing import Any
 
 from torch import Tensor
 
-from decentral.errors import LostMeetingError
+from decentral.errors import ExcludedNodeError, LostMeetingError
 from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Computation, Effect, Peer
 from decentral.runtime.drivers.driver import Driver, FinishedStep, GradientFunction, Step, advance_step
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
-from decentral.runtime.handover import Handover, Stateful
+from decentral.runtime.handover import OF_EACH_RANK, Handover, Stateful
 from decentral.runtime.method_state import copy_fields, load_fields, pack_copied_fields, save_fields
 from decentral.runtime.step_checks import check_step
 from decentral.runtime.stored_vectors import page_out, store_copy
+from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 NO_END = 1 << 62
 """More rounds than any run has."""
@@ -50,6 +53,7 @@ class Node:
         open_step: returns the coroutine of a step.
         perform: answers an effect that communicates.
         before_wait: called before a step communicates for the first time.
+        ranks: of the node.
         effect_count: how often the step under way has communicated.
         waits_since: `monotonic()` when the node began to communicate, if it does so now.
         waited_s: seconds spent in communication so far.
@@ -75,6 +79,7 @@ class Node:
         self.waits_since: float | None = None
         self._step: Step | None = None
         self.is_prepared = self.is_in_segment = self._must_resume = self.needs_handover = False
+        self.ranks = driver.ranks if isinstance(driver, RankDriver) else NodeRanks()
         if isinstance(driver, RankDriver):
             self._rank = driver
             self.perform: Callable[[Effect[Any]], object] = driver.answer
@@ -189,7 +194,7 @@ class Node:
             has_returned = True
         self._forget_lost_neighbors()
         if (cohort := self.driver.find_cohort(self.peer.node)) is not None:
-            self.peer.absent = self.peer.nodes - len(cohort)
+            self.peer.absent = int(self.ranks.max("a step", self.peer.nodes - len(cohort)))
         return has_returned
 
     def _forget_lost_neighbors(self) -> None:
@@ -239,7 +244,9 @@ class Node:
         self.is_in_segment = self.is_prepared = False
         began = monotonic()
         try:
-            self._rank.drain(self.serve if self.tracer is None else self.tracer.trace_serving(self.serve))
+            with self.ranks.fail_together("the end of a segment", ExcludedNodeError, LostMeetingError):
+                self._rank.drain(self.serve if self.tracer is None else self.tracer.trace_serving(self.serve))
+            self._rank.count_node_bytes()
         except BaseException as error:
             self.abort(error)
             if isinstance(error, LostMeetingError):  # all go on, and may meet at the end of the next segment
@@ -272,10 +279,13 @@ class Node:
         # Copies start from the initial model, which a new process draws otherwise if the user's model is not seeded.
         initial_x = self._initial_x if self.algorithm.needs_common_init else None
         elapsed_s = self._rank.now_s() if self.is_in_segment else self.elapsed_s
-        return Handover.build(self.state, initial_x, self.round, self.origin, elapsed_s, self.shared)
+        shared = {name: holder for name, holder in self.shared.items() if self.ranks.is_first or name in OF_EACH_RANK}
+        return Handover.build(self.state, initial_x, self.round, self.origin, elapsed_s, shared)
 
     def take_over(self, handover: Handover, x: Tensor | None = None) -> None:
         """Start anew from a copy of a neighbor's `hand_over`; with `x: (d,)` in place of its model."""
+        if self.ranks.size > 1:
+            handover = handover.with_first_ranks_state(self.ranks, self.shared.keys())
         self._initial_x = handover.read_initial_x(self._initial_x)
         self.reset()
         self.round, self.origin, self.elapsed_s = handover.restore(self.state, self.shared)

@@ -22,6 +22,14 @@ def count_parts(tensor: Any) -> int:
     return prod(size for size, placement in sizes if not placement.is_replicate())
 
 
+def list_copies(tensor: Any) -> tuple[int, ...]:
+    """Return the ranks of the job that have the same part of a distributed tensor as this one, which is among them."""
+    mesh = tensor.device_mesh
+    places = zip(mesh.get_coordinate(), tensor.placements, strict=True)
+    ranks = mesh.mesh[tuple(slice(None) if placement.is_replicate() else place for place, placement in places)]
+    return tuple(sorted(ranks.flatten().tolist()))
+
+
 def wrap_shard(shard: Tensor, like: Any) -> Tensor:
     """Return a tensor distributed as `like`, whose part on this rank is `shard`; for ordinary tensors, `shard`."""
     if not is_sharded(like):

@@ -1,7 +1,7 @@
 """Numbers that describe a node's run so far. Reading them needs neither another node nor the store."""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from math import prod
+from math import prod, sqrt
 from typing import Any
 
 from decentral.interface.distance_meter import UNKNOWN, DistanceMeter, sum_neighbor_weights
@@ -40,6 +40,8 @@ def read_statistics(node: Node, neighbors: Collection[int]) -> Statistics:
     count = peer.nodes - 1 if algorithm.centralized else len(neighbors)
     lost = count if driver.is_left_out else sum(neighbor in peer.lost for neighbor in neighbors)
     distance = peer.meter.read()
+    if distance != UNKNOWN:  # this rank's share is a sample of the model
+        distance *= sqrt(node.ranks.size)
     if count == 0 or (distance == UNKNOWN and algorithm.centralized and algorithm.needs_equal_models):
         distance = 0.0
     staleness = algorithm.staleness(node.state)

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from itertools import count
 from multiprocessing import current_process
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import networkx as nx
 from torch import nn
@@ -25,14 +25,19 @@ from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.session import Session, read_optimizer
 from decentral.integrations.loop.steps.batch_agreement import agree_between_steps
 from decentral.integrations.loop.steps.joining import Joined
-from decentral.integrations.loop.wrapped_model import WrappedModel
+from decentral.integrations.loop.wrapped_model import WrappedModel, is_ending_in_peace
 from decentral.interface.algorithm import Algorithm
 from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.groups.default_group import DefaultGroup, adopt_ranks
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.launchers.rank_count import describe_separate_jobs
+from decentral.runtime.launch.nodes.counting import RanksPerNode, count_ranks_per_node
+from decentral.runtime.launch.nodes.forming import form_nodes
 from decentral.runtime.launch.world import World
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
 
 _RUN_NUMBERS = count()
 _world: World | None = None
@@ -48,7 +53,7 @@ def init(
     *,
     timeout_s: float | None = None,
     connect_timeout_s: float | None = None,
-    ranks_per_node: int = 1,
+    ranks_per_node: RanksPerNode = 1,
     max_nodes: int | None = None,
 ) -> None:
     """Connect to the other ranks of the job that a launcher started; without a launcher, run as the only rank.
@@ -60,7 +65,9 @@ def init(
         timeout_s: how long a step waits for a neighbor; half an hour by default, as in torch, so that one rank may
             evaluate or save while the others wait. A neighbor that has ended is noticed at once.
         connect_timeout_s: how long ranks wait for each other here and in `wrap`; half an hour by default.
-        ranks_per_node: how many ranks, numbered one after the other, share one model that FSDP divides over them.
+        ranks_per_node: how many ranks, numbered one after the other, form one node; "host" for all that the
+            launcher has started on a host. They average their gradients as DDP does, or hold the shards of FSDP2, and
+            each exchanges its share of the model. `rank` and `size` then count nodes.
         max_nodes: with `survive` under `decentral supervise`, how many nodes the job may grow to. `size` is then this
             number, and `decentral supervise --join` fills the places that no rank has at the start.
 
@@ -92,15 +99,17 @@ def init(
             'found max_nodes without `survive` or without a supervisor; call decentral.init({"survive": True}, ...), '
             "and start the script with `decentral supervise`"
         )
+    count = count_ranks_per_node(ranks_per_node, launched)
     if launched is None:
-        world = _world = World.single_rank(section)
+        job = _world = World.single_rank(section)
     else:
-        world = _world = World.join(launched, section, launched.size, 0, None, max_nodes=max_nodes)
-    _overrides = Overrides.of_job(world)
-    _log = None if _overrides.measurement is None else StepLog.open(world, _overrides.measurement)
-    _session = Session(world.select_counterparts(ranks_per_node), _RUN_NUMBERS, _log)
+        job = _world = World.join(launched, section, None, 0, None, max_nodes=max_nodes, ranks_per_node=count)
+    _overrides = Overrides.of_job(job)
+    _log = None if _overrides.measurement is None else StepLog.open(job, _overrides.measurement)
+    world = _world = form_nodes(job, ranks_per_node, launched)
+    _session = Session(world, _RUN_NUMBERS, _log)
     _default_group = DefaultGroup(world)
-    if world.size > 1:
+    if job.size > 1:
         _crash_report = CrashReport(world, _session.counts)
     atexit.register(shutdown)
 
@@ -185,7 +194,7 @@ def wrap(
         "weight_matching": weight_matching,
     }
     session = get_session()
-    if session.world.rank == 0 and (change := _overrides.describe(arguments)):
+    if session.world.speaks_for_job and (change := _overrides.describe(arguments)):
         log_event(logging.WARNING, "overridden", change)
     optimizer = read_optimizer(optimizer)
     return session.wrap(model, optimizer, **_overrides.apply(arguments, optimizer))
@@ -397,6 +406,26 @@ def size() -> int:
     return get_session().world.size
 
 
+def node_mesh(device_type: str | None = None, *, replicas: int = 1) -> "DeviceMesh":
+    """Return the device mesh of this node's ranks alone, for `fully_shard`; they call this function together.
+
+    Its groups never wait for another node, so it also works with `survive`, in a script that was started again.
+
+    Args:
+        device_type: such as "cuda" or "cpu"; by default the host's accelerator, if it has one.
+        replicas: for HSDP, how many copies of each shard the node has. The mesh then has the dimensions "replicate"
+            and "shard"; otherwise only "shard".
+
+    Raises:
+        ConfigError: `replicas` does not divide the number of the node's ranks.
+
+    Example:
+        >>> decentral.node_mesh().size()
+        1
+    """
+    return get_session().node_groups.build_mesh(device_type, replicas)
+
+
 def shutdown() -> None:
     """Close all links, and keep the models as they are; called automatically when the program exits.
 
@@ -405,9 +434,16 @@ def shutdown() -> None:
     """
     global _world, _session, _default_group, _crash_report, _overrides, _log
     atexit.unregister(shutdown)
-    for part in (_log, _crash_report, _session, _default_group, _world):
+    if _world is not None and not is_ending_in_peace():  # first, or the node's other ranks would fail in their groups
+        _world.leave_node(graceful=False)
+    for part in (_log, _crash_report, _session):
         if part is not None:
             part.close()
+    if _world is not None:
+        _world.leave_node(graceful=True)
+    for connection in (_default_group, _world):
+        if connection is not None:
+            connection.close()
     _world = _session = _default_group = _crash_report = _log = None
     _overrides = Overrides()
 

@@ -16,6 +16,7 @@ from decentral.runtime.events import log_event
 from decentral.runtime.launch.groups.guarded_collectives import BrokenCollectiveError
 from decentral.runtime.launch.launchers.detection import BY_HAND, SUPERVISED_SCRIPT, detect_launcher
 from decentral.runtime.launch.launchers.torchrun import JobOutcome, write_error_file
+from decentral.runtime.launch.nodes.counting import name_rank
 from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.world import World
@@ -30,25 +31,28 @@ class CrashReport:
     """Prints the errors that nobody catches, in place of Python, until it is closed."""
 
     def __init__(self, world: World, counts: StepCounts) -> None:
-        self._world, self._node, self._nodes, self._counts = world, world.rank, world.size, counts
-        self._roster = Roster(world.supervisors_store or world.store)
+        self._world, self._counts = world, counts
+        self._name = name_rank(world.job.rank, world.ranks.size)
+        self._roster = Roster(world.supervisors_store or world.job.store)
         self._is_supervised = SUPERVISED_SCRIPT in os.environ
         if self._is_supervised and not world.transport.survive:
             self._roster.require_all_ranks()
-        elif not self._is_supervised and world.transport.survive and world.rank == 0:
+        elif not self._is_supervised and world.transport.survive and world.speaks_for_job:
             _advise_supervisor()
         self._hook, self._before = self._report, sys.excepthook
         sys.excepthook = self._hook
 
     def _report(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if isinstance(error, RuntimeError):  # as torch's groups raise it, if another rank of this node has died
+            self._world.ranks.before_failure()
         if isinstance(error, RuntimeError) and (how := describe_connection_error(error)) is not None:
             # torch's collectives, such as those of DDP, do not know why another rank has gone.
-            lost = LostNeighborError(f"node {self._node} lost another node: {how}")
-            error = self._counts.explain_lost_collective(lost, range(self._nodes)) or error
+            lost = LostNeighborError(f"{self._name} lost another node: {how}")
+            error = self._counts.explain_lost_collective(lost, range(self._world.size)) or error
         if self._is_supervised:
             raise SystemExit(self._report_to_supervisor(error))  # Python's own exit code would be 1 for all errors
-        if self._world.mpi_context is not None and not self._world.transport.survive:
-            self._world.mpi_context.abort_at_exit()
+        if (mpi_context := self._world.job.mpi_context) is not None and not self._world.transport.survive:
+            mpi_context.abort_at_exit()
         if isinstance(error, BrokenCollectiveError) and not self._claim_report(error.exit_code):
             sleep(LINGER_S)
             return
@@ -80,7 +84,7 @@ class CrashReport:
         if self._claim_report(code):
             self._print(error, as_line=isinstance(error, LostNeighborError))
             with suppress(RuntimeError):  # now, since the script's threads may keep this process alive
-                self._roster.end_job(JobOutcome(code, f"node {self._node} failed: {summary}"))
+                self._roster.end_job(JobOutcome(code, f"{self._name} failed: {summary}"))
         else:
             sleep(LINGER_S)  # so that the first rank is not stopped before it has printed
         return code
@@ -90,7 +94,7 @@ class CrashReport:
         if not self._world.transport.survive or isinstance(error, BrokenCollectiveError):
             return False
         with suppress(RuntimeError):
-            return isinstance(error, DivergedError) or Liveness(self._world.store).is_dead(self._node)
+            return isinstance(error, DivergedError) or Liveness(self._world.store).is_dead(self._world.rank)
         return True  # without the store, nobody can be told
 
     def _claim_report(self, code: int) -> bool:
@@ -103,7 +107,7 @@ class CrashReport:
             sys.stderr.write(f"decentral: {error}\n")
             return
         lines = "".join(traceback.format_exception(error)).splitlines()
-        sys.stderr.write("".join(f"[rank {self._node}] {line}\n" for line in lines))
+        sys.stderr.write("".join(f"[rank {self._world.job.rank}] {line}\n" for line in lines))
         sys.stderr.flush()
 
     def close(self) -> None:

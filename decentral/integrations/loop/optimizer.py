@@ -158,8 +158,10 @@ class GossipOptimizer(Optimizer):
             if loss is None and self._local.needs_closure:
                 raise ConfigError(f"the closure returned None; {type(self.inner).__name__} needs the loss")
         self._rounds.answer_total += 1
+        self._rounds.gradients.finish()
         value = torch.tensor(loss) if isinstance(loss, float) else loss
         self._rounds.answer_gradient(value if isinstance(value, Tensor) else None, closure, self._unscale_gradients())
+        self._rounds.gradients.end_step()
         return loss
 
     def _unscale_gradients(self) -> bool:

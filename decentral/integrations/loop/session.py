@@ -21,20 +21,23 @@ from decentral.integrations.loop.arguments.plans import Planner
 from decentral.integrations.loop.arguments.rank_agreement import (
     check_own_device,
     compare_arguments,
+    compare_within_node,
     gather_sample_counts,
 )
 from decentral.integrations.loop.arguments.settings import SectionSpec, prefix_errors_with_key
+from decentral.integrations.loop.ddp.node_gradients import NodeGradients
 from decentral.integrations.loop.ddp.plain_rounds import PlainRounds
 from decentral.integrations.loop.measurement.step_log import StepLog
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.model.model_average import Buffers
+from decentral.integrations.loop.model.model_share import ModelShare
 from decentral.integrations.loop.model.sharded_model import check_shards
 from decentral.integrations.loop.model.weight_matching import fit_matching
 from decentral.integrations.loop.neighbors import Neighbors
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.optimizers.inner_optimizers import JointOptimizer, list_nested_optimizers
 from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
-from decentral.integrations.loop.state.shared_state import UntrainedTensors, check_shareable
+from decentral.integrations.loop.state.shared_state import UntrainedTensors, check_shareable, divide_optimizer
 from decentral.integrations.loop.steps.first_gradient import fingerprint
 from decentral.integrations.loop.steps.joining import Joined, join
 from decentral.integrations.loop.steps.round_progress import RoundProgress
@@ -45,15 +48,17 @@ from decentral.interface.fused import warm_up
 from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_consensus_step
-from decentral.runtime.handover import UNTRAINED
-from decentral.runtime.initial_model import broadcast_initial_model
+from decentral.runtime.handover import OPTIMIZER, UNTRAINED
+from decentral.runtime.initial_model import broadcast_initial_model, broadcast_within_node
 from decentral.runtime.launch.driver_building import build_driver
+from decentral.runtime.launch.groups.node_group import NodeProcessGroups
 from decentral.runtime.launch.process_settings import return_freed_memory
 from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.programs.network import Network
 from decentral.runtime.programs.peer import ProgramPeer
+from decentral.runtime.shards import is_sharded
 
 
 class Session:
@@ -73,7 +78,8 @@ class Session:
         self._neighbors = WeakSet[Neighbors]()
         self._abandoned: list[RankDriver] = []  # of models that exist no more; see `_close_abandoned`
         self.counts = StepCounts(world.open_store("steps"), world.rank, self._list_rounds, world.transport.timeout_s)
-        self._planner = Planner(world, ConsensusSteps(world, log=log_consensus_step if world.rank == 0 else None))
+        self._planner = Planner(world, ConsensusSteps(world, log=log_consensus_step if world.speaks_for_job else None))
+        self.node_groups = NodeProcessGroups(world)
 
     def wrap(
         self,
@@ -95,15 +101,15 @@ class Session:
         optimizer = read_optimizer(optimizer)
         self._check_arguments(model, optimizer, buffers, samples)
         self._check_survival()
-        if self.world.ranks_per_node > 1:
+        if self.world.ranks.size > 1 and any(map(is_sharded, model.parameters())):
             check_shards(model, self.world.node_ranks)
         else:
             check_not_data_parallel(model, optimizer)
         beside = self._end_earlier_stage(model, optimizer)
-        flat = FlatModel(model, optimizer)
-        local = UserOptimizer(optimizer, flat, rate_factor)
+        local = UserOptimizer(optimizer, FlatModel(model, optimizer), rate_factor)
         epoch = self._unused_number = next(self._run_numbers) if self._unused_number is None else self._unused_number
-        plan = self._planner.plan(algorithm, compression, topology, flat, local, synchronize, seed, epoch)
+        plan = self._planner.plan(algorithm, compression, topology, local.model, local, synchronize, seed, epoch)
+        flat = plan.flat
         if (matching := fit_matching(weight_matching, flat)) is not None:
             plan.match_weights(matching)
         graph, layout = plan.node_plan.topology, [tuple(block) for block in flat.layout]
@@ -114,6 +120,7 @@ class Session:
             world = self.world.with_device(flat.x.device)
         check_own_device(world, epoch, flat.x.device)
         arguments = {"synchronize": str(synchronize), "samples": "None" if samples is None else "a number"}
+        compare_within_node(world, model, type(plan.options).__name__)
         compare_arguments(world, epoch, run, plan.description, optimizer, arguments)
         if flat.x.is_cpu:
             warm_up(flat.x.dtype)
@@ -121,10 +128,13 @@ class Session:
             world, flat.x, flat.layout, experiment_digest=run, run_index=epoch, sent_dtype=flat.dtype
         )
         try:
-            if synchronize and self.world.size > 1 and not world.returns:
-                self._copy_first_model(driver, flat, optimizer, nn.ParameterList(flat.parameters) if beside else model)
+            part = nn.ParameterList(flat.parameters) if beside else model
+            self._copy_first_model(driver, flat, optimizer, part, synchronize)
             counts = gather_sample_counts(world, driver, epoch, samples)
             rounds = plan.build_rounds(self.world, driver, self.counts, epoch, counts)
+            if world.ranks.size > 1 and not flat.is_sharded and not rounds.has_one_model:
+                group = self.node_groups.ensure_group(world.node_ranks)
+                rounds.gradients = NodeGradients(rounds.node, flat, world, group, epoch, always=local.needs_closure)
             rounds.log, self._log = self._log, None
             if rounds.log is not None:
                 sender = rounds if isinstance(rounds, PlainRounds) else driver
@@ -132,9 +142,9 @@ class Session:
             loop = StepLoop(world, driver, rounds, epoch, self._list_rounds)
             outer = GossipOptimizer(optimizer, rounds, local, loop)
             if world.transport.survive:
-                check_shareable("optimizer", optimizer, flat.x)
-                check_shareable("model", untrained := UntrainedTensors(flat), flat.x)
-                rounds.shared.update({UNTRAINED: untrained, "optimizer": optimizer})
+                check_shareable(OPTIMIZER, own_part := divide_optimizer(optimizer, flat), flat.x)
+                check_shareable(UNTRAINED, untrained := UntrainedTensors(flat), flat.x)
+                rounds.shared.update({UNTRAINED: untrained, OPTIMIZER: own_part})
             wrapped = WrappedModel(world, driver, flat, rounds, outer, plan, buffers, epoch, self.counts, matching)
         except BaseException:
             driver.close()
@@ -186,8 +196,6 @@ class Session:
                 "found a second decentral.wrap with `survive`, under which a job trains one model; put the models "
                 "into one module, and wrap it once with a list of the optimizers; or leave `survive` out"
             )
-        if self.world.transport.survive and self.world.ranks_per_node > 1:
-            raise ConfigError("`ranks_per_node` cannot be combined with `survive`: FSDP does not outlive a rank")
 
     def _list_rounds(self) -> dict[int, RoundProgress]:
         """Return the rounds of each model that still exists, by its number; called by other threads too."""
@@ -199,10 +207,25 @@ class Session:
         self._wrapped = [reference for reference in self._wrapped if reference() is not None]
         return [wrapped for reference in self._wrapped if (wrapped := reference()) is not None]
 
-    def _copy_first_model(self, driver: RankDriver, flat: FlatModel, optimizer: Optimizer, part: nn.Module) -> None:
-        """Copy a part of node 0's model, and warn if this node's own was already trained."""
-        before = fingerprint(flat.x) if optimizer.state else None
-        broadcast_initial_model(driver, part, patience_s=self.world.transport.connect_timeout_s)
+    def _copy_first_model(
+        self, driver: RankDriver, flat: FlatModel, optimizer: Optimizer, part: nn.Module, synchronize: bool
+    ) -> None:
+        """Copy a part of the model from the node's first rank, and to that from node 0 if nodes are to `synchronize`.
+
+        Warn if this rank's own model was already trained.
+        """
+        world = self.world
+        is_from_node_0 = synchronize and world.size > 1 and not world.returns
+        has_copies = world.ranks.size > 1 and not flat.is_sharded
+        if isinstance(flat, ModelShare) and flat.is_sharded:  # FSDP takes the copies of a shard as they are
+            flat.share.mark_changed()
+        if not (is_from_node_0 or has_copies):
+            return
+        before = fingerprint(flat.x) if optimizer.state and is_from_node_0 else None
+        if is_from_node_0 and (world.ranks.is_first or not has_copies):
+            broadcast_initial_model(driver, part, patience_s=world.transport.connect_timeout_s)
+        if has_copies:
+            broadcast_within_node(world.ranks, part)
         flat.read_parameters()
         if before is not None and before != fingerprint(flat.x):
             warnings.warn(

@@ -110,7 +110,7 @@ class WrappedModel:
             extend_planners()
         self._guard = StepGuard(self.model, self.optimizer, self.world.size)
         found = None if self.rounds.is_plain else next(_running_statistics(self.model.module), None)
-        if found is not None and self.buffers == "local" and self.world.size > 1 and self.world.rank == 0:
+        if found is not None and self.buffers == "local" and self.world.size > 1 and self.world.speaks_for_job:
             warnings.warn(
                 f"{found} and other buffers stay each node's own, while parameters are averaged; "
                 'use GroupNorm, or buffers="average" to average them in decentral.evaluate_averaged',
@@ -127,8 +127,12 @@ class WrappedModel:
         self.rounds.is_in_no_sync = self._no_sync.is_entered
         if self.rounds.is_running and torch.is_grad_enabled():
             self.rounds.see_forward()
-        if self.rounds.is_running or not (torch.is_grad_enabled() or will_be_recomputed()):
-            return
+        if not self.rounds.is_running and (torch.is_grad_enabled() or will_be_recomputed()):
+            self._begin_round()
+        if self.rounds.is_running and torch.is_grad_enabled():
+            self.rounds.gradients.see_forward(may_be_last=not self._no_sync.is_entered)
+
+    def _begin_round(self) -> None:
         if self._loaded == {"optimizer"} and self.rounds.has_memory and self.rounds.round == 0 < self.world.size - 1:
             warnings.warn(
                 f"the optimizer's state was loaded and that of {self.plan.description} was not, so it starts anew; "
@@ -149,7 +153,7 @@ class WrappedModel:
         if self.world.size > 1 and self.rounds.sends_gradients:
             check_not_private(self.model.parameters, self.plan.description)
         names = [name for name, parameter in self.model.left_out.values() if parameter.requires_grad]
-        if self.world.size > 1 and self.world.rank == 0 and names:
+        if self.world.size > 1 and self.world.speaks_for_job and names:
             warnings.warn(
                 f"nodes do not exchange {len(names)} of the model's parameters, which require gradients but are not in "
                 f"its optimizer: {', '.join(names[:3])}{', ...' * (len(names) > 3)}",
@@ -257,7 +261,7 @@ class WrappedModel:
         if self.average.is_held:
             self.average.keep()
         has_crashed = getattr(sys, "last_value", None) is not None
-        is_graceful = not has_crashed and not isinstance(sys.exception(), Exception | KeyboardInterrupt)
+        is_graceful = is_ending_in_peace()
         if is_graceful:
             try:
                 self.rounds.drain()
@@ -276,7 +280,9 @@ class WrappedModel:
     def _warn_if_alone(self) -> None:
         """Warn if nodes trained without ever exchanging anything, judging by node 0."""
         rounds, node = self.rounds, self.world.rank
-        if node > 0 or self.world.size == 1 or rounds.is_plain or self.world.returns or self.driver.bytes_sent[node]:
+        if not self.world.speaks_for_job or self.world.size == 1 or rounds.is_plain or self.world.returns:
+            return
+        if self.driver.bytes_sent[node]:
             return
         if rounds.round:
             warnings.warn(
@@ -289,6 +295,11 @@ class WrappedModel:
                 "called, so nodes exchanged nothing",
                 stacklevel=find_stack_level(),
             )
+
+
+def is_ending_in_peace() -> bool:
+    """Return whether no error of the script has led to the present call, at its exit or in a handler."""
+    return getattr(sys, "last_value", None) is None and not isinstance(sys.exception(), Exception | KeyboardInterrupt)
 
 
 def _running_statistics(module: nn.Module) -> Iterator[str]:

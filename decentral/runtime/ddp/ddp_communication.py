@@ -39,6 +39,7 @@ class DDPCommunication:
     Args:
         options: the section of the method.
         layout, dtype: of the trained parameters.
+        process_group: torch's, of the ranks that average; by default all.
 
     Attributes:
         has_error_feedback: whether an average may contain parts of earlier steps' gradients.
@@ -47,7 +48,8 @@ class DDPCommunication:
         transport: what carries the gradients, once DDP is built.
     """
 
-    def __init__(self, options: Any, layout: Layout, dtype: torch.dtype, nodes: int) -> None:
+    def __init__(self, options: Any, layout: Layout, dtype: torch.dtype, nodes: int, process_group: Any = None) -> None:
+        self._process_group = process_group
         self.every: int = options.every
         self.has_error_feedback: bool = options.compression == "low-rank"
         self._options, self._nodes = options, nodes
@@ -68,7 +70,9 @@ class DDPCommunication:
                 "found `ddp` with a model on mps, where torch has no all-reduce; use the method `allreduce`, or set "
                 f"{_MPS_FALLBACK}=1"
             )
-        model = DistributedDataParallel(module, init_sync=False, bucket_cap_mb=self._options.bucket_mb)
+        model = DistributedDataParallel(
+            module, init_sync=False, process_group=self._process_group, bucket_cap_mb=self._options.bucket_mb
+        )
         is_paced = self.averager is not None and self.averager.is_paced
         averager = None if self._options.compression in _NEEDS_TORCH_GROUP and not is_paced else self.averager
         self.transport = describe_torch_backend() if averager is None else averager.name

@@ -71,11 +71,12 @@ class DDPNode(Node):
         self.every, self._parameters, self._gradient = 1, parameters, Gradient(x)
         self._count_bytes: Callable[[int], int] = lambda _: 0
 
-    def connect(self, communication: DDPCommunication, module: nn.Module) -> None:
-        """Put the module with the parameters into DDP; all ranks call it together."""
+    def connect(self, communication: DDPCommunication, module: nn.Module) -> DistributedDataParallel:
+        """Put the module with the parameters into DDP, and return that; all ranks call it together."""
         broadcast_initial_model(self.driver, module)  # DDP would also send what all have, such as pretrained weights
         self.model = communication.build(module)
         self.every, self._count_bytes = communication.every, communication.count_bytes
+        return self.model
 
     @property
     def takes_step(self) -> bool:

@@ -37,6 +37,7 @@ from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
 from decentral.runtime.transport.groups.collectives import WorldGroup
+from decentral.runtime.transport.groups.node_ranks import NodeRanks
 from decentral.runtime.transport.messaging.channel import Channel
 from decentral.runtime.transport.messaging.exchanges import Exchanges
 from decentral.runtime.transport.messaging.messages import NodeMessages
@@ -56,6 +57,7 @@ class RankDriver(Driver):
         build_group: returns the process group of some nodes, when they first need it; by default the group of all.
         membership: of the node's neighbors, if the run survives failures.
         watch: keeps the deadlines of transfers on a GPU.
+        ranks: of the node, if it has several. `bytes_sent` then has those of all, as of the end of their last step.
     """
 
     def __init__(
@@ -66,7 +68,10 @@ class RankDriver(Driver):
         build_group: BuildGroup | None = None,
         membership: SurvivingNeighbors | None = None,
         watch: TransferWatch | None = None,
+        ranks: NodeRanks | None = None,
     ) -> None:
+        self.ranks = ranks or NodeRanks()
+        self._others_bytes = 0  # among `bytes_sent`, of the node's other ranks
         self._run, self._node = run, run.node
         self.hosted_nodes, self.bytes_sent = (run.node,), {run.node: 0}
         self.membership, self._neighbors = membership, membership or Neighbors(run, links)
@@ -143,6 +148,10 @@ class RankDriver(Driver):
     def is_left_out(self) -> bool:
         return self.membership is not None and self.membership.is_excluded
 
+    def leave_together(self) -> bool:
+        """Return whether the node is left out, with the same answer at all its ranks, which call this together."""
+        return self.membership is not None and self.membership.leave_together()
+
     def leave(self, reason: str) -> None:
         """Let the others go on without the node, which then comes back with a neighbor's model."""
         if self.membership is not None:
@@ -168,7 +177,7 @@ class RankDriver(Driver):
     def rejoin(self, round: int, rounds: int | None, hand_over: Callable[[], Handover]) -> Return | None:
         if self.membership is None:
             return None
-        if self.is_left_out:
+        if self.leave_together():
             self._responses.stop()
             back = self.membership.rejoin(hand_over())
             self._world_group.skip_round(back.round - 1)
@@ -202,6 +211,15 @@ class RankDriver(Driver):
             self.membership.set_stepping(False)
         self._exchanges.end_round()
         self._messages.end_round()
+        self.count_node_bytes()
+
+    def count_node_bytes(self) -> None:
+        """Add what the node's other ranks have sent to `bytes_sent`; all of them call this together."""
+        if self.ranks.size > 1:
+            own = self.bytes_sent[self._node] - self._others_bytes
+            others = int(sum(self.ranks.agree("a step", own)[0])) - own
+            more, self._others_bytes = others - self._others_bytes, others
+            self.bytes_sent[self._node] += more
 
     def communicate(self, step: Step, round: int) -> Tensor:
         """Run a step that computes no gradient, such as an agreement between two rounds; return its result."""

@@ -4,6 +4,7 @@
 
 launchers/      what torchrun, mpirun and srun tell a process
 rendezvous/     how ranks find each other, and who is let in
+nodes/          nodes of several ranks
 groups/         the process groups that they build
 supervision/    starting a failed rank again, and letting further ones join
 scripts/        job scripts for clusters

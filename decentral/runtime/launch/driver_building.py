@@ -77,7 +77,7 @@ def build_driver(
     info = RunInfo(run, epoch, world.rank, world.size, transport.timeout_s, transport.survive)
     build_group: BuildGroup
     if transport.survive and topology is not None:
-        survival = Survival(world.store, world.build_connector(epoch), transport, world.notify)
+        survival = Survival(world.store, world.build_connector(epoch), transport, world.notify, world.ranks)
         membership, living = survival.build(info, topology, links, returns)
         world_group: WorldGroup = living
         build_group = partial(SteppingGroup, living, world.rank)
@@ -85,12 +85,12 @@ def build_driver(
         world_group, build_group = _build_groups(world, epoch, topology)
     stream = None if world.backend is None else world.backend.stream
     watch = TransferWatch(info, stream, partial(end_rank, world.store, epoch, world.rank))
-    return RankDriver(info, links, world_group, build_group, membership, watch)
+    return RankDriver(info, links, world_group, build_group, membership, watch, world.ranks)
 
 
 def _warn_if_open(world: World) -> None:
     is_closed = world.one_machine and Place.read(LOOPBACK, world.transport.interface or "").loopback
-    if world.rank == 0 and not is_closed and read_secret() is None and is_first_to_ask(world.store, "is open"):
+    if world.speaks_for_job and not is_closed and read_secret() is None and is_first_to_ask(world.store, "is open"):
         line = f"this job is open to strangers who reach its ports; set the same random {SECRET_VARIABLE} on all hosts"
         log_event(logging.WARNING, "no_secret", line)
 

@@ -4,7 +4,7 @@ import os
 import socket
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ import torch
 from torch.distributed import HashStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
-from decentral.errors import ConfigError, DecentralError, LostNeighborError
+from decentral.errors import DecentralError, LostNeighborError
 from decentral.runtime.emulation.paced_links import Pacer
 from decentral.runtime.events import log_membership
 from decentral.runtime.launch.groups.link_groups import link_tree
@@ -25,6 +25,8 @@ from decentral.runtime.launch.groups.transport_choice import (
     read_emulated_links,
 )
 from decentral.runtime.launch.launchers.detection import SUPERVISED_ALONE, TORCHRUN, LaunchedRank
+from decentral.runtime.launch.nodes.counting import check_rank_count, list_ranks
+from decentral.runtime.launch.nodes.lifeline import Lifeline
 from decentral.runtime.launch.process_settings import (
     end_with_parent,
     raise_file_limit,
@@ -39,6 +41,7 @@ from decentral.runtime.launch.supervision.first_fault import read_first_fault, r
 from decentral.runtime.launch.supervision.supervisor_socket import SupervisorClient
 from decentral.runtime.transport.connect import Connector, MakeLink
 from decentral.runtime.transport.gpu.devices import CPU
+from decentral.runtime.transport.groups.node_ranks import NodeRanks
 from decentral.runtime.transport.groups.tree_messages import TreeMessages
 from decentral.runtime.transport.links import Link
 from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE, create_gloo_device, loopback_interface
@@ -46,7 +49,7 @@ from decentral.runtime.transport.media.interfaces import check_interface
 from decentral.runtime.transport.media.mpi import MPILink
 from decentral.runtime.transport.media.mpi_context import MPIContext
 from decentral.runtime.transport.media.process_group_links import Backend
-from decentral.runtime.transport.store.operations import add_prefix, select_part
+from decentral.runtime.transport.store.operations import add_prefix
 from decentral.runtime.transport.survival.liveness import was_linked
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
 from decentral.runtime.transport.tcp.calls import Port
@@ -59,7 +62,10 @@ MOST_IN_PAIRS = 16
 
 @dataclass(frozen=True)
 class World:
-    """All ranks of this job, one node each. The store is for addresses and short texts, not for tensors or pickles."""
+    """One rank of each node of this job. The store is for addresses and short texts, not for tensors or pickles.
+
+    `join` returns the world of all ranks, in which each counts as a node. `nodes.forming` makes nodes of several ranks.
+    """
 
     rank: int
     size: int
@@ -71,7 +77,6 @@ class World:
     mpi_context: MPIContext | None = None  # if MPI started the ranks and may be used
     backend: Backend | None = None  # of process-group links (NCCL), if this node computes on a GPU
     compute_device: torch.device = CPU
-    ranks_per_node: int = 1  # ranks that share one model; this world then has one rank of each node
     on_linked: Callable[[str], None] | None = None  # called with a description of the first run's links
     notify: Callable[[str], None] = log_membership  # called with a line about a node that fails or comes back
     returns: bool = False  # whether this process comes to a running job, whose agreements it only reads
@@ -81,25 +86,32 @@ class World:
     prefers_tcp: bool = False  # whether `auto` takes it in place of gloo
     pacer: Pacer | None = None  # if the network is emulated
     address: str = ""  # at which gloo listens; empty for loopback, and if it is not known
+    ranks: NodeRanks = field(default_factory=NodeRanks)  # of this node; what follows is None if it has only this one
+    node_groups: GroupBuilder | None = None  # of those ranks
+    lifeline: Lifeline | None = None  # to those ranks, under `survive`
+    all_ranks: "World | None" = None
 
     @classmethod
     def join(
         cls,
         launched: LaunchedRank,
         transport: Transport,
-        nodes: int,
+        nodes: int | None,
         digest: int,
         device: torch.device | None = CPU,
         folder: Path = Path(),
         max_nodes: int | None = None,
+        ranks_per_node: int = 1,
     ) -> "World":
         """Connect to the other ranks.
 
         Args:
+            nodes: that the job must have; None for any number.
             digest: digest of the experiment, which must be the same on all ranks.
             device: on which this rank computes; None if it is not known yet: see `with_device`.
             folder: in which relative paths of `transport.emulate` start.
             max_nodes: of a script's job, whose further places are vacant at first.
+            ranks_per_node: by which `nodes`, `max_nodes` and `transport.vacant` count ranks.
 
         Raises:
             ConfigError: there are more or fewer ranks than nodes, or rank 0 has another experiment or secret.
@@ -109,17 +121,15 @@ class World:
         check_tls()
         if launched.launcher == TORCHRUN.launcher and SUPERVISED_ALONE not in os.environ:
             end_with_parent()
-        if launched.size != nodes:
-            raise ConfigError(
-                f"{launched.launcher} started {launched.size} ranks for nodes: {nodes}; one rank is one node, "
-                f"so start {nodes} ranks or set -s nodes={launched.size}"
-            )
+        if nodes is not None:
+            check_rank_count(launched, nodes, ranks_per_node)
+        transport = transport.model_copy(update={"vacant": list_ranks(transport.vacant, ranks_per_node)})
         if named := get_named_interface(transport):
             check_interface(named)
         supervisor = SupervisorClient.find(transport.connect_timeout_s)
-        launched, transport = read_place(launched, transport, supervisor, max_nodes)
-        nodes, compute_device, pacer = launched.size, device or CPU, None
-        if (table := read_emulated_links(transport, nodes, folder, compute_device, launched.one_machine)) is not None:
+        launched, transport = read_place(launched, transport, supervisor, max_nodes, ranks_per_node)
+        size, compute_device, pacer = launched.size, device or CPU, None
+        if (table := read_emulated_links(transport, size, folder, compute_device, launched.one_machine)) is not None:
             transport, pacer = transport.model_copy(update={"name": "gloo"}), Pacer(launched.rank, table)
         backend = choose_backend(transport, device) if device is not None else None
         mpi_context = None if transport.survive else init_mpi(launched, transport)
@@ -130,7 +140,7 @@ class World:
             select_nccl_interface(interface, address)
         return cls(
             launched.rank,
-            nodes,
+            size,
             arrival.store,
             cache(partial(create_gloo_device, interface, launched.one_machine, address)),
             transport,
@@ -161,40 +171,25 @@ class World:
         return self.one_machine and self.size <= MOST_IN_PAIRS and not self.transport.vacant
 
     @property
+    def job(self) -> "World":
+        """The world of all ranks."""
+        return self.all_ranks or self
+
+    @property
     def node_ranks(self) -> range:
-        """The ranks of the job that share this node's model."""
-        return range(self.rank * self.ranks_per_node, (self.rank + 1) * self.ranks_per_node)
+        """The ranks of the job that form this node."""
+        return range(self.rank * self.ranks.size, (self.rank + 1) * self.ranks.size)
 
-    def select_counterparts(self, ranks_per_node: int) -> "World":
-        """Return the world of those ranks that hold the same part of each node's model, numbered by node.
+    @property
+    def speaks_for_job(self) -> bool:
+        """Whether this is the first rank of node 0, which says what all ranks would."""
+        return self.rank == 0 and self.ranks.is_first
 
-        Args:
-            ranks_per_node: how many ranks, numbered one after the other, share one model.
-
-        Raises:
-            ConfigError: the number of ranks is no multiple of it, or MPI is to link them.
-        """
-        if ranks_per_node < 1 or self.size % ranks_per_node:
-            raise ConfigError(
-                f"found ranks_per_node={ranks_per_node} for {self.size} ranks; required: a divisor of their number"
-            )
-        if ranks_per_node == 1:
-            return self
-        if self.transport.name == "mpi":
-            raise ConfigError("found ranks_per_node with transport: mpi, whose links are between all ranks; use auto")
-        if self.pacer is not None:
-            raise ConfigError(
-                "found ranks_per_node with transport.emulate, which gives each rank a line; leave one out"
-            )
-        node, part = divmod(self.rank, ranks_per_node)
-        return replace(
-            self,
-            rank=node,
-            size=self.size // ranks_per_node,
-            store=select_part(self.store, f"part/{part}"),
-            mpi_context=None,
-            ranks_per_node=ranks_per_node,
-        )
+    def leave_node(self, *, graceful: bool) -> None:
+        """Close what connects this rank with the others of its node; under `survive`, they end unless `graceful`."""
+        if self.lifeline is not None:
+            self.lifeline.close(graceful=graceful)
+        self.ranks.close()
 
     def with_device(self, device: torch.device) -> "World":
         """Return this world for a model on a device; one that has a backend already keeps it.

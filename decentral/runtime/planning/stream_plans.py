@@ -5,6 +5,7 @@ import logging
 
 from decentral.errors import ConfigError
 from decentral.runtime.events import log_event
+from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.rendezvous.link_probes import probe_links
 from decentral.runtime.launch.world import World
 from decentral.topology.auto.plan import Plan
@@ -15,6 +16,8 @@ from decentral.topology.auto.request import Request, convert_table
 def agree_on_plan(world: World, key: str, request: Request, kept: Plan | None = None) -> Plan:
     """Return the same plan on all ranks, which call this together; one that comes to a running job only reads it.
 
+    The first rank of each node probes the links alone, and so finds the rates that the node's ranks have together.
+
     Args:
         key: differs between the plans of a job.
         kept: that of a run which this rank resumes.
@@ -23,18 +26,37 @@ def agree_on_plan(world: World, key: str, request: Request, kept: Plan | None = 
         ConfigError: the links do not connect all nodes, or a file is invalid.
         LostNeighborError: a rank did not answer in time.
     """
+    own = _agree_on_text(world, key, request, kept) if world.ranks.is_first else ""
+    text = world.ranks.broadcast_bytes("the planning of streams", own.encode()).decode()
+    if text.startswith('"'):  # a JSON string is rank 0's error
+        error = ConfigError(json.loads(text))
+        error.echo = not world.speaks_for_job
+        raise error
+    request.keep(plan := Plan.parse(text))
+    if world.speaks_for_job:
+        log_plan(plan)
+        _advise_ranks_per_node(world)
+    return plan
+
+
+def _agree_on_text(world: World, key: str, request: Request, kept: Plan | None) -> str:
     text = ""
     if not world.returns:
         kept = kept or request.read_kept()
         text = world.broadcast_first_text(f"{key}/kept", kept.to_yaml() if kept else "") or _plan(world, key, request)
-    if (text := world.broadcast_text(key, text)).startswith('"'):  # a JSON string is rank 0's error
-        error = ConfigError(json.loads(text))
-        error.echo = world.rank != 0
-        raise error
-    request.keep(plan := Plan.parse(text))
-    if world.rank == 0:
-        log_plan(plan)
-    return plan
+    return world.broadcast_text(key, text)
+
+
+def _advise_ranks_per_node(world: World) -> None:
+    """Name the setting if each GPU of this host is a node of its own."""
+    launched = detect_launcher()
+    count = (launched and launched.local_size) or 1
+    if count > 1 and world.ranks.size == 1 and world.compute_device.type != "cpu":
+        line = (
+            f"each of this host's {count} GPUs is a node, and streams the whole model through main memory; with "
+            'ranks_per_node="host" they are one node, average their gradients, and stream a share each'
+        )
+        log_event(logging.WARNING, "ranks_per_node", line)
 
 
 def _plan(world: World, key: str, request: Request) -> str:

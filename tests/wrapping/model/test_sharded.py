@@ -19,9 +19,11 @@ from torch.nn.functional import mse_loss
 import decentral
 from decentral.config.registry import METHODS, class_of
 from decentral.errors import ConfigError
+from decentral.integrations.loop.api import get_session
 from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.model.sharded_model import NormOverParts, check_shards
-from decentral.runtime.launch.groups.node_group import build_sum_over_ranks
+from decentral.integrations.loop.model.sharded_model import check_shards
+from decentral.runtime.multirank.share import NormOverParts
+from decentral.runtime.shards import count_parts
 from tests.laws.methods import build_settings
 
 NODES = PARTS = 2
@@ -119,9 +121,8 @@ def divide(model: nn.Sequential, how: str) -> nn.Module:
 def check_norm(model: nn.Module) -> None:
     """The norm over all parts of the parameters is that of the whole."""
     flat = FlatModel(model, torch.optim.SGD(model.parameters()))
-    first = decentral.rank() * PARTS
-    add_up = build_sum_over_ranks(range(first, first + PARTS))
-    norm = NormOverParts(flat.parameters, flat.layout, PARTS, add_up)(flat.x, dtype=torch.float64)
+    copies = [PARTS // count_parts(parameter) for parameter in flat.parameters]
+    norm = NormOverParts(flat.layout, copies, get_session().world.ranks, flat.x.device)(flat.x, dtype=torch.float64)
     whole = torch.cat([p.detach().reshape(-1) for p in build_model().parameters()]).double().norm()
     torch.testing.assert_close(norm, whole, rtol=1e-12, atol=0)
 
@@ -196,12 +197,11 @@ def assert_refused(model: nn.Module, name: str, reason: str) -> None:
 
 def run_asynchronous_rank() -> None:
     decentral.init(ranks_per_node=PARTS)
-    shards, copies, tensors = (divide(build_model(), how) for how in ("shards", "copies", "tensors"))
+    shards, tensors = (divide(build_model(), how) for how in ("shards", "tensors"))
     for name in NAMES:
         if class_of(name).works_on_request:
             assert_refused(shards, name, "the ranks of a node must compute together")
         elif class_of(name).is_asynchronous:
-            assert_refused(copies, name, "found 2 copies of parameter 0.weight in a node")
             assert_refused(tensors, name, "found 2 copies of parameter 2.bias in a node")
     stream_shards()
     decentral.shutdown()
@@ -233,7 +233,7 @@ def test_nodes_of_two_ranks_learn_what_undivided_ones_do(order: str, how: str) -
 
 @pytest.mark.long
 @pytest.mark.processes
-def test_asynchronous_methods_take_shards_and_refuse_copies() -> None:
+def test_asynchronous_methods_take_shards_and_refuse_the_copies_of_tensor_parallelism() -> None:
     start_ranks(run_asynchronous_rank)
 
 
@@ -248,8 +248,8 @@ def test_the_reference_moves_and_differs_by_order() -> None:
     assert all((one - other).abs().max() > 1e-3 for one, other in pairwise(found))
 
 
-def test_an_undivided_model_of_several_ranks_is_refused() -> None:
-    with pytest.raises(ConfigError, match=r"found ranks_per_node=2 and parameter 0\.weight, which is not divided"):
+def test_an_undivided_parameter_beside_shards_is_refused() -> None:
+    with pytest.raises(ConfigError, match=r"found parameter 0\.weight, which is not divided"):
         check_shards(build_model(), range(2))
 
 

@@ -145,13 +145,14 @@ class Averaging:
             fused.add_differences_(change, bits, flight.mean, [flight.offer])
         if momentum is not None and change is not None:
             momentum.follow(fused, booking.stream, booking.part, change, self._options, has_stepped=True)
-        for term in (flight.leap, change):
-            if term is not None:
-                fused.add_(fragment, term)
-        if self._reference is not None and flight.mean is not None:
-            fused.add_decoded_(self._reference, bits, [flight.mean])
-            self._stamps[booking.fragment] = booking.number
-        fused.run()
+        with self._peer.written.record(x, [booking.part]):
+            for term in (flight.leap, change):
+                if term is not None:
+                    fused.add_(fragment, term)
+            if self._reference is not None and flight.mean is not None:
+                fused.add_decoded_(self._reference, bits, [flight.mean])
+                self._stamps[booking.fragment] = booking.number
+            fused.run()
         if self._reference is None:
             return NO_MESSAGES
         strayed = tuple(j for j in flight.strayed if j in flight.partners)

@@ -1,5 +1,6 @@
 """All that free-running streams do with the model `x: (d,)`. Only the node's own thread calls these functions."""
 
+from contextlib import AbstractContextManager
 from math import inf
 from zlib import crc32
 
@@ -41,7 +42,8 @@ def add_changes_(node: StreamingNode, x: Tensor) -> None:
     state.sources.clear()
     if state.is_replaced:
         state.pending.clear()
-    node.shadow.add_changes_(x, state.pending)
+    with _record_changes(node, x):
+        node.shadow.add_changes_(x, state.pending)
 
 
 def exchange_with_model_(node: StreamingNode, x: Tensor) -> None:
@@ -51,9 +53,14 @@ def exchange_with_model_(node: StreamingNode, x: Tensor) -> None:
     begun = [fragment for fragment, hold in state.holds.items() if isinstance(hold, OwnerPoll)]
     due = node.shadow.due.end_step(begun, room)
     # Where the processor is the limit, another exchange is worth more than a newer snapshot.
-    node.shadow.end_step_(x, state.pending, due, renews=not state.pace.is_anyone_held_back)
+    with _record_changes(node, x):
+        node.shadow.end_step_(x, state.pending, due, renews=not state.pace.is_anyone_held_back)
     state.sources.clear()
     state.room = room - len(due)
+
+
+def _record_changes(node: StreamingNode, x: Tensor) -> AbstractContextManager[None]:
+    return node.peer.written.record(x, [node.parts[fragment] for fragment in node.state.pending])
 
 
 def _set_up(node: StreamingNode, x: Tensor) -> None:

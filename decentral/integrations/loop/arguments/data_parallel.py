@@ -26,7 +26,7 @@ def check_not_data_parallel(model: nn.Module, optimizer: Optimizer) -> None:
             if kind.__name__ in ("FSDPModule", "DTensor"):
                 raise ConfigError(
                     f"found {kind.__name__}, which divides the model over ranks; tell decentral.init how many ranks "
-                    "share a model, such as ranks_per_node=8, and make the mesh of these"
+                    "share a model, such as ranks_per_node=8, and give fully_shard mesh=decentral.node_mesh()"
                 )
         for kind in type(part).__mro__:  # afterwards: the class that `fully_shard` makes is of these modules too
             if kind.__module__.startswith(DATA_PARALLEL_MODULES):

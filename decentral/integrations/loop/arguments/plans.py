@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 import networkx as nx
+import torch
 
 from decentral.algorithms.gossip.matched_averaging import add_matching
 from decentral.compression import Space
@@ -23,7 +24,8 @@ from decentral.integrations.loop.arguments.settings import (
 from decentral.integrations.loop.arguments.trials import run_trials
 from decentral.integrations.loop.ddp.plain_rounds import PlainRounds
 from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.model.sharded_model import NormOverParts, check_method_takes_shards
+from decentral.integrations.loop.model.model_share import ModelShare
+from decentral.integrations.loop.model.sharded_model import find_copies, refuse_copies
 from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
 from decentral.integrations.loop.steps.first_gradient import FirstGradientCheck
 from decentral.integrations.loop.steps.round_progress import RoundProgress
@@ -32,14 +34,15 @@ from decentral.interface.algorithm import Algorithm
 from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.ddp.ddp_node import DDPNode, PlainStep
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.launch.groups.node_group import build_sum_over_ranks
 from decentral.runtime.launch.step_counts import StepCounts
 from decentral.runtime.launch.world import World
+from decentral.runtime.multirank.share import NormOverParts, check_method_takes_shares
 from decentral.runtime.node import Node
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.planning.method_loading import report_equal_weighting
 from decentral.runtime.planning.node_plan import MethodKeys, NodePlan, plan_node
 from decentral.runtime.planning.stream_plans import agree_on_plan
+from decentral.runtime.shards import count_parts
 from decentral.topology.auto.plan import Plan as StreamPlan
 from decentral.topology.auto.request import Request
 
@@ -51,7 +54,7 @@ class Plan(ABC):
     description: str  # of the algorithm and its topology
     options: object  # the algorithm or the section of `ddp` that is described; None for training without messages
     node_plan: NodePlan  # the bound algorithm and its graph, which builds the peer and the driver
-    flat: FlatModel
+    flat: FlatModel  # what this rank exchanges
     local: UserOptimizer
 
     def match_weights(self, matching: WeightMatching) -> None:
@@ -99,14 +102,17 @@ class GossipPlan(Plan):
         method, graph, flat = self.node_plan.algorithm, self.node_plan.topology, self.flat
         assert method is not None
         assert graph is not None
-        if world.rank == 0:
+        if world.speaks_for_job:
             report_equal_weighting(method, samples)
         neighbors = graph.neighbors(world.rank)
         weight = samples[world.rank] * len(samples) / sum(samples)
         peer = self.node_plan.build_peer(world.rank, flat.layout, weight)
-        if (shared_by := world.ranks_per_node) > 1:
-            add_up = build_sum_over_ranks(world.node_ranks)
-            peer.compute_norm = NormOverParts(flat.parameters, flat.layout, shared_by, add_up)
+        if isinstance(flat, ModelShare):
+            peer.written = flat.share.written
+        if (ranks := world.ranks).size > 1:
+            is_share = isinstance(flat, ModelShare)
+            copies = [1 if is_share else ranks.size // count_parts(parameter) for parameter in flat.parameters]
+            peer.compute_norm = NormOverParts(flat.layout, copies, ranks, flat.x.device)
         counts.follow(number, driver.watch, neighbors)
         explain_loss = partial(counts.explain_loss, number=number, neighbors=neighbors)
         first_gradient = FirstGradientCheck(world, number, neighbors)
@@ -139,25 +145,26 @@ class Planner:
         """
         nodes, transport = self._world.size, self._world.transport
         if (plain := resolve_plain_method(algorithm, compression)) is not None:
-            self._check_plain(plain, synchronize)
+            self._check_plain(plain, flat, synchronize)
             with prefix_errors_with_key():
                 plan = plan_node(None, nodes, transport, MethodKeys(str(plain)), None)
             return PlainPlan(str(plain), plain.options, plan, flat, local)
         flat.widen(nodes)
         method = resolve_algorithm(algorithm, local, compression)
-        keys, space = MethodKeys(type(method).__name__), Space.of(flat.x, flat.layout)
+        keys = MethodKeys(type(method).__name__)
         with prefix_errors_with_key():
             self._check_loop(method, synchronize)
-            if self._world.ranks_per_node > 1:
-                check_method_takes_shards(method, flat.parameters, flat.layout, self._world.ranks_per_node)
+            flat = local.model = self._take_share(flat, method)
+            space = Space.of(flat.x, flat.layout)
+            agree = partial(self._agree_on_plan, number, flat.x.device)
             plan = plan_node(
                 method,
                 nodes,
                 transport,
                 keys,
-                lambda vertices: resolve_topology(topology, vertices, method, partial(self._agree_on_plan, number)),
+                lambda vertices: resolve_topology(topology, vertices, method, agree),
                 seed=seed,
-                warns=self._world.rank == 0,
+                warns=self._world.speaks_for_job,
             )
             plan.check_transport(transport, flat.x.device.type)
             plan = replace(plan, algorithm=self._consensus_steps.resolve(plan.algorithm, plan.mixed_graph, space))
@@ -170,10 +177,26 @@ class Planner:
             description = f"{describe_algorithm(method)} on the plan {graph.plan.fingerprint:08x} of {graph.nodes}"
         return GossipPlan(description, method, plan, flat, local)
 
-    def _agree_on_plan(self, number: int, request: Request) -> StreamPlan:
+    def _take_share(self, flat: FlatModel, method: Algorithm) -> FlatModel:
+        """Return the part of a model that this rank exchanges; raise ConfigError if the method cannot work on that."""
+        world = self._world
+        if world.ranks.size == 1:
+            return flat
+        check_method_takes_shares(method)
+        drift = f"{type(method).__name__} is asynchronous" * method.is_asynchronous
+        drift = drift or "nodes may fail" * world.transport.survive
+        if (copies := find_copies(flat.parameters, world.node_ranks)) is None:
+            if drift:
+                refuse_copies(flat.parameters, flat.layout, world.ranks.size, drift)
+            return flat
+        # Copies of a shard that cannot drift are each exchanged whole, as in the states that release 0.2 has saved.
+        is_divided = len(copies) > 1 and (bool(drift) or not flat.is_sharded)
+        return ModelShare(flat, world.ranks.select(copies)) if is_divided else flat
+
+    def _agree_on_plan(self, number: int, device: torch.device, request: Request) -> StreamPlan:
         if request.nodes != self._world.size:  # of groups of nodes, whose links are not probed
             return request.plan()
-        return agree_on_plan(self._world, f"plan/{number}", request)
+        return agree_on_plan(replace(self._world, compute_device=device), f"plan/{number}", request)
 
     def _check_loop(self, method: Algorithm, synchronize: bool) -> None:
         """Raise ConfigError if a method needs what an experiment has, and the user's loop has not."""
@@ -197,12 +220,12 @@ class Planner:
                 ("algorithm",),
             )
 
-    def _check_plain(self, method: PlainMethod, synchronize: bool) -> None:
+    def _check_plain(self, method: PlainMethod, flat: FlatModel, synchronize: bool) -> None:
         if method.name != "ddp":
             return
         if not synchronize:
             raise ConfigError("found synchronize=False; under ddp all nodes have one model: leave synchronize at True")
-        if self._world.ranks_per_node > 1:
+        if flat.is_sharded:
             raise ConfigError(
                 "found algorithm 'ddp' for a model that FSDP divides over ranks; make the mesh of all ranks (HSDP), "
                 "which averages their gradients, and do not wrap the model"

@@ -4,14 +4,16 @@ import json
 import warnings
 from math import ceil, isnan
 from socket import gethostname
+from zlib import crc32
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError, LostNeighborError, find_stack_level
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.nodes.counting import name_rank
 from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.gpu.devices import count_devices, gpu_uuid
@@ -30,6 +32,7 @@ def check_own_device(world: World, epoch: int, device: torch.device) -> None:
     """
     if world.returns:  # it was counted when the job began
         return
+    who, world = name_rank(world.job.rank, world.ranks.size), world.job
     store, host = world.run_store(epoch, "devices"), f"host {gethostname()}"
     count = 1 if device.type == "cpu" else count_devices(device.type)
     name = (gpu_uuid(device) or f"{host} {device}") if count > 1 else ""
@@ -39,12 +42,23 @@ def check_own_device(world: World, epoch: int, device: torch.device) -> None:
         return
     starting = len(world.transport.list_starting_nodes(world.size))
     if not poll(lambda: store.add("ranks", 0) == starting, world.transport.connect_timeout_s):
-        raise LostNeighborError(f"node {world.rank} waited in decentral.wrap for all others until the timeout")
+        raise LostNeighborError(f"{who} waited in decentral.wrap for all others until the timeout")
     if store.add(name, 0) > (share := ceil(store.add(host, 0) / count)):
         number = "decentral.local_rank()" + (f" % {count}" if share > 1 else "")
         raise ConfigError(
-            f"node {world.rank} has its model on {device}, like another node, and this host has {count} devices; call "
+            f"{who} has its model on {device}, like another node, and this host has {count} devices; call "
             f"torch.{device.type}.set_device({number}) after decentral.init(), before the model is moved"
+        )
+
+
+def compare_within_node(world: World, model: nn.Module, description: str) -> None:
+    """Raise ConfigError unless the ranks of this node wrap models of the same shapes, with the same method."""
+    shapes = [(name, tuple(each.shape), each.dtype, each.requires_grad) for name, each in model.named_parameters()]
+    (digests,) = world.ranks.agree("decentral.wrap", crc32(repr((shapes, description)).encode()))
+    if len({*digests}) > 1:
+        raise ConfigError(
+            f"the ranks of node {world.rank} wrap different models, algorithms or topologies (here {description}); "
+            "every rank must call decentral.wrap with the same"
         )
 
 
@@ -122,7 +136,7 @@ def compare_progress(
     own = [float(rounds.round), float(optimizer.param_groups[0].get("lr", 0.0))]
     rows = driver.gather({node: own}, patience_s)
     first, *others = driver.living_nodes
-    if node != first or rounds.is_asynchronous:
+    if node != first or rounds.is_asynchronous or not rounds.ranks.is_first:
         return
     for index, (name, advice) in enumerate(PROGRESS):
         if (other := next((number for number in others if rows[number][index] != own[index]), None)) is not None:

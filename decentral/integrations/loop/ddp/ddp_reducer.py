@@ -12,13 +12,16 @@ from time import monotonic
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
+from torch.nn.parallel import DistributedDataParallel
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.ddp.gradient_watch import GradientWatch
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
-from decentral.runtime.ddp.ddp_node import DDPNode, fill_gradients
+from decentral.runtime.ddp.ddp_node import fill_gradients
 from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
-from decentral.runtime.launch.world import World
+from decentral.runtime.launch.groups.process_groups import GroupBuilder
+from decentral.runtime.node import Node
+from decentral.runtime.transport.store.operations import add_prefix
 
 _queue_callback = torch.autograd.Variable._execution_engine.queue_callback  # called at the end of the backward pass
 
@@ -35,7 +38,7 @@ class _Nothing(nn.Module):
 
 
 class DDPReducer:
-    """Connects a node to DDP, and prepares its reducer for the backward passes of the user's loop.
+    """Builds DDP for a module, and prepares its reducer for the backward passes of the user's loop.
 
     A step may need the gradients of several forward and backward passes. Each is averaged in the first step, and then
     only their sum in the last pass, as with DDP's `no_sync`. Which pass is the last is a guess from the step before. So
@@ -44,7 +47,9 @@ class DDPReducer:
     DDP awaits a gradient of every parameter that it began with, so those that are unused or frozen by now send zeros.
 
     Args:
-        number: of the model among those that the job has wrapped.
+        node: counts the waits.
+        build_ddp: with `communication`, around a module.
+        groups: of the ranks that average, in this run.
         always: average after every pass, since their number changes from step to step.
         on_begin: called when this node begins to communicate.
         on_wait: called after DDP has waited for the others; with NCCL only the GPU has, and may still do so.
@@ -57,26 +62,23 @@ class DDPReducer:
 
     def __init__(
         self,
-        node: DDPNode,
+        node: Node,
         communication: DDPCommunication,
+        build_ddp: Callable[[nn.Module], DistributedDataParallel],
         module: nn.Module,
-        world: World,
-        number: int,
+        groups: GroupBuilder,
         *,
         always: bool,
-        on_begin: Callable[[], None],
-        on_wait: Callable[[], None],
+        on_begin: Callable[[], None] = lambda: None,
+        on_wait: Callable[[], None] = lambda: None,
     ) -> None:
         self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._has_buffers = next(module.buffers(), None) is not None
-        group = (
-            world.prepare_groups(number).build_gradient_group()
-            if world.size > 1 and self._parameters[0].is_cpu
-            else None
-        )
-        self._averager = None if group is None else GradientAverager(group, world.size, world.transport.timeout_s)
+        group = groups.build_gradient_group() if groups.size > 1 and self._parameters[0].is_cpu else None
+        self._averager = None if group is None else GradientAverager(group, groups.size, groups.transport.timeout_s)
         self._node, communication.averager = node, self._averager
-        node.connect(communication, _Nothing(module))
+        self._ddp = build_ddp(_Nothing(module))
+        self._keeps_gradients = communication.every > 1  # then the node has zeros in place of no gradient
         self._always, self._on_begin, self._on_wait = always, on_begin, on_wait
         self.waits_since: float | None = None
         self.has_begun = False
@@ -84,7 +86,7 @@ class DDPReducer:
         self._is_prepared = self._is_averaged = self._is_in_backward = self._has_seen_forward = False
         self._is_finishing = False
         self._passes, self._expected_passes = 0, 1
-        self._store, self._nodes = world.run_store(number, "gradients used"), world.size
+        self._store, self._nodes = add_prefix(groups.store, "gradients used"), groups.size
         self._steps, self._watch = 0, GradientWatch(self._average_before_use)
         self._zeroed: set[int] = set()  # ids of parameters that were given zeros in place of no gradient
         self._others_are_done = False  # with the passes of this step
@@ -121,7 +123,7 @@ class DDPReducer:
             self._begin()
             self.waits_since = monotonic()
         with torch.enable_grad():
-            self._node.model()
+            self._ddp()
         self._end_wait()
 
     def _begin(self) -> None:
@@ -222,8 +224,7 @@ class DDPReducer:
 
     def _note_missing(self, parameters: Sequence[Tensor]) -> None:
         """Remember which of the parameters that a pass left out may have no gradient from an earlier pass either."""
-        is_filled = self._node.every > 1  # then the node keeps zeros in place of no gradient
-        self._zeroed.update(id(parameter) for parameter in parameters if is_filled or parameter.grad is None)
+        self._zeroed.update(id(each) for each in parameters if self._keeps_gradients or each.grad is None)
 
     @contextmanager
     def _keep_frozen_still(self) -> Iterator[None]:
@@ -248,7 +249,7 @@ class DDPReducer:
         if self._steps == 0 and not self._is_prepared:
             # Ranks agree on new buckets once. In the next forward pass, where DDP would do it, one may have joined.
             self.waits_since = monotonic()
-            self._node.model.reducer._rebuild_buckets()
+            self._ddp.reducer._rebuild_buckets()
             self._end_wait()
         self._expected_passes, self._passes = max(self._passes, 1), 0
         self._is_averaged = self.has_begun = self._others_are_done = False

@@ -51,13 +51,13 @@ class PlainRounds(RoundProgress):
     def connect(self, options: Any, world: World, watch: TransferWatch, number: int) -> None:
         """Average gradients as the section `options` of `ddp` says, for the job's wrapped model of this number."""
         model = self._model
-        communication = DDPCommunication(options, model.layout, model.dtype, world.size)
+        communication = DDPCommunication(options, model.layout, model.dtype, world.job.size)
         self._reducer = DDPReducer(
             self.node,
             communication,
+            partial(self.node.connect, communication),
             model.module,
-            world,
-            number,
+            world.job.with_device(model.x.device).prepare_groups(number),
             always=self._local.needs_closure,
             on_begin=self._publish,
             on_wait=lambda: watch.add_computation(self.round, "DDP", model.x.nbytes, str(communication.transport)),
@@ -130,6 +130,8 @@ class PlainRounds(RoundProgress):
             self._reducer.finish()  # before the observer waits for other ranks, whose backward pass may wait for this
             self._check_skipped_passes()
         skip |= self.observer.before_step()
+        if self._reducer is None:
+            skip = self.ranks.any("a step", skip)
         self.step_count += 1
         self._end_round(partial(self._step_optimizer, loss, closure, skip))
 
@@ -148,7 +150,10 @@ class PlainRounds(RoundProgress):
         """Keep all nodes' models equal: step with the others' mean gradient, or leave the step out on all nodes."""
         self.begin_late()
         reducer = self._reducer
-        if reducer is None or not self.node.takes_step:
+        if reducer is None:
+            self.ranks.any("a step", True)  # so that the node's other ranks skip it too
+            self.finish_without_gradient()
+        elif not self.node.takes_step:
             self.finish_without_gradient()
         elif reducer.has_sent_gradients:
             reducer.finish()

@@ -17,6 +17,7 @@ from decentral.interface.peer import Block
 from decentral.optim.state import match_state_strides, match_strides
 from decentral.runtime.parameter_views import ParameterViews
 from decentral.runtime.shards import get_shard, is_sharded, wrap_shard
+from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 
 class FlatModel:
@@ -29,6 +30,7 @@ class FlatModel:
     Attributes:
         x: `(d,)`, the vector that holds the parameters between rounds.
         dtype: of the parameters; of the vector, if they have several.
+        copies: the ranks that have the same parameters, and each exchange a share; see `ModelShare`.
         left_out: by id, the name of each parameter that no wrapped optimizer trains, and that parameter.
 
     Raises:
@@ -58,6 +60,7 @@ class FlatModel:
         self.x = torch.cat([get_shard(parameter).detach().reshape(-1) for parameter in self.parameters])
         self.dtype = self.x.dtype
         self.is_sharded = is_sharded(self.parameters[0])
+        self.copies = NodeRanks()
         self._steps_in_float32 = False
         self._views = ShardCopies(module, self.parameters, self.layout) if self.is_sharded else self._build_views()
         self.point_at(self.x)
@@ -109,6 +112,10 @@ class FlatModel:
     def point_at(self, vector: Tensor) -> None:
         """Make the parameters hold the values of `vector: (d,)`. Call it again once the vector has changed."""
         self._views.point_at(vector)
+
+    def point_together_at(self, vector: Tensor) -> None:
+        """Do as `point_at`, at a place where all ranks of the node do."""
+        self.point_at(vector)
 
     @torch.no_grad()
     def write_weights(self, weights: Tensor) -> None:

@@ -29,6 +29,7 @@ from decentral.runtime.merge import merge_models
 Buffers = Literal["local", "average"]
 ALLOWED_LAG_S = 5.0
 """Seconds that ranks may be apart before an average asks whether they take different numbers of steps."""
+_PLACE = "decentral.evaluate_averaged"
 
 
 @dataclass(eq=False)
@@ -52,6 +53,7 @@ class ModelAverage:
     merges: dict[str, Any] = field(default_factory=Counter)
     is_held: bool = False
     _average_count: int = 0
+    _merged_bytes: int = 0  # by this rank
     _exit: ExitStack = field(default_factory=ExitStack)
     _own_buffers: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict)  # by id, each and its own value
 
@@ -98,14 +100,17 @@ class ModelAverage:
     def _enter(self, matching: WeightMatching | None) -> bool:
         """Return whether the node has had to take its own model for the average."""
         matching = fit_matching(matching, self.model) or self.matching
-        self.optimizer.loop.check_outside("decentral.evaluate_averaged")
+        self.optimizer.loop.check_outside(_PLACE)
+        self.world.ranks.agree(_PLACE)
         try:
             self.optimizer.loop.finish_left_loop()
             self.rounds.drain()
             is_alone = self.optimizer.loop.is_behind
-            average, buffers, means = self._read_own_model() if is_alone else self._compute_average(matching)
+            with self.world.ranks.fail_together(_PLACE, ExcludedNodeError, LostMeetingError):
+                average, buffers, means = self._read_own_model() if is_alone else self._compute_average(matching)
         except (ExcludedNodeError, LostMeetingError):
             is_alone, (average, buffers, means) = True, self._read_own_model()
+        self._count_merge()
         self._exit.enter_context(self.model.use_vector(average))
         self._exit.enter_context(self.rounds.suspend())
         with torch.no_grad():
@@ -125,7 +130,8 @@ class ModelAverage:
 
     def _read_own_model(self) -> tuple[Tensor, list[Tensor], list[Tensor]]:
         line = f"node {self.world.rank} cannot average with the others here, so it evaluates its own model"
-        log_event(logging.WARNING, "not_averaged", line, node=self.world.rank)
+        if self.world.ranks.is_first:
+            log_event(logging.WARNING, "not_averaged", line, node=self.world.rank)
         self.model.read_parameters()
         with torch.inference_mode(False):
             return self.model.x.clone(), [], []
@@ -159,8 +165,13 @@ class ModelAverage:
         node, wide = self.world.rank, to_summation_dtype(summand).contiguous()
         weights = None if weight is None else {node: weight}
         model, seconds, nbytes = merge_models(self.driver, {node: wide}, weights, self.model.layout, dtype)
-        self.merges.update(waited_s=seconds, bytes_sent=nbytes)
+        self.merges.update(waited_s=seconds)
+        self._merged_bytes += nbytes
         return model
+
+    def _count_merge(self) -> None:
+        """Count the bytes that all ranks of the node have sent in merges."""
+        self.merges["bytes_sent"] = int(sum(self.world.ranks.agree(_PLACE, self._merged_bytes)[0]))
 
     def _average_buffer(self, buffer: Tensor, weight: float | None) -> Tensor:
         vector = to_summation_dtype(buffer.reshape(-1))
@@ -187,7 +198,7 @@ class ModelAverage:
                         f"node {self.world.rank} is in decentral.evaluate_averaged after {steps} steps, and another "
                         f"node takes more; {SAME_NUMBER}; and every rank must enter it"
                     )
-                self.counts.check_others(self.run_number, "decentral.evaluate_averaged")
+                self.counts.check_others(self.run_number, _PLACE)
                 if monotonic() - began > timeout_s:
                     raise LostNeighborError(
                         f"node {self.world.rank} waited {timeout_s:g} s in decentral.evaluate_averaged for all others; "

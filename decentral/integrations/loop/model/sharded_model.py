@@ -4,17 +4,14 @@ Mixing works on each number by itself, so nodes that mix their shards one by one
 the memory of the shards, so the flat vector is a copy of them, and both are brought up to date.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
-import torch
 from torch import Tensor, nn
 
 from decentral.errors import ConfigError
-from decentral.interface.algorithm import Algorithm
-from decentral.interface.double_precision import find_widest_dtype
 from decentral.interface.peer import Layout
 from decentral.runtime.parameter_views import ParameterCopies
-from decentral.runtime.shards import count_parts, get_shard
+from decentral.runtime.shards import count_parts, get_shard, is_sharded, list_copies
 
 
 def check_shards(model: nn.Module, node_ranks: Sequence[int]) -> None:
@@ -28,43 +25,38 @@ def check_shards(model: nn.Module, node_ranks: Sequence[int]) -> None:
         mesh = getattr(parameter, "device_mesh", None)
         if mesh is None:
             raise ConfigError(
-                f"found ranks_per_node={len(own)} and parameter {name}, which is not divided over ranks; call "
-                "fully_shard on the whole model before decentral.wrap, or leave ranks_per_node out of decentral.init"
+                f"found parameter {name}, which is not divided over ranks, beside some that are; call fully_shard on "
+                "the whole model before decentral.wrap"
             )
         if not (ranks := set(mesh.mesh.flatten().tolist())) <= own:
             raise ConfigError(
                 f"parameter {name} is divided over ranks {min(ranks)} to {max(ranks)}; required: over ranks of one "
-                f"node, here {min(own)} to {max(own)}; make the mesh of the ranks of a node, or change ranks_per_node"
+                f"node, here {min(own)} to {max(own)}; give fully_shard mesh=decentral.node_mesh()"
             )
 
 
-def check_method_takes_shards(
-    method: Algorithm, parameters: Sequence[nn.Parameter], layout: Layout, ranks_per_node: int
-) -> None:
-    """Check that each rank of a node can run a method on its own shards.
+def find_copies(parameters: Sequence[nn.Parameter], node_ranks: range) -> tuple[int, ...] | None:
+    """Return the indices of the node's ranks that have the same numbers as this one, which is among them.
 
-    Raises:
-        ConfigError: the method needs whole parameters, or would part the ranks' steps or their copies of a parameter.
+    Returns:
+        None if that differs by parameter, as under tensor parallelism, or if the mesh lacks some of the ranks.
     """
-    name = type(method).__name__
-    if method.needs_whole_model:
-        raise ConfigError(
-            f"{name} with these options needs whole parameters, and this rank has parts; use another method or variant "
-            "for models that are divided over ranks",
-            ("algorithm",),
-        )
-    if method.works_on_request:
-        raise ConfigError(
-            f"with {name} a rank computes when a token or a job reaches it, but the ranks of a node must compute "
-            "together; use a gossip method for models that are divided over ranks",
-            ("algorithm",),
-        )
+    if not is_sharded(parameters[0]):
+        return tuple(range(len(node_ranks)))
+    found = {(list_copies(parameter), count_parts(parameter)) for parameter in parameters}
+    ranks, parts = found.pop()
+    is_even = not found and len(ranks) * parts == len(node_ranks)
+    return tuple(rank - node_ranks.start for rank in ranks) if is_even else None
+
+
+def refuse_copies(parameters: Sequence[nn.Parameter], layout: Layout, ranks_per_node: int, reason: str) -> None:
+    """Raise ConfigError if several ranks would exchange the same numbers, and let them drift apart for some reason."""
     for parameter, block in zip(parameters, layout, strict=True):
-        if method.is_asynchronous and (copies := ranks_per_node // count_parts(parameter)) > 1:
+        if (copies := ranks_per_node // count_parts(parameter)) > 1:
             raise ConfigError(
-                f"found {copies} copies of parameter {block.name} in a node, which would drift apart, since {name} is "
-                "asynchronous; divide the model over all ranks of a node with fully_shard, or use a method in rounds, "
-                "such as streaming with a `schedule`",
+                f"found {copies} copies of parameter {block.name} in a node, which would drift apart, since {reason}; "
+                "divide all parameters alike, with fully_shard over all ranks of a node, or use a method in rounds "
+                "without `survive`, such as streaming with a `schedule`",
                 ("algorithm",),
             )
 
@@ -107,31 +99,6 @@ class ShardCopies:
         for module in self._module.modules():
             if hasattr(module, "reshard"):
                 module.reshard()  # type: ignore[operator]
-
-
-class NormOverParts:
-    """Computes norms of vectors that are divided over the ranks of a node as the parameters are.
-
-    Args:
-        parameters: in the order of the layout.
-        ranks: number of ranks that share the model; all call the object together.
-        sum_over_ranks: sums a tensor in place over them.
-    """
-
-    def __init__(
-        self, parameters: Sequence[nn.Parameter], layout: Layout, ranks: int, sum_over_ranks: Callable[[Tensor], None]
-    ) -> None:
-        self._layout, self._sum = layout, sum_over_ranks
-        shares = [count_parts(parameter) / ranks for parameter in parameters]  # other ranks have copies
-        device = get_shard(parameters[0]).device
-        self._shares = torch.tensor(shares, dtype=find_widest_dtype(device), device=device)
-
-    def __call__(self, x: Tensor, dtype: torch.dtype | None = None) -> Tensor:
-        """Return `||x||` as `()`, of which `x: (d,)` is this rank's part."""
-        norms = torch._foreach_norm([block.of(x) for block in self._layout], dtype=dtype)
-        square = torch.stack(norms).square().mul_(self._shares).sum()
-        self._sum(square)
-        return square.sqrt()
 
 
 def _identify(vector: Tensor) -> tuple[int, int]:

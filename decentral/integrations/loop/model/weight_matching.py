@@ -24,6 +24,8 @@ def fit_matching(matching: object, flat: FlatModel) -> WeightMatching | None:
             f"found a {type(matching).__name__} as weight_matching; required: WeightMatching(model, inputs) of "
             "decentral.nn, with a small batch of inputs"
         )
+    if flat.copies.size > 1:
+        raise ConfigError("found ranks_per_node, whose ranks each have a share; weight matching needs whole models")
     if flat.is_sharded:
         raise ConfigError("found a model that FSDP divides; weight matching needs whole parameters: leave it out")
     return matching.for_layout(flat.layout)

@@ -42,8 +42,12 @@ class RepeatableClosure:
                 torch.get_device_module(self._device).set_rng_state(states[1], self._device)
 
 
-def repeat_closure(closure: Callable[[], Any], model: FlatModel, out: Tensor) -> Tensor:
-    """Write the closure's gradient to `out: (d,)` and return its loss `()`; gradients and buffers stay as they are."""
+def repeat_closure(closure: Callable[[], Any], model: FlatModel, out: Tensor, finish: Callable[[], None]) -> Tensor:
+    """Write the closure's gradient to `out: (d,)` and return its loss `()`; gradients and buffers stay as they are.
+
+    Args:
+        finish: completes the parameters' gradients after the closure, by those of the node's other ranks.
+    """
     assert isinstance(closure, RepeatableClosure)
     gradients = [parameter.grad for parameter in model.parameters]
     statistics = copy_buffers(model.module)
@@ -52,6 +56,7 @@ def repeat_closure(closure: Callable[[], Any], model: FlatModel, out: Tensor) ->
     torch.clear_autocast_cache()  # it holds casts of the other weights
     with torch.enable_grad():
         loss = closure.repeat()
+    finish()
     model.write_gradient(out)
     for parameter, gradient in zip(model.parameters, gradients, strict=True):
         parameter.grad = gradient

@@ -42,13 +42,14 @@ class UserOptimizer:
         rate_factor: all steps use the groups' learning rates times this factor, whatever a scheduler sets.
 
     Attributes:
+        model: whose vector the algorithm works on; it may be replaced by a share of it before `bind`.
         answer: the latest gradients of the user's loop, until the algorithm has finished its round.
         is_stepping: True while the user's optimizer steps for the algorithm.
         gather: returns the numbers of all nodes, which call it together.
     """
 
     def __init__(self, optimizer: Optimizer, model: FlatModel, rate_factor: float = 1.0) -> None:
-        self._optimizer, self._model, self._rate_factor = optimizer, model, rate_factor
+        self._optimizer, self.model, self._rate_factor = optimizer, model, rate_factor
         self.example = optimizer
         closure = read_signature(type(unwrap_lookahead(optimizer)).step).parameters.get("closure")
         self._takes_closure = closure is not None
@@ -59,8 +60,8 @@ class UserOptimizer:
         self._never_used: list[bool] | None = None
 
     def bind(self, x: Tensor, layout: Layout) -> "UserOptimizer":
-        assert x is self._model.x
-        assert layout is self._model.layout
+        assert x is self.model.x
+        assert layout is self.model.layout
         return self
 
     def list_rates(self) -> list[float]:
@@ -109,13 +110,13 @@ class UserOptimizer:
         """Add each group's weight decay; as in torch, not to parameters without a gradient."""
         is_foreign = self.answer is None  # a hub steps with the gradients of others
         blocks = {
-            id(parameter): block for parameter, block in zip(self._model.parameters, self._model.layout, strict=True)
+            id(parameter): block for parameter, block in zip(self.model.parameters, self.model.layout, strict=True)
         }
         for group in self._optimizer.param_groups:
             for parameter in group["params"]:
                 block = blocks.get(id(parameter))
                 if group["weight_decay"] and block is not None and (is_foreign or parameter.grad is not None):
-                    block.of(gradient).add_(block.of(self._model.x), alpha=group["weight_decay"])
+                    block.of(gradient).add_(block.of(self.model.x), alpha=group["weight_decay"])
         return gradient
 
     def step(self, gradient: Tensor, *, alike: bool = False) -> None:
@@ -156,8 +157,8 @@ class UserOptimizer:
                 group["lr"] = rate
 
     def _step(self, gradient: Tensor, alike: bool) -> None:
-        answer, model = self.answer, self._model
-        model.point_at(model.x)
+        answer, model = self.answer, self.model
+        model.point_together_at(model.x)
         if not alike and answer is not None and gradient is answer.gradient and gradient._version == answer.version:
             if not answer.has_overflowed:
                 self._step_optimizer(answer.loss, answer.closure)
@@ -170,7 +171,7 @@ class UserOptimizer:
 
     def _list_never_used(self, gradient: Tensor) -> list[bool]:
         """Return for each parameter whether no node has had a gradient of it; all nodes get the same answer."""
-        parameters, layout = self._model.parameters, self._model.layout
+        parameters, layout = self.model.parameters, self.model.layout
         if self._never_used is None:
             is_used = [parameter.grad is not None or parameter in self._optimizer.state for parameter in parameters]
             self._never_used = [
@@ -196,4 +197,4 @@ class UserOptimizer:
 
     def _observe_parameters(self) -> list[tuple[int, int]]:
         """Return what differs once an optimizer has moved the parameters or cleared their gradients, as SAM does."""
-        return [(each._version, -1 if each.grad is None else each.grad._version) for each in self._model.parameters]
+        return [(each._version, -1 if each.grad is None else each.grad._version) for each in self.model.parameters]

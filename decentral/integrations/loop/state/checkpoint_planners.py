@@ -7,7 +7,7 @@ a planner nor can a tensor opt out, so importing this module extends the methods
     load    node N reads that name, if the checkpoint has it
 
 Without this package, a checkpoint is so read as that of node 0. An algorithm's state is written as one value, because
-the names of its tensors change during a run.
+the names of its tensors change during a run. In a node of several ranks, each has such a value under a name of its own.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -54,12 +54,12 @@ def _extend(kind: type, name: str) -> Callable[[Callable[..., Any]], None]:
 
 
 @_extend(DefaultSavePlanner, "set_up_planner")
-def _set_up_saving(_: Any, original: Any, planner: Any, state_dict: Any, *arguments: Any, **keywords: Any) -> None:
+def _set_up_saving(world: Any, original: Any, planner: Any, state_dict: Any, *arguments: Any, **keywords: Any) -> None:
     original(planner, state_dict, *arguments, **keywords)
     planner._enable_plan_caching = False  # a plan now depends on the values
     for path, holder in _find_states(planner, state_dict):
         mark = {WRITTEN_BY_PLANNER: True} if path[-1] == KEY else {}
-        _replace_entries(planner, path, {**holder[path[-1]], **mark})
+        _replace_entries(planner, path, _name_state(world, path), {**holder[path[-1]], **mark})
 
 
 @_extend(DefaultSavePlanner, "create_local_plan")
@@ -113,11 +113,13 @@ def _plan_reads(world: Any, original: Any, planner: Any) -> Any:
         model.see_load(None)
     stored = planner.metadata.state_dict_metadata
     for path, holder in _find_states(planner, planner.original_state_dict):
-        name = _join(path)
+        name = _name_state(world, path)
+        if name not in stored and path[-1] != KEY:  # release 0.2 has one rank's state for all
+            name = _join(path)
         is_complete = (name if world.size == 1 else _name_for(world.size - 1, name)) in stored
         if path[-1] == KEY and not is_complete:  # as in a checkpoint of DDP, or of fewer nodes
             del holder[KEY]
-        _replace_entries(planner, path, holder.get(path[-1]) if path[-1] == KEY else holder[path[-1]])
+        _replace_entries(planner, path, name, holder.get(path[-1]) if path[-1] == KEY else holder[path[-1]])
     own = {name: own_name for name in planner.state_dict if (own_name := _name_for(world.rank, name)) in stored}
     planner.metadata = replace(planner.metadata, state_dict_metadata=stored | {name: stored[own[name]] for name in own})
     plan = original(planner)
@@ -128,6 +130,10 @@ def _plan_reads(world: Any, original: Any, planner: Any) -> Any:
 
 def _name_for(node: int, name: str) -> str:
     return f"{_PREFIX}{node}.{name}"
+
+
+def _name_state(world: Any, path: Path) -> str:
+    return _join(path) if world.ranks.is_first else f"{_join(path)}_of_rank_{world.ranks.index}"
 
 
 def _join(path: Path) -> str:
@@ -147,10 +153,9 @@ def _find_states(planner: Any, state_dict: Any) -> list[tuple[Path, Any]]:
     return list(search(state_dict, ())) if planner.flatten_state_dict else []
 
 
-def _replace_entries(planner: Any, path: Path, value: object) -> None:
-    """Replace the planner's flat entries below a path by one value; remove them if it is None."""
-    name = _join(path)
-    for part in [part for part in planner.mappings if part.startswith(f"{name}.")]:
+def _replace_entries(planner: Any, path: Path, name: str, value: object) -> None:
+    """Replace the planner's flat entries below a path by one value with a name; remove them if it is None."""
+    for part in [part for part in planner.mappings if part.startswith(f"{_join(path)}.")]:
         del planner.state_dict[part], planner.mappings[part]
     if value is not None:
         planner.state_dict[name], planner.mappings[name] = value, path

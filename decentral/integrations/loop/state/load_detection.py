@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from decentral.errors import find_stack_level
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.runtime.bitwise_equality import to_bytes
+from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 PROBED_NUMBERS = 32
 """Of each parameter."""
@@ -117,6 +118,11 @@ class LoadDetector:
                 stacklevel=find_stack_level(),
             )
         return Load.NOTHING if self._follows_load else load
+
+    def classify_together(self, ranks: NodeRanks) -> Load:
+        """Return the largest change that `classify` finds at a rank of the node, each of which has probed its share."""
+        loads: list[Load] = [*Load]
+        return loads[int(ranks.max("the first step after a load", loads.index(self.classify())))]
 
     def _fits_saved_state(self) -> bool:
         return self.saved_checksums is None or self._read_checksum() in self.saved_checksums

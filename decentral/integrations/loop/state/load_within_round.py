@@ -27,7 +27,8 @@ class LoadWithinRound(RoundObserver):
             self.loads.reset()
 
     def before_step(self) -> bool:
-        if self._is_watching and self.loads.has_news and self.loads.classify() is Load.OTHER:
+        is_loaded = self._is_watching and self.loads.has_news
+        if is_loaded and self.loads.classify_together(self._rounds.ranks) is Load.OTHER:
             self._loaded_weights = self._model.held_vector.clone()
         return self._loaded_weights is not None
 

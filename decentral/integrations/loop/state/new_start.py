@@ -97,8 +97,11 @@ class NewStart(RoundObserver):
             self.before_gradient()
             self._settle()
             self.loads.reset()
-        elif self.rounds.is_asynchronous and self.loads.has_state and self.loads.classify() is Load.SAME:
+        elif self.rounds.is_asynchronous and self.loads.has_state and self._classify() is Load.SAME:
             self.loads.reset()  # messages move the weights even in a loop that has no step left
+
+    def _classify(self) -> Load:
+        return self.loads.classify_together(self.world.ranks)
 
     def before_round(self) -> None:
         self._look()
@@ -151,7 +154,8 @@ class NewStart(RoundObserver):
         self._weights, self._is_stale = None, False
         with self.rounds.wait_since(monotonic()), self.rounds.commit():
             votes = gather_votes(self.world, self.counts, self.number, self.rounds.step_count, vote)
-        if votes is not None:
+        if not self.world.ranks.any("a step", votes is None):
+            assert votes is not None
             return self._restart_together(votes, weights)
         return vote.is_stale and self._restart_alone(weights)
 
@@ -201,10 +205,10 @@ class NewStart(RoundObserver):
         if self._is_first:
             self.model.check_unchanged()  # which copies in the values of `parameter.data = ...`
             self.model.read_parameters()
-            if self.loads.has_news or fingerprint(self.model.x) != self._fingerprint:
+            if self.world.ranks.any("a step", self.loads.has_news or fingerprint(self.model.x) != self._fingerprint):
                 self._weights, self._is_stale = self.model.held_vector.clone(), True
         elif self.loads.has_news:
-            self._load = self.loads.classify()
+            self._load = self._classify()
             self._is_stale = self._load is Load.OTHER
             if self._is_stale:
                 self.model.load_unrounded(None)  # a number of 16 bits that is as before has the remainder of before
@@ -220,7 +224,7 @@ class NewStart(RoundObserver):
     def _restart_together(self, votes: list[Vote], weights: Tensor) -> bool:
         """Restart on all nodes if one of them needs it; return whether the gradient must be left out."""
         changed = [vote for vote in votes if vote.is_changed]
-        differ = len({vote.fingerprint for vote in votes}) > 1
+        differ = self.world.ranks.any("a step", len({vote.fingerprint for vote in votes}) > 1)
         unites = bool(changed) and differ and self.rounds.needs_one_start
         if not unites and not (self.rounds.has_memory and any(vote.is_stale for vote in votes)):
             return False
@@ -236,7 +240,7 @@ class NewStart(RoundObserver):
         """Return the mean `(d,)` of the weights that ranks have loaded."""
         are_equal = len({vote.fingerprint for vote in changed}) == 1
         sources = [vote.node for vote in changed[: 1 if are_equal else None]]  # a mean would round equal numbers
-        if self.world.rank == 0:
+        if self.world.speaks_for_job:
             start = f"those of node {sources[0]}" if are_equal else "the mean of the new ones"
             warnings.warn(
                 f"ranks have different weights since some were loaded or changed, and the algorithm needs one start; "

@@ -7,6 +7,7 @@
     weights                        checksums of the weights that the state belongs to (`load_detection`), or None
     algorithm, tree                tensors by name, and their structure (`state_serialization`), of the State's fields
                                    other than the model and the local optimizer, which have state dicts of their own
+    rank, ranks                    only for a node of several ranks: the index of this one, and their number
     job_step                       only for asynchronous methods: the steps of the mean node
     plan                           only for a planned topology: the text of its file
     unrounded                      only for parameters of 16 bits: the float32 vector whose rounding they are
@@ -61,7 +62,7 @@ class StateSaver:
                 field that cannot be stored.
         """
         self._end_begun_round("saved")
-        graph = self.plan.node_plan.topology
+        graph, ranks = self.plan.node_plan.topology, self.world.ranks
         return {
             "version": VERSION,
             "node": self.world.rank,
@@ -70,6 +71,7 @@ class StateSaver:
             "layout": self._compute_layout_checksum(),
             "weights": None if self.new_start is None else self.new_start.loads.list_checksums(),
             **self.rounds.node.state_dict(),
+            **({"rank": ranks.index, "ranks": ranks.size} if ranks.size > 1 else {}),
             **({"plan": graph.plan.to_yaml()} if graph and graph.plan else {}),
             **({"unrounded": self.model.x.to("cpu", copy=True)} if self.model.is_rounded else {}),
         }
@@ -109,8 +111,10 @@ class StateSaver:
             raise ConfigError(
                 f"found a checkpoint with version {saved['version']!r}; required: at most {VERSION}; update decentral"
             )
-        for key, required in (("nodes", self.world.size), ("node", self.world.rank)):
-            if saved[key] != required:
+        ranks = self.world.ranks
+        place = {"nodes": self.world.size, "node": self.world.rank, "ranks": ranks.size, "rank": ranks.index}
+        for key, required in place.items():
+            if saved.get(key, required) != required:
                 raise ConfigError(
                     f"found a checkpoint with {key} {saved[key]!r}; required: {required}; load on each rank what it "
                     "has saved, or load the model alone"

@@ -6,10 +6,13 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from decentral.errors import ConfigError
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.runtime.handover import Stateful, pack_shared
+from decentral.runtime.multirank.divided_optimizer import DividedOptimizer
+from decentral.runtime.shards import get_shard
 
 
 @dataclass(frozen=True)
@@ -21,13 +24,18 @@ class UntrainedTensors:
     def state_dict(self) -> dict[str, Tensor]:
         module, trained = self.model.module, {block.name for block in self.model.layout}
         tensors = (*module.named_parameters(), *module.named_buffers())
-        return {name: tensor.detach() for name, tensor in tensors if name not in trained}
+        return {name: get_shard(tensor).detach() for name, tensor in tensors if name not in trained}
 
     @torch.no_grad()
     def load_state_dict(self, state_dict: Mapping[str, Tensor]) -> None:
         for name, tensor in self.state_dict().items():
             if name in state_dict and state_dict[name].shape == tensor.shape:  # not a cache that has grown
                 tensor.copy_(state_dict[name])
+
+
+def divide_optimizer(optimizer: Optimizer, model: FlatModel) -> Stateful:
+    """Return what has this rank's part of an optimizer's state, in plain tensors."""
+    return DividedOptimizer(optimizer, model.copies) if model.is_sharded or model.copies.size > 1 else optimizer
 
 
 def check_shareable(name: str, holder: Any, x: Tensor) -> None:

@@ -118,7 +118,9 @@ class AsynchronousBallots:
         if not poll(self._close_if_complete, LOOK_S) and is_patient:
             self._wait_for_votes(step)
         result = self._close(_INCOMPLETE)
-        return None if result == _INCOMPLETE else int(result)
+        if self._world.ranks.any("a save or a load", result == _INCOMPLETE):  # each index has a ballot of its own
+            return None
+        return int(result)
 
     def _is_closed(self) -> bool:
         return self._store.check([f"{self._ballot}/result"])

@@ -24,6 +24,7 @@ def agree_between_steps(wrapped: WrappedModel, size: int) -> int:
     rounds.check_can_begin()
     if not rounds.withdraw():
         raise ConfigError("found decentral.agree_on_batch_size within a round; call it right after optimizer.step()")
+    size = int(rounds.ranks.max("decentral.agree_on_batch_size", size))
     neighbors = driver.linked_nodes
     row = Row(node, dict.fromkeys(neighbors, 0.0), neighbors)
     step = agree(algorithm, row, wrapped.world.size, size, wrapped.model.x.device)
@@ -31,4 +32,4 @@ def agree_between_steps(wrapped: WrappedModel, size: int) -> int:
     with rounds.wait_since(began):
         largest = int(driver.communicate(step, rounds.round))
     rounds.waited_s += monotonic() - began
-    return largest
+    return int(rounds.ranks.max("decentral.agree_on_batch_size", largest))

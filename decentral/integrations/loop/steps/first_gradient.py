@@ -26,7 +26,7 @@ class FirstGradientCheck:
         self._store = world.run_store(epoch, "first gradient")
         self._neighbors = [str(neighbor) for neighbor in neighbors]
         self._own: str | None = None
-        self._is_compared = world.rank > 0 or not neighbors
+        self._is_compared = not world.speaks_for_job or not neighbors
 
     def record(self, gradient: Iterable[Tensor]) -> None:
         """Record the gradient of the node's own loss, in parts; only the first call has an effect."""

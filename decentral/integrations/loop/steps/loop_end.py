@@ -24,7 +24,7 @@ class LoopEnd:
     """
 
     def __init__(self, world: World, run_index: int, call: int, step: int) -> None:
-        self._store = world.run_store(run_index, f"loop end/{call}")
+        self._store = world.job.run_store(run_index, f"loop end/{call}")
         self._step = step
 
     def announce(self, *, has_spent_budget: bool) -> bool:

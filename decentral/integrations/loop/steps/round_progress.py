@@ -51,6 +51,22 @@ class RoundObserver:
         """Act before an asynchronous method mixes, outside of a step, weights that were just loaded."""
 
 
+class GradientHooks:
+    """Is told of the loop's passes, to average their gradients over the ranks of a node; these do nothing."""
+
+    def see_forward(self, *, may_be_last: bool) -> None:
+        """Prepare for a backward pass, which may be the last one before the step."""
+
+    def finish(self, *, is_skipped: bool = False) -> None:
+        """Complete the average, before a step or at the end of a pass that has none."""
+
+    def end_step(self) -> None:
+        """Forget the passes of that step."""
+
+    def close(self) -> None:
+        """Remove all hooks from the parameters."""
+
+
 def _forward(name: str) -> Any:
     """Return a property that stands for an attribute of the node."""
     return property(attrgetter(f"node.{name}"), lambda self, value: setattr(self.node, name, value))
@@ -71,6 +87,8 @@ class RoundProgress(ABC):
         is_suspended: True while the model holds the average of all nodes and must not be trained.
         waits_since: `monotonic()` when the node began to communicate, if it does so now.
         waited_s: seconds spent in communication so far, as far as computation did not hide it.
+        ranks: of the node, which all make the same calls of this class.
+        gradients: averages theirs, unless FSDP does.
         log: times the steps, if `decentral compare` started this rank.
     """
 
@@ -93,6 +111,8 @@ class RoundProgress(ABC):
         self.step_count = self.answer_total = 0
         self.is_suspended = self.is_in_loop = self.has_just_returned = False
         self.observer, self._is_committed = RoundObserver(), False
+        self.ranks = node.ranks
+        self.gradients = GradientHooks()
         self.log: StepLog | None = None
         self._end_reason: str | None = None  # why no further round can begin
 
@@ -225,6 +245,8 @@ class RoundProgress(ABC):
     def end(self, why: str) -> None:
         """Refuse all further rounds, for the reason `why`."""
         self.node.withdraw()
+        self.gradients.close()
+        self.gradients = GradientHooks()
         self._end_reason = self._end_reason or why
 
     def check_can_begin(self) -> None:

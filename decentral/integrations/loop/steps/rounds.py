@@ -94,7 +94,7 @@ class RoundRunner(RoundProgress):
     def _prepare_node(self) -> bool:
         if not self.node.survives or not self._run(self.node.prepare):
             return False
-        self._model.point_at(self._model.x)
+        self._model.point_together_at(self._model.x)
         self.has_just_returned = True
         self.observer.after_return()
         return True
@@ -107,9 +107,12 @@ class RoundRunner(RoundProgress):
     def drain(self) -> None:
         if self.has_failed:
             return
+        was_in_segment = self.node.is_in_segment
         with self._keep_loaded_weights():
-            if self.node.is_in_segment:
+            if was_in_segment:
                 self._end_segment()
+        if was_in_segment:
+            self._model.point_together_at(self._model.held_vector)
 
     @contextmanager
     def _keep_loaded_weights(self) -> Iterator[None]:
@@ -118,7 +121,10 @@ class RoundRunner(RoundProgress):
         is_at_stake = self.node.is_in_segment or model.held_vector is not model.x
         has_loaded = is_at_stake and observer.has_loaded_weights()
         is_as_left = self.node.is_in_segment and not self.works_on_request and model.x._version == self._left_version
-        if not (has_loaded or (is_as_left and observer.has_written_weights())):
+        has_written = not has_loaded and is_as_left and observer.has_written_weights()
+        if self.node.is_in_segment:
+            has_loaded, has_written = map(any, self.ranks.agree("the end of a segment", has_loaded, has_written))
+        if not (has_loaded or has_written):
             yield
             return
         loaded_weights = model.held_vector.to("cpu", copy=True)
@@ -234,7 +240,7 @@ class RoundRunner(RoundProgress):
             self.observer.before_gradient()
 
     def answer_gradient(self, loss: Tensor | None, closure: Closure | None, skip: bool) -> None:
-        skip |= self.observer.before_step()
+        skip = self.ranks.any("a step", self.observer.before_step() or skip)
         self.step_count += not self.works_on_request
         assert self.is_running
         self._model.read_parameters()  # the forward pass may have changed them, as by a limit on their norm
@@ -266,7 +272,7 @@ class RoundRunner(RoundProgress):
                 f"{type(self.algorithm).__name__} needs a second gradient of each minibatch, at other weights; compute "
                 "loss and gradients in a function, and call optimizer.step(closure)"
             )
-        return LossAndGradient(repeat_closure(closure, self._model, gradient), gradient)
+        return LossAndGradient(repeat_closure(closure, self._model, gradient, self.gradients.finish), gradient)
 
     def finish_without_gradient(self) -> None:
         while self.is_running:
@@ -287,7 +293,7 @@ class RoundRunner(RoundProgress):
         if request is not None and not isinstance(request, Gradient | RepeatedGradient):
             self.end("an earlier step failed")
             refuse_samples(self.algorithm, type(request).__name__)  # in a later round than the trial had
-        self._model.point_at(self._model.x if request is None else request.at)
+        self._run(partial(self._model.point_together_at, self._model.x if request is None else request.at))
         if request is None:
             self.observer.after_round()
             self._left_version = self._model.x._version

@@ -3,7 +3,7 @@
 The calls of a script follow each other on the job's steps: two of `steps(100)` are steps 0 to 99 and 100 to 199. What
 is done already, after a load or a return, is skipped, so a script can always run from its top.
 
-Ranks that share a node's model must have the same passes. So they go by the largest of their clocks and counts.
+The ranks of a node must have the same passes. So they go by the largest of their clocks and counts.
 """
 
 import logging
@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import asdict, dataclass
+from functools import partial
 from math import isfinite, isnan
 from numbers import Integral, Real
 from time import monotonic
@@ -26,7 +27,6 @@ from decentral.integrations.loop.steps.loop_end import LoopEnd
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
-from decentral.runtime.launch.groups.node_group import build_max_over_ranks
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import NO_END
 from decentral.runtime.step_total import StepTotal
@@ -74,7 +74,8 @@ class StepLoop:
         self._has_warned = False
         self._has_skipped_pass = False
         self._is_skipping = not world.returns  # until the first loop that is not done already
-        self._max_in_node = build_max_over_ranks(world.node_ranks)
+        self._max_in_node = partial(world.ranks.max, "optimizer.steps")
+        self._spent_s = 0.0  # of the latest call, as the node's ranks have last agreed
         rounds.shared["steps"] = self
 
     @property
@@ -84,7 +85,7 @@ class StepLoop:
             return self._rounds.round
         if not self._rounds.is_in_loop:
             return self._finished_steps + self._rounds.step_count - self._step_count
-        done = self._budget.done if self._total is None or self._world.ranks_per_node > 1 else self._total.steps
+        done = self._budget.done if self._total is None or self._world.ranks.size > 1 else self._total.steps
         step = self._budget.first + done
         return step if self._budget.seconds is not None else min(step, max(self._budget.end, self._budget.first))
 
@@ -108,13 +109,14 @@ class StepLoop:
         """The spent part of the latest call's budget, from 0 to 1."""
         budget = self._budget
         if budget.seconds is not None:
-            return min((monotonic() - self._began) / budget.seconds, 1.0)
+            spent_s = self._spent_s if self._world.ranks.size > 1 else monotonic() - self._began
+            return min(spent_s / budget.seconds, 1.0)
         return min((self.job_step - budget.start) / max(budget.end - budget.start, 1), 1.0)
 
     @property
     def is_behind(self) -> bool:
         """Whether the job has passed the place where this script is, so that the others do not wait for it there."""
-        return self._driver.is_left_out or self._rounds.has_just_returned or self._calls < self._budget.call
+        return self._driver.leave_together() or self._rounds.has_just_returned or self._calls < self._budget.call
 
     def check_outside(self, action: str) -> None:
         """Raise ConfigError within a loop whose passes differ from rank to rank."""
@@ -130,7 +132,7 @@ class StepLoop:
         if self._end is None:
             return
         self._rounds.drain()
-        step = self._end.read_common_step()
+        step = int(self._max_in_node(self._end.read_common_step()))
         self._end = None
         self._budget.end = step if self._budget.seconds is not None else min(step, self._budget.end)
         self._finished_steps = step
@@ -205,7 +207,7 @@ class StepLoop:
         for name, state in self._kept.items():  # such as a scheduler that the script has stepped meanwhile
             rounds.shared[name].load_state_dict(state)
         self._kept, self._began = {}, began
-        if not self._driver.is_left_out:
+        if not self._driver.leave_together():
             rounds.observer.before_loop()
 
     def _find_schedulers(self, named: LRScheduler | None, optimizers: list[Optimizer], step: int) -> None:
@@ -219,7 +221,7 @@ class StepLoop:
 
     def _warn(self, text: str) -> None:
         self._has_warned = True
-        if self._world.rank == 0:
+        if self._world.speaks_for_job:
             warnings.warn(text, Notice, stacklevel=find_stack_level())
 
     def _has_step(self) -> bool:
@@ -246,12 +248,16 @@ class StepLoop:
 
     def _has_round(self) -> bool:
         budget, round = self._budget, self._rounds.round
-        if budget.seconds is not None and round >= budget.end:
+        if budget.seconds is None:
+            return round < budget.end
+        rows = [[self._agree_on_spent_s()]]
+        if round >= budget.end:
             # All nodes must end in one round: they compare clocks whenever about half of the time left has passed.
-            rows = [[self._agree_on_spent_s()]]
-            with suppress(LostMeetingError):  # then each node ends by its own clock
+            # After a LostMeetingError, each node ends by its own clock.
+            with self._world.ranks.fail_together("optimizer.steps", ExcludedNodeError), suppress(LostMeetingError):
                 rows = self._driver.gather({self._world.rank: rows[0]})
-            spent_s, made = max(row[0] for row in rows if not isnan(row[0])), round - budget.first
+            spent_s = self._max_in_node(max(row[0] for row in rows if not isnan(row[0])))
+            made = round - budget.first
             if spent_s < budget.seconds:
                 budget.end = round + max(1, min(made, int(made * (budget.seconds / spent_s - 1) / 2)))
         return round < budget.end
@@ -293,7 +299,8 @@ class StepLoop:
         return bool(self._max_in_node(int(is_done)))
 
     def _agree_on_spent_s(self) -> float:
-        return self._max_in_node(monotonic() - self._began)
+        self._spent_s = self._max_in_node(monotonic() - self._began)
+        return self._spent_s
 
     def _agree_on_total(self, total: StepTotal) -> None:
         self._budget.done = int(self._max_in_node(total.steps))
@@ -326,7 +333,9 @@ class StepLoop:
                 Notice,
                 stacklevel=find_stack_level(),
             )
+        self._rounds.gradients.finish(is_skipped=True)
         self._rounds.skip_gradient()
+        self._rounds.gradients.end_step()
 
     def _count_step(self) -> None:
         if self._total is not None:

@@ -4,7 +4,7 @@ With it `DistributedSampler`, `all_reduce` and `barrier` work beside decentral u
 call `init_process_group` itself, before or after `decentral.init`; its group then is the default one.
 
 Under `survive` all groups are guarded (`guarded_collectives`), and a process that was started again gets a group that
-knows its rank and size, and is connected to nobody.
+knows its rank and size, and is connected to nobody. Its store is that of the node, whose ranks so can make groups.
 """
 
 import os
@@ -65,10 +65,10 @@ def prepare_return() -> None:
     _replace_everywhere("init_process_group", dist.init_process_group, init)
 
 
-def _init_unconnected(rank: int, size: int) -> None:
+def _init_unconnected(rank: int, size: int, store: Any = None) -> None:
     if not hasattr(dist.Backend, UNCONNECTED.upper()):
         dist.Backend.register_backend(UNCONNECTED, _UnconnectedGroup, devices=["cpu", "cuda"])
-    _INIT(UNCONNECTED, store=dist.HashStore(), rank=rank, world_size=size)  # type: ignore[attr-defined]
+    _INIT(UNCONNECTED, store=store or dist.HashStore(), rank=rank, world_size=size)  # type: ignore[attr-defined]
 
 
 class _UnconnectedGroup(dist.ProcessGroup):
@@ -89,14 +89,19 @@ class DefaultGroup:
     """The default process group of all ranks of a job, unless the script has one.
 
     Args:
-        world: of all ranks.
+        world: of this rank's counterparts.
     """
 
     def __init__(self, world: World) -> None:
-        self._world = world
+        self._node_store = None if world.node_groups is None else world.node_groups.store
+        node_ranks = world.node_ranks
+        self._world = world = world.job
         self._own: Any = None
         self._original: Callable[..., None] = dist.init_process_group
-        self._guard = CollectiveGuard(world) if world.transport.survive and world.size > 1 else None
+        self._guard = CollectiveGuard(world, node_ranks) if world.transport.survive and world.size > 1 else None
+        if self._node_store is not None and dist.is_initialized() and dist.get_backend() == UNCONNECTED:
+            dist.destroy_process_group()  # the script has made it before there was a node
+            _init_unconnected(world.rank, world.size, self._node_store)
         if not dist.is_initialized():
             # Pairs connect when a script's collective first needs them, since hosts may reach only their neighbors.
             with use_environment({} if world.connects_all_pairs else {"TORCH_GLOO_LAZY_INIT": "1"}):
@@ -156,7 +161,7 @@ class DefaultGroup:
         if self._own is not None and dist.group.WORLD is self._own:
             self._own = None  # the script's from now on
         elif world.returns:
-            _init_unconnected(world.rank, world.size)
+            _init_unconnected(world.rank, world.size, self._node_store)
         else:
             guard.check(call, range(world.size))
             store = self._open_new_store().clone()
@@ -167,6 +172,8 @@ class DefaultGroup:
     def _new_group(self, ranks: Any = None, *arguments: Any, **options: Any) -> Any:
         assert self._guard is not None
         members = range(self._world.size) if ranks is None else ranks
+        if self._guard.is_within_node(members):
+            return _NEW_GROUP(ranks, *arguments, **options)
         self._guard.check("new_group", members)
         with self._world.gloo_interface():
             return self._guard.watch("new_group", members, partial(_NEW_GROUP, ranks, *arguments, **options))

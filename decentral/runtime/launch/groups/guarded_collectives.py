@@ -2,7 +2,8 @@
 
 torch's process groups cannot go on without a rank, nor take one back. So the methods of all groups first check that
 every member is still its first process, and their waits watch the members: one that has ended closes its connections,
-and one that is frozen no longer counts up its heartbeat in the store.
+and one that is frozen no longer counts up its heartbeat in the store. Groups within a node are left alone, since
+a node's ranks end and return together.
 """
 
 import traceback
@@ -18,6 +19,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
 from decentral.errors import LostNeighborError
+from decentral.runtime.launch.nodes.counting import name_rank
 from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media.gloo import abort_gloo_group, describe_connection_error
@@ -41,7 +43,8 @@ class BrokenCollectiveError(LostNeighborError):
         """Return the error of a function of torch.distributed."""
         return cls(
             f"`torch.distributed.{call}` needs all ranks as they were started, but {reason}; leave the call out under "
-            "`survive`: `decentral.evaluate_averaged` averages the models of the living nodes"
+            "`survive`: `decentral.evaluate_averaged` averages the models of the living nodes, and "
+            "`decentral.node_mesh` has the ranks of one node"
         )
 
 
@@ -61,9 +64,11 @@ class CollectiveGuard:
 
     Args:
         world: of all ranks.
+        node_ranks: those of this node.
     """
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, node_ranks: Sequence[int]) -> None:
+        self._node_ranks = node_ranks
         self._world, self._store = world, world.store.clone()  # type: ignore[attr-defined]
         self._liveness, self._is_closed = Liveness(self._store), Event()
         self._originals = {name: vars(dist.ProcessGroup)[name] for name in list_operations()}
@@ -80,7 +85,9 @@ class CollectiveGuard:
 
     def _guard_method(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         def guarded(group: Any, *arguments: Any, **options: Any) -> Any:
-            call, members = name_call(name), self._list_members(group)
+            if self.is_within_node(members := self._list_members(group)):
+                return method(group, *arguments, **options)
+            call = name_call(name)
             if name in ("send", "recv"):
                 members = [members[arguments[1]]]
             self.check(call, members)
@@ -96,10 +103,17 @@ class CollectiveGuard:
     def _list_members(self, group: Any) -> list[int]:
         return [*distributed_c10d._world.pg_group_ranks.get(group, range(self._world.size))]
 
+    def is_within_node(self, members: Sequence[int]) -> bool:
+        """Whether some ranks are all of this node."""
+        return all(rank in self._node_ranks for rank in members)
+
+    def _name(self, rank: int) -> str:
+        return name_rank(rank, len(self._node_ranks))
+
     def check(self, call: str, members: Sequence[int]) -> None:
         """Raise BrokenCollectiveError unless this rank and some others have taken part in the job all the time."""
         if self._world.returns:
-            raise BrokenCollectiveError.of_call(call, f"node {self._world.rank} was started again")
+            raise BrokenCollectiveError.of_call(call, f"{self._name(self._world.rank)} was started again")
         if (reason := self._find_loss(members)) is not None:
             raise BrokenCollectiveError.of_call(call, reason)
 
@@ -108,7 +122,7 @@ class CollectiveGuard:
             lost = next((rank for rank in (*members, self._world.rank) if self._liveness.read_version(rank)), None)
         except RuntimeError:
             return "the job's store is gone"
-        return None if lost is None else f"node {lost} has failed or was left out"
+        return None if lost is None else f"{self._name(lost)} has failed or was left out"
 
     def watch(self, call: str, members: Sequence[int], function: Callable[[], Result]) -> Result:
         """Call a function that waits for some ranks in another thread, which is left behind if one of them is lost.
@@ -135,7 +149,7 @@ class CollectiveGuard:
                 beat = self._store.add(f"heartbeat/{rank}", 0)
                 beats[rank] = beat, looks + 1 if beat == last else 0
                 if beat and looks * BEAT_S >= max(patience_s, NAMING_S):
-                    return f"node {rank} has ended or does not respond"
+                    return f"{self._name(rank)} has ended or does not respond"
         return None
 
     def _explain(self, error: RuntimeError, call: str, members: Sequence[int]) -> Exception:
@@ -146,7 +160,8 @@ class CollectiveGuard:
         if reason := self._find_loss(members):
             return BrokenCollectiveError.of_call(call, reason)
         ended = [rank for rank in members if self._store.check([f"heartbeat/ended/{rank}"])]
-        return BrokenCollectiveError.of_call(call, f"node {ended[0]} has ended" if ended else f"a node is lost ({how})")
+        reason = f"{self._name(ended[0])} has ended" if ended else f"a node is lost ({how})"
+        return BrokenCollectiveError.of_call(call, reason)
 
     def _finish(
         self, work: Any, group: Any, call: str, members: Sequence[int], *timeout: Any, is_transfer: bool

@@ -1,30 +1,69 @@
-"""Sums and maxima over the ranks that share one node's model."""
+"""torch's process groups and device meshes of one node's ranks alone, which never wait for another node."""
 
-from collections.abc import Callable, Sequence
-from functools import cache
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
+
+from decentral.errors import ConfigError
+from decentral.runtime.launch.groups.address_backend import bind_backend, choose_backends
+from decentral.runtime.launch.process_settings import use_environment
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE, loopback_interface
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
 
 
-def build_sum_over_ranks(ranks: Sequence[int]) -> Callable[[Tensor], None]:
-    """Return a function that sums a tensor in place over some ranks of torch's default group, which all call it."""
-    get_group = cache(lambda: dist.new_group(list(ranks), use_local_synchronization=True))
+class NodeProcessGroups:
+    """Makes each group once; only its members take part in that.
 
-    def sum_over_ranks(x: Tensor) -> None:
-        dist.all_reduce(x, group=get_group())
+    Args:
+        world: of this rank's counterparts.
+    """
 
-    return sum_over_ranks
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._groups: dict[tuple[int, ...], Any] = {}
+
+    def ensure_group(self, ranks: Sequence[int]) -> Any:
+        """Return the process group of some ranks of the job, all of this node."""
+        if (members := tuple(ranks)) not in self._groups or not _exists(self._groups[members]):
+            self._groups[members] = self._build_group(members)
+        return self._groups[members]
+
+    def _build_group(self, ranks: tuple[int, ...]) -> Any:
+        world, backend = self._world, choose_backends()
+        timeout = timedelta(seconds=world.transport.timeout_s)
+        loopback = loopback_interface() if world.node_groups is None or world.node_groups.one_machine else None
+        with use_environment({INTERFACE_VARIABLE: loopback}) if loopback else world.gloo_interface():
+            bound = backend if loopback else bind_backend(backend, world)
+            return dist.new_group(list(ranks), timeout, bound, use_local_synchronization=True)
+
+    def build_mesh(self, device_type: str | None, replicas: int) -> "DeviceMesh":
+        """See `decentral.node_mesh`."""
+        from torch.distributed.device_mesh import DeviceMesh
+
+        ranks = self._world.node_ranks
+        if not isinstance(replicas, int) or replicas < 1 or len(ranks) % replicas:
+            raise ConfigError(f"found replicas={replicas!r}; required: a divisor of the node's {len(ranks)} ranks")
+        if device_type is None:
+            accelerator = torch.accelerator.current_accelerator(check_available=True)
+            device_type = "cpu" if accelerator is None else accelerator.type
+        if replicas == 1:
+            return DeviceMesh.from_group(self.ensure_group(ranks), device_type, mesh_dim_names=("shard",))
+        grid = torch.tensor(ranks, device="cpu").view(replicas, -1)
+        row, column = divmod(self._world.ranks.index, grid.shape[1])
+        groups = [self.ensure_group(members.tolist()) for members in (grid[:, column], grid[row])]
+        return DeviceMesh.from_group(groups, device_type, grid, mesh_dim_names=("replicate", "shard"))
 
 
-def build_max_over_ranks(ranks: Sequence[int]) -> Callable[[float], float]:
-    """Return a function that gives the largest of the ranks' numbers; over gloo, so that it waits for no GPU."""
-    get_group = cache(lambda: dist.new_group(list(ranks), backend="gloo", use_local_synchronization=True))
-
-    def max_over_ranks(number: float) -> float:
-        largest = torch.tensor(number, dtype=torch.float64, device="cpu")
-        dist.all_reduce(largest, dist.ReduceOp.MAX, get_group())
-        return largest.item()
-
-    return max_over_ranks if len(ranks) > 1 else float
+def _exists(group: Any) -> bool:
+    """Whether torch still has a group; a script that makes another default group destroys all."""
+    try:
+        dist.get_backend(group)
+    except ValueError:
+        return False
+    return True

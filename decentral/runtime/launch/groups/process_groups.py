@@ -1,6 +1,6 @@
 """Choose and build the process groups of one run: over NCCL, MPI, shared memory or gloo."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -39,9 +39,13 @@ class GroupBuilder:
     compute_device: torch.device
     pacer: Pacer | None
 
+    def for_run(self, epoch: int, device: torch.device) -> "GroupBuilder":
+        """Return the builder for one run, whose model is on a device."""
+        return replace(self, store=PrefixStore(f"run/{epoch}", self.store), compute_device=device)
+
     def build_group(self, world_group: WorldGroup, among: tuple[int, ...]) -> ProcessGroup:
         """Build the process group of some nodes, for their collectives."""
-        store = PrefixStore(f"circle/{'-'.join(map(str, among))}", self.store)
+        store = self._select_store("circle", among)
         patience_s, own = self.transport.connect_timeout_s, among.index(self.rank)
         if (backend := self._get_common_backend(among)) is not None:
             return StreamGroup(backend, lambda: backend.make_group(store, own, len(among), patience_s))
@@ -70,6 +74,23 @@ class GroupBuilder:
             return None
         group.connect()
         return group
+
+    def build_host_group(self, among: tuple[int, ...]) -> WorldGroup:
+        """Build a group of some ranks for main memory, which connects when it is first used."""
+        return self._build_host_group(self._select_store("host", among), among)
+
+    def build_device_group(self, among: tuple[int, ...], device: torch.device) -> Any:
+        """Build torch's NCCL backend of some ranks, on the computation's stream; None unless each has its own GPU."""
+        if device.type == "cpu" and self.backend is None:
+            return None
+        store = self._select_store(device.type, among)
+        own = nccl.build_backend(device, self.transport.timeout_s) if nccl.is_available(device) else self.backend
+        if (backend := replace(self, store=store, backend=own)._get_common_backend(among)) is None:
+            return None
+        return backend.make_group(store, among.index(self.rank), len(among), self.transport.connect_timeout_s)
+
+    def _select_store(self, purpose: str, among: tuple[int, ...]) -> Store:
+        return PrefixStore(f"{purpose}/{'-'.join(map(str, among))}", self.store)
 
     def _get_common_backend(self, among: tuple[int, ...]) -> Backend | None:
         """Return this node's backend if each of these ranks computes on a GPU of its own, as NCCL requires, else None.

@@ -42,7 +42,11 @@ class Arrival:
 
 
 def read_place(
-    launched: LaunchedRank, transport: Transport, supervisor: SupervisorClient | None, max_nodes: int | None
+    launched: LaunchedRank,
+    transport: Transport,
+    supervisor: SupervisorClient | None,
+    max_nodes: int | None,
+    ranks_per_node: int,
 ) -> tuple[LaunchedRank, Transport]:
     """Return the rank and its settings, with what its supervisor knows, and with the job's vacant places.
 
@@ -55,8 +59,8 @@ def read_place(
         return launched, transport
     size = launched.size
     if max_nodes is not None:
-        size = max_nodes
-        transport = transport.model_copy(update={"vacant": open_places(supervisor.store, max_nodes)})
+        transport = transport.model_copy(update={"vacant": open_places(supervisor.store, max_nodes, ranks_per_node)})
+        size = max_nodes * ranks_per_node
     _, keeps_out_hosts = supervisor.describe_host()
     return replace(launched, size=size, one_machine=keeps_out_hosts or launched.local_size == size), transport
 

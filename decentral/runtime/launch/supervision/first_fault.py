@@ -10,7 +10,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.errors import DecentralError, LostNeighborError
 from decentral.runtime.transport.gpu.transfer_watch import Explain
-from decentral.runtime.transport.survival.liveness import Liveness
+from decentral.runtime.transport.survival.liveness import Liveness, name_record
 
 STORE_PATIENCE_S = 2.0
 """Seconds that a rank that has to end waits for the store, whose host may be the node that does not answer."""
@@ -54,7 +54,7 @@ def end_rank(store: Store, epoch: int, rank: int, error: LostNeighborError, expl
 
 def has_reported(store: Store, rank: int, exit_code: int) -> bool:
     """Whether a rank reported such an error while it took part; its neighbors declare it dead soon afterwards."""
-    return bool(store.check([f"fault of/{rank}/{exit_code}"]))
+    return bool(store.check([f"{name_record(store, 'fault of', rank)}/{exit_code}"]))
 
 
 def read_first_fault(store: Store, epoch: int) -> tuple[int, str] | None:

@@ -24,12 +24,14 @@ from decentral.errors import DivergedError, LostNeighborError, PreemptedError
 from decentral.runtime.events import disable_logging
 from decentral.runtime.launch.launchers.detection import RETURNS
 from decentral.runtime.launch.launchers.torchrun import JobOutcome, explain_failures, forward_signal
+from decentral.runtime.launch.nodes.counting import name_rank
+from decentral.runtime.launch.nodes.lifeline import ENDED_WITH_NODE
 from decentral.runtime.launch.process_settings import collect_signals, use_environment
 from decentral.runtime.launch.supervision.first_fault import has_reported
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.places import Claims, count_places
 from decentral.runtime.launch.supervision.roster import Roster
-from decentral.runtime.transport.survival.liveness import Liveness, are_all_linked, was_linked
+from decentral.runtime.transport.survival.liveness import Liveness, are_all_linked, read_ranks_per_node, was_linked
 from decentral.runtime.transport.tcp.addresses import Address
 
 LOOK_EVERY_S, FOLLOW_EVERY_S = 0.05, 0.25
@@ -40,7 +42,12 @@ END_S = 30
 """Time that ranks have to exit after a signal."""
 NO_SURVIVAL = 'the others were stopped; they go on if the script calls decentral.init({"survive": True})'
 _CAUGHT_BY_TORCH = signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT
-_LOSSES = {DivergedError.exit_code: "diverged", LostNeighborError.exit_code: "could not come back"}
+_WITH_NODE = "ended with another rank of its node"
+_LOSSES = {
+    DivergedError.exit_code: "diverged",
+    LostNeighborError.exit_code: "could not come back",
+    ENDED_WITH_NODE: _WITH_NODE,
+}
 _SIGNALS_BEHIND_SHELL = {128 + number: number for number in (signal.SIGKILL, signal.SIGSEGV, signal.SIGABRT)}
 """By the exit code with which a shell script says that the signal has ended its program."""
 
@@ -170,7 +177,7 @@ class Supervisor:
             self._roster.end_job(outcome)
         self._on_end(outcome)
         for rank, how in sorted(self._lost.items()) if outcome.code == 0 else ():
-            self._notify(f"node {rank} {how}; the others went on")
+            self._tell(rank, f"{how}; the others went on")
         return outcome
 
     def _look(self) -> JobOutcome | None:
@@ -257,13 +264,13 @@ class Supervisor:
             failure.exitcode = -signal.SIGTERM  # after a checkpoint
         code = failure.exitcode = -_SIGNALS_BEHIND_SHELL.get(failure.exitcode, -failure.exitcode)
         self._note_loss(rank, f"was ended by {signal.Signals(-code).name}" if code < 0 else _LOSSES.get(code, "failed"))
-        if code > 0:
+        if code > 0 and code != ENDED_WITH_NODE:
             self._causes[rank] = failure
         if code < 0 and self._roster.needs_all_ranks():
             return self._explain_loss(NO_SURVIVAL)
         if not self._is_survivable(rank, code):
             if not Path(failure.error_file).exists():
-                return JobOutcome(code, f"node {rank} ended with exit code {code}; the others were stopped")
+                return JobOutcome(code, f"{self._name(rank)} ended with exit code {code}; the others were stopped")
             return explain_failures({rank: failure})
         if not are_all_linked(self._store, self._size):
             return self._explain_loss("before all nodes were linked, so the others were stopped")
@@ -273,10 +280,10 @@ class Supervisor:
         if self._restarts[rank] and can_return and (code < 0 or code in _LOSSES):
             self._restarts[rank] -= 1
             self._causes.pop(rank, None)
-            self._notify(f"node {rank} {self._lost.pop(rank)}, and is started again")
+            self._tell(rank, f"{self._lost.pop(rank)}, and is started again")
             self._begin(rank)
         elif can_return and self._advice:
-            self._notify(f"node {rank} {self._lost[rank]}; {self._advice}")
+            self._tell(rank, f"{self._lost[rank]}; {self._advice}")
         return None
 
     def _is_survivable(self, rank: int, code: int) -> bool:
@@ -284,7 +291,15 @@ class Supervisor:
         if code < 0 or code == DivergedError.exit_code or self._is_arriving(rank):
             return True
         is_left_out = self._liveness.is_dead(rank) and not has_reported(self._store, rank, code)
-        return code == LostNeighborError.exit_code and is_left_out
+        return code in (LostNeighborError.exit_code, ENDED_WITH_NODE) and is_left_out
+
+    def _name(self, rank: int) -> str:
+        return name_rank(rank, read_ranks_per_node(self._store))
+
+    def _tell(self, rank: int, news: str) -> None:
+        """Tell the user what has become of a rank, unless it has only followed another one."""
+        if not news.startswith(_WITH_NODE):
+            self._notify(f"{self._name(rank)} {news}")
 
     def _note_loss(self, rank: int, how: str) -> None:
         self._lost[rank] = f"{how} after {monotonic() - self._began:.1f} s"
@@ -294,7 +309,7 @@ class Supervisor:
         if causes:
             return explain_failures(causes)
         rank, how = next(iter(self._lost.items()))
-        return JobOutcome(LostNeighborError.exit_code, f"node {rank} {how}: {consequence}", is_reported=False)
+        return JobOutcome(LostNeighborError.exit_code, f"{self._name(rank)} {how}: {consequence}", is_reported=False)
 
     def _give_up(self, ranks: Sequence[int], how: str) -> None:
         for rank in ranks:

@@ -8,7 +8,7 @@ from decentral.runtime.launch.supervision.independent_ranks import Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.transport.authentication import SECRET_VARIABLE, read_secret
-from decentral.runtime.transport.survival.liveness import Liveness, are_all_linked
+from decentral.runtime.transport.survival.liveness import Liveness, are_all_linked, read_ranks_per_node
 from decentral.runtime.transport.tcp.addresses import Address
 
 _LOOK_S = 0.25
@@ -51,27 +51,32 @@ def wait_for_start(job: JobStore, starting: int, timeout_s: float, name: str) ->
 def claim_missing(
     supervisor: Supervisor, job: JobStore, places: int, node: int | None, local_rank: Callable[[int], int | None]
 ) -> int:
-    """Take on a failed or vacant node, and return it. Of several, one that nobody has run yet comes first.
+    """Take on all ranks of a failed or vacant node, and return it. Of several, one that nobody has run comes first.
 
     Args:
+        places: of the job, one for each rank.
         node: the one to take; None for any.
-        local_rank: returns a node's number on this host, if that is known.
+        local_rank: returns a rank's number on this host, if that is known.
 
     Raises:
         ConfigError: there is none.
     """
-    liveness = Liveness(job.store)
-    missing = [each for each in range(places) if node in (None, each) and liveness.is_dead(each)]
-    if (claimed := supervisor.claim(sorted(missing, key=supervisor.was_claimed), local_rank)) is not None:
-        return claimed
+    liveness, count = Liveness(job.store), read_ranks_per_node(job.store)
+    missing = [first for first in range(0, places, count) if node in (None, first // count) and liveness.is_dead(first)]
+    if (first := supervisor.claim(sorted(missing, key=supervisor.was_claimed), local_rank)) is not None:
+        if any(supervisor.claim([rank], local_rank) is None for rank in range(first + 1, first + count)):
+            raise explain_occupied(job, first // count)
+        return first // count
     if node is None:
-        raise ConfigError(f"all {places} nodes of the job have a process; only a failed or vacant node can join")
+        raise ConfigError(
+            f"all {places // count} nodes of the job have a process; only a failed or vacant node can join"
+        )
     raise explain_occupied(job, node)
 
 
 def explain_occupied(job: JobStore, node: int) -> ConfigError:
     """Return the error for a node that another supervisor runs."""
-    if Liveness(job.store).is_dead(node):
+    if Liveness(job.store).is_dead(node * read_ranks_per_node(job.store)):
         return ConfigError(
             f"node {node} has a process that is on its way back, or stands still; wait for it, or end it"
         )

@@ -32,18 +32,22 @@ def count_starting(store: Store) -> int:
     return int(store.get(_STARTING))
 
 
-def open_places(store: Store, max_nodes: int) -> list[int]:
-    """Give a script's job so many places, and return the vacant ones.
+def open_places(store: Store, max_nodes: int, ranks_per_node: int = 1) -> list[int]:
+    """Give a script's job the places of so many nodes, and return the vacant ones.
 
     Raises:
-        ConfigError: more ranks start the job, or another rank has given another number.
+        ConfigError: more nodes start the job, or another rank has given another number.
     """
     starting = count_starting(store)
-    if not isinstance(max_nodes, int) or max_nodes < starting:
-        raise ConfigError(f"found max_nodes={max_nodes!r}; required: at least the {starting} ranks that start the job")
-    if (agreed := int(store.compare_set(_MOST, "", str(max_nodes)))) != max_nodes:
-        raise ConfigError(f"found max_nodes={max_nodes}, and {agreed} at another rank; give all the same")
-    return [*range(starting, max_nodes)]
+    if not isinstance(max_nodes, int) or (places := max_nodes * ranks_per_node) < starting:
+        found = f"{starting} ranks" if ranks_per_node == 1 else f"{starting // ranks_per_node} nodes"
+        raise ConfigError(f"found max_nodes={max_nodes!r}; required: at least the {found} that start the job")
+    if (agreed := int(store.compare_set(_MOST, "", str(places)))) != places:
+        raise ConfigError(
+            f"found max_nodes={max_nodes}, and {agreed / ranks_per_node:g} at another rank; give all the same"
+            + ", and start as many ranks on each host" * (ranks_per_node > 1)
+        )
+    return [*range(starting, places)]
 
 
 def count_places(store: Store, declared: int) -> int:

@@ -36,6 +36,7 @@ from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.media.gloo import INTERFACE_VARIABLE
 from decentral.runtime.transport.media.interfaces import check_interface
+from decentral.runtime.transport.survival.liveness import read_ranks_per_node
 
 _LAUNCHERS = ("torchrun", "torch.distributed.run", "mpirun", "mpiexec", "srun")
 SCRIPT_DIGEST = 0  # that with which `decentral.init` admits its ranks
@@ -124,12 +125,13 @@ def supervise_script(
 
 
 def join_script(
-    command: Sequence[str], address: str, nproc: int, restarts: int, transport: Transport, notify: Notify
+    command: Sequence[str], address: str, nproc: int | None, restarts: int, transport: Transport, notify: Notify
 ) -> int:
     """Run a command as further ranks of a running job until that ends, and return the exit code.
 
     Args:
         address: `HOST:PORT` of any of the job's hosts.
+        nproc: number of ranks; by default those of one node.
 
     Raises:
         ConfigError: no job of a script answers there, it has another secret, or it has too few free places.
@@ -147,10 +149,13 @@ def join_script(
             raise ConfigError(f"the job at {address} is over; start a new one")
         job.open_script_store()
         supervisor = Supervisor(job, starting, notify, restarts, on_end=partial(_report_end, job, notify))
-        places = count_places(job.store, starting)
-        for number in range(nproc):
-            node = claim_missing(supervisor, job, places, None, partial(lambda own, _: own, number))
-            notify(f"node {node} of at most {places} joins the job at {address}")
+        places, count = count_places(job.store, starting), read_ranks_per_node(job.store)
+        if (nproc := nproc or count) % count:
+            raise ConfigError(f"found `--nproc {nproc}`, but the job's nodes have {count} ranks each; give a multiple")
+        for first in range(0, nproc, count):
+            local_rank = partial(lambda first, rank: first + rank % count, first)
+            node = claim_missing(supervisor, job, places, None, local_rank)
+            notify(f"node {node} of at most {places // count} joins the job at {address}")
         return supervisor.run_command(bind_to_parent(command), _build_variables(nproc, transport)).code
 
 

@@ -13,6 +13,7 @@ from decentral.config import Transport
 from decentral.runtime.launch.supervision.first_fault import read_first_fault, write_first_fault
 from decentral.runtime.transport.connect import Connector, Links
 from decentral.runtime.transport.frames import RunInfo
+from decentral.runtime.transport.groups.node_ranks import NodeRanks
 from decentral.runtime.transport.groups.surviving_group import SurvivingGroup
 from decentral.runtime.transport.survival.activity import RESPONSE_S
 from decentral.runtime.transport.survival.bridges import compute_bridge_weights
@@ -34,12 +35,14 @@ class Survival:
         store: of the job.
         connector: with a port.
         notify: called with lines for the user.
+        ranks: of this node.
     """
 
     store: Store
     connector: Connector
     transport: Transport
     notify: Callable[[str], None]
+    ranks: NodeRanks
 
     def build(
         self, run: RunInfo, topology: Topology, links: Links, returns: bool
@@ -70,7 +73,7 @@ class Survival:
         group, timeout_s = SurvivingGroup(graph, membership, lock), max(transport.patience_s, RESPONSE_S)
         pools = [kind.groups[0].frame_pool for kind in kinds]
         relinker = Relinker(self.connector, store, pools, timeout_s)
-        readmission = Readmission(run, membership, lock, store, relinker, group.receive, self.notify)
+        readmission = Readmission(run, membership, lock, store, relinker, group.receive, self.notify, self.ranks)
         neighbors = SurvivingNeighbors(run, links, transport, readmission, recorder)
         announce_linked(store, run.node)
         return neighbors, group

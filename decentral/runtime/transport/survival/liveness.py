@@ -1,6 +1,7 @@
 """Record of the ranks that take part in a job, in a store, for supervisors; neither steps nor collectives need it.
 
-It has the latest rumor of each rank, and the deaths that supervisors have seen.
+It has the latest rumor of each rank, and the deaths that supervisors have seen. If nodes have several ranks, those of
+each index have a part of the store, in which they count as nodes. In the whole store, ranks have the job's numbers.
 """
 
 from collections.abc import Callable
@@ -20,6 +21,7 @@ from decentral.runtime.transport.survival.edges import Edge, LinkRecord, Listene
 from decentral.runtime.transport.survival.notices import Failure, Rumor
 
 T = TypeVar("T")
+_RANKS_PER_NODE = "ranks per node"
 
 
 class Return(NamedTuple):
@@ -28,6 +30,28 @@ class Return(NamedTuple):
     round: int
     snapshot: Handover | None  # None if the node has only skipped rounds, and keeps its own state
     keeps_model: bool = False  # whether it has trained in another part of the graph, whose progress is to be mixed in
+
+
+def announce_ranks_per_node(store: Store, count: int) -> None:
+    """Record in the job's store how many ranks each node has."""
+    raise_number(store, _RANKS_PER_NODE, count)
+
+
+def read_ranks_per_node(store: Store) -> int:
+    """Return what `announce_ranks_per_node` has recorded; 1 before that, and in a part of the store."""
+    return read_number(store, _RANKS_PER_NODE) or 1
+
+
+def name_part(index: int) -> str:
+    """Return the name of the part of the job's store for the ranks that have an index in their nodes."""
+    return f"part/{index}"
+
+
+def name_record(store: Store, kind: str, rank: int) -> str:
+    """Return the key of a rank's record of some kind."""
+    if (count := read_ranks_per_node(store)) == 1:
+        return f"{kind}/{rank}"
+    return f"{name_part(rank % count)}/{kind}/{rank // count}"
 
 
 class Liveness:
@@ -42,11 +66,11 @@ class Liveness:
 
     def read_version(self, rank: int) -> int:
         """Return how often a rank has gone or come back."""
-        return read_number(self._store, f"version/{rank}")
+        return read_number(self._store, name_record(self._store, "version", rank))
 
     def record(self, rumor: Rumor) -> None:
         """Record a rumor, unless a later one is known."""
-        raise_number(self._store, f"version/{rumor.node}", rumor.version)
+        raise_number(self._store, name_record(self._store, "version", rumor.node), rumor.version)
 
     def declare_dead(self, rank: int) -> None:
         """Record that a rank has gone."""
@@ -143,9 +167,9 @@ def announce_linked(store: Store, rank: int) -> None:
 
 def was_linked(store: Store, rank: int) -> bool:
     """Whether an earlier process of a rank had its links, so that this one comes back to a running job."""
-    return bool(store.check([f"linked/{rank}"]))
+    return bool(store.check([name_record(store, "linked", rank)]))
 
 
 def are_all_linked(store: Store, size: int) -> bool:
     """Return True if all ranks have their links."""
-    return bool(store.check([f"linked/{rank}" for rank in range(size)]))
+    return bool(store.check([name_record(store, "linked", rank) for rank in range(size)]))

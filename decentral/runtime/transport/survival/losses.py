@@ -41,6 +41,7 @@ class Losses(Generic[E]):
         lost: neighbors that the node goes on without. Only the calls of its own steps change this, never a notice.
         quarantined: neighbors with which it does not link again.
         keeps_state: whether the node, if it is left out, comes back with its own state.
+        departure: the line that says why the node was last left out.
         round: the current one, for the user; in an asynchronous run, the node's own step.
         tick_s: seconds between two calls of `tick`.
         on_proposal: called with each notice for the `RoundAgreement`.
@@ -61,6 +62,7 @@ class Losses(Generic[E]):
         self._silence_s = compute_silence_s(transport)
         self.tick_s = self._silence_s / 10
         self.incarnation, self.round, self.is_left_out, self.keeps_state = 0, 0, True, False
+        self.departure = ""
         self.edges: dict[int, E] = {}
         self._new_edges: dict[int, E] = {}  # whose first round has not come
         self.lost, self.quarantined = {*self.neighbors}, set[int]()
@@ -215,6 +217,11 @@ class Losses(Generic[E]):
         if not self.is_left_out:
             self._depart(self._describe(self.node, reason), keeps_state)
 
+    def leave_too(self, line: str) -> None:
+        """Leave since another rank of this node is left out, for the reason that its line gives."""
+        if not self.is_left_out:
+            self._depart(line, keeps_state=True)  # that rank may need a neighbor's, and then all take one
+
     def leave_if_lagging(self, awaited: ExchangeId, waited_s: float) -> None:
         """Leave if another node has waited too long for this one's step."""
         if self.activity.lags(awaited, waited_s):
@@ -224,7 +231,7 @@ class Losses(Generic[E]):
     def _depart(self, line: str, keeps_state: bool) -> None:
         self.keeps_state = keeps_state
         if not self.is_left_out:
-            self.is_left_out, self._is_admitting = True, False
+            self.is_left_out, self._is_admitting, self.departure = True, False, line
             self._listener.on_left_out(self.node, self.incarnation, line)
             self.note(self._census.build_rumor(self.node, is_gone=True))
             for edge in self.open_edges:

@@ -1,9 +1,10 @@
 """How a rank that comes back, or has lost a neighbor, gets new links; its `Membership` decides on each of them.
 
 Both ends work in threads of their own. A node that does not keep its state first gets that of its neighbors, by
-`state_transfer.py`.
+`state_transfer.py`. The ranks of a node make each attempt together, through the same neighbor and for the same round.
 """
 
+import json
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
@@ -18,6 +19,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 from decentral.errors import ConfigError, ExcludedNodeError, LostNeighborError
 from decentral.runtime.handover import Handover
 from decentral.runtime.transport.frames import RunInfo
+from decentral.runtime.transport.groups.node_ranks import NodeRanks
 from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.store.timed_store import resolve_future
 from decentral.runtime.transport.survival.control_links import RankEdge
@@ -32,6 +34,7 @@ from decentral.runtime.transport.tcp.sealed_stream import SealedStream
 MOST_HELPERS = 3
 """Further neighbors from which a node gets pieces of its state."""
 _REQUEST, _ANSWER = Struct("<qq?"), Struct("<qqq")
+_RETURN = "its return to the job"
 _FAILURES = BrokenLinkError, LostNeighborError, OSError, RuntimeError  # the other end has failed again
 
 
@@ -43,6 +46,7 @@ class Readmission:
         store: of the job.
         receive_collective: takes the messages of collectives.
         notify: called with lines for the user.
+        ranks: of this node.
     """
 
     def __init__(
@@ -54,8 +58,10 @@ class Readmission:
         relinker: Relinker,
         receive_collective: Receive,
         notify: Callable[[str], None],
+        ranks: NodeRanks,
     ) -> None:
-        self.membership, self.lock = membership, lock
+        self.membership, self.lock, self.ranks = membership, lock, ranks
+        self._lead = 0  # rounds by which the ranks of this node ask for a later one, so that all get the same
         self._run, self._node, self._store, self._relinker = run, run.node, store, relinker
         self._liveness, self._receive_collective, self._notify = Liveness(store), receive_collective, notify
         self._asking = Lock()  # keeps the node from beginning a round that it has offered for a link
@@ -155,19 +161,25 @@ class Readmission:
         Raises:
             ExcludedNodeError: the run is over, or no neighbor takes this node back.
         """
-        began = monotonic()
-        membership, is_dead = self.membership, self._liveness.is_dead
+        began, self._lead = monotonic(), 0
         fetch = StateFetch(self._node, own, self._call_for_state, self._notify)
-        timeout_s = self._relinker.connect_timeout_s
-        while (obstacle := self._find_obstacle(max(began, fetch.progressed_at) + timeout_s)) is None:
-            with self.lock:
-                ways = membership.list_ways_back()
-            living = [neighbor for neighbor in ways if not is_dead(neighbor) and membership.guide is None]
-            for neighbor in sorted(ways, key=lambda j: (j != membership.guide, is_dead(j))):
+        while True:
+            obstacle = self._find_obstacle(max(began, fetch.progressed_at) + self._relinker.connect_timeout_s)
+            if not self.ranks.any(_RETURN, obstacle is None):
+                raise ExcludedNodeError(f"node {self._node} cannot come back: {obstacle}")
+            ways, living = json.loads(self.ranks.broadcast_bytes(_RETURN, json.dumps(self._list_ways()).encode()))
+            for neighbor in ways:
                 with suppress(*_FAILURES):
                     return self._come_back_through(neighbor, fetch, [j for j in living if j != neighbor][:MOST_HELPERS])
             sleep(RETRY_INTERVAL_S)
-        raise ExcludedNodeError(f"node {self._node} cannot come back: {obstacle}")
+
+    def _list_ways(self) -> tuple[list[int], list[int]]:
+        """Return the neighbors to ask for a link, the best first, and those that may send pieces of the state."""
+        membership, is_dead = self.membership, self._liveness.is_dead
+        with self.lock:
+            ways = membership.list_ways_back()
+        living = [neighbor for neighbor in ways if not is_dead(neighbor) and membership.guide is None]
+        return sorted(ways, key=lambda j: (j != membership.guide, is_dead(j))), living
 
     def _find_obstacle(self, deadline: float) -> str | None:
         if self._store.check(["over"]):
@@ -179,17 +191,43 @@ class Readmission:
         return "no neighbor has answered within transport.connect_timeout_s" if monotonic() > deadline else None
 
     def _come_back_through(self, neighbor: int, fetch: StateFetch, helpers: list[int]) -> Return:
-        keeps_state, keeps_model = self.membership.keeps_state, self.membership.guide is not None
-        try:
-            earliest, snapshot = (self.membership.round + 1, None) if keeps_state else fetch.run(neighbor, helpers)
-        except TurnedAwayError as error:
-            if error.refusal == NEVER:
-                self.membership.quarantined.add(neighbor)
-            raise
-        first_round = self._request_link(neighbor, lambda _: self.membership.request_return(earliest))
+        keeps_state = not self.ranks.any(_RETURN, not self.membership.keeps_state)
+        keeps_model = self.ranks.any(_RETURN, self.membership.guide is not None)
+        earliest, snapshot = self.membership.round + 1, None
+        if not keeps_state:
+            earliest, snapshot = self._fetch_state(neighbor, fetch, helpers)
+            if self.ranks.size > 1:  # again what is small, which has aged while the slowest rank got its pieces
+                earliest, snapshot = self._fetch_state(neighbor, fetch, helpers)
+        first_round = self._link_all_ranks(neighbor, int(self.ranks.max(_RETURN, earliest)))
         model = "its own model" if keeps_state or keeps_model else f"the model of {fetch.name_sources(neighbor)}"
         self._notify(f"node {self._node} is back, with {model}")
         return Return(first_round, snapshot, keeps_model)
+
+    def _fetch_state(self, neighbor: int, fetch: StateFetch, helpers: list[int]) -> tuple[int, Handover]:
+        with self.ranks.fail_together(_RETURN, *_FAILURES):
+            try:
+                return fetch.run(neighbor, helpers)
+            except TurnedAwayError as error:
+                if error.refusal == NEVER:
+                    self.membership.quarantined.add(neighbor)
+                raise
+
+    def _link_all_ranks(self, neighbor: int, earliest: int) -> int:
+        """Return the first round of the node's new links; leave again unless each of its ranks has one for that."""
+        earliest += self._lead
+        first_round = NOT_NOW
+        with suppress(*_FAILURES):
+            first_round = self._request_link(neighbor, lambda _: self.membership.request_return(earliest))
+        (first_rounds,) = self.ranks.agree(_RETURN, first_round)
+        if min(first_rounds) == max(first_rounds) >= 0:
+            return first_round
+        if min(first_rounds) >= 0:  # the neighbor has gone on between the ranks' requests
+            self._lead = 2 * (self._lead + int(max(first_rounds)) - earliest)
+        if first_round >= 0:
+            with self.lock:
+                self.membership.leave("its ranks could not come back at the same time")
+                self.membership.drop_all()
+        raise BrokenLinkError("turned away")
 
     def _repair(self, neighbor: int) -> None:
         with suppress(*_FAILURES):

@@ -131,6 +131,22 @@ class SurvivingNeighbors(Neighbors):
         with self._lock:
             self._membership.leave(reason)
 
+    def leave_together(self) -> bool:
+        """Leave if another rank of this node is left out, and return whether the node is; all its ranks call this."""
+        ranks, membership = self._readmission.ranks, self._membership
+        with self._lock:
+            is_left_out, line, guide = membership.is_left_out, membership.departure, membership.guide
+        if ranks.size == 1:
+            return is_left_out
+        are_left_out, guides = ranks.agree("a step", is_left_out, -1 if guide is None else guide)
+        if not any(are_left_out):
+            return False
+        lines = ranks.gather_bytes("a step", line.encode())
+        with self._lock:
+            membership.leave_too(lines[are_left_out.index(True)].decode())
+            membership.guide = None if max(guides) < 0 else int(max(guides))
+        return True
+
     def find_cohort(self) -> tuple[int, ...]:
         """Return the nodes that train together with this one, which is among them; called by any thread."""
         with self._lock:

@@ -1,0 +1,73 @@
+"""The ranks of a node average the gradients of a plain model as DDP does, before the method sees them."""
+
+import warnings
+
+from torch import Tensor
+
+from decentral.errors import find_stack_level
+from decentral.integrations.loop.arguments.settings import resolve_plain_method
+from decentral.integrations.loop.ddp.ddp_reducer import DDPReducer
+from decentral.integrations.loop.model.flat_model import FlatModel
+from decentral.integrations.loop.model.recomputation import is_in_backward
+from decentral.integrations.loop.steps.first_gradient import fingerprint
+from decentral.integrations.loop.steps.round_progress import GradientHooks
+from decentral.runtime.ddp.ddp_communication import DDPCommunication
+from decentral.runtime.launch.world import World
+from decentral.runtime.node import Node
+
+
+class NodeGradients(GradientHooks):
+    """torch's DDP among the ranks of one node, over NCCL or shared memory.
+
+    Args:
+        process_group: torch's, of those ranks.
+        number: of the model among those that the job has wrapped.
+        always: average after every backward pass, since their number changes from step to step.
+    """
+
+    def __init__(
+        self, node: Node, model: FlatModel, world: World, process_group: object, number: int, *, always: bool
+    ) -> None:
+        assert world.node_groups is not None
+        plain = resolve_plain_method("ddp", None)
+        assert plain is not None
+        communication = DDPCommunication(plain.options, model.layout, model.dtype, world.ranks.size, process_group)
+        groups = world.node_groups.for_run(number, model.x.device)
+        self._reducer = DDPReducer(node, communication, communication.build, model.module, groups, always=always)
+        self._world = world
+        self._first_norm = 0.0  # of this rank's own first gradient of one parameter
+        self._first_hook = model.parameters[-1].register_hook(self._see_first_gradient)  # type: ignore[no-untyped-call]
+        self._is_first_step = True
+
+    def _see_first_gradient(self, gradient: Tensor) -> None:
+        if not self._first_norm and not gradient.is_sparse:
+            self._first_norm = fingerprint(gradient.reshape(-1))[1]
+
+    def see_forward(self, *, may_be_last: bool) -> None:
+        if not is_in_backward():
+            self._reducer.see_forward(may_be_last=may_be_last)
+
+    def finish(self, *, is_skipped: bool = False) -> None:
+        if is_skipped and not self._reducer.has_sent_gradients:
+            self._reducer.clear_gradients()
+        self._reducer.finish()
+        if self._is_first_step:
+            self._is_first_step = False
+            self._warn_of_same_samples()
+
+    def _warn_of_same_samples(self) -> None:
+        self._first_hook.remove()
+        (norms,) = self._world.ranks.agree("a step", self._first_norm)
+        if self._world.speaks_for_job and 0 < min(norms) == max(norms) < float("inf"):
+            warnings.warn(
+                "the ranks of node 0 computed the same first gradient, so they seem to train on the same samples; give "
+                "each rank its own, such as by DistributedSampler(data), which counts all ranks",
+                stacklevel=find_stack_level(),
+            )
+
+    def end_step(self) -> None:
+        self._reducer.end_step()
+
+    def close(self) -> None:
+        self._first_hook.remove()
+        self._reducer.close()

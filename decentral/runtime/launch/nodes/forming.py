@@ -1,0 +1,108 @@
+"""Groups the ranks of a job into nodes, and connects the ranks of each node."""
+
+import json
+from dataclasses import replace
+from functools import cache, partial
+from socket import gethostname
+
+from decentral.errors import ConfigError
+from decentral.runtime.launch.groups.process_groups import GroupBuilder
+from decentral.runtime.launch.launchers.detection import LaunchedRank
+from decentral.runtime.launch.nodes.counting import RanksPerNode, count_ranks_per_node
+from decentral.runtime.launch.nodes.lifeline import Lifeline, meet_node
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.gpu.devices import CPU
+from decentral.runtime.transport.groups.node_ranks import NodeRanks
+from decentral.runtime.transport.links import FOR_EVER_S
+from decentral.runtime.transport.media.gloo import create_gloo_device
+from decentral.runtime.transport.store.operations import select_part
+from decentral.runtime.transport.survival.liveness import announce_ranks_per_node, name_part
+from decentral.runtime.transport.tcp.addresses import LOOPBACK
+
+
+def form_nodes(job: World, setting: RanksPerNode, launched: LaunchedRank | None, *, is_patient: bool = False) -> World:
+    """Return the world of this rank's counterparts; all ranks of the job call this together.
+
+    Args:
+        job: of all ranks; it is returned itself if each is a node.
+        is_patient: whether the ranks of a node wait for each other without a limit, as they do under `survive`.
+
+    Raises:
+        ConfigError: at all ranks, if nodes would have unequal numbers of ranks, or the transport cannot link them.
+        LostNeighborError: another rank of this node did not come.
+    """
+    count = count_ranks_per_node(setting, launched)
+    _check_equal_nodes(job, count, launched.local_rank if launched and setting == "host" else None)
+    if count == 1:
+        return job
+    _check_transport(job)
+    node, index = divmod(job.rank, count)
+    transport = job.transport
+    groups, lifeline = _connect_node(job, count)
+    timeout_s = FOR_EVER_S if is_patient or transport.survive else transport.timeout_s + transport.connect_timeout_s
+    ranks = NodeRanks(node, tuple(range(count)), index, groups, timeout_s)
+    if lifeline is not None:
+        ranks.before_failure = lifeline.wait_for_loss
+    vacant_nodes = [rank // count for rank in transport.vacant[::count]]
+    return replace(
+        job,
+        rank=node,
+        size=job.size // count,
+        store=select_part(job.store, name_part(index)),
+        transport=transport.model_copy(update={"vacant": vacant_nodes}),
+        mpi_context=None,
+        on_linked=job.on_linked if index == 0 else None,
+        notify=job.notify if index == 0 else lambda _: None,  # the first rank learns why any other is left out
+        ranks=ranks,
+        node_groups=groups,
+        lifeline=lifeline,
+        all_ranks=job,
+    )
+
+
+def _check_equal_nodes(job: World, count: int, local_rank: int | None) -> None:
+    """Raise ConfigError at all ranks unless the job consists of nodes of `count` ranks with consecutive numbers.
+
+    Args:
+        local_rank: this rank's number on its host, if each host is to be a node.
+    """
+    first_count, first_host = json.loads(job.broadcast_text("nodes/first", json.dumps([count, gethostname()])))
+    fault = ""
+    if count != first_count:
+        fault = (
+            f"found nodes of {first_count} ranks on {first_host}, and of {count} on {gethostname()}; all nodes need "
+            "the same number: start as many ranks on each host, or give a number that divides each host's"
+        )
+    elif local_rank not in (None, job.rank % count) and job.size % count == 0:
+        fault = (
+            f"found rank {job.rank} as local rank {local_rank} of {gethostname()}; the ranks of a node need "
+            "consecutive numbers: give mpirun --map-by slot, or srun --distribution=block"
+        )
+    if fault := job.broadcast_first_text("nodes/faults", fault):
+        raise ConfigError(fault)
+    if job.size % count:
+        raise ConfigError(f"found ranks_per_node={count} for {job.size} ranks; required: a divisor of their number")
+
+
+def _check_transport(job: World) -> None:
+    if job.transport.name == "mpi":
+        raise ConfigError("found ranks_per_node with transport: mpi, whose links are between all ranks; use auto")
+    if job.pacer is not None:
+        raise ConfigError("found ranks_per_node with transport.emulate, which gives each rank a line; leave one out")
+
+
+def _connect_node(job: World, count: int) -> tuple[GroupBuilder, Lifeline | None]:
+    """Return what builds the groups of this node's ranks, and under `survive` what ends them together."""
+    node, index = divmod(job.rank, count)
+    lifeline = None
+    if job.transport.survive:
+        announce_ranks_per_node(job.store, count)
+        store, lifeline = meet_node(job.store, job.port, job.rank, count, job.transport.connect_timeout_s)
+        is_one_host = True
+    else:
+        store = job.open_store(f"nodes/{node}")
+        hosts = replace(job, rank=index, size=count, store=store).gather_texts("hosts", gethostname())
+        is_one_host = len({*hosts}) == 1
+    device = cache(partial(create_gloo_device, None, True, LOOPBACK)) if is_one_host else job.device
+    transport = job.transport.model_copy(update={"name": "auto"})
+    return GroupBuilder(index, count, store, device, transport, is_one_host, None, None, CPU, None), lifeline
