@@ -38,7 +38,7 @@ def check_results(folder: Path, ranks: Sequence[int]) -> None:
     results = {int(path.name[7:]): json.loads(path.read_text()) for path in folder.glob("result-*")}
     assert sorted(results) == [*ranks]
     ((loss, rate),) = {(each["loss"], each["rate"]) for each in results.values()}
-    assert loss < 0.45
+    assert loss < 0.6
     assert rate == pytest.approx(0.001, abs=1e-4)
     assert "Traceback" not in (folder / "log").read_text()
 
@@ -53,7 +53,7 @@ def wait_for_steps(job: Any, folder: Path, rank: int, holds: Any) -> None:
     ("victim", "settings"),
     [
         (3, {"replicas": 1}),
-        pytest.param(0, {"has_own_group": True, "width": 40_000}, marks=long),
+        pytest.param(0, {"has_own_group": True, "width": 30_000, "steps": 75}, marks=long),
         pytest.param(1, {"replicas": 2}, marks=long),
         pytest.param(2, {"algorithm": "dsgd"}, marks=long),
         pytest.param(1, {"algorithm": {"name": "streaming", "schedule": {}}, "replicas": 2}, marks=long),

@@ -79,6 +79,8 @@ def build_driver(
     if transport.survive and topology is not None:
         survival = Survival(world.store, world.build_connector(epoch), transport, world.notify, world.ranks)
         membership, living = survival.build(info, topology, links, returns)
+        if world.lifeline is not None:
+            world.lifeline.on_silence = partial(membership.leave, "one of its ranks does not answer")
         world_group: WorldGroup = living
         build_group = partial(SteppingGroup, living, world.rank)
     else:

@@ -97,7 +97,7 @@ def _connect_node(job: World, count: int) -> tuple[GroupBuilder, Lifeline | None
     lifeline = None
     if job.transport.survive:
         announce_ranks_per_node(job.store, count)
-        store, lifeline = meet_node(job.store, job.port, job.rank, count, job.transport.connect_timeout_s)
+        store, lifeline = meet_node(job.store, job.port, job.rank, count, job.transport)
         is_one_host = True
     else:
         store = job.open_store(f"nodes/{node}")

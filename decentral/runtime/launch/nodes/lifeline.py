@@ -3,6 +3,9 @@
 Groups of torch and NCCL outlive no member, and a wait in NCCL cannot be ended. So each rank keeps a connection to the
 node's first rank, and a thread ends the process as soon as one of these breaks. The other nodes then see all of this
 node's links close. Supervisors start all its ranks again, which meet anew, in a store of their own on their host.
+
+A rank that is frozen breaks nothing, and the node's other ranks wait for it, perhaps between two steps. So the
+connections also carry heartbeats, and the other ranks leave the job when these end.
 """
 
 import logging
@@ -17,11 +20,13 @@ from time import monotonic, sleep
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
+from decentral.config import Transport
 from decentral.errors import LostNeighborError
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.rendezvous.stores import StoreAddress, connect_to_store, host_store
 from decentral.runtime.launch.supervision.supervisor_socket import SOCKET_VARIABLE
 from decentral.runtime.transport.links import BrokenLinkError
+from decentral.runtime.transport.survival.activity import compute_silence_s
 from decentral.runtime.transport.survival.liveness import Liveness
 from decentral.runtime.transport.tcp.addresses import LOOPBACK
 from decentral.runtime.transport.tcp.calls import Call, Contact, Port
@@ -33,24 +38,55 @@ NOTICE_S = 2.0
 """Seconds in which a rank notices that another one of its node has died."""
 _RETRY_S = 0.1
 _MOST_BYTES = 16
+_GOODBYE, _HEARTBEAT, _SILENCE = b"goodbye", b"heartbeat", b"silence"
+_BEATS = 10  # in the time for which a rank may be silent
 
 
 class Lifeline:
-    """Calls a function, which ends the process, once another rank ends without saying goodbye."""
+    """Watches the other ranks of a node.
 
-    def __init__(self, streams: Sequence[SealedStream], end_process: Callable[[], None]) -> None:
+    Args:
+        end_process: called once another rank ends without saying goodbye.
+        silence_s: for how long a rank may send no heartbeat.
+
+    Attributes:
+        on_silence: called by another thread, again and again, while a rank is silent for longer.
+    """
+
+    def __init__(self, streams: Sequence[SealedStream], end_process: Callable[[], None], silence_s: float) -> None:
+        self.on_silence: Callable[[], None] = lambda: None
         self._streams = streams
         self._end_process = end_process
         self._is_closed = Event()
+        self._missed = dict.fromkeys(streams, 0)  # counted in own beats, so that a frozen rank blames no other
+        self._departed: set[SealedStream] = set()
         for stream in streams:
             Thread(target=self._watch, args=(stream,), name="decentral lifeline", daemon=True).start()
+        self._beating = Thread(target=self._beat, args=(silence_s / _BEATS,), name="decentral lifeline", daemon=True)
+        self._beating.start()
 
     def _watch(self, stream: SealedStream) -> None:
         try:
-            stream.receive(_MOST_BYTES)
+            while (message := bytes(stream.receive(_MOST_BYTES))) != _GOODBYE:
+                self._missed[stream] = 0
+                if message == _SILENCE:
+                    self.on_silence()
+            self._departed.add(stream)
         except BrokenLinkError:
             if not self._is_closed.is_set():
                 self._end_process()
+
+    def _beat(self, interval_s: float) -> None:
+        """Send heartbeats. Only the first rank hears all others, so it tells them of one that is silent."""
+        while not self._is_closed.wait(interval_s):
+            present = [stream for stream in self._streams if stream not in self._departed]
+            heard = [stream for stream in present if self._missed[stream] < _BEATS]
+            if len(heard) < len(present):
+                self.on_silence()
+            for stream in heard:
+                self._missed[stream] += 1
+                with suppress(BrokenLinkError):
+                    stream.send(_SILENCE if len(heard) < len(present) else _HEARTBEAT)
 
     def wait_for_loss(self) -> None:
         """Return only if no other rank has died. An error that such a death has caused must not end the whole job."""
@@ -59,13 +95,14 @@ class Lifeline:
     def close(self, *, graceful: bool) -> None:
         """Stop watching; unless `graceful`, that ends the node's other ranks."""
         self._is_closed.set()
+        self._beating.join()
         for stream in self._streams:
             with closing(stream), suppress(BrokenLinkError):
                 if graceful:
-                    stream.send(b"goodbye")
+                    stream.send(_GOODBYE)
 
 
-def meet_node(job_store: Store, port: Port, rank: int, count: int, timeout_s: float) -> tuple[Store, Lifeline]:
+def meet_node(job_store: Store, port: Port, rank: int, count: int, transport: Transport) -> tuple[Store, Lifeline]:
     """Wait for the other processes of this rank's node; return a store for these alone, and their lifeline.
 
     Args:
@@ -77,6 +114,7 @@ def meet_node(job_store: Store, port: Port, rank: int, count: int, timeout_s: fl
     """
     node, index = divmod(rank, count)
     key = f"nodes/{node}/{gethostname()}"
+    timeout_s = transport.connect_timeout_s
     deadline = monotonic() + timeout_s
     try:
         if index == 0:
@@ -102,7 +140,7 @@ def meet_node(job_store: Store, port: Port, rank: int, count: int, timeout_s: fl
             sys.stdout.flush()
         os._exit(ENDED_WITH_NODE)
 
-    return store, Lifeline(streams, end_process)
+    return store, Lifeline(streams, end_process, compute_silence_s(transport))
 
 
 def _accept_others(job_store: Store, key: str, port: Port, count: int, deadline: float) -> list[SealedStream]:
