@@ -43,8 +43,9 @@ MAY_IMPORT_DISTRIBUTED = (
     *RUNS_ALGORITHMS,
     "decentral.runtime.ddp",
     "decentral.runtime.shards",
-    "decentral.integrations.loop.api",  # for an annotation
+    "decentral.integrations.loop.job",  # for an annotation
     "decentral.integrations.loop.state.checkpoint_planners",
+    "decentral.integrations.trainers.sharding",
     "decentral.experiment.benchmarks.baselines",
     "decentral.experiment.training.ddp",
 )

@@ -46,6 +46,7 @@ def chaos(
     from decentral.experiment.results.round_log import FOLDER_VARIABLE, has_begun
     from decentral.experiment.results.run_folder import create_run_folder, lock_run_folder, write_json
     from decentral.experiment.setup.consensus_steps import load_consensus_steps, write_consensus_steps
+    from decentral.experiment.setup.node_ranks import refuse_several_ranks
     from decentral.experiment.setup.preparation import check_transport_support, prepare_main_method
     from decentral.runtime.planning.method_loading import can_return
 
@@ -55,6 +56,7 @@ def chaos(
     loaded = load_experiment(file, overrides)
     experiment = loaded.experiment
     with loaded.document.locate_errors(), ranks.check_before_launch(None, experiment):
+        refuse_several_ranks(experiment, "chaos")
         steps = load_consensus_steps(None, log=log_consensus_step)
         prepared = prepare_main_method(experiment, steps)
         check_transport_support(prepared, experiment.transport)

@@ -69,6 +69,7 @@ def explain(
         from decentral.config.loading import load_experiment
         from decentral.config.resolved_methods import resolve_methods
         from decentral.experiment.prediction.plan import launch_commands
+        from decentral.experiment.setup.node_ranks import assume_node_ranks
         from decentral.experiment.setup.preparation import check_transport_support, prepare_all
         from decentral.experiment.setup.sites import load_present_sites
 
@@ -94,11 +95,12 @@ def explain(
                 prediction = predicted_steps.predict_steps(request, experiment, prepared)
             passes = predicted_passes.predict_passes(request, prepared, prediction)
         refinement = write_refined_schedule(experiment, prepared[0], out, norm, smoothing) if refine else None
-    commands = launch_commands(str(file), experiment.nodes)
+    commands = launch_commands(str(file), experiment.nodes, assume_node_ranks(experiment))
     first = prepared[0].task
     document = {
         "experiment": experiment.name,
         "nodes": experiment.nodes,
+        "ranks_per_node": experiment.ranks_per_node,
         "rounds": experiment.rounds,
         "parameters": first.parameter_count,
         "samples_per_node": [len(shard) for shard in first.shards],
@@ -151,8 +153,9 @@ def _print(document: dict[str, Any], prepared: "list[PreparedRun]") -> None:
 
     out = stdout()
     samples = document["samples_per_node"]
+    of_ranks = {1: "", "host": " of a host each"}.get(ranks := document["ranks_per_node"], f" of {ranks} ranks")
     out.print(
-        f"{document['experiment']}: {document['nodes']} nodes, {document['rounds']} rounds, "
+        f"{document['experiment']}: {document['nodes']} nodes{of_ranks}, {document['rounds']} rounds, "
         f"{prepared[0].task.describe_parameters()}, {min(samples)} to {max(samples)} training samples per node"
     )
     drawn = set()

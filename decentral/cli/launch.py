@@ -35,11 +35,18 @@ Nodes = Annotated[
         "--nodes",
         min=1,
         metavar="N",
-        help="Nodes of the graph, one rank each; default: the file's. Not hosts: see --ranks-per-host.",
+        help="Nodes of the graph; default: the file's. Not hosts: see --ranks-per-host.",
     ),
 ]
 PerHost = Annotated[
-    int, typer.Option("--ranks-per-host", min=1, metavar="R", help="Ranks on each host; the job requests N/R hosts.")
+    int | None,
+    typer.Option("--ranks-per-host", min=1, metavar="R", help="Ranks on each host; default: those of one node."),
+]
+PerNode = Annotated[
+    str | None,
+    typer.Option(
+        "--ranks-per-node", metavar="R", help="Ranks of each node, or `host` for all of a host; default: the file's."
+    ),
 ]
 Hosts = Annotated[str, typer.Option("--hosts", metavar="A,B,...", help="Names of the hosts (torchrun, mpirun).")]
 Image = Annotated[str, typer.Option("--image", help="Container image (kubernetes, kubernetes-mpi, skypilot).")]
@@ -78,7 +85,7 @@ def launch(
     file: File,
     with_: With,
     nodes: Nodes = None,
-    ranks_per_host: PerHost = 1,
+    ranks_per_host: PerHost = None,
     set_: Overrides = None,
     hosts: Hosts = "",
     image: Image = "",
@@ -98,12 +105,13 @@ def launch(
     qos: Qos = "",
     mem: Mem = "",
     cpus_per_rank: CpusPerRank = None,
+    ranks_per_node: PerNode = None,
 ) -> None:
     """Write a script that runs `decentral train FILE` on a cluster, and print the command that submits it.
 
-    Nothing is started. Each node of the graph is one rank: 8 nodes with --ranks-per-host 4 use 2 hosts. With
-    `device: cuda` or `auto`, the job requests a GPU for each rank. If a run was interrupted, the same script goes
-    on from its newest checkpoint.
+    Nothing is started. 8 nodes of one rank with --ranks-per-host 4 use 2 hosts; with --ranks-per-node host they use 8,
+    and each has 4 ranks. With `device: cuda` or `auto`, the job requests a GPU for each rank. If a run was
+    interrupted, the same script goes on from its newest checkpoint.
     """
     from decentral.config.loading import find_experiment, load_experiment
     from decentral.runtime.launch.scripts.job_script import (
@@ -121,6 +129,8 @@ def launch(
     overrides = set_ or []
     if nodes is not None:
         overrides = add_override(overrides, "nodes", str(nodes), "--nodes")
+    if ranks_per_node is not None:
+        overrides = add_override(overrides, "ranks_per_node", ranks_per_node, "--ranks-per-node")
     loaded, source = load_experiment(file, overrides), find_experiment(file)
     experiment = loaded.experiment
     if experiment.transport.name == "mpi" and launcher not in STARTS_MPI:
@@ -129,6 +139,7 @@ def launch(
             raise ConfigError(problem, (*experiment.transport.path, "name"))
     with loaded.document.locate_errors():
         starting = experiment.transport.list_starting_nodes(experiment.nodes)
+    node_ranks, ranks_per_host = _count_ranks(experiment, ranks_per_host)
     suffix = next(iter(LAUNCHERS[launcher].files.values()))
     target = output or Path(f"{experiment.name}.{suffix}")
     carried = launcher in CARRIES_FILE
@@ -145,7 +156,8 @@ def launch(
         file=f"{experiment.name}.yaml" if carried else named,
         text=source.read_text(encoding="utf-8"),
         overrides=tuple(overrides),
-        nodes=len(starting),
+        nodes=len(starting) * node_ranks,
+        ranks_per_node=node_ranks,
         ranks_per_host=ranks_per_host,
         threads=experiment.threads,
         folder=_run_folder(experiment, out, None if carried else target.parent),
@@ -176,6 +188,18 @@ def launch(
         if rendered.secret_file:
             _make_secret(target.parent / rendered.secret_file, launcher, job)
     _print_job(rendered, job, target.parent, dry_run, json)
+
+
+def _count_ranks(experiment: "Experiment", ranks_per_host: int | None) -> tuple[int, int]:
+    """Return the ranks of a node and of a host."""
+    if experiment.ranks_per_node == "host":
+        if ranks_per_host is None:
+            raise ConfigError("found ranks_per_node: host without --ranks-per-host; give that, such as 8 for 8 GPUs")
+        return ranks_per_host, ranks_per_host
+    count = experiment.ranks_per_node
+    if ranks_per_host is not None and ranks_per_host % count:
+        raise ConfigError(f"found --ranks-per-host {ranks_per_host} for nodes of {count} ranks; give a multiple")
+    return count, ranks_per_host or count
 
 
 def _warn_without_checkpoints(experiment: "Experiment") -> None:

@@ -42,7 +42,7 @@ def print_passes(document: dict[str, Any]) -> None:
 
     stdout().print(
         f"\nstreams of {document['parameters']:,} parameters, with steps of {document['step_s']:.3g} s and an idle "
-        "core at each node:"
+        "core at each rank:"
     )
     rows = [
         (

@@ -166,7 +166,10 @@ class Experiment(Section):
     name: str = Field("experiment", pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$")
     """Name of the run folder, by default that of the file: letters, digits, dot, dash and underscore."""
     nodes: int = Field(ge=1, le=100_000)
-    """Number of nodes; on real processes, one rank per node."""
+    """Number of nodes; on real processes, each has `ranks_per_node` ranks."""
+    ranks_per_node: Annotated[int, Field(ge=1, le=1024)] | Literal["host"] = 1
+    """Ranks of each node in `train`; host: all that the launcher starts on a host. They divide each minibatch, average
+    their gradients, and exchange a share of the model each. A simulated node is the same with any number."""
     rounds: int = Field(ge=1, le=10**9)
     """Rounds to train; in a round every node takes one step."""
     batch_size: Annotated[int, Field(ge=1)] | Annotated[list[Annotated[int, Field(ge=1)]], Field(min_length=1)] = 32
@@ -206,7 +209,7 @@ class Experiment(Section):
     """Device of each rank: cpu; cuda, the GPU of its local rank; cuda:N; or auto, a GPU if there is one. The other
     accelerators of torch are xpu, mps, npu and hpu; their messages go through main memory."""
     threads: int = Field(1, ge=1, le=256)
-    """Threads of torch per node, the same in train and simulate, since the last bits of a sum depend on them."""
+    """Threads of torch per rank, the same in train and simulate, since the last bits of a sum depend on them."""
     data: Data
     targets: Literal["classes", "numbers"] | None = None
     """Targets of your own data: classes, or numbers to predict. By default integers and one-hot rows are classes; in

@@ -30,7 +30,7 @@ from decentral.experiment.results.recorded_experiment import keep_table_rules
 from decentral.experiment.results.round_log import open_round_log
 from decentral.experiment.results.run_folder import MetricsWriter, format_metrics, read_metrics
 from decentral.experiment.results.shared_record import SharedMetricsWriter
-from decentral.experiment.run import check_simulatable, experiment_digest, run_rank, simulate
+from decentral.experiment.run import check_simulatable, experiment_digest, follow_first_rank, run_rank, simulate
 from decentral.experiment.setup.consensus_steps import load_consensus_steps
 from decentral.experiment.setup.preparation import PreparedRun, prepare_main_method
 from decentral.experiment.setup.simulator_setup import clock_kind
@@ -63,10 +63,8 @@ def run_main_method(
     """
     folder, command = recording.folder, recording.command
     experiment = keep_plan(keep_table_rules(experiment, folder), folder if origin else None)
-    experiment = add_plans(experiment, resolve_methods(experiment)[:1], world)
-    prepared = prepare_main_method(
-        experiment, load_consensus_steps(folder, world, log), load_own_site(experiment, world)
-    )
+    prepared = _prepare_on_ranks(world, experiment, folder, log)
+    experiment = prepared.experiment
     policy = build_checkpoint_policy(folder, prepared, "wall", command, origin)
     if world.returns:
         trace_rounds = origin = None  # the ranks compare their clocks only at the start
@@ -89,6 +87,17 @@ def run_main_method(
     hooks = shared.share if shared else None, resume if origin else None
     digest = experiment_digest(experiment)
     return record.run(lambda observe: run_rank(world, followed, 0, digest, observe, policy, tracing, *hooks))
+
+
+def follow_main_method(world: World, experiment: Experiment, folder: Path) -> None:
+    """Train with a node's first rank, which is in `run_main_method` and writes everything; raises as that does."""
+    prepared = _prepare_on_ranks(world, keep_table_rules(experiment, folder), folder, None)
+    follow_first_rank(world, prepared, experiment_digest(prepared.experiment))
+
+
+def _prepare_on_ranks(world: World, experiment: Experiment, folder: Path, log: LogCallback) -> PreparedRun:
+    experiment = add_plans(experiment, resolve_methods(experiment)[:1], world)
+    return prepare_main_method(experiment, load_consensus_steps(folder, world, log), load_own_site(experiment, world))
 
 
 def write_missing_comparison(folder: Path, command: str, prepared: PreparedRun, host: str = "") -> None:

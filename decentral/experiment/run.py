@@ -17,11 +17,8 @@ from decentral.config.user_code import describe_error
 from decentral.errors import (
     ConfigError,
     DecentralError,
-    DivergedError,
     ExcludedNodeError,
     LostMeetingError,
-    LostNeighborError,
-    PreemptedError,
 )
 from decentral.experiment.checkpoint.asynchronous_policy import SegmentCheckpointer
 from decentral.experiment.checkpoint.opening import link_checkpointers, open_checkpointer
@@ -35,6 +32,7 @@ from decentral.experiment.scoring.node_evaluation import NodeEvaluator
 from decentral.experiment.scoring.site_evaluation import SiteEvaluator
 from decentral.experiment.scoring.token_recovery import build_token_recovery
 from decentral.experiment.setup.gradient_times import read_gradient_seconds
+from decentral.experiment.setup.hosted_share import host_share
 from decentral.experiment.setup.preparation import PreparedRun, check_transport_support, is_user_method
 from decentral.experiment.setup.private_setup import omit_withheld_loss
 from decentral.experiment.setup.same_inputs import check_same_inputs
@@ -44,11 +42,13 @@ from decentral.experiment.setup.stragglers import add_stragglers, find_cpu_share
 from decentral.experiment.tracing.recording import TraceSettings, record_timeline
 from decentral.experiment.training.asynchronous_loop import train_asynchronously
 from decentral.experiment.training.ddp import HostedDDP, ddp_group
+from decentral.experiment.training.divided_node import DividedNode
 from decentral.experiment.training.hosted_nodes import HostedNodes
 from decentral.experiment.training.loop import EvaluateFunction, train
 from decentral.experiment.training.objective import Objective
 from decentral.experiment.training.running_statistics import StatisticsEstimator
 from decentral.experiment.training.segments import read_progress
+from decentral.experiment.training.shared_faults import share_faults
 from decentral.experiment.training.traced_objective import TracedGradient, trace_optimizer
 from decentral.interface.fused import warm_up
 from decentral.runtime import pieces
@@ -60,9 +60,10 @@ from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.events import log_event
-from decentral.runtime.initial_model import broadcast_initial_model
+from decentral.runtime.initial_model import broadcast_initial_model, broadcast_within_node
 from decentral.runtime.launch.process_settings import free_at_once
 from decentral.runtime.launch.world import World
+from decentral.runtime.multirank.share import Share
 from decentral.runtime.simulator import (
     AsynchronousSimulator,
     EventLog,
@@ -178,11 +179,9 @@ def run_rank(
         with (
             closing(driver),
             link_checkpointers(policy, world, epoch, prepared.topology) as tree,
-            _share_faults(world, epoch, driver),
+            share_faults(world, epoch, driver),
         ):
-            for model in task.initial_models:
-                copies = [objective.module] if model is task.for_node(world.rank).initial_model else []
-                broadcast_initial_model(driver, model, *copies, patience_s=world.transport.connect_timeout_s)
+            _copy_initial_models(world, prepared, driver, objective)
             policy, shared = resume(driver) if resume else policy, partial(share, driver) if share else None
             hosting = _host_node(world, epoch, prepared, driver, objective, timeline)
             with limit_node_cpu(prepared, world.rank), hosting as hosted:
@@ -192,21 +191,27 @@ def run_rank(
             return trained
 
 
-@contextmanager
-def _share_faults(world: World, epoch: int, driver: RankDriver) -> Iterator[None]:
-    """Report an error within the context to the other ranks, and raise it with the first fault of any of them."""
-    try:
-        yield
-    except PreemptedError:
-        raise
-    except DecentralError as error:
-        if driver.is_left_out:  # the others go on
-            raise
-        world.report(epoch, error)
-        raise _add_first_cause(error, world.first_fault(epoch)) from error
-    except Exception as error:
-        world.report(epoch, DecentralError(f"node {world.rank} failed: {describe_error(error)}"))
-        raise
+def follow_first_rank(world: World, prepared: PreparedRun, run: int) -> None:
+    """Train this rank's share of a node whose first rank is in `run_rank`; raises as that does."""
+    check_transport_support(prepared, world.transport)
+    check_same_inputs(world, prepared, 0)
+    objective = prepared.training_task.build_objective(world.rank)
+    with closing(driver := build_driver(world, prepared, run, 0)), share_faults(world, 0, driver):
+        _copy_initial_models(world, prepared, driver, objective)
+        with wrap_user_errors(prepared):
+            hosted = host_share(world, prepared, driver, objective, prepared.optimizer_factory)
+            hosted.follow(prepared.task.share_initial_vector(), prepared.training_schedule.rounds)
+
+
+def _copy_initial_models(world: World, prepared: PreparedRun, driver: RankDriver, objective: Objective) -> None:
+    """Give all ranks the initial models of the job's first."""
+    task = prepared.task
+    for model in task.initial_models:
+        copies = [objective.module] if model is task.for_node(world.rank).initial_model else []
+        if world.ranks.is_first:
+            broadcast_initial_model(driver, model, *copies, patience_s=world.transport.connect_timeout_s)
+        for module in (model, *copies) if world.ranks.size > 1 else ():
+            broadcast_within_node(world.ranks, module)
 
 
 @contextmanager
@@ -228,9 +233,10 @@ def _host_node(
 ) -> Iterator[HostedNodes]:
     """Host this process's node within the context: traced, and slowed down if it is a straggler."""
     node, tracer, straggler = world.rank, None, prepared.build_straggler(world.rank)
-    algorithm = prepared.algorithm or PlainStep(local=prepared.optimizer_factory)
+    local = prepared.optimizer_factory
+    algorithm = prepared.algorithm or PlainStep(local=local)
     if timeline is not None:
-        algorithm = replace(algorithm, local=trace_optimizer(prepared.optimizer_factory, timeline))
+        algorithm = replace(algorithm, local=(local := trace_optimizer(local, timeline)))
         tracer = StepTracer(timeline)
     parts = algorithm, driver, {node: prepared.build_peer(node)}, {node: objective}
     if prepared.is_ddp:
@@ -239,9 +245,13 @@ def _host_node(
             communication.averager, communication.straggler = averager, straggler
             yield HostedDDP(*parts, tracer=tracer, communication=communication, timeline=timeline)
         return
-    gradient = objective.gradient if timeline is None else TracedGradient(objective, timeline)
     with wrap_user_errors(prepared):
-        yield HostedNodes(*parts, gradient if straggler is None else straggler.slow_gradient(gradient), tracer)
+        hosted = HostedNodes(*parts) if world.ranks.size == 1 else host_share(world, prepared, driver, objective, local)
+        gradient = hosted.gradient or objective.gradient
+        gradient = gradient if timeline is None else TracedGradient(objective, timeline, gradient)
+        hosted.gradient, hosted.tracer = gradient if straggler is None else straggler.slow_gradient(gradient), tracer
+        with hosted.lead() if isinstance(hosted, DividedNode) else nullcontext():
+            yield hosted
 
 
 def limit_node_cpu(prepared: PreparedRun, node: int) -> AbstractContextManager[None]:
@@ -259,6 +269,9 @@ def build_driver(
 ) -> RankDriver:
     """Build the driver of this process's node for one run."""
     x, layout = prepared.meta_vector(), prepared.task.for_node(world.rank).layout
+    if world.ranks.size > 1:
+        share = Share(world.ranks, layout)
+        x, layout = x[share.part], share.layout
     driver = prepared.plan.connect(world, x, layout, experiment_digest=run, run_index=epoch, timeline=timeline)
     if driver.membership is not None:
         driver.membership.recorder.log_link = log_link
@@ -352,21 +365,6 @@ def _skip_failed_evaluations(evaluate: EvaluateFunction, driver: Driver) -> Eval
 def _report_skip(driver: Driver, text: str) -> None:
     if driver.hosted_nodes[0] == driver.living_nodes[0]:
         log_event(WARNING, "not_measured", text)
-
-
-def _add_first_cause(error: DecentralError, first: tuple[int, str] | None) -> DecentralError:
-    """Replace the error of a lost neighbor by the first fault that a node reported, if there is one."""
-    if first is None or first[1] == str(error):
-        return error
-    if not isinstance(error, LostNeighborError):
-        error.echo = first[0] == error.exit_code
-        return error
-    code, text = first
-    if code == LostNeighborError.exit_code:
-        return LostNeighborError(f"{error}; before that: {text}")
-    cause = DivergedError(text) if code == DivergedError.exit_code else DecentralError(text)
-    cause.exit_code, cause.echo = code, True
-    return cause
 
 
 def experiment_digest(experiment: Experiment) -> int:

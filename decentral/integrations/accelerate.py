@@ -7,18 +7,23 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
+from safetensors.torch import load_file
 from torch import nn
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError, Notice, find_stack_level
-from decentral.integrations.loop import api
+from decentral.integrations.loop import api, job
 from decentral.integrations.trainers.accelerate_state import read_own_batches, run_within
 from decentral.integrations.trainers.merged_model import copy_merged_state, read_metrics, use_merged
 from decentral.integrations.trainers.node_state import load_node_state, read_node_state, write_node_state
+from decentral.integrations.trainers.sharding import shard_within_node, take_over_fsdp
 from decentral.integrations.trainers.shuffles import share_generator
+from decentral.integrations.trainers.whole_states import accept_whole_state, has_shards, use_whole_state
+from decentral.runtime.launch.nodes.counting import RanksPerNode
 
 
-def wrap_accelerator(accelerator: Any, **arguments: Any) -> None:
+def wrap_accelerator(accelerator: Any, *, ranks_per_node: RanksPerNode | None = None, **arguments: Any) -> None:
     """Make `accelerator.prepare` use `decentral.wrap` in place of DDP; call this before it, on every rank.
 
     `save_model`, `get_state_dict` and `save_state` then have the merged model, and need all ranks. `save_state` and
@@ -27,6 +32,8 @@ def wrap_accelerator(accelerator: Any, **arguments: Any) -> None:
 
     Args:
         accelerator: before it has prepared a model.
+        ranks_per_node: as for `decentral.init`. A node's ranks average their gradients as DDP does, or hold shards if
+            the accelerator has an `fsdp_plugin`.
         arguments: of `decentral.wrap`, such as algorithm and topology.
 
     Raises:
@@ -38,20 +45,21 @@ def wrap_accelerator(accelerator: Any, **arguments: Any) -> None:
         >>> wrap_accelerator(accelerator := Accelerator(), algorithm="streaming", topology="auto")
         >>> model, optimizer = accelerator.prepare(model, optimizer)
     """
-    api.ensure_init()
-    if api.survives():
+    job.ensure_init(ranks_per_node)
+    if job.survives():
         raise ConfigError(
             "accelerate cannot be combined with `survive`: its loaders and checkpoints wait for every rank; use "
             "decentral.wrap with a loop of `optimizer.steps`, or the Trainer of transformers"
         )
-    if (kind := accelerator.distributed_type.value) in ("DEEPSPEED", "FSDP", "MEGATRON_LM"):
+    if (kind := accelerator.distributed_type.value) in ("DEEPSPEED", "MEGATRON_LM"):
         raise ConfigError(f"found an accelerator with {kind}, which divides one model over all ranks; leave that out")
-    if accelerator.num_processes == 1 and api.size() > 1:
+    if accelerator.num_processes == 1 and (ranks := job.get_session().world.job.size) > 1:
         raise ConfigError(
-            f"found an accelerator of one process in a job of {api.size()} nodes, which would all get the same "
+            f"found an accelerator of one process in a job of {ranks} ranks, which would all get the same "
             "batches; without GPUs, accelerate needs Accelerator(cpu=True)"
         )
     read_own_batches(accelerator)
+    take_over_fsdp(accelerator)
     _Gossip(accelerator, arguments)
 
 
@@ -60,6 +68,7 @@ class _Gossip:
 
     def __init__(self, accelerator: Any, arguments: Mapping[str, Any]) -> None:
         self._accelerator, self._arguments, self._folder = accelerator, arguments, Path()
+        self._saving = ExitStack()  # the contexts of a `save_state`
         accelerator.prepare = partial(self._prepare, accelerator.prepare)
         accelerator.prepare_model = partial(accelerator.prepare_model, evaluation_mode=True)  # which makes no DDP
         accelerator.prepare_data_loader = partial(self._prepare_loader, accelerator.prepare_data_loader)
@@ -85,7 +94,8 @@ class _Gossip:
         first = optimizer.param_groups[0]["params"][0]
         if (model := next((each for each in models if first in {*each.parameters()}), None)) is None:
             raise ConfigError("found an optimizer whose model is not prepared; give accelerator.prepare both together")
-        if self._accelerator.device_placement:
+        shard_within_node(self._accelerator, model, optimizer)
+        if self._accelerator.device_placement and not has_shards(model):
             model.to(self._accelerator.device)
         wrapped_optimizer = api.wrap(model, optimizer, **self._arguments)[1]
         shared_kinds = [str(kind) for kind in self._accelerator.rng_types if kind != "generator"]
@@ -109,24 +119,43 @@ class _Gossip:
 
     @contextmanager
     def _merge(self, *_: Any, **__: Any) -> Iterator[None]:
-        with ExitStack() as stack:
+        with self._saving:
             for model, _name in self._list_models():
-                stack.enter_context(use_merged(model))
+                self._saving.enter_context(use_merged(model))
             yield
 
     def _write_nodes(self, _models: Any, _weights: Any, folder: str) -> None:
         for model, name in self._list_models():
             write_node_state(model, self._accelerator.step, Path(folder, name))
+            for wrapped in api.list_wrapped(model):
+                self._saving.enter_context(use_whole_state(model, wrapped.optimizer))
 
-    def _see_load(self, _models: Any, folder: str) -> None:
+    def _see_load(self, models: list[nn.Module], folder: str) -> None:
         self._folder = Path(folder)
+        if any(map(has_shards, models)):  # which accelerate cannot load from safetensors
+            for number, model in enumerate(models):
+                _load_weights(model, self._folder, f"_{number}" if number else "")
+            models.clear()
 
     @contextmanager
     def _load_nodes(self, *_: Any, **__: Any) -> Iterator[None]:
-        for model, _name in self._list_models():
-            for wrapped in api.list_wrapped(model):
-                wrapped.optimizer.loop.check_outside("accelerator.load_state")
-                wrapped.rounds.drain()  # or messages in flight would change the loaded weights
-        yield
+        with ExitStack() as stack:
+            for model, _name in self._list_models():
+                for wrapped in api.list_wrapped(model):
+                    wrapped.optimizer.loop.check_outside("accelerator.load_state")
+                    wrapped.rounds.drain()  # or messages in flight would change the loaded weights
+                    stack.enter_context(accept_whole_state(model, wrapped.optimizer))
+            yield
         for model, name in self._list_models():
             load_node_state(model, read_node_state(self._folder / name), self._folder)
+
+
+def _load_weights(model: nn.Module, folder: Path, ending: str) -> None:
+    """Load a model of `save_state`, which has written tied weights under only one of their names."""
+    if (file := folder / f"model{ending}.safetensors").exists():
+        saved = load_file(file)
+    else:
+        saved = torch.load(folder / f"pytorch_model{ending}.bin", "cpu", weights_only=True)
+    own = model.state_dict(keep_vars=True)
+    by_identity = {id(own[name]): tensor for name, tensor in saved.items() if name in own}
+    model.load_state_dict(saved | {name: by_identity[id(t)] for name, t in own.items() if id(t) in by_identity})

@@ -15,9 +15,16 @@ except ModuleNotFoundError:
     from pytorch_lightning.strategies import DDPStrategy
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop import api
+from decentral.integrations.loop import api, job
 from decentral.integrations.trainers.merged_model import copy_merged_state, hold_merged, read_metrics, use_merged
-from decentral.integrations.trainers.node_state import NodeState, dump_node_state, keep_saved_plan, load_node_state
+from decentral.integrations.trainers.node_state import (
+    NodeState,
+    dump_node_state,
+    keep_saved_plan,
+    load_node_state,
+    name_rank_suffix,
+)
+from decentral.runtime.launch.nodes.counting import RanksPerNode
 from decentral.runtime.launch.process_settings import use_environment
 
 
@@ -28,6 +35,7 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
     checkpoint, and the loggers get `decentral.stats`.
 
     Args:
+        ranks_per_node: as for `decentral.init`; a node's ranks average their gradients as DDP does.
         arguments: of `decentral.wrap`, such as algorithm and topology.
 
     Example:
@@ -37,18 +45,20 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
 
     strategy_name = "gossip"
 
-    def __init__(self, **arguments: Any) -> None:
+    def __init__(self, *, ranks_per_node: RanksPerNode | None = None, **arguments: Any) -> None:
         super().__init__()
+        self._ranks_per_node = ranks_per_node
         self._arguments, self._validation, self._logged_step = arguments, ExitStack(), 0
         self._saved: NodeState | None = None
         self._loaded_path = ""
 
     def setup_environment(self) -> None:
         self.set_world_ranks()
-        # Without another launcher, Lightning starts the ranks itself, and leaves out this variable.
-        with use_environment({"RANK": str(self.global_rank)} if "MASTER_ADDR" in os.environ else {}):
-            api.ensure_init()
-        if api.survives():
+        # Without another launcher, Lightning starts the ranks itself, and leaves out these variables.
+        variables = {"RANK": str(self.global_rank), "LOCAL_WORLD_SIZE": str(self.num_processes)}
+        with use_environment(variables if "MASTER_ADDR" in os.environ else {}):
+            job.ensure_init(self._ranks_per_node)
+        if job.survives():
             raise ConfigError(
                 "Lightning cannot be combined with `survive`: its loops and callbacks wait for every rank; use "
                 "decentral.wrap with a loop of `optimizer.steps`, or the Trainer of transformers"
@@ -117,7 +127,7 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
         load_node_state(self.model, saved, self._loaded_path)
 
     def _name_node_file(self, checkpoint: Any) -> str:
-        return f"{checkpoint}.node{self.global_rank}"
+        return f"{checkpoint}.node{job.rank()}{name_rank_suffix()}"
 
 
 def _step_after_overflow_too(scaler: Any, optimizer: Optimizer, **options: Any) -> Any:

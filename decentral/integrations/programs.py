@@ -6,8 +6,8 @@ import torch
 from decentral.config.document import format_key_path
 from decentral.config.loading import validate_sections
 from decentral.errors import ConfigError
-from decentral.integrations.loop.api import count_ranks, ensure_init, get_session
 from decentral.integrations.loop.arguments.settings import SectionSpec, resolve_topology
+from decentral.integrations.loop.job import count_ranks, ensure_init, get_session
 from decentral.integrations.loop.neighbors import Neighbors
 from decentral.runtime.programs import running
 from decentral.runtime.programs.network import Network

@@ -12,10 +12,11 @@ from typing import Any
 
 import torch
 from accelerate import DistributedType
+from torch.optim import Optimizer
 from transformers import DefaultFlowCallback, TrainerCallback
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop import api
+from decentral.integrations.loop import api, job
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.integrations.trainers.accelerate_state import read_own_batches, run_within, use_state
 from decentral.integrations.trainers.job_steps import JobSteps
@@ -27,13 +28,16 @@ from decentral.integrations.trainers.node_state import (
     read_node_state,
     write_node_state,
 )
+from decentral.integrations.trainers.sharding import shard_within_node, take_over_fsdp
 from decentral.integrations.trainers.shuffles import seed_sampler
 from decentral.integrations.trainers.trl_trainers import check_independent_steps
+from decentral.integrations.trainers.whole_states import accept_whole_state, use_whole_state
+from decentral.runtime.launch.nodes.counting import RanksPerNode
 
 _MOST_PASSES = 10**6
 
 
-def wrap_trainer(trainer: Any, **arguments: Any) -> None:
+def wrap_trainer(trainer: Any, *, ranks_per_node: RanksPerNode | None = None, **arguments: Any) -> None:
     """Make a Trainer train with `decentral.wrap` in place of DDP; call this before `trainer.train()`, on every rank.
 
     The Trainer then evaluates and saves the merged model, and ends with it. Its checkpoints also get each node's own
@@ -41,6 +45,8 @@ def wrap_trainer(trainer: Any, **arguments: Any) -> None:
 
     Args:
         trainer: before its training.
+        ranks_per_node: as for `decentral.init`. A node's ranks average their gradients as DDP does, or hold shards if
+            the Trainer's arguments have `fsdp`.
         arguments: of `decentral.wrap`, such as algorithm and topology.
 
     Raises:
@@ -51,18 +57,18 @@ def wrap_trainer(trainer: Any, **arguments: Any) -> None:
         >>> trainer = Trainer(model=model, args=TrainingArguments("trained"))
         >>> wrap_trainer(trainer, algorithm="streaming", topology="auto")
     """
-    api.ensure_init()
-    if api.size() > 1:
+    job.ensure_init(ranks_per_node)
+    if job.get_session().world.job.size > 1:
         check_independent_steps(trainer)
-    if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
-        raise ConfigError(
-            "found a Trainer with DeepSpeed or FSDP, which divide one model over all ranks; leave that out"
-        )
+    if trainer.is_deepspeed_enabled:
+        raise ConfigError("found a Trainer with DeepSpeed, which divides one model over all ranks; use FSDP2 instead")
     if any(isinstance(callback, _Gossip) for callback in trainer.callback_handler.callbacks):
         raise ConfigError("this Trainer is wrapped already; call wrap_trainer once")
     # Otherwise the Trainer multiplies the loss by the number of ranks, by which DDP divides the gradient.
     trainer.args.average_tokens_across_devices = False
     read_own_batches(trainer.accelerator)
+    take_over_fsdp(trainer.accelerator)
+    trainer.is_fsdp_enabled = False
     trainer.accelerator.no_sync = lambda model: getattr(model, "no_sync", nullcontext)()
     trainer.callback_handler.callbacks.insert(0, _Gossip(trainer, arguments))
 
@@ -72,7 +78,7 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
 
     def __init__(self, trainer: Any, arguments: Mapping[str, Any]) -> None:
         self._trainer, self._arguments = trainer, arguments
-        self._distributed_type, self._survives = trainer.accelerator.distributed_type, api.survives()
+        self._distributed_type, self._survives = trainer.accelerator.distributed_type, job.survives()
         self._has_wrapped, self._epoch_steps = False, 1
         self._saved: NodeState | None = None
         self._job_steps: JobSteps | None = None
@@ -86,7 +92,8 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
             "predict": self._evaluate,
             "get_eval_dataloader": self._load_for_evaluation,
             "get_test_dataloader": self._load_for_evaluation,
-            "save_model": self._save,
+            "save_model": self._save_model,
+            "_save_optimizer_and_scheduler": self._save_optimizer,
             "_save_checkpoint": self._save_checkpoint,
             "_load_best_model": self._load_best,
         }
@@ -100,6 +107,10 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
     @property
     def _wrapped(self) -> WrappedModel | None:
         return next(iter(api.list_wrapped(self._trainer.model)), None)
+
+    @property
+    def _optimizer(self) -> Optimizer | None:
+        return None if (wrapped := self._wrapped) is None else wrapped.optimizer
 
     def _train(self, train: Any, *positional: Any, **named: Any) -> Any:
         trainer, callbacks = self._trainer, self._trainer.callback_handler.callbacks
@@ -137,12 +148,13 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
 
     def _read_checkpoint(self, resume_from_checkpoint: str, *_: Any, **__: Any) -> AbstractContextManager[None]:
         self._saved = read_node_state(Path(resume_from_checkpoint))
-        return nullcontext()
+        return accept_whole_state(self._trainer.model)
 
     @contextmanager
     def _wrap_optimizer(self, *_: Any, **__: Any) -> Iterator[None]:
-        yield
         trainer = self._trainer
+        shard_within_node(trainer.accelerator, trainer.model)
+        yield
         if self._wrapped is None:
             with keep_saved_plan(self._arguments, self._saved) as arguments:
                 trainer.optimizer = api.wrap(trainer.model, trainer.optimizer, **arguments)[1]
@@ -151,7 +163,10 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
     @contextmanager
     def _resume(self, checkpoint: str | None) -> Iterator[None]:
         # With several ranks transformers 5.12 loads the optimizer to "cpu:0", which torch refuses.
-        with use_state(num_processes=1) if self._trainer.args.device.type == "cpu" else nullcontext():
+        with (
+            use_state(num_processes=1) if self._trainer.args.device.type == "cpu" else nullcontext(),
+            accept_whole_state(self._trainer.model, self._optimizer),
+        ):
             yield
         if checkpoint is not None:
             saved, self._saved = self._saved, None
@@ -187,6 +202,7 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
     @contextmanager
     def _evaluate(self, *_: Any, **__: Any) -> Iterator[None]:
         """The ranks share the samples. If one may die, each takes all, and so has the same metrics."""
+        shard_within_node(self._trainer.accelerator, self._trainer.model)
         with (
             self._merge(),
             use_state(distributed_type=DistributedType.NO if self._survives else self._distributed_type),
@@ -197,16 +213,26 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         return use_state(num_processes=1, process_index=0) if self._survives else nullcontext()
 
     @contextmanager
-    def _save(self, *_: Any, **__: Any) -> Iterator[None]:
+    def _save(self) -> Iterator[None]:
         with self._merge(), ExitStack() as stack:
             if self._survives and (wrapped := self._wrapped) is not None:  # the first living node writes for all
-                index = 0 if api.rank() == wrapped.driver.living_nodes[0] else api.rank()
+                world = wrapped.world
+                is_writer = world.rank == wrapped.driver.living_nodes[0] and world.ranks.is_first
+                index = 0 if is_writer else world.job.rank
                 stack.enter_context(use_state(distributed_type=DistributedType.NO, process_index=index))
             for module in self._trainer.model.modules():  # or `save_pretrained` writes no weights but on rank 0
                 if hasattr(module, "should_save_on_this_rank"):
                     vars(module)["should_save_on_this_rank"] = bool
                     stack.callback(vars(module).pop, "should_save_on_this_rank", None)
             yield
+
+    @contextmanager
+    def _save_model(self, *_: Any, **__: Any) -> Iterator[None]:
+        with self._save(), use_whole_state(self._trainer.model):
+            yield
+
+    def _save_optimizer(self, *_: Any, **__: Any) -> AbstractContextManager[None]:
+        return use_whole_state(self._trainer.model, self._optimizer)
 
     @contextmanager
     def _save_checkpoint(self, model: Any, trial: Any, *_: Any, **__: Any) -> Iterator[None]:  # noqa: ARG002
@@ -218,7 +244,7 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
 
     def _load_best(self) -> AbstractContextManager[None]:
         self.on_train_end()
-        return nullcontext()
+        return accept_whole_state(self._trainer.model)
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
         if self._job_steps is not None:

@@ -3,7 +3,7 @@
 from math import prod
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
 
 def is_sharded(tensor: Tensor) -> bool:
@@ -37,3 +37,19 @@ def wrap_shard(shard: Tensor, like: Any) -> Tensor:
     from torch.distributed.tensor import DTensor
 
     return DTensor.from_local(shard, like.device_mesh, like.placements, shape=like.shape, stride=like.stride())
+
+
+def distribute_like(whole: Any, like: Any) -> Any:
+    """Return this rank's part of a tensor with the shape of a distributed one, without messages; else the argument."""
+    if not is_sharded(like) or not isinstance(whole, Tensor) or is_sharded(whole) or whole.shape != like.shape:
+        return whole
+    from torch.distributed.tensor import distribute_tensor
+
+    return distribute_tensor(whole.detach(), like.device_mesh, like.placements, src_data_rank=None)
+
+
+def reshard(model: nn.Module) -> None:
+    """Make a model have its shards as parameters: after an evaluation, FSDP keeps the whole ones of some layers."""
+    for module in model.modules():
+        if hasattr(module, "reshard"):
+            module.reshard()  # type: ignore[operator]

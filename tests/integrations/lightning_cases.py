@@ -48,7 +48,8 @@ class Regression(lightning.LightningModule):
 
 def fit(model: Regression, algorithm: Any, epochs: int = 1, resume: Any = None, **options: Any) -> lightning.Trainer:
     strategy = GossipStrategy(algorithm=algorithm, buffers="average")
-    trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy=strategy, max_epochs=epochs, **QUIET | options)
+    options = QUIET | {"devices": torch.distributed.get_world_size()} | options
+    trainer = lightning.Trainer(accelerator="cpu", strategy=strategy, max_epochs=epochs, **options)
     trainer.fit(model, DataLoader(INPUTS, batch_size=4), DataLoader(INPUTS, batch_size=12), ckpt_path=resume)
     return trainer
 

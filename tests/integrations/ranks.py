@@ -1,4 +1,4 @@
-"""Runs the cases of a module on two ranks, in one job that is forked after the imports, which take longer than they."""
+"""Runs the cases of a module on two nodes, in one job that is forked after the imports, which take longer than they."""
 
 import gc
 import os
@@ -8,6 +8,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from importlib.metadata import version
+from itertools import chain
 from pathlib import Path
 from tempfile import mkdtemp
 from unittest.mock import Mock, patch
@@ -40,17 +41,17 @@ def start(module: str, folder: Path, *cases: str) -> str:
     return done.stderr
 
 
-def run_cases(cases: Iterable[Callable[[], None]]) -> None:
-    """Have torchrun's launcher fork two ranks, which run the cases that the command line names."""
+def run_cases(cases: Iterable[Callable[[], None]], ranks_per_node: int = 1) -> None:
+    """Have torchrun's launcher fork the ranks of two nodes, which run the cases that the command line names."""
     gc.freeze()  # accelerate collects the garbage whenever a training begins
     meeting = {"rdzv_backend": "c10d", "rdzv_endpoint": "localhost:0", "run_id": "cases"}
-    config = LaunchConfig(min_nodes=1, max_nodes=1, nproc_per_node=2, max_restarts=0, start_method="fork", **meeting)
-    elastic_launch(config, run_as_rank)(cases)
+    config = LaunchConfig(1, 1, nproc_per_node=2 * ranks_per_node, max_restarts=0, start_method="fork", **meeting)
+    elastic_launch(config, run_as_rank)(cases, ranks_per_node)
 
 
-def run_as_rank(cases: Iterable[Callable[[], None]]) -> None:
+def run_as_rank(cases: Iterable[Callable[[], None]], ranks_per_node: int) -> None:
     """Run each case in a folder of its own; our warnings are errors."""
-    decentral.init(timeout_s=60)
+    decentral.init(timeout_s=60, ranks_per_node=ranks_per_node)
     warnings.filterwarnings("error", ".*decentral")
     named, root = {case.__name__: case for case in cases}, Path.cwd()
     for name in sys.argv[1:] or named:
@@ -71,9 +72,8 @@ def flatten(model: nn.Module) -> Tensor:
 
 
 def is_same_on_ranks(tensor: Tensor) -> bool:
-    both = [torch.empty_like(tensor), torch.empty_like(tensor)]
-    dist.all_gather(both, tensor)
-    return torch.equal(*both)
+    dist.all_gather(found := [torch.empty_like(tensor) for _ in range(dist.get_world_size())], tensor)
+    return all(torch.equal(each, tensor) for each in found)
 
 
 @contextmanager
@@ -90,9 +90,9 @@ def check_shares(epochs: Sequence[Sequence[int]], samples: int) -> None:
     Args:
         epochs: for each, the numbers of this rank's samples.
     """
-    by_rank: list[Sequence[Sequence[int]]] = [[], []]
+    by_rank: list[Sequence[Sequence[int]]] = [[]] * dist.get_world_size()
     dist.all_gather_object(by_rank, epochs)
     assert len(epochs) > 1
-    for first_share, second_share in zip(*by_rank, strict=True):
-        assert sorted([*first_share, *second_share]) == list(range(samples))
+    for shares in zip(*by_rank, strict=True):
+        assert sorted(chain(*shares)) == list(range(samples))
     assert len({frozenset(share) for share in epochs}) == len(epochs)

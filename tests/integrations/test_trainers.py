@@ -30,6 +30,17 @@ def test_gossip_in_the_loop_of(package: str, tmp_path: Path) -> None:
     start(f"{package}_cases", tmp_path)
 
 
+def test_the_trainer_on_nodes_of_two_ranks(tmp_path: Path) -> None:
+    start("node_cases", tmp_path, "trainer_resumes_exactly_with_copies_or_shards")
+
+
+@pytest.mark.long
+def test_all_trainers_on_nodes_of_two_ranks(tmp_path: Path) -> None:
+    pytest.importorskip("lightning")
+    told = start("node_cases", tmp_path)
+    assert told.count("all nodes start from the merged model of out/checkpoint-4, since node 1 has no intact") == 2
+
+
 SURVIVING = """
 import json, os, signal, sys, time
 from pathlib import Path
@@ -112,4 +123,4 @@ def test_an_accelerator_that_does_not_know_the_other_ranks_is_refused(tmp_path: 
     )
     code, log = run(tmp_path, *TORCHRUN, "train.py")
     assert code
-    assert "found an accelerator of one process in a job of 2 nodes" in log
+    assert "found an accelerator of one process in a job of 2 ranks" in log

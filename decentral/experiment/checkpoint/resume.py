@@ -192,6 +192,9 @@ def restore_run_folder(
         ConfigError: a file has changed since it was checked.
     """
     run, experiment = policy.run_folder, prepared.experiment
+    if experiment.ranks_per_node != 1 and (manifest.clock == "wall") != (policy.manifest.clock == "wall"):
+        remedy = "resume by the command that has begun the run"
+        raise ConfigError(f"simulated nodes have no ranks, and so other checkpoints; {remedy}", ("ranks_per_node",))
     checkpoints = CheckpointStore(run)
     snapshots = {node: checkpoints.read_snapshot(manifest, manifest.find_source(node)) for node in hosted}
     if (change := _describe_changed_edges(manifest, prepared)) is not None:

@@ -24,6 +24,7 @@ from decentral.errors import (
     build_error,
 )
 from decentral.experiment.jobs.netlab import NetworkLab, current_lab_options
+from decentral.experiment.setup.node_ranks import count_node_ranks, refuse_several_ranks
 from decentral.runtime.events import log_consensus_step, log_links
 from decentral.runtime.launch.groups.transport_choice import check_transport_device, read_emulated_links
 from decentral.runtime.launch.launchers.detection import (
@@ -34,6 +35,8 @@ from decentral.runtime.launch.launchers.detection import (
     detect_launcher,
 )
 from decentral.runtime.launch.launchers.rank_count import REMEDY, describe_idle_hosts, describe_separate_jobs
+from decentral.runtime.launch.nodes.counting import list_ranks
+from decentral.runtime.launch.nodes.forming import form_nodes
 from decentral.runtime.launch.own_device import describe_shared_gpu, resolve_own_device
 from decentral.runtime.launch.process_settings import end_with_parent, use_environment
 from decentral.runtime.launch.rendezvous.admission import publish_experiment
@@ -113,24 +116,27 @@ def check_before_launch(nproc: int | None, experiment: Experiment, lab: NetworkL
             )
         if nproc is not None:
             raise ConfigError("--nproc starts processes on this machine and --netlab on the hosts of a lab; give one")
+        refuse_several_ranks(experiment, "--netlab")
         lab.check(nodes)
-    check_nproc(nproc, nodes, len(experiment.transport.vacant))
+    check_nproc(nproc, experiment, None, len(experiment.transport.vacant))
     with warnings.catch_warnings(action="ignore"):
         yield
     if not warn_of_separate(None) and nproc is None and lab is None and (idle := describe_idle_hosts(nodes)):
         warnings.warn(idle, Notice, stacklevel=2)
 
 
-def check_nproc(nproc: int | None, nodes: int, vacant: int = 0) -> None:
-    """Raise ConfigError if `--nproc` differs from the number of nodes, also in ranks of another launcher."""
-    if nproc not in (None, nodes - vacant):
-        if vacant:
-            raise ConfigError(
-                f"--nproc {nproc} for nodes: {nodes}, {vacant} of them vacant; use --nproc {nodes - vacant}"
-            )
-        raise ConfigError(
-            f"--nproc {nproc} for nodes: {nodes}; one process is one node, so use --nproc {nodes} or -s nodes={nproc}"
-        )
+def check_nproc(nproc: int | None, experiment: Experiment, this: LaunchedRank | None, vacant: int = 0) -> None:
+    """Raise ConfigError if `--nproc` differs from the number of the nodes' ranks, also in ranks of another launcher."""
+    nodes, count = experiment.nodes, count_node_ranks(experiment, this)
+    if nproc in (None, required := (nodes - vacant) * count):
+        return
+    if vacant:
+        raise ConfigError(f"--nproc {nproc} for nodes: {nodes}, {vacant} of them vacant; use --nproc {required}")
+    if count > 1:
+        raise ConfigError(f"--nproc {nproc} for nodes: {nodes} of {count} ranks each; use --nproc {required}")
+    raise ConfigError(
+        f"--nproc {nproc} for nodes: {nodes}; one process is one node, so use --nproc {nodes} or -s nodes={nproc}"
+    )
 
 
 def warn_of_separate(this: LaunchedRank | None, remedy: str = REMEDY) -> bool:
@@ -172,6 +178,7 @@ def run_on_ranks(
         if (transport := experiment.transport).survive:
             at = (*transport.path, "survive")
             raise ConfigError(f"survive is for train, not for {invocation.verb}; leave survive out", at)
+        refuse_several_ranks(experiment, invocation.verb)
         if fewer := [method.label for method in resolve_methods(experiment) if method.nodes is not None]:
             raise ConfigError(f"found `nodes` in {fewer[0]}, but all processes train; remove it, or simulate the nodes")
         if this is None:
@@ -185,7 +192,7 @@ def run_on_ranks(
                 write_consensus_steps(steps, folder)
                 launch_job(invocation, experiment, folder, lab)
         else:
-            check_nproc(nproc, experiment.nodes)
+            check_nproc(nproc, experiment, this)
             world = join_world(this, experiment, experiment_digest(experiment))
             folder = agree_on_run_folder(world, out, experiment.name, continues)
             with lock_run_folder(folder) if reports_results(this) else nullcontext():
@@ -212,7 +219,7 @@ def launch_job(
     environment: Mapping[str, str] | None = None,
     disturb: "Disturb | None" = None,
 ) -> None:
-    """Run a command as one rank per node on this machine or in a network lab, and return if all ranks succeed.
+    """Run a command as the ranks of all nodes, on this machine or in a network lab, and return if all ranks succeed.
 
     Args:
         environment: further variables of the ranks.
@@ -229,7 +236,8 @@ def launch_job(
         if experiment.transport.survive:
             outcome = _supervise_all(invocation, experiment, folder, variables, made_secret, disturb)
         else:
-            start = partial(start_ranks, experiment.nodes) if lab is None else lab.start
+            size = experiment.nodes * count_node_ranks(experiment, None)
+            start = partial(start_ranks, size) if lab is None else lab.start
             outcome = start(invocation.list_arguments(folder), variables)
     raise_on_failure(outcome, invocation, folder)
 
@@ -249,14 +257,15 @@ def _supervise_all(
     from decentral.runtime.launch.supervision.job_store import JobStore
 
     transport = experiment.transport
-    starting = transport.list_starting_nodes(experiment.nodes)
+    count = count_node_ranks(experiment, None)
+    starting = list_ranks(transport.list_starting_nodes(experiment.nodes), count)
     variables = {**variables, "LOCAL_WORLD_SIZE": str(len(starting))}
     with closing(JobStore.keep(get_named_interface(transport), transport.connect_timeout_s)) as job:
         publish_experiment(job.store, experiment_digest(experiment))
         advice = advise_join(experiment, folder)
-        supervisor = Supervisor(job, experiment.nodes, print_stderr, transport.restarts, disturb, advice=advice)
-        for node in starting:
-            supervisor.claim([node])
+        supervisor = Supervisor(job, experiment.nodes * count, print_stderr, transport.restarts, disturb, advice=advice)
+        for rank in starting:
+            supervisor.claim([rank])
         with announce_job(job, folder, invocation.file, invocation.overrides, invocation.more, made_secret):
             return supervisor.run(invocation.list_arguments(folder), variables)
 
@@ -301,7 +310,7 @@ def choose_log_callback(world: World) -> Callable[[str], None] | None:
 
 
 def join_world(this: LaunchedRank, experiment: Experiment, digest: int) -> World:
-    """Join the job as one of its ranks."""
+    """Join the job as one of its ranks, and return the world of its counterparts in all nodes."""
     import torch
 
     from decentral.experiment.training.precision import Precision
@@ -319,9 +328,27 @@ def join_world(this: LaunchedRank, experiment: Experiment, digest: int) -> World
     ):
         if notice is not None:
             warnings.warn(notice, Notice, stacklevel=2)
+    transport, count = experiment.transport, count_node_ranks(experiment, this)
     with advise_if_left_over():
-        world = World.join(this, experiment.transport, experiment.nodes, digest, device, experiment.folder)
-    return replace(world, on_linked=log_links if world.rank == 0 else None)
+        job = World.join(this, transport, experiment.nodes, digest, device, experiment.folder, ranks_per_node=count)
+    job = replace(job, on_linked=log_links if job.rank == 0 else None)
+    if experiment.ranks_per_node == 1:
+        return job
+    return form_nodes(job, experiment.ranks_per_node, this, is_patient=True)  # with the first rank's evaluations
+
+
+@contextmanager
+def stay_in_node(world: World) -> Iterator[None]:
+    """Leave this rank's node after the context; under `survive`, an error within it ends the node's other ranks."""
+    is_graceful = False
+    try:
+        yield
+        is_graceful = True
+    except PreemptedError:  # all of them get it
+        is_graceful = True
+        raise
+    finally:
+        world.leave_node(graceful=is_graceful)
 
 
 @contextmanager

@@ -30,6 +30,7 @@ from decentral.experiment.results.recorded_experiment import keep_table_rules
 from decentral.experiment.results.run_folder import adopt_run_folder, lock_run_folder
 from decentral.experiment.run import experiment_digest
 from decentral.experiment.setup.consensus_steps import load_consensus_steps
+from decentral.experiment.setup.node_ranks import count_node_ranks
 from decentral.experiment.setup.preparation import prepare_main_method
 from decentral.experiment.setup.sites import load_present_sites
 from decentral.experiment.setup.stream_plans import keep_plan
@@ -41,6 +42,7 @@ from decentral.runtime.launch.launchers.detection import (
     LaunchedRank,
     count_restarts,
 )
+from decentral.runtime.launch.nodes.counting import list_ranks
 from decentral.runtime.launch.process_settings import end_with_parent, raise_file_limit, use_environment
 from decentral.runtime.launch.rendezvous.admission import admit, check_experiment, runs_experiment
 from decentral.runtime.launch.rendezvous.endpoint_meeting import meet_endpoints
@@ -53,7 +55,7 @@ from decentral.runtime.launch.supervision.newcomers import claim_missing, explai
 from decentral.runtime.launch.supervision.script_job import SCRIPT_DIGEST
 from decentral.runtime.planning.method_loading import can_return
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
-from decentral.runtime.transport.survival.liveness import was_linked
+from decentral.runtime.transport.survival.liveness import read_ranks_per_node, was_linked
 from decentral.runtime.transport.tcp.addresses import Address, is_loopback
 
 
@@ -72,13 +74,15 @@ def supervise_launched_rank(
     Raises:
         JobFailedError: the job failed.
     """
-    job, node = _meet(this, experiment)
+    job, rank = _meet(this, experiment)
+    node, index = divmod(rank, count_node_ranks(experiment, this))
     with closing(job):
-        resuming.report_checkpoints(job.store, node, out, resume_point)
+        if index == 0:
+            resuming.report_checkpoints(job.store, node, out, resume_point)
         if not job.is_first:
             running = _receive_job(job, f"node {node}")
             _adopt_job(job, running)
-            _run_launched(this, job, node, replace(invocation, more=running.options), experiment, running.folder)
+            _run_launched(this, job, rank, replace(invocation, more=running.options), experiment, running.folder)
             return running.folder
         continues = continues or (out is not None and (job.follows_another or count_restarts() > 0))
         folder, resume_point = resuming.choose_run_folder(job.store, experiment, out, resume_point, continues)
@@ -86,31 +90,33 @@ def supervise_launched_rank(
         made_secret = os.environ.get(SECRET_VARIABLE) if os.environ.get(MADE_VARIABLE) else None
         file, overrides = invocation.file, invocation.overrides
         with lock_run_folder(folder), announce_job(job, folder, file, overrides, options, made_secret):
-            _run_launched(this, job, node, replace(invocation, more=options), experiment, folder)
+            _run_launched(this, job, rank, replace(invocation, more=options), experiment, folder)
     return folder
 
 
 def _meet(this: LaunchedRank, experiment: Experiment) -> tuple[JobStore, int]:
-    """Meet the other supervisors; return the job's store and the node of this one."""
+    """Meet the other supervisors; return the job's store and the rank of this one."""
     transport = experiment.transport
     check_surviving_transport(transport)
     check_tls()
-    starting = transport.list_starting_nodes(experiment.nodes)
+    count = count_node_ranks(experiment, this)
+    starting = list_ranks(transport.list_starting_nodes(experiment.nodes), count)
     with ranks.advise_if_left_over():
         if this.size != len(starting):
+            rule = "one rank is one node" if count == 1 else f"{count} ranks are one node"
             raise ConfigError(
-                f"{this.launcher} started {this.size} ranks for nodes: {experiment.nodes}; one rank is one node that "
-                f"is not vacant, so start {len(starting)} ranks"
+                f"{this.launcher} started {this.size} ranks for nodes: {experiment.nodes}; {rule} that is not vacant, "
+                f"so start {len(starting)} ranks"
             )
         if this.launcher == TORCHRUN.launcher:
             end_with_parent(signal.SIGKILL)  # SIGTERM would ask the whole job to end
         raise_file_limit()
         ranks.warn_of_separate(this)
-        job, node = meet_endpoints(this, transport), starting[this.rank]
-    admit(job.store, node, starting, experiment_digest(experiment))
-    if was_linked(job.store, node):
+        job, rank = meet_endpoints(this, transport), starting[this.rank]
+    admit(job.store, rank, starting, experiment_digest(experiment))
+    if was_linked(job.store, rank):
         _check_can_return(experiment)
-    return job, node
+    return job, rank
 
 
 def _receive_job(job: JobStore, who: str) -> RunningJob:
@@ -129,17 +135,17 @@ def _adopt_job(job: JobStore, running: RunningJob) -> None:
 
 
 def _run_launched(
-    this: LaunchedRank, job: JobStore, node: int, invocation: Invocation, experiment: Experiment, folder: Path
+    this: LaunchedRank, job: JobStore, rank: int, invocation: Invocation, experiment: Experiment, folder: Path
 ) -> None:
     restarts = experiment.transport.restarts
     if "restarts" not in experiment.transport.model_fields_set and can_return(experiment):
         restarts = int(os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0"))
     stays, advice = this.launcher != BY_HAND.launcher, advise_join(experiment, folder)
-    supervisor = Supervisor(job, experiment.nodes, print_stderr, restarts, stays=stays, advice=advice)
-    if supervisor.claim([node], lambda _: this.local_rank) is None:
-        raise explain_occupied(job, node)
-    with use_environment({"LOCAL_WORLD_SIZE": str(this.local_size)} if this.local_size else {}):
-        _run(supervisor, invocation, experiment, folder)
+    count = count_node_ranks(experiment, this)
+    supervisor = Supervisor(job, experiment.nodes * count, print_stderr, restarts, stays=stays, advice=advice)
+    if supervisor.claim([rank], lambda _: this.local_rank) is None:
+        raise explain_occupied(job, rank // count)
+    _run(supervisor, invocation, experiment, folder, this.local_size)
     if not (folder / COMPARISON_FILE).exists():
         prepared = prepare_main_method(
             keep_plan(keep_table_rules(experiment, folder), folder),
@@ -150,8 +156,11 @@ def _run_launched(
         write_missing_comparison(folder, command, prepared, supervisor.finished_host)
 
 
-def _run(supervisor: Supervisor, invocation: Invocation, experiment: Experiment, folder: Path) -> None:
+def _run(
+    supervisor: Supervisor, invocation: Invocation, experiment: Experiment, folder: Path, local_size: int | None
+) -> None:
     variables = ranks.build_rank_variables(experiment) | {SUPERVISED_ALONE: "1"}
+    variables |= {"LOCAL_WORLD_SIZE": str(local_size)} if local_size else {}
     supervisor.on_linked = partial(add_addresses, folder)
     ranks.raise_on_failure(supervisor.run(invocation.list_arguments(folder), variables), invocation, folder)
 
@@ -176,7 +185,8 @@ def join_job(run: str, node: int | None) -> tuple[int, Path]:
         experiment = load_experiment(running.file, running.overrides).experiment
         with closing(_find_job(running, experiment.transport, run)) as job:
             supervisor, node = _take_place(job, running, experiment, f"in {run}", node)
-            _run(supervisor, Invocation("train", running.file, running.overrides, running.options), experiment, folder)
+            invocation = Invocation("train", running.file, running.overrides, running.options)
+            _run(supervisor, invocation, experiment, folder, _count_joining_ranks(job))
     return node, Path(run)
 
 
@@ -194,8 +204,13 @@ def _join_by_address(address: str, node: int | None) -> tuple[int, Path]:
         supervisor, node = _take_place(job, running, experiment, f"at {address}", node)
         _adopt_job(job, running)
         invocation = Invocation("train", running.file, running.overrides, running.options)
-        _run(supervisor, invocation, experiment, running.folder)
+        _run(supervisor, invocation, experiment, running.folder, _count_joining_ranks(job))
     return node, running.folder
+
+
+def _count_joining_ranks(job: JobStore) -> int | None:
+    """Return the ranks of a node that joins, if it has several; one alone may share its host with any number."""
+    return count if (count := read_ranks_per_node(job.store)) > 1 else None
 
 
 def _find_job(running: RunningJob, transport: Transport, run: str) -> JobStore:
@@ -221,14 +236,19 @@ def _take_place(
     _check_can_return(experiment)
     if not wait_for_start(job, experiment.nodes, experiment.transport.connect_timeout_s, where):
         raise _explain_over(where)
+    places = experiment.nodes * (count := read_ranks_per_node(job.store))
     if node is not None and not 0 <= node < experiment.nodes:
         raise ConfigError(
             f"--node {node}: no such node; the job has nodes 0 to {experiment.nodes - 1}, and new ones need a place in "
             "transport.vacant from its start"
         )
-    supervisor = Supervisor(job, experiment.nodes, print_stderr, experiment.transport.restarts)
+    supervisor = Supervisor(job, places, print_stderr, experiment.transport.restarts)
     is_local = is_loopback(job.address.host) and "LOCAL_RANK" not in os.environ
-    node = claim_missing(supervisor, job, experiment.nodes, node, lambda rank: rank if is_local else None)
+
+    def find_local_rank(rank: int) -> int | None:
+        return rank if is_local else rank % count if count > 1 else None
+
+    node = claim_missing(supervisor, job, places, node, find_local_rank)
     print_stderr(f"node {node} joins the job {where}")
     return supervisor, node
 

@@ -19,7 +19,7 @@ from decentral.experiment.comparison.compare import Recording
 from decentral.experiment.jobs import ranks, resuming
 from decentral.experiment.jobs.netlab import NetworkLab
 from decentral.experiment.jobs.supervised import supervise_launched_rank
-from decentral.experiment.main_method import run_main_method, write_missing_comparison
+from decentral.experiment.main_method import follow_main_method, run_main_method, write_missing_comparison
 from decentral.experiment.report.progress import show_progress
 from decentral.experiment.results.comparison import COMPARISON_FILE
 from decentral.experiment.results.recorded_experiment import keep_table_rules
@@ -32,6 +32,9 @@ from decentral.experiment.setup.stream_plans import keep_plan
 from decentral.experiment.setup.unused_settings import warn_unused_settings
 from decentral.runtime.events import log_consensus_step
 from decentral.runtime.launch.launchers.detection import BY_HAND, LaunchedRank, detect_launcher
+from decentral.runtime.launch.world import World
+
+_START = "the start of the run"
 
 
 def train_experiment(
@@ -46,7 +49,7 @@ def train_experiment(
     lab: NetworkLab | None = None,
     traced_rounds: int | None = None,
 ) -> Path | None:
-    """Train on one process per node: as a rank if a launcher started this process, else by starting all ranks.
+    """Train on real processes: as a rank if a launcher started this process, else by starting all ranks.
 
     Like a launcher, this function takes over the signal handlers, the logging and the environment of its process.
 
@@ -79,6 +82,7 @@ def train_experiment(
                 "--trace needs all nodes from the start; leave it or vacant out", (*transport.path, "vacant")
             )
         job = _TrainingJob(invocation, loaded.experiment, out, resume_point, continues, nproc)
+        folder: Path | None
         if this is None:
             folder = job.start_ranks(lab)
         elif transport.survive and not ranks.is_launched_by_decentral():
@@ -141,18 +145,31 @@ class _TrainingJob:
     def supervise_rank(self, this: LaunchedRank) -> Path:
         """Run the rank that another launcher has given to this process as a child, which may fail."""
         experiment = self.experiment
-        ranks.check_nproc(self.nproc, experiment.nodes, len(experiment.transport.vacant))
+        ranks.check_nproc(self.nproc, experiment, this, len(experiment.transport.vacant))
         warn_unused_settings(experiment, simulated=False)
         return supervise_launched_rank(this, self.invocation, experiment, self.out, self.resume_point, self.continues)
 
-    def run_rank(self, this: LaunchedRank, traced_rounds: int | None) -> Path:
-        """Train one node in this process."""
+    def run_rank(self, this: LaunchedRank, traced_rounds: int | None) -> Path | None:
+        """Train one node in this process, or a share of one; only the first rank of a node gets the folder."""
         experiment = self.experiment
-        ranks.check_nproc(self.nproc, experiment.nodes)
+        ranks.check_nproc(self.nproc, experiment, this)
         if not ranks.is_launched_by_decentral():
             warn_unused_settings(experiment, simulated=False)
         world = ranks.join_world(this, experiment, experiment_digest(experiment))
+        with ranks.stay_in_node(world):
+            if world.ranks.is_first:
+                return self._lead(this, world, traced_rounds)
+            self._follow(world)
+        return None
+
+    def _follow(self, world: World) -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the first rank ends the run, after a checkpoint
+        follow_main_method(world, self.experiment, Path(world.ranks.broadcast_bytes(_START, b"").decode()))
+
+    def _lead(self, this: LaunchedRank, world: World, traced_rounds: int | None) -> Path:
+        experiment = self.experiment
         folder, resume_point = resuming.agree_on_start(world, experiment, self.out, self.resume_point, self.continues)
+        world.ranks.broadcast_bytes(_START, str(folder).encode())
         with (
             lock_run_folder(folder) if ranks.reports_results(this) else nullcontext(),
             show_progress(experiment.rounds, world.rank == 0) as progress,

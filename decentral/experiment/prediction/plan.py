@@ -11,6 +11,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.local_training.batch_sizes import report_first_size
 from decentral.experiment.prediction import token_traffic
 from decentral.experiment.prediction.step_time import Prediction, Setting, predict_ddp, predict_rounds
+from decentral.experiment.setup.node_ranks import assume_node_ranks
 from decentral.experiment.setup.preparation import PreparedRun, is_user_method
 from decentral.experiment.training.optimizer import count_state_vectors
 from decentral.interface.absence import begin_step
@@ -96,9 +97,16 @@ def predict_pass(
     """Predict the free-running streams of the busiest node whose passes are longest; None if the method has none."""
     if prepared.algorithm is None:
         return None
-    conditions = PassConditions(parameters, step_s, rate_bit_s, latency_s)
+    ranks = assume_node_ranks(prepared.experiment)
+    conditions = PassConditions(-(-parameters // ranks), step_s, rate_bit_s / ranks, latency_s)  # of one rank
     of_nodes = (prepared.algorithm.predict_pass(node, conditions) for node in prepared.busiest_nodes)
-    return max(filter(None, of_nodes), key=lambda prediction: prediction.pass_steps, default=None)
+    slowest = max(filter(None, of_nodes), key=lambda prediction: prediction.pass_steps, default=None)
+    if slowest is None or ranks == 1:
+        return slowest
+    share_bytes = 4 * conditions.parameters  # the method's own copy of them
+    return slowest._replace(
+        main_memory_bytes=ranks * slowest.main_memory_bytes, gpu_bytes=slowest.gpu_bytes + share_bytes
+    )
 
 
 def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
@@ -121,7 +129,7 @@ def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
     copies = 1 + ("gradients" in prepared.diagnostics) + prepared.is_asynchronous - frees_gradient
     # Adam's root and quotient of a parameter, or the gradients of one that autograd has yet to add.
     temporary = 2 * max(prod(block.shape) for block in own.layout) * own.dtype.itemsize
-    return {
+    memory = {
         "model": vector,
         "initial model": 0 if is_large else vector,  # or else in a file
         "frozen parameters": frozen * (1 if own.shares_frozen else 3),
@@ -132,6 +140,10 @@ def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
         "messages": (degree + 1) * frame if degree else vector,
         "samples": samples * held + (0 if prepared.task.unlabeled is None else prepared.task.unlabeled.nbytes),
     }
+    if (ranks := assume_node_ranks(prepared.experiment)) == 1:
+        return memory
+    once = ("evaluation", "algorithm", "messages")  # at the first rank, or in shares
+    return {name: size * (1 if name in once else ranks) for name, size in memory.items()} | {"shares": 2 * vector}
 
 
 def _state_and_frame_bytes(prepared: PreparedRun, node: int) -> tuple[int, int]:
@@ -159,12 +171,12 @@ def _count_tensor_bytes(value: object) -> int:
     return 0
 
 
-def launch_commands(file: str, nodes: int) -> list[str]:
+def launch_commands(file: str, nodes: int, ranks_per_node: int = 1) -> list[str]:
     """Return commands that start the experiment: on one machine, on several, under MPI, and by a cluster's script."""
     return [
-        f"decentral train {file} --nproc {nodes}",
-        f"torchrun --nnodes {nodes} --nproc-per-node 1 --node-rank NUMBER --master-addr FIRST_HOST "
+        f"decentral train {file} --nproc {nodes * ranks_per_node}",
+        f"torchrun --nnodes {nodes} --nproc-per-node {ranks_per_node} --node-rank NUMBER --master-addr FIRST_HOST "
         f"--master-port 29400 -m decentral train {file}",
-        f"mpirun -n {nodes} --hostfile HOSTS --bind-to none decentral train {file}",
+        f"mpirun -n {nodes * ranks_per_node} --hostfile HOSTS --bind-to none decentral train {file}",
         f"decentral launch {file} --with slurm  # or mpirun, kubernetes, ...: see --help",
     ]

@@ -29,6 +29,8 @@ def load_consensus_steps(
     """
     if folder is None or (world is not None and world.rank != 0):
         return ConsensusSteps(world, log=log)
+    if world is not None and not world.ranks.is_first:
+        return ConsensusSteps(world, _read(folder))
     return ConsensusSteps(world, _read(folder), log, lambda known: _write(folder, known))
 
 

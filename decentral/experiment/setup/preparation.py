@@ -18,6 +18,7 @@ from decentral.experiment.local_training.setup import build_local_optimizer, set
 from decentral.experiment.results.comparison import Evaluation, SeedResult
 from decentral.experiment.results.summary import summarize_run
 from decentral.experiment.setup.fewer_nodes import keep_first_nodes
+from decentral.experiment.setup.node_ranks import check_node_ranks
 from decentral.experiment.setup.participation import adapt_method, add_participation, build_server_graph
 from decentral.experiment.setup.private_setup import select_diagnostics, set_up_privacy
 from decentral.experiment.setup.refusal_search import RefusalSearch
@@ -337,8 +338,9 @@ def prepare_main_method(
 
 
 def check_transport_support(prepared: PreparedRun, transport: Transport) -> None:
-    """Raise ConfigError if a method's nodes cannot use a transport on their device."""
+    """Raise ConfigError if a method's nodes cannot run on real processes, with a transport on their device."""
     prepared.plan.check_transport(transport, prepared.task.device_name)
+    check_node_ranks(prepared)
 
 
 def is_user_method(method: ResolvedMethod) -> bool:

@@ -17,7 +17,7 @@ from decentral.experiment.training.deferred_evaluation import DeferredEvaluation
 from decentral.experiment.training.hosted_nodes import HostedNodes
 from decentral.experiment.training.loop import EvaluateFunction, TrainingSchedule, is_worth_compiling
 from decentral.experiment.training.segments import SegmentPolicy
-from decentral.experiment.training.snapshot import Snapshot, capture
+from decentral.experiment.training.snapshot import Snapshot
 from decentral.interface.fused import warm_up
 
 MOST_SKIPS = 3
@@ -50,17 +50,15 @@ def train_asynchronously(
         ConfigError: `saved` is of another model or another program.
         DivergedError: a node's loss is not finite.
     """
-    driver, objectives = hosted.driver, hosted.objectives
+    driver = hosted.driver
     for dtype in {start.dtype, torch.float64} if is_worth_compiling(driver, start, schedule) else ():
         warm_up(dtype)  # float64 for sums of weights
     nodes, segments = hosted.build(dict.fromkeys(driver.hosted_nodes, start)), segments or SegmentPolicy()
-    evaluation = DeferredEvaluation(driver, nodes, objectives, measure)
+    evaluation = DeferredEvaluation(hosted, nodes, measure)
     run = AsynchronousTraining(hosted, nodes, schedule, evaluation, segments)
 
     def snapshots() -> dict[int, Snapshot]:
-        sent = driver.bytes_sent
-        progress = {node: (run.round, run.elapsed_s, sent[node], run.progress(node)) for node in nodes}
-        return {node: capture(nodes[node].state, objectives[node], *numbers) for node, numbers in progress.items()}
+        return {n: hosted.capture(node, run.round, run.elapsed_s, run.progress(n)) for n, node in nodes.items()}
 
     def begin() -> None:
         if saved:
@@ -92,7 +90,7 @@ def train_asynchronously(
         if skips == MOST_SKIPS:
             run.finish_unmeasured()
             break
-    return {number: node.x for number, node in nodes.items()}
+    return hosted.read_models(nodes)
 
 
 def _try_to_meet(act: Callable[[], None], on_skip: Callable[[str], None]) -> bool:

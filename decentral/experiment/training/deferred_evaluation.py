@@ -12,10 +12,9 @@ from torch import Tensor
 
 from decentral.algorithms.asynchronous.asynchronous_method import STALENESS_BINS
 from decentral.experiment.results.comparison import AsynchronousProgress
+from decentral.experiment.training.hosted_nodes import HostedNodes
 from decentral.experiment.training.loop import EvaluateFunction
-from decentral.experiment.training.objective import Objective
 from decentral.interface.algorithm import OUTDATED_WEIGHT
-from decentral.runtime.drivers.driver import Driver
 from decentral.runtime.node import Node
 from decentral.runtime.stored_vectors import store_copy
 
@@ -39,12 +38,14 @@ class ModelSnapshot:
 class DeferredEvaluation:
     """The snapshots of the hosted nodes that wait for their evaluation, by row."""
 
-    driver: Driver
+    hosted: HostedNodes
     nodes: Mapping[int, Node]
-    objectives: Mapping[int, Objective]
     evaluate: EvaluateFunction
     last_rows: dict[int, int] = field(default_factory=dict)  # the row of each node's latest snapshot
     _pending: dict[int, dict[int, ModelSnapshot]] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.driver, self.objectives = self.hosted.driver, self.hosted.objectives
 
     def take_snapshots(self, row: int, seconds: Mapping[int, float]) -> None:
         """Take snapshots of all hosted nodes for one row."""
@@ -60,12 +61,12 @@ class DeferredEvaluation:
 
     def _copy_node(self, node: int, seconds: float) -> ModelSnapshot:
         hosted, batches = self.nodes[node], self.objectives[node].adaptive_batches
-        share = hosted.algorithm.weighted_model(hosted.state, hosted.peer)
+        model, share = self.hosted.read_model(hosted), self.hosted.weigh_model(hosted)
         if hosted.algorithm.ends_with_merge and node in self.driver.down_nodes:  # it cannot know how far behind it is
-            share = hosted.x * OUTDATED_WEIGHT, OUTDATED_WEIGHT
+            share = model * OUTDATED_WEIGHT, OUTDATED_WEIGHT
         return ModelSnapshot(
-            x=(x := store_copy(hosted.x)),
-            share=None if share is None else (x if share[0] is hosted.x else store_copy(share[0]), share[1]),
+            x=(x := store_copy(model)),
+            share=None if share is None else (x if share[0] is model else store_copy(share[0]), share[1]),
             buffers=tuple(buffer.clone() for buffer in self.objectives[node].module.buffers()),
             loss=hosted.loss,
             steps=hosted.round,

@@ -7,7 +7,7 @@ from typing import ClassVar
 from torch import Tensor
 
 from decentral.experiment.training.objective import Objective
-from decentral.experiment.training.snapshot import SharedObjective, Snapshot, restore
+from decentral.experiment.training.snapshot import SharedObjective, Snapshot, capture, restore
 from decentral.interface.absence import NO_LOSS, begin_step
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Peer
@@ -45,8 +45,11 @@ class HostedNodes:
             page_out(start)
         return nodes
 
+    def _create_node(self, number: int, start: Tensor) -> Node:
+        return Node(self.algorithm, start.clone(), self.peers[number], self.driver)
+
     def _build_node(self, number: int, start: Tensor) -> Node:
-        node, objective = Node(self.algorithm, start.clone(), self.peers[number], self.driver), self.objectives[number]
+        node, objective = self._create_node(number, start), self.objectives[number]
         begin = begin_step if objective.adaptive_batches is None else objective.adaptive_batches.step
 
         def open_step(algorithm: Algorithm, state: State, peer: Peer) -> Step:
@@ -71,10 +74,26 @@ class HostedNodes:
 
     def read_models(self, nodes: Mapping[int, Node]) -> dict[int, Tensor]:
         """Return the model `(d,)` of each node."""
-        return {number: node.x for number, node in nodes.items()}
+        return {number: self.read_model(node) for number, node in nodes.items()}
+
+    def read_model(self, node: Node) -> Tensor:
+        """Return a node's model `(d,)`, which keeps its values until the next step."""
+        return node.x
+
+    def weigh_model(self, node: Node) -> tuple[Tensor, float] | None:
+        """Return a node's part of the averaged model, as `Algorithm.weighted_model` does."""
+        return self.algorithm.weighted_model(node.state, node.peer)
+
+    def capture(self, node: Node, round: int, seconds: float, progress: object = None) -> Snapshot:
+        """Take a snapshot of a node, which shares its memory; see `snapshot.capture`."""
+        number = node.peer.node
+        return capture(node.state, self.objectives[number], round, seconds, self.driver.bytes_sent[number], progress)
+
+    def _restore_state(self, node: Node, snapshot: Snapshot) -> None:
+        restore(snapshot, node.state, self.objectives[node.peer.node])
 
     def restore(self, nodes: Mapping[int, Node], saved: Mapping[int, Snapshot]) -> None:
         """Restore the nodes from their snapshots."""
         for number, node in nodes.items():
-            restore(saved[number], node.state, self.objectives[number])
+            self._restore_state(node, saved[number])
             node.round, self.driver.bytes_sent[number] = saved[number].round, saved[number].bytes_sent

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from decentral.errors import DivergedError
 from decentral.experiment.training.hosted_nodes import HostedNodes
-from decentral.experiment.training.snapshot import Snapshot, capture
+from decentral.experiment.training.snapshot import Snapshot
 from decentral.interface.algorithm import State
 from decentral.interface.fused import warm_up
 from decentral.runtime.drivers.driver import Driver, Simulator
@@ -151,7 +151,7 @@ def _evaluate(
 ) -> None:
     algorithm, living = hosted.algorithm, _select_living(hosted.driver, nodes)
     concluded = {} if conclude is None else conclude({number: node.state for number, node in living.items()})
-    weighted = {number: algorithm.weighted_model(node.state, node.peer) for number, node in living.items()}
+    weighted = {number: hosted.weigh_model(node) for number, node in living.items()}
     shares = {number: share for number, share in weighted.items() if share is not None}
     first, models = living[min(living)], hosted.read_models(living)
     notes = algorithm.metrics(first.state)
@@ -163,10 +163,7 @@ def _take_snapshots(hosted: HostedNodes, nodes: Mapping[int, Node], clock: _Trai
     """Take snapshots from which all nodes can resume: if some are down, only models and optimizers of the living."""
     driver = hosted.driver
     driver.finish_exchanges()
-    snapshots = {
-        number: capture(node.state, hosted.objectives[number], node.round, clock.seconds, driver.bytes_sent[number])
-        for number, node in nodes.items()
-    }
+    snapshots = {number: hosted.capture(node, node.round, clock.seconds) for number, node in nodes.items()}
     living = tuple(_select_living(driver, nodes))
     if len(living) == len(snapshots):
         return snapshots

@@ -13,6 +13,8 @@ from decentral.interface.peer import Block, Layout
 from decentral.runtime import pieces
 from decentral.runtime.state_serialization import pack, unpack
 
+RANK_PREFIX = "ranks."
+
 
 @dataclass(frozen=True)
 class Snapshot:
@@ -27,7 +29,8 @@ class Snapshot:
         tree: structure of the algorithm's State; its tensors are among `tensors`.
         tensors: those of the State as `state.*`, the module's buffers and frozen parameters as `module.*`, the
             state of adaptive batch sizes as `batches.*`, and running statistics that fit `state.x` better than the
-            module's as `statistics.*`.
+            module's as `statistics.*`. If the node has several ranks, the State is only the model and the optimizer,
+            and `ranks.*` has the bytes of each rank's other fields.
         progress: `NodeProgress` of an asynchronous run, with tensors `course.*`; None in runs with rounds.
         names: for each name of the module's `state_dict`, the one under which it is stored; None if they are the same,
             as without tied weights and without buffers that are not persistent.
@@ -76,7 +79,8 @@ class Snapshot:
         if progress is not None:  # nor has it this node's earlier models, or its links in virtual time
             module, name, fields = progress[kind]
             progress = {kind: [module, name, fields | {"kept": pack({}, "course")[0], "clock": None}]}
-        return replace(self, tree=tree, tensors=_leave_out_sums(self.tensors), progress=progress)
+        tensors = {name: tensor for name, tensor in self.tensors.items() if not name.startswith(RANK_PREFIX)}
+        return replace(self, tree=tree, tensors=_leave_out_sums(tensors), progress=progress)
 
     @classmethod
     def from_document(cls, document: Mapping[str, Any], tensors: dict[str, Tensor]) -> "Snapshot":

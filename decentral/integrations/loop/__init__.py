@@ -1,6 +1,7 @@
 """Wraps a user's training loop: the algorithm awaits its gradient while the user's code computes it.
 
-Begin with `api.py`, which has the public functions. `session.py` wraps a model, and the loop steps `optimizer.py`.
+Begin with `job.py` and `api.py`, which have the public functions. `session.py` wraps a model, and the loop steps
+`optimizer.py`.
 
     arguments/      what `wrap` makes of its arguments
     model/          the module as one vector, and the average of all nodes' models

@@ -1,136 +1,61 @@
-"""The public functions of `import decentral`, with one session per process, under any launcher."""
+"""The public functions of `import decentral` for a model in the user's own loop; those for the job are in `job.py`."""
 
-import atexit
 import logging
-import os
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from itertools import count
-from multiprocessing import current_process
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import networkx as nx
 from torch import nn
 from torch.optim import Optimizer
 
-from decentral.errors import ConfigError, find_stack_level
-from decentral.integrations.loop.arguments.overrides import Overrides, read_emulation
-from decentral.integrations.loop.arguments.settings import SectionSpec, prefix_errors_with_key, resolve_transport
-from decentral.integrations.loop.crash_report import CrashReport
+from decentral.integrations.loop.arguments.settings import SectionSpec
+from decentral.integrations.loop.job import (
+    count_ranks,
+    ensure_init,
+    get_overrides,
+    get_session,
+    get_step_log,
+    has_session,
+    init,
+    local_rank,
+    rank,
+    shutdown,
+    size,
+    survives,
+)
 from decentral.integrations.loop.measurement.reported_values import to_numbers
-from decentral.integrations.loop.measurement.step_log import StepLog
 from decentral.integrations.loop.model.model_average import Buffers
 from decentral.integrations.loop.optimizer import GossipOptimizer
-from decentral.integrations.loop.session import Session, read_optimizer
+from decentral.integrations.loop.session import read_optimizer
 from decentral.integrations.loop.steps.batch_agreement import agree_between_steps
 from decentral.integrations.loop.steps.joining import Joined
-from decentral.integrations.loop.wrapped_model import WrappedModel, is_ending_in_peace
+from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.interface.algorithm import Algorithm
 from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.events import log_event
-from decentral.runtime.launch.groups.default_group import DefaultGroup, adopt_ranks
-from decentral.runtime.launch.launchers.detection import detect_launcher
-from decentral.runtime.launch.launchers.rank_count import describe_separate_jobs
-from decentral.runtime.launch.nodes.counting import RanksPerNode, count_ranks_per_node
-from decentral.runtime.launch.nodes.forming import form_nodes
-from decentral.runtime.launch.world import World
 
-if TYPE_CHECKING:
-    from torch.distributed.device_mesh import DeviceMesh
-
-_RUN_NUMBERS = count()
-_world: World | None = None
-_session: Session | None = None
-_default_group: DefaultGroup | None = None
-_crash_report: CrashReport | None = None
-_overrides = Overrides()
-_log: StepLog | None = None
-
-
-def init(
-    transport: SectionSpec | None = None,
-    *,
-    timeout_s: float | None = None,
-    connect_timeout_s: float | None = None,
-    ranks_per_node: RanksPerNode = 1,
-    max_nodes: int | None = None,
-) -> None:
-    """Connect to the other ranks of the job that a launcher started; without a launcher, run as the only rank.
-
-    It also makes all ranks the default process group of torch.distributed, unless the script has one.
-
-    Args:
-        transport: a name or a mapping, as the `transport` section of an experiment.
-        timeout_s: how long a step waits for a neighbor; half an hour by default, as in torch, so that one rank may
-            evaluate or save while the others wait. A neighbor that has ended is noticed at once.
-        connect_timeout_s: how long ranks wait for each other here and in `wrap`; half an hour by default.
-        ranks_per_node: how many ranks, numbered one after the other, form one node; "host" for all that the
-            launcher has started on a host. They average their gradients as DDP does, or hold the shards of FSDP2, and
-            each exchanges its share of the model. `rank` and `size` then count nodes.
-        max_nodes: with `survive` under `decentral supervise`, how many nodes the job may grow to. `size` is then this
-            number, and `decentral supervise --join` fills the places that no rank has at the start.
-
-    Raises:
-        ConfigError: called twice, with an unknown transport, or with ranks that cannot be divided so.
-        MissingEnvironmentError: the launcher's variables are incomplete, or rank 0 cannot be reached.
-        LostNeighborError: a rank did not connect in time.
-
-    Example:
-        >>> decentral.init(timeout_s=60)
-    """
-    global _world, _session, _default_group, _crash_report, _overrides, _log
-    if _session is not None:
-        raise ConfigError("decentral.init() was called before; call it once, or decentral.shutdown() in between")
-    if getattr(current_process(), "_inheriting", False):
-        raise ConfigError(
-            "found decentral.init() in a worker process that imports this script, as those of a DataLoader do; put the "
-            'program under `if __name__ == "__main__":`'
-        )
-    adopt_ranks()
-    with prefix_errors_with_key():
-        timeouts = {"timeout_s": timeout_s, "connect_timeout_s": connect_timeout_s}
-        section = resolve_transport(transport, **timeouts, emulate=read_emulation(os.environ))
-    launched = detect_launcher()
-    if (warning := describe_separate_jobs(launched)) is not None and (launched is None or launched.rank == 0):
-        warnings.warn(warning, stacklevel=find_stack_level())
-    if max_nodes is not None and (not section.survive or launched is None):
-        raise ConfigError(
-            'found max_nodes without `survive` or without a supervisor; call decentral.init({"survive": True}, ...), '
-            "and start the script with `decentral supervise`"
-        )
-    count = count_ranks_per_node(ranks_per_node, launched)
-    if launched is None:
-        job = _world = World.single_rank(section)
-    else:
-        job = _world = World.join(launched, section, None, 0, None, max_nodes=max_nodes, ranks_per_node=count)
-    _overrides = Overrides.of_job(job)
-    _log = None if _overrides.measurement is None else StepLog.open(job, _overrides.measurement)
-    world = _world = form_nodes(job, ranks_per_node, launched)
-    _session = Session(world, _RUN_NUMBERS, _log)
-    _default_group = DefaultGroup(world)
-    if job.size > 1:
-        _crash_report = CrashReport(world, _session.counts)
-    atexit.register(shutdown)
-
-
-def ensure_init() -> None:
-    """Call `init` unless the script has done so."""
-    if _session is None:
-        init()
-
-
-def count_ranks() -> int:
-    """Return the number of nodes of the job, also before `init`; 1 without a launcher."""
-    if _session is not None:
-        return _session.world.size
-    adopt_ranks()
-    return 1 if (launched := detect_launcher()) is None else launched.size
-
-
-def survives() -> bool:
-    """Return whether the job goes on without ranks that die."""
-    return get_session().world.transport.survive
+__all__ = [
+    "agree_on_batch_size",
+    "count_ranks",
+    "ensure_init",
+    "evaluate_averaged",
+    "finish_steps",
+    "get_session",
+    "init",
+    "list_wrapped",
+    "load_state_dict",
+    "local_rank",
+    "log_metrics",
+    "rank",
+    "shutdown",
+    "size",
+    "state_dict",
+    "stats",
+    "survives",
+    "unwrap",
+    "wrap",
+]
 
 
 def wrap(
@@ -194,10 +119,11 @@ def wrap(
         "weight_matching": weight_matching,
     }
     session = get_session()
-    if session.world.speaks_for_job and (change := _overrides.describe(arguments)):
+    overrides = get_overrides()
+    if session.world.speaks_for_job and (change := overrides.describe(arguments)):
         log_event(logging.WARNING, "overridden", change)
     optimizer = read_optimizer(optimizer)
-    return session.wrap(model, optimizer, **_overrides.apply(arguments, optimizer))
+    return session.wrap(model, optimizer, **overrides.apply(arguments, optimizer))
 
 
 def unwrap(model: nn.Module, *, average: bool = True) -> nn.Module:
@@ -222,7 +148,7 @@ def unwrap(model: nn.Module, *, average: bool = True) -> nn.Module:
 
 def list_wrapped(model: nn.Module) -> list[WrappedModel]:
     """Return the rounds of each wrapped optimizer of a model; none if it is not wrapped."""
-    return _session.find_all_wrapped(model) if _session is not None and _session.is_wrapped(model) else []
+    return get_session().find_all_wrapped(model) if has_session() and get_session().is_wrapped(model) else []
 
 
 def evaluate_averaged(
@@ -246,7 +172,7 @@ def evaluate_averaged(
         ...     torch.save(model.state_dict(), "model.pt")
     """
     averaged = _use_averages(get_session().find_all_wrapped(model), patience_s, weight_matching)
-    return averaged if _log is None else _log.pause(averaged)
+    return averaged if (log := get_step_log()) is None else log.pause(averaged)
 
 
 @contextmanager
@@ -271,8 +197,8 @@ def log_metrics(**values: Any) -> None:
         >>> decentral.log_metrics(loss=model(inputs).square().mean().item())
     """
     numbers = to_numbers(values)
-    if _log is not None:
-        _log.report(numbers)
+    if (log := get_step_log()) is not None:
+        log.report(numbers)
 
 
 def finish_steps(*models: nn.Module) -> Joined:
@@ -372,84 +298,3 @@ def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
         0
     """
     return get_session().find_wrapped(optimizer).read_statistics()
-
-
-def rank() -> int:
-    """Return the node number of this process, 0..size-1.
-
-    Example:
-        >>> decentral.rank()
-        0
-    """
-    return get_session().world.rank
-
-
-def local_rank() -> int:
-    """Return the number of this process on its host, from 0: torch.cuda.set_device(decentral.local_rank()).
-
-    Example:
-        >>> decentral.local_rank()
-        0
-    """
-    get_session()
-    launched = detect_launcher()
-    return 0 if launched is None else launched.local_rank or 0
-
-
-def size() -> int:
-    """Return the number of nodes.
-
-    Example:
-        >>> decentral.size()
-        1
-    """
-    return get_session().world.size
-
-
-def node_mesh(device_type: str | None = None, *, replicas: int = 1) -> "DeviceMesh":
-    """Return the device mesh of this node's ranks alone, for `fully_shard`; they call this function together.
-
-    Its groups never wait for another node, so it also works with `survive`, in a script that was started again.
-
-    Args:
-        device_type: such as "cuda" or "cpu"; by default the host's accelerator, if it has one.
-        replicas: for HSDP, how many copies of each shard the node has. The mesh then has the dimensions "replicate"
-            and "shard"; otherwise only "shard".
-
-    Raises:
-        ConfigError: `replicas` does not divide the number of the node's ranks.
-
-    Example:
-        >>> decentral.node_mesh().size()
-        1
-    """
-    return get_session().node_groups.build_mesh(device_type, replicas)
-
-
-def shutdown() -> None:
-    """Close all links, and keep the models as they are; called automatically when the program exits.
-
-    Example:
-        >>> decentral.shutdown()
-    """
-    global _world, _session, _default_group, _crash_report, _overrides, _log
-    atexit.unregister(shutdown)
-    if _world is not None and not is_ending_in_peace():  # first, or the node's other ranks would fail in their groups
-        _world.leave_node(graceful=False)
-    for part in (_log, _crash_report, _session):
-        if part is not None:
-            part.close()
-    if _world is not None:
-        _world.leave_node(graceful=True)
-    for connection in (_default_group, _world):
-        if connection is not None:
-            connection.close()
-    _world = _session = _default_group = _crash_report = _log = None
-    _overrides = Overrides()
-
-
-def get_session() -> Session:
-    """Return what `init` has set up."""
-    if _session is None:
-        raise ConfigError("decentral.init() has not been called; call it first, on every rank")
-    return _session

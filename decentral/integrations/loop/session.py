@@ -58,7 +58,7 @@ from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.programs.network import Network
 from decentral.runtime.programs.peer import ProgramPeer
-from decentral.runtime.shards import is_sharded
+from decentral.runtime.shards import is_sharded, reshard
 
 
 class Session:
@@ -101,6 +101,7 @@ class Session:
         optimizer = read_optimizer(optimizer)
         self._check_arguments(model, optimizer, buffers, samples)
         self._check_survival()
+        reshard(model)
         if self.world.ranks.size > 1 and any(map(is_sharded, model.parameters())):
             check_shards(model, self.world.node_ranks)
         else:

@@ -7,6 +7,7 @@ from typing import Any
 from torch import nn
 
 from decentral.integrations.loop import api
+from decentral.integrations.trainers.whole_states import use_whole_state
 
 
 @contextmanager
@@ -23,8 +24,11 @@ def hold_merged(model: nn.Module) -> None:
 
 
 def copy_merged_state(model: nn.Module) -> dict[str, Any]:
-    """Return the `state_dict` of the average, which keeps its values; all ranks call it together."""
-    with use_merged(model):
+    """Return the `state_dict` of the average, which keeps its values; all ranks call it together.
+
+    Of a model with shards, the first rank of each node gets whole tensors, and the others an empty dict.
+    """
+    with use_merged(model), use_whole_state(model):
         state, buffers = model.state_dict(), dict(model.named_buffers(remove_duplicate=False))
         state.update({name: state[name].clone() for name in buffers.keys() & state.keys()})
         return state

@@ -3,6 +3,8 @@
 step       the trainer's
 buffers    the node's own, by name
 rounds     for each wrapped optimizer: `weights`, the node's own as a vector; `optimizer`; `algorithm`
+
+Each rank of a node writes a file, with its share of all three.
 """
 
 import json
@@ -19,7 +21,8 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop import api
+from decentral.integrations.loop import api, job
+from decentral.integrations.loop.state.shared_state import divide_optimizer
 from decentral.integrations.loop.wrapped_model import WrappedModel
 from decentral.runtime.events import log_event
 from decentral.runtime.handover import to_plain
@@ -28,9 +31,16 @@ from decentral.runtime.state_serialization import pack, unpack, unshare_memory
 NodeState = Mapping[str, Any]
 
 
+def name_rank_suffix() -> str:
+    """Return what tells this rank's file from those of the node's other ranks; empty if there are none."""
+    ranks = job.get_session().world.ranks
+    return f"_rank_{ranks.index}" if ranks.size > 1 else ""
+
+
 def name_node_file() -> str:
-    """Return the name of this node's file in a checkpoint's folder."""
-    return f"decentral_node_{api.rank()}.state"  # other programs load all files that end in .safetensors as weights
+    """Return the name of this rank's file in a checkpoint's folder."""
+    # Other programs load all files that end in .safetensors as weights.
+    return f"decentral_node_{job.rank()}{name_rank_suffix()}.state"
 
 
 def dump_node_state(model: nn.Module, step: int) -> dict[str, Any]:
@@ -39,7 +49,8 @@ def dump_node_state(model: nn.Module, step: int) -> dict[str, Any]:
     for wrapped in found:
         algorithm = wrapped.state_dict()  # first, since messages in flight change the weights
         wrapped.model.read_parameters()
-        rounds.append({"weights": wrapped.model.x, "optimizer": wrapped.optimizer.state_dict(), "algorithm": algorithm})
+        optimizer = divide_optimizer(wrapped.optimizer, wrapped.model).state_dict()
+        rounds.append({"weights": wrapped.model.x, "optimizer": optimizer, "algorithm": algorithm})
     return {"step": step, "buffers": found[0].average.read_own_buffers() if found else {}, "rounds": rounds}
 
 
@@ -70,10 +81,11 @@ def load_node_state(model: nn.Module, saved: NodeState | None, checkpoint: objec
     found = api.list_wrapped(model)
     if not found or found[0].world.returns:  # it takes a neighbor's state
         return False
-    reason, world = _find_misfit(found, saved), found[0].world
+    world = found[0].world
+    reason = max(world.ranks.gather_bytes("the load of a checkpoint", _find_misfit(found, saved).encode())).decode()
     rows = found[0].driver.gather({world.rank: [float(bool(reason))]}, world.transport.connect_timeout_s)
     if lacking := [node for node, (lacks,) in enumerate(rows) if lacks == 1]:
-        if world.rank == lacking[0]:
+        if world.rank == lacking[0] and world.ranks.is_first:
             line = f"all nodes start from the merged model of {checkpoint}, since node {world.rank} {reason}"
             log_event(logging.WARNING, "resumed_merged", line, node=world.rank)
         return False
@@ -84,8 +96,8 @@ def load_node_state(model: nn.Module, saved: NodeState | None, checkpoint: objec
                 buffer.copy_(saved["buffers"][name])
         for wrapped, own in zip(found, saved["rounds"], strict=True):
             wrapped.model.check_unchanged()  # which takes back parameters that `model.to` has copied
-            wrapped.model.point_at(wrapped.model.x.copy_(own["weights"]))
-            wrapped.optimizer.load_state_dict(own["optimizer"])
+            wrapped.model.point_together_at(wrapped.model.x.copy_(own["weights"]))
+            divide_optimizer(wrapped.optimizer, wrapped.model).load_state_dict(own["optimizer"])
             wrapped.load_state_dict(own["algorithm"])
     return True
 
@@ -109,7 +121,7 @@ def keep_saved_plan(arguments: Mapping[str, Any], saved: NodeState | None) -> It
     given = arguments.get("topology")
     topology = given if isinstance(given, Mapping) else {"name": given}
     algorithm = saved["rounds"][0]["algorithm"] if saved and saved["rounds"] else {}
-    if topology.get("name") != "auto" or "plan" not in algorithm or algorithm["nodes"] != api.size():
+    if topology.get("name") != "auto" or "plan" not in algorithm or algorithm["nodes"] != job.size():
         yield arguments
         return
     with TemporaryDirectory() as folder:

@@ -44,7 +44,7 @@ class DividedOptimizer:
         parts = [state_dict] if self._ranks.size == 1 else self._gather_parts(state_dict)
         parameters = self._list_parameters()
         states = {
-            index: {key: _distribute_like(value, parameters[index]) for key, value in state.items()}
+            index: {key: _wrap_if_of_shard(value, parameters[index]) for key, value in state.items()}
             for part in parts
             for index, state in part["state"].items()
         }
@@ -55,7 +55,7 @@ class DividedOptimizer:
         return [unpack(*read_bytes(content), None) for content in contents]
 
 
-def _distribute_like(value: object, parameter: Tensor) -> object:
+def _wrap_if_of_shard(value: object, parameter: Tensor) -> object:
     """Return a shard's state, such as a moment, as a tensor that is distributed like its parameter."""
     shard = get_shard(parameter)
     is_of_shard = isinstance(value, Tensor) and value.dim() > 0 and value.shape == shard.shape

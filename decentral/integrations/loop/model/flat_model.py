@@ -16,7 +16,7 @@ from decentral.integrations.loop.optimizers.inner_optimizers import find_base_op
 from decentral.interface.peer import Block
 from decentral.optim.state import match_state_strides, match_strides
 from decentral.runtime.parameter_views import ParameterViews
-from decentral.runtime.shards import get_shard, is_sharded, wrap_shard
+from decentral.runtime.shards import get_shard, is_sharded, reshard, wrap_shard
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 
@@ -203,6 +203,8 @@ class FlatModel:
 
     def check_unchanged(self) -> None:
         """Raise ConfigError if a parameter has left the vector for good, or a trained parameter is not in it."""
+        if self.is_sharded:
+            reshard(self.module)
         for group in self._optimizer.param_groups:
             for parameter in group["params"]:
                 if parameter.requires_grad and id(parameter) not in self._ids:

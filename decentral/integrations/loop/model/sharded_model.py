@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from decentral.errors import ConfigError
 from decentral.interface.peer import Layout
 from decentral.runtime.parameter_views import ParameterCopies
-from decentral.runtime.shards import count_parts, get_shard, is_sharded, list_copies
+from decentral.runtime.shards import count_parts, get_shard, is_sharded, list_copies, reshard
 
 
 def check_shards(model: nn.Module, node_ranks: Sequence[int]) -> None:
@@ -80,25 +80,19 @@ class ShardCopies:
         if vector is self.vector and self._copied == _identify(vector):
             return
         self.vector = vector
-        self._free_whole_parameters()
+        reshard(self._module)
         self._copies.write(vector)
         self._copied = _identify(vector)
 
     def read(self) -> None:
         """Copy the shards to the vector: torch does not tell of all changes by an optimizer or the user."""
-        self._free_whole_parameters()
+        reshard(self._module)
         if self.vector is not None:
             self._copies.read(self.vector.data)  # which keeps the version of a vector that has been posted
             self._copied = _identify(self.vector)
 
     def adopt_moved(self) -> None:
         """Return None: a change of the shards' memory is FSDP's own."""
-
-    def _free_whole_parameters(self) -> None:
-        """Make FSDP gather the parameters again: it keeps those of the last layers after an evaluation."""
-        for module in self._module.modules():
-            if hasattr(module, "reshard"):
-                module.reshard()  # type: ignore[operator]
 
 
 def _identify(vector: Tensor) -> tuple[int, int]:

@@ -69,20 +69,23 @@ class Job:
     archive: str = ""  # of the user's files, for launchers that copy them to their containers
     absent: tuple[str, ...] = ()  # files that the image must have
     survives: bool = False  # whether the run goes on when a host fails
+    ranks_per_node: int = 1  # divides `ranks_per_host`
     hosts: int = field(init=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "hosts", self.nodes // self.ranks_per_host)
+        count = self.ranks_per_node
+        nodes = f"{self.nodes} nodes" if count == 1 else f"{self.nodes // count} nodes of {count} ranks"
         if self.nodes % self.ranks_per_host:
-            even = [r for r in range(1, min(self.nodes, 4096) + 1) if self.nodes % r == 0]
+            even = [r for r in range(count, min(self.nodes, 4096) + 1, count) if self.nodes % r == 0]
             nearest = min(even, key=lambda ranks: abs(ranks - self.ranks_per_host))  # the smaller one of two
             raise ConfigError(
-                f"{self.nodes} nodes cannot be spread evenly at {self.ranks_per_host} ranks per host; "
+                f"{nodes} cannot be spread evenly at {self.ranks_per_host} ranks per host; "
                 f"use --ranks-per-host {nearest}, or another --nodes"
             )
         if self.host_names and len(self.host_names) != self.hosts:
             raise ConfigError(
-                f"--hosts names {len(self.host_names)} hosts; {self.nodes} nodes at {self.ranks_per_host} ranks per "
+                f"--hosts names {len(self.host_names)} hosts; {nodes} at {self.ranks_per_host} ranks per "
                 f"host need {self.hosts}"
             )
         for name, (form, required) in OPTION_PATTERNS.items():

@@ -1,0 +1,60 @@
+"""What an experiment's `ranks_per_node` means for a command, and what it cannot be combined with."""
+
+import warnings
+from typing import TYPE_CHECKING
+
+from decentral.config import Experiment
+from decentral.errors import ConfigError, Notice
+from decentral.runtime.launch.launchers.detection import LaunchedRank
+from decentral.runtime.launch.nodes.counting import count_ranks_per_node
+
+if TYPE_CHECKING:
+    from decentral.experiment.setup.preparation import PreparedRun
+
+_KEY = ("ranks_per_node",)
+
+
+def count_node_ranks(experiment: Experiment, launched: LaunchedRank | None) -> int:
+    """Return the number of ranks of each node.
+
+    Raises:
+        ConfigError: it is that of a launcher, and none has started this process.
+    """
+    if experiment.ranks_per_node == "host" and launched is None:
+        raise ConfigError('found "host" without a launcher; give the number, such as -s ranks_per_node=2', _KEY)
+    return count_ranks_per_node(experiment.ranks_per_node, launched)
+
+
+def assume_node_ranks(experiment: Experiment) -> int:
+    """Return the number of ranks of each node for a prediction, which knows no launcher."""
+    if isinstance(experiment.ranks_per_node, int):
+        return experiment.ranks_per_node
+    warnings.warn('ranks_per_node: "host" is predicted as 1; give the number, such as -s ranks_per_node=8', Notice, 2)
+    return 1
+
+
+def refuse_several_ranks(experiment: Experiment, subject: str) -> None:
+    """Raise ConfigError if nodes have several ranks, which `subject` does not support."""
+    if experiment.ranks_per_node != 1:
+        raise ConfigError(f"{subject} needs nodes of one rank; leave this out, or use -s ranks_per_node=1", _KEY)
+
+
+def check_node_ranks(prepared: "PreparedRun") -> None:
+    """Raise ConfigError unless the ranks of a node can divide a run's minibatches and model."""
+    from decentral.runtime.multirank.share import check_method_takes_shares
+
+    experiment, algorithm, name = prepared.experiment, prepared.algorithm, prepared.method.algorithm.name
+    if experiment.ranks_per_node == 1:
+        return
+    if algorithm is None:
+        raise ConfigError("ddp averages over all ranks; leave this out, and make each rank a node", _KEY)
+    check_method_takes_shares(algorithm)
+    needs_one_rank = {
+        name: algorithm.needs_samples or algorithm.has_server,
+        "adaptive_batch": prepared.task.batch_policy is not None,
+        "sparsity": prepared.task.sparsity is not None,
+        "a list of models": bool(prepared.task.groups),
+    }
+    for subject, is_used in needs_one_rank.items():
+        if is_used:
+            refuse_several_ranks(experiment, subject)

@@ -1,0 +1,225 @@
+"""This process as a rank of a job, under any launcher: one session, from `decentral.init` to `decentral.shutdown`."""
+
+import atexit
+import os
+import warnings
+from itertools import count
+from multiprocessing import current_process
+from typing import TYPE_CHECKING
+
+from decentral.errors import ConfigError, find_stack_level
+from decentral.integrations.loop.arguments.overrides import Overrides, read_emulation
+from decentral.integrations.loop.arguments.settings import SectionSpec, prefix_errors_with_key, resolve_transport
+from decentral.integrations.loop.crash_report import CrashReport
+from decentral.integrations.loop.measurement.step_log import StepLog
+from decentral.integrations.loop.session import Session
+from decentral.integrations.loop.wrapped_model import is_ending_in_peace
+from decentral.runtime.launch.groups.default_group import DefaultGroup, adopt_ranks
+from decentral.runtime.launch.launchers.detection import detect_launcher
+from decentral.runtime.launch.launchers.rank_count import describe_separate_jobs
+from decentral.runtime.launch.nodes.counting import RanksPerNode, count_ranks_per_node
+from decentral.runtime.launch.nodes.forming import form_nodes
+from decentral.runtime.launch.world import World
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
+_RUN_NUMBERS = count()
+_world: World | None = None
+_session: Session | None = None
+_default_group: DefaultGroup | None = None
+_crash_report: CrashReport | None = None
+_overrides = Overrides()
+_log: StepLog | None = None
+
+
+def init(
+    transport: SectionSpec | None = None,
+    *,
+    timeout_s: float | None = None,
+    connect_timeout_s: float | None = None,
+    ranks_per_node: RanksPerNode = 1,
+    max_nodes: int | None = None,
+) -> None:
+    """Connect to the other ranks of the job that a launcher started; without a launcher, run as the only rank.
+
+    It also makes all ranks the default process group of torch.distributed, unless the script has one.
+
+    Args:
+        transport: a name or a mapping, as the `transport` section of an experiment.
+        timeout_s: how long a step waits for a neighbor; half an hour by default, as in torch, so that one rank may
+            evaluate or save while the others wait. A neighbor that has ended is noticed at once.
+        connect_timeout_s: how long ranks wait for each other here and in `wrap`; half an hour by default.
+        ranks_per_node: how many ranks, numbered one after the other, form one node; "host" for all that the
+            launcher has started on a host. They average their gradients as DDP does, or hold the shards of FSDP2, and
+            each exchanges its share of the model. `rank` and `size` then count nodes.
+        max_nodes: with `survive` under `decentral supervise`, how many nodes the job may grow to. `size` is then this
+            number, and `decentral supervise --join` fills the places that no rank has at the start.
+
+    Raises:
+        ConfigError: called twice, with an unknown transport, or with ranks that cannot be divided so.
+        MissingEnvironmentError: the launcher's variables are incomplete, or rank 0 cannot be reached.
+        LostNeighborError: a rank did not connect in time.
+
+    Example:
+        >>> decentral.init(timeout_s=60)
+    """
+    global _world, _session, _default_group, _crash_report, _overrides, _log
+    if _session is not None:
+        raise ConfigError("decentral.init() was called before; call it once, or decentral.shutdown() in between")
+    if getattr(current_process(), "_inheriting", False):
+        raise ConfigError(
+            "found decentral.init() in a worker process that imports this script, as those of a DataLoader do; put the "
+            'program under `if __name__ == "__main__":`'
+        )
+    adopt_ranks()
+    with prefix_errors_with_key():
+        timeouts = {"timeout_s": timeout_s, "connect_timeout_s": connect_timeout_s}
+        section = resolve_transport(transport, **timeouts, emulate=read_emulation(os.environ))
+    launched = detect_launcher()
+    if (warning := describe_separate_jobs(launched)) is not None and (launched is None or launched.rank == 0):
+        warnings.warn(warning, stacklevel=find_stack_level())
+    if max_nodes is not None and (not section.survive or launched is None):
+        raise ConfigError(
+            'found max_nodes without `survive` or without a supervisor; call decentral.init({"survive": True}, ...), '
+            "and start the script with `decentral supervise`"
+        )
+    count = count_ranks_per_node(ranks_per_node, launched)
+    if launched is None:
+        job = _world = World.single_rank(section)
+    else:
+        job = _world = World.join(launched, section, None, 0, None, max_nodes=max_nodes, ranks_per_node=count)
+    _overrides = Overrides.of_job(job)
+    _log = None if _overrides.measurement is None else StepLog.open(job, _overrides.measurement)
+    world = _world = form_nodes(job, ranks_per_node, launched)
+    _session = Session(world, _RUN_NUMBERS, _log)
+    _default_group = DefaultGroup(world)
+    if job.size > 1:
+        _crash_report = CrashReport(world, _session.counts)
+    atexit.register(shutdown)
+
+
+def has_session() -> bool:
+    """Return whether `init` has been called, and `shutdown` has not been since."""
+    return _session is not None
+
+
+def ensure_init(ranks_per_node: RanksPerNode | None = None) -> None:
+    """Call `init` unless the script has done so.
+
+    Raises:
+        ConfigError: the script has, with another `ranks_per_node`.
+    """
+    if _session is None:
+        init(ranks_per_node=1 if ranks_per_node is None else ranks_per_node)
+        return
+    found = _session.world.ranks.size
+    if ranks_per_node is not None and count_ranks_per_node(ranks_per_node, detect_launcher()) != found:
+        raise ConfigError(
+            f"found ranks_per_node={ranks_per_node!r} after decentral.init, which has made nodes of {found}; give it "
+            "to decentral.init"
+        )
+
+
+def count_ranks() -> int:
+    """Return the number of nodes of the job, also before `init`; 1 without a launcher."""
+    if _session is not None:
+        return _session.world.size
+    adopt_ranks()
+    return 1 if (launched := detect_launcher()) is None else launched.size
+
+
+def survives() -> bool:
+    """Return whether the job goes on without ranks that die."""
+    return get_session().world.transport.survive
+
+
+def rank() -> int:
+    """Return the node number of this process, 0..size-1.
+
+    Example:
+        >>> decentral.rank()
+        0
+    """
+    return get_session().world.rank
+
+
+def local_rank() -> int:
+    """Return the number of this process on its host, from 0: torch.cuda.set_device(decentral.local_rank()).
+
+    Example:
+        >>> decentral.local_rank()
+        0
+    """
+    get_session()
+    launched = detect_launcher()
+    return 0 if launched is None else launched.local_rank or 0
+
+
+def size() -> int:
+    """Return the number of nodes.
+
+    Example:
+        >>> decentral.size()
+        1
+    """
+    return get_session().world.size
+
+
+def node_mesh(device_type: str | None = None, *, replicas: int = 1) -> "DeviceMesh":
+    """Return the device mesh of this node's ranks alone, for `fully_shard`; they call this function together.
+
+    Its groups never wait for another node, so it also works with `survive`, in a script that was started again.
+
+    Args:
+        device_type: such as "cuda" or "cpu"; by default the host's accelerator, if it has one.
+        replicas: for HSDP, how many copies of each shard the node has. The mesh then has the dimensions "replicate"
+            and "shard"; otherwise only "shard".
+
+    Raises:
+        ConfigError: `replicas` does not divide the number of the node's ranks.
+
+    Example:
+        >>> decentral.node_mesh().size()
+        1
+    """
+    return get_session().node_groups.build_mesh(device_type, replicas)
+
+
+def shutdown() -> None:
+    """Close all links, and keep the models as they are; called automatically when the program exits.
+
+    Example:
+        >>> decentral.shutdown()
+    """
+    global _world, _session, _default_group, _crash_report, _overrides, _log
+    atexit.unregister(shutdown)
+    if _world is not None and not is_ending_in_peace():  # first, or the node's other ranks would fail in their groups
+        _world.leave_node(graceful=False)
+    for part in (_log, _crash_report, _session):
+        if part is not None:
+            part.close()
+    if _world is not None:
+        _world.leave_node(graceful=True)
+    for connection in (_default_group, _world):
+        if connection is not None:
+            connection.close()
+    _world = _session = _default_group = _crash_report = _log = None
+    _overrides = Overrides()
+
+
+def get_session() -> Session:
+    """Return what `init` has set up."""
+    if _session is None:
+        raise ConfigError("decentral.init() has not been called; call it first, on every rank")
+    return _session
+
+
+def get_overrides() -> Overrides:
+    """Return what the job's environment variables put in place of the script's arguments."""
+    return _overrides
+
+
+def get_step_log() -> StepLog | None:
+    """Return the log of steps; None unless `decentral compare` has started the script."""
+    return _log
