@@ -70,7 +70,7 @@ GPU := .venv-gpu
 test-gpu:
 	$(PYTHON) -m venv $(GPU)
 	$(GPU)/bin/pip install --quiet --disable-pip-version-check -e '.[dev,gpu]'
-	$(GPU)/bin/pytest -m gpu --no-skips tests/accelerator/test_two_gpus.py
+	$(GPU)/bin/pytest -m gpu --no-skips tests/accelerator/test_two_gpus.py tests/accelerator/test_node_of_gpus.py
 
 # The manual as a site with a search, in build/docs.
 docs: $(VENV)/installed

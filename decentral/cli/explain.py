@@ -81,8 +81,8 @@ def explain(
     experiment = loaded.experiment
     with loaded.document.locate_errors():
         methods = resolve_methods(experiment)
-        # Only `train` runs an experiment that survives, and compared methods may name the schedule yet to be written.
-        if experiment.transport.survive or refine:
+        # Only `train` survives, or has several ranks a node; compared methods may name the schedule yet to be written.
+        if experiment.transport.survive or experiment.ranks_per_node != 1 or refine:
             methods = methods[:1]
         check = partial(check_transport_support, transport=experiment.transport)
         sites = load_present_sites(experiment)

@@ -63,12 +63,13 @@ def check_methods(names: Iterable[str], **more: Any) -> int:
     warnings.simplefilter("ignore")
     compared = 0
     for name in names:
-        settings, folder, again = build_settings(name, **TWO_BY_TWO, **more), Path(name), Path(f"{name}-resumed")
         try:
-            check_node_ranks(prepared := prepare_run(settings))
+            check_node_ranks(prepare_run(build_settings(name, ranks_per_node=RANKS)))
         except ConfigError as error:
             assert any(reason in str(error) for reason in REFUSALS), (name, error)
             continue
+        prepared = prepare_run(settings := build_settings(name, **TWO_BY_TWO, **more))
+        folder, again = Path(name), Path(f"{name}-resumed")
         train(settings, folder)
         if dist.get_rank() == 0:
             shutil.copytree(folder, again)
@@ -87,7 +88,7 @@ def check_methods(names: Iterable[str], **more: Any) -> int:
 
 
 def trains_with_every_method() -> None:
-    assert check_methods(METHODS) > 20 or dist.get_rank()
+    assert check_methods(METHODS, dtype="float64") > 20 or dist.get_rank()
 
 
 def trains_with_adam_and_clipping() -> None:
@@ -175,6 +176,7 @@ def test_a_node_that_loses_a_rank_returns(name: str, launcher: Any, victim: int,
     check_end(tmp_path, 400)
 
 
+@pytest.mark.filterwarnings("ignore:streaming (steps|is asynchronous)")
 def test_explain_and_launch_count_nodes_and_ranks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     from decentral.cli.explain import explain
     from decentral.cli.launch import launch

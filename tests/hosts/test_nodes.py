@@ -1,0 +1,234 @@
+"""Hosts of the lab that are nodes of two ranks each."""
+
+import json
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from itertools import pairwise
+from pathlib import Path
+from statistics import mean, median
+from typing import Any
+
+import pytest
+
+from tests.docs.test_manual import ROOT, blocks
+from tests.hosts.hosts import DECENTRAL, PORT, Command, Hosts
+from tests.hosts.jobs import PATIENCE_S, CreateHosts, finish, wait_until
+from tests.nodes.surviving_script import SCRIPT, read_steps
+
+pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(1500)]
+VARIABLES = {"DECENTRAL_SECRET": "common", "DECENTRAL_PORT": str(OWN_PORT := 29417)}
+SUPERVISED = ("-m", "decentral", "supervise")
+SEEDS = 4
+COMPARED = f"""\
+import json, sys, time
+from pathlib import Path
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+from torch.nn.functional import cross_entropy
+import decentral
+
+decentral.init(ranks_per_node="host")
+mesh, results = decentral.node_mesh(), []
+algorithm = {{"name": "streaming", "budget": 1.0}}  # all hosts share two cores, and the line is to be the limit
+
+
+def read_sent_bytes():
+    return int(next(line for line in open("/proc/self/net/dev") if "eth0" in line).split()[9])
+
+
+for seed in range({SEEDS}):
+    torch.manual_seed(0)
+    teacher, test = torch.randn(32, 10), torch.randn(4000, 32)
+    torch.manual_seed(seed + 1)
+    model = torch.nn.Sequential(torch.nn.Linear(32, 4096), torch.nn.ReLU(), torch.nn.Linear(4096, 10))
+    if sys.argv[1] == "sharded":
+        fully_shard(model, mesh=mesh)
+    torch.manual_seed(1000 * seed + dist.get_rank())
+    optimizer = torch.optim.AdamW(model.parameters(), 0.001)
+    model, optimizer = decentral.wrap(model, optimizer, algorithm=algorithm, topology="auto")
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.1, 150)
+    before, due = read_sent_bytes(), time.monotonic()
+    for step in optimizer.steps(150, scheduler=scheduler):
+        inputs = torch.randn(32 // mesh.size(), 32)
+        optimizer.zero_grad()
+        cross_entropy(model(inputs), (inputs @ teacher).argmax(1)).backward()
+        optimizer.step()
+        time.sleep(max((due := due + 0.1) - time.monotonic(), 0))
+    sent, statistics = read_sent_bytes() - before, decentral.stats(optimizer)
+    state = sum(each.nbytes for each in decentral.state_dict(optimizer)["algorithm"].values())
+    decentral.unwrap(model)
+    loss = cross_entropy(model(test), (test @ teacher).argmax(1)).item()
+    results.append({{"loss": loss, "sent": sent, "state": state, **statistics}})
+if decentral.local_rank() == 0:
+    Path(sys.argv[1]).write_text(json.dumps(results))
+decentral.shutdown()
+"""
+TRAINER = """\
+import sys
+from pydoc_data.topics import topics
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments
+import decentral
+from decentral.integrations.transformers import wrap_trainer
+
+name, steps = sys.argv[1], int(sys.argv[2])
+text = " ".join(" ".join(topics.values()).split())
+tokens = torch.tensor(AutoTokenizer.from_pretrained(name)(text, verbose=False).input_ids)
+samples = tokens[: len(tokens) // 64 * 64].view(-1, 64).unique(dim=0)
+samples = samples[torch.randperm(len(samples), generator=torch.manual_seed(0))]
+data = [{"input_ids": row, "labels": row} for row in samples]
+arguments = TrainingArguments(
+    "out", max_steps=steps, per_device_train_batch_size=2, learning_rate=5e-5,
+    lr_scheduler_type="constant", save_steps=steps, save_on_each_node=True, use_cpu=True, report_to=[],
+)
+model = AutoModelForCausalLM.from_pretrained(name)
+trainer = Trainer(model, arguments, train_dataset=data[16:])
+wrap_trainer(trainer, ranks_per_node="host", algorithm="streaming", topology="auto")
+trainer.train(resume_from_checkpoint=len(sys.argv) > 3 or None)
+with torch.no_grad():
+    loss = model.eval()(samples[:16], labels=samples[:16]).loss
+trainer.save_model("tuned")
+print(f"held-out loss {loss:.3f} after {decentral.stats(trainer.model)['steps']} steps")
+"""
+
+
+def start_torchrun(hosts: Hosts, ranks: Sequence[int], *words: object) -> list[Command]:
+    """Start so many ranks on each of the first hosts."""
+    first = "--master-addr", hosts.get_address(0), "--master-port", PORT
+    torchrun = sys.executable, "-m", "torch.distributed.run", "--nnodes", len(ranks), *first
+    return [
+        hosts.start(host, [*map(str, (*torchrun, "--nproc-per-node", count, "--node-rank", host, *words))], VARIABLES)
+        for host, count in enumerate(ranks)
+    ]
+
+
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_two_ranks_are_one_with_twice_the_batch(nodes: int, create_hosts: CreateHosts) -> None:
+    hosts = create_hosts(nodes, "--rate", "2mbit")
+    hosts.write("train.py", COMPARED)
+    found: dict[str, dict[str, list[float]]] = {}
+    for kind, ranks in (("alone", 1), ("replicated", 2), ("sharded", 2)):
+        finish(hosts, start_torchrun(hosts, [ranks] * nodes, "train.py", kind))
+        runs = json.loads((hosts.get_disk(1) / kind).read_text())
+        found[kind] = {key: [run[key] for run in runs] for key in runs[0]}
+        shown = ("loss", "sent", "bytes_sent", "state", "bits", "pass_steps")
+        print(nodes, kind, {key: [float(f"{each:.4g}") for each in found[kind][key]] for key in shown})
+    alone = found.pop("alone")
+    for divided in found.values():
+        spread = max(max(losses) - min(losses) for losses in (alone["loss"], divided["loss"]))
+        assert abs(mean(divided["loss"]) - mean(alone["loss"])) <= spread
+        for key, share in (("sent", 1), ("bytes_sent", 1), ("state", 0.5)):
+            assert mean(divided[key]) == pytest.approx(share * mean(alone[key]), rel=0.15), key
+
+
+def start_training(hosts: Hosts, nodes: int, **settings: Any) -> tuple[list[Command], list[str]]:
+    """Return the commands of a supervised job once all its ranks train, and the words of its script."""
+    hosts.write("train.py", SCRIPT)
+    script = ["train.py", json.dumps({"steps": 200, "replicas": 1, "hurried_s": 0.01} | settings)]
+    commands = start_torchrun(hosts, [2] * nodes, *SUPERVISED, *script)
+    wait_until(lambda: all(len(read_steps(hosts.get_disk(rank // 2), rank)) > 10 for rank in range(2 * nodes)))
+    return commands, script
+
+
+def read_losses(hosts: Hosts) -> set[float]:
+    files = (hosts.get_disk(rank // 2) / f"result-{rank}" for rank in range(2 * hosts.count))
+    return {json.loads(file.read_text())["loss"] for file in files}
+
+
+def test_a_sharded_node_loses_a_rank_and_returns(create_hosts: CreateHosts) -> None:
+    hosts = create_hosts(3, "--rate", "100mbit")
+    commands, _ = start_training(hosts, 3, width=4096)
+    first = [read_steps(hosts.get_disk(1), rank)[-1] for rank in (2, 3)]
+    os.kill(first[1].process, signal.SIGKILL)
+    for rank, step in zip((2, 3), first, strict=True):
+        wait_until(lambda: read_steps(hosts.get_disk(1), rank)[-3].process != step.process)  # noqa: B023
+    back_s = next(each.time_s for each in read_steps(hosts.get_disk(1), 3) if each.process != first[1].process)
+    finish(hosts, commands)
+    (loss,) = read_losses(hosts)
+    assert loss < 0.6
+    for rank in (0, 1, 4, 5):
+        steps = [each for each in read_steps(hosts.get_disk(rank // 2), rank) if first[1].time_s <= each.time_s]
+        assert len({each.process for each in steps}) == 1
+        assert sum(each.time_s < back_s and each.living == 1 for each in steps) > 5
+        gaps = [later.time_s - earlier.time_s for earlier, later in pairwise(steps) if earlier.time_s < back_s]
+        print(f"rank {rank}: steps of {median(gaps):.2f} s, the longest {max(gaps):.2f} s", [round(g,2) for g in gaps])
+    print(f"back after {back_s - first[1].time_s:.1f} s")
+
+
+def test_a_host_joins_with_all_its_ranks(create_hosts: CreateHosts) -> None:
+    hosts = create_hosts(3)
+    commands, script = start_training(hosts, 2, max_nodes=3, replicas=0, topology="complete")
+    address = f"{hosts.get_address(0)}:{OWN_PORT}"
+    commands.append(hosts.start(2, [*DECENTRAL, "supervise", "--join", address, *script], VARIABLES))
+    commands[-1].wait_for("node 2 of at most 3 joins the job")
+    wait_until(lambda: all(len(read_steps(hosts.get_disk(2), rank)) > 3 for rank in (4, 5)))
+    finish(hosts, commands)
+    assert len(read_losses(hosts)) == 1
+
+
+def test_hosts_with_unequal_numbers_of_ranks_are_refused(create_hosts: CreateHosts) -> None:
+    hosts = create_hosts(2)
+    hosts.write("train.py", 'import decentral\ndecentral.init(ranks_per_node="host")')
+    for command in start_torchrun(hosts, [2, 1], "train.py"):
+        assert command.wait(PATIENCE_S)
+        assert "found nodes of 2 ranks on host0, and of 1 on host1; all nodes need the same number" in command.output
+
+
+def test_an_experiment_trains_and_resumes_on_hosts_with_disks_of_their_own(create_hosts: CreateHosts) -> None:
+    hosts = create_hosts(2)
+    job = {"nodes": 2, "ranks_per_node": "host", "rounds": 100, "data": "digits", "model": "mlp", "topology": "auto"}
+    hosts.write("job.yaml", json.dumps(job | {"algorithm": "streaming", "checkpoint": {"every": 50}}))
+    train = "-m", "decentral", "train", "job.yaml"
+    finish(hosts, start_torchrun(hosts, [2, 2], *train, "--out", "run"))
+    finish(hosts, start_torchrun(hosts, [2, 2], *train, "--resume", "run", "-s", "rounds=200"))
+    for host in range(2):
+        last = json.loads((hosts.get_disk(host) / "run" / "metrics.jsonl").read_text().splitlines()[-1])
+        assert (last["round"], len(last["bytes_sent"])) == (200, 2)
+        assert last["accuracy"] > 0.9
+
+
+@pytest.fixture
+def distilgpt2() -> str:
+    transformers = pytest.importorskip("transformers")
+    try:
+        return str(Path(transformers.utils.cached_file("distilbert/distilgpt2", "model.safetensors")).parent)
+    except OSError:
+        pytest.skip("distilgpt2 cannot be fetched")
+
+
+def compute_held_out_loss(folder: object, name: str) -> float:
+    """Return the loss of a saved model on the samples that the scripts hold out."""
+    from pydoc_data.topics import topics
+
+    import torch
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    text = " ".join(" ".join(topics.values()).split())
+    tokens = torch.tensor(AutoTokenizer.from_pretrained(name)(text, verbose=False).input_ids)
+    samples = tokens[: len(tokens) // 64 * 64].view(-1, 64).unique(dim=0)
+    held_out = samples[torch.randperm(len(samples), generator=torch.manual_seed(0))][:16]
+    with torch.no_grad():
+        return float(AutoModelForCausalLM.from_pretrained(folder)(held_out, labels=held_out).loss)
+
+
+@pytest.mark.parametrize("loop", ["the guide's, with FSDP2", "the Trainer's, with DDP"])
+def test_distilgpt2_learns_resumes_and_loads(loop: str, distilgpt2: str, create_hosts: CreateHosts) -> None:
+    losses = [compute_held_out_loss(distilgpt2, "distilbert/distilgpt2")]  # which also fetches the other files
+    hosts, is_own = create_hosts(2, "--rate", "1gbit"), "guide" in loop
+    guide = next(text for text in blocks(ROOT / "docs" / "guides" / "clusters.md", "python") if "# large.py" in text)
+    hosts.write("large.py", guide if is_own else TRAINER)
+    for steps, resumes in ((8, ()), (16, () if is_own else ("resume",))):
+        commands = start_torchrun(hosts, [2, 2], *SUPERVISED * is_own, "large.py", distilgpt2, steps, *resumes)
+        for host, command in enumerate(commands):
+            assert command.wait(3 * PATIENCE_S) == 0, command.output
+            assert "all nodes start from the merged model" not in command.output
+            loss, own_steps = command.wait_for(r"held-out loss (\S+) after (\d+) steps").groups()
+            assert abs(int(own_steps) - steps) <= 2
+            saved = compute_held_out_loss(hosts.get_disk(host) / "tuned", distilgpt2)
+            assert saved == pytest.approx(float(loss), abs=2e-3)
+        losses.append(saved)
+    print(loop, losses)
+    assert losses[0] - 0.05 > losses[1] > losses[2]
