@@ -139,8 +139,8 @@ def read_losses(hosts: Hosts) -> set[float]:
 
 
 def test_a_sharded_node_loses_a_rank_and_returns(create_hosts: CreateHosts) -> None:
-    hosts = create_hosts(3, "--rate", "100mbit")
-    commands, _ = start_training(hosts, 3, width=4096)
+    hosts = create_hosts(3, "--rate", "2mbit")
+    commands, _ = start_training(hosts, 3, width=1024)
     first = [read_steps(hosts.get_disk(1), rank)[-1] for rank in (2, 3)]
     os.kill(first[1].process, signal.SIGKILL)
     for rank, step in zip((2, 3), first, strict=True):
