@@ -154,7 +154,7 @@ def test_a_sharded_node_loses_a_rank_and_returns(create_hosts: CreateHosts) -> N
         assert len({each.process for each in steps}) == 1
         assert sum(each.time_s < back_s and each.living == 1 for each in steps) > 5
         gaps = [later.time_s - earlier.time_s for earlier, later in pairwise(steps) if earlier.time_s < back_s]
-        print(f"rank {rank}: steps of {median(gaps):.2f} s, the longest {max(gaps):.2f} s", [round(g,2) for g in gaps])
+        print(f"rank {rank}: steps of {median(gaps):.2f} s, the longest {max(gaps):.2f} s", [round(g, 2) for g in gaps])
     print(f"back after {back_s - first[1].time_s:.1f} s")
 
 

@@ -4,5 +4,4 @@ fused_pass      records the operations, and runs them; begin here
 kernels         turns a sequence of them into a loop of machine code
 level_codes     the code for the scales and levels of a message
 lanes           arithmetic on LLVM's vectors, in which that code is written
-compile_time    what compiling has cost a thread, which no budget is charged
 """

@@ -15,7 +15,7 @@ from abc import ABC, abstractmethod
 from array import array
 from collections.abc import Sequence
 from math import sqrt
-from threading import Thread
+from threading import Thread, local
 from typing import TYPE_CHECKING, TypeAlias
 
 import torch
@@ -31,6 +31,7 @@ Vector: TypeAlias = Tensor | int
 """A tensor `(n,)`, or what `create_temporary` has returned."""
 LEAST_THREAD_NUMBERS = 1 << 18
 """Fewer numbers take less time than a thread takes to start."""
+_thread = local()
 
 
 class FusedPass(ABC):
@@ -83,6 +84,14 @@ def begin_pass(like: Tensor, threads: int = 1) -> FusedPass:
     return _CompiledPass(like, threads) if is_fusible([like]) else _TorchPass(like)
 
 
+def never_wait_for_compiler() -> None:
+    """Let the calling thread's passes use torch's operations until another thread has compiled their kernel.
+
+    Compiling takes a tenth of a second. Some kernels are first needed in the middle of a run, as when a node returns.
+    """
+    _thread.never_waits = True
+
+
 def decode_message(bits: int, message: Tensor, size: int) -> Tensor:
     """Return the numbers `(size,)` of a message in main memory, as float32."""
     numbers = torch.empty(size, dtype=torch.float32, device="cpu")
@@ -101,6 +110,8 @@ class _CompiledPass(FusedPass):
     """Records the operations, and runs their kernel; see `Kernel` for its arguments."""
 
     def __init__(self, like: Tensor, threads: int) -> None:
+        self._like = like
+        self._calls: list[tuple[str, tuple[object, ...]]] = []  # of the methods, for `_run_by_torch`
         self._size = like.numel()
         self._dtype = like.dtype
         self._threads = threads
@@ -119,31 +130,38 @@ class _CompiledPass(FusedPass):
         return -self._temporaries
 
     def zero_(self, target: Vector) -> None:
+        self._calls.append(("zero_", (target,)))
         self._record("zero_", (self._write(target),))
 
     def scale(self, target: Vector, source: Vector, factor: float = 1.0) -> None:
+        self._calls.append(("scale", (target, source, factor)))
         self._record("copy_" if factor == 1 else "scale", (self._write(target), self._place(source)), factor)
 
     def add_(self, target: Vector, source: Vector, factor: float = 1.0) -> None:
+        self._calls.append(("add_", (target, source, factor)))
         self._record("add_", (self._write(target), self._place(source)), factor)
 
     def encode(self, bits: int, message: Tensor, source: Vector, reference: Tensor | None = None) -> None:
+        self._calls.append(("encode", (bits, message, source, reference)))
         vectors = (self._place(source),) if reference is None else (self._place(source), self._place(reference))
         self._record("encode", vectors, 1.0, bits, [message])
         self._written.append(message)
         self._written_addresses.update(address for address, _, _ in self._messages[-2:])
 
     def add_decoded_(self, target: Vector, bits: int, messages: Sequence[Tensor], factor: float = 1.0) -> None:
+        self._calls.append(("add_decoded_", (target, bits, [*messages], factor)))
         if messages:
             self._record("add_decoded_", (self._write(target),), factor, bits, messages)
 
     def add_differences_(
         self, target: Vector, bits: int, message: Tensor, subtracted: Sequence[Tensor], factor: float = 1.0
     ) -> None:
+        self._calls.append(("add_differences_", (target, bits, message, [*subtracted], factor)))
         if subtracted:
             self._record("add_differences_", (self._write(target),), factor, bits, [message, *subtracted])
 
     def measure_norm(self, source: Vector) -> None:
+        self._calls.append(("measure_norm", (source,)))
         self._record("measure_norm", (self._place(source),))
 
     def _record(
@@ -181,17 +199,28 @@ class _CompiledPass(FusedPass):
         return self._place(vector)
 
     def run(self) -> float:
-        from decentral.compression.fusion.kernels import compile_kernel  # LLVM takes long to load
+        from decentral.compression.fusion.kernels import compile_kernel, request_kernel  # LLVM takes long to load
 
         if not self._operations or not self._size:
             return 0.0
-        kernel = compile_kernel(tuple(self._operations), self._dtype.itemsize)
+        find_kernel = request_kernel if hasattr(_thread, "never_waits") else compile_kernel
+        if (kernel := find_kernel(tuple(self._operations), self._dtype.itemsize)) is None:
+            return self._run_by_torch()
         turns, rest = divmod(self._size, kernel.length)
         squares = self._run_whole_turns(kernel, turns) if turns else 0.0
         if rest:
             squares += self._run_last_turn(kernel, turns, rest)
         torch.autograd.graph.increment_version(self._written)  # torch has not seen the writes
         return sqrt(squares)
+
+    @torch.no_grad()
+    def _run_by_torch(self) -> float:
+        plain = _TorchPass(self._like)
+        for _ in range(self._temporaries):  # whose negative numbers count from the end there
+            plain.create_temporary()
+        for name, arguments in self._calls:
+            getattr(plain, name)(*arguments)
+        return plain.run()
 
     def _run_whole_turns(self, kernel: "Kernel", turns: int) -> float:
         addresses = array("q", [address for address, _, _ in (*self._vectors, *self._messages)]).tobytes()

@@ -8,13 +8,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import reduce
 from operator import add
-from threading import Lock
+from threading import Lock, Thread, main_thread
 from typing import Any, NamedTuple, TypeAlias
 
 from llvmlite import binding, ir
 
 from decentral.compression.block_levels import WIDE_BLOCK, count_block
-from decentral.compression.fusion.compile_time import count_compile_time
 from decentral.compression.fusion.lanes import FLOAT32, FLOAT64, INT8, INT32, INT64, Lanes
 from decentral.compression.fusion.level_codes import BlockAddresses, read_block, write_block
 
@@ -23,6 +22,7 @@ _MASKS = (ctypes.c_int32 * (2 * WIDE_BLOCK))(*[-1] * WIDE_BLOCK)  # ones and the
 _SUMS = 8  # lanes of the sum of squares
 _CACHE_LINE, _PREFETCH_BYTES = 64, 1536
 _kernels: dict[object, "Kernel"] = {}
+_requested: set[object] = set()  # of another thread
 _compiling = Lock()
 
 
@@ -50,10 +50,19 @@ def compile_kernel(operations: tuple[Operation, ...], itemsize: int) -> Kernel:
     """Return the kernel of some operations on vectors of float32 or float64; each is compiled once in a process."""
     key = operations, itemsize
     if key not in _kernels:
-        with _compiling, count_compile_time():
+        with _compiling:
             if key not in _kernels:
                 _kernels[key] = _compile(operations, itemsize)
     return _kernels[key]
+
+
+def request_kernel(operations: tuple[Operation, ...], itemsize: int) -> Kernel | None:
+    """Return the kernel if it is compiled; otherwise None, and another thread compiles it."""
+    key = operations, itemsize
+    if key not in _kernels and key not in _requested and main_thread().is_alive():  # no exit must overtake LLVM
+        _requested.add(key)
+        Thread(target=compile_kernel, args=key, name="decentral compiler", daemon=False).start()
+    return _kernels.get(key)
 
 
 def _compile(operations: tuple[Operation, ...], itemsize: int) -> Kernel:

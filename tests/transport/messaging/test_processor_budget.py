@@ -1,11 +1,16 @@
 """The budget counts what messages take from the training, by clocks that the tests set."""
 
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from threading import enumerate as list_threads
 from types import SimpleNamespace
 
 import pytest
+import torch
 
-from decentral.compression.fusion import compile_time, kernels
+from decentral.compression.block_levels import LEVELS
+from decentral.compression.fusion import kernels
+from decentral.compression.fusion.fused_pass import begin_pass
 from decentral.interface.processor import Processor
 from decentral.runtime.transport.messaging import processor_budget
 from decentral.runtime.transport.messaging.processor_budget import BURST_S, LONGEST_PAUSE_S, START_S, ProcessorBudget
@@ -47,8 +52,6 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
     own = Machine()
     time = SimpleNamespace(monotonic=lambda: own.wall_s, thread_time=lambda: own.responder_s)
     monkeypatch.setattr(processor_budget, "time", time)
-    monkeypatch.setattr(compile_time, "time", time)
-    monkeypatch.setattr(compile_time, "_thread", SimpleNamespace())
     monkeypatch.setattr(
         processor_budget, "read_training_times", lambda: TrainingTimes(own.training_s, {1: own.waiting_s})
     )
@@ -65,17 +68,33 @@ def test_messages_pause_until_the_share_has_paid(machine: Machine) -> None:
     assert budget.paused_until_s == pytest.approx(machine.wall_s + LONGEST_PAUSE_S)
 
 
-def test_compiling_a_kernel_is_free(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    def compile_slowly(*_: object) -> None:
-        machine.responder_s += 5.0
+def test_a_responder_has_the_same_bits_while_its_kernel_is_compiled(monkeypatch: pytest.MonkeyPatch) -> None:
+    """When a node came back, its neighbors' responders compiled rare kernels, and their steps waited for that."""
+
+    def run_pass() -> list[torch.Tensor]:
+        x, anchor = torch.randn(2, 1000, generator=torch.Generator().manual_seed(0))
+        first, second = torch.zeros(2, LEVELS[4].count_bytes(1000), dtype=torch.uint8)
+        fused = begin_pass(x)
+        way, other = fused.create_temporary(), fused.create_temporary()
+        fused.scale(way, x, 0.5)
+        fused.add_(other, anchor, -1.0)
+        fused.encode(4, first, way, anchor)
+        fused.encode(4, second, other)
+        fused.zero_(anchor)
+        fused.add_decoded_(anchor, 4, [first, second], 0.3)
+        fused.add_differences_(x, 4, first, [second], 0.7)
+        fused.measure_norm(way)
+        return [x, anchor, first, second, torch.tensor(fused.run()).half()]
 
     monkeypatch.setattr(kernels, "_kernels", {})
-    monkeypatch.setattr(kernels, "_compile", compile_slowly)
-    budget = ProcessorBudget(Processor())
-    kernels.compile_kernel((), 4)
-    budget.charge_work(machine.responder_s, SHARE)
-    assert machine.responder_s > START_S
-    assert budget.paused_until_s < machine.wall_s
+    monkeypatch.setattr(kernels, "_requested", set())
+    with ThreadPoolExecutor(1, initializer=processor_budget.prepare_thread) as responder:
+        with kernels._compiling:
+            meanwhile = responder.submit(run_pass).result(60)
+        for compiler in (each for each in list_threads() if each.name == "decentral compiler"):
+            compiler.join()
+        assert len(kernels._kernels) == 1
+        assert all(map(torch.equal, meanwhile, responder.submit(run_pass).result(60)))
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ occupies a core for which a thread of the training may wait. So arithmetic and s
 has lately waited for cores: on a host with idle cores they are free.
 
 The arithmetic of the node's own thread does not count. It is for the responder to keep that below an optimizer's step.
-Nor does compiling a kernel, which happens once: rare ones are first needed when a node returns, and must not stall it.
+Nor does compiling a kernel, which happens once, in a thread of its own.
 """
 
 import ctypes
@@ -17,7 +17,7 @@ from threading import local
 
 import torch
 
-from decentral.compression.fusion.compile_time import read_compile_s
+from decentral.compression.fusion.fused_pass import never_wait_for_compiler
 from decentral.interface.processor import Processor
 from decentral.runtime.transport.gpu.devices import allow_calls_during_capture
 from decentral.runtime.transport.messaging.thread_times import read_training_times
@@ -84,7 +84,7 @@ class ProcessorBudget:
             worked_s: that the responder has just taken, by the clock.
         """
         before_s = getattr(self._thread, "charged_s", 0.0)
-        self._thread.charged_s = time.thread_time() - read_compile_s()
+        self._thread.charged_s = time.thread_time()
         link_s = self._read_link_s()  # which falls when a link is replaced
         used_s = self._thread.charged_s - before_s + max(link_s - self._link_s, 0.0)
         self._link_s = link_s
@@ -122,7 +122,8 @@ _prepared = local()
 
 
 def prepare_thread() -> None:
-    """Keep the calling thread from disturbing the training, by torch's own threads or by a call to CUDA."""
+    """Keep the calling thread from disturbing the training by torch's threads, a call to CUDA, or compiling."""
+    never_wait_for_compiler()  # meanwhile a step would wait for this thread's lock
     if torch.get_num_threads() > 1:
         with suppress(AttributeError, OSError, TypeError):  # no OpenMP
             ctypes.CDLL(None).omp_set_num_threads(1)  # torch.set_num_threads would also hold for all later threads
