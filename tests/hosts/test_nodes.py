@@ -1,4 +1,6 @@
-"""Hosts of the lab that are nodes of two ranks each."""
+"""Hosts of the lab that are nodes of two ranks each. With `-s -n0`, the tests print the figures of the manual."""
+
+# ruff: noqa: T201
 
 import json
 import os
@@ -14,7 +16,7 @@ import pytest
 
 from tests.docs.test_manual import ROOT, blocks
 from tests.hosts.hosts import DECENTRAL, PORT, Command, Hosts
-from tests.hosts.jobs import PATIENCE_S, CreateHosts, finish, wait_until
+from tests.hosts.jobs import PATIENCE_S, CreateHosts, wait_until
 from tests.nodes.surviving_script import SCRIPT, read_steps
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.timeout(1500)]
@@ -105,6 +107,13 @@ def start_torchrun(hosts: Hosts, ranks: Sequence[int], *words: object) -> list[C
     ]
 
 
+def finish(hosts: Hosts, commands: Sequence[Command]) -> None:
+    """Let a job hurry to its end. torchrun itself prints a traceback if the first host's has ended a moment before."""
+    hosts.write("hurry", "")
+    for command in commands:
+        assert command.wait(PATIENCE_S) == 0, command.output
+
+
 @pytest.mark.parametrize("nodes", [2, 3])
 def test_two_ranks_are_one_with_twice_the_batch(nodes: int, create_hosts: CreateHosts) -> None:
     hosts = create_hosts(nodes, "--rate", "2mbit")
@@ -127,7 +136,7 @@ def test_two_ranks_are_one_with_twice_the_batch(nodes: int, create_hosts: Create
 def start_training(hosts: Hosts, nodes: int, **settings: Any) -> tuple[list[Command], list[str]]:
     """Return the commands of a supervised job once all its ranks train, and the words of its script."""
     hosts.write("train.py", SCRIPT)
-    script = ["train.py", json.dumps({"steps": 200, "replicas": 1, "hurried_s": 0.01} | settings)]
+    script = ["train.py", json.dumps({"steps": 100, "epochs": 1, "replicas": 1, "hurried_s": 0.01} | settings)]
     commands = start_torchrun(hosts, [2] * nodes, *SUPERVISED, *script)
     wait_until(lambda: all(len(read_steps(hosts.get_disk(rank // 2), rank)) > 10 for rank in range(2 * nodes)))
     return commands, script
@@ -154,7 +163,7 @@ def test_a_sharded_node_loses_a_rank_and_returns(create_hosts: CreateHosts) -> N
         assert len({each.process for each in steps}) == 1
         assert sum(each.time_s < back_s and each.living == 1 for each in steps) > 5
         gaps = [later.time_s - earlier.time_s for earlier, later in pairwise(steps) if earlier.time_s < back_s]
-        print(f"rank {rank}: steps of {median(gaps):.2f} s, the longest {max(gaps):.2f} s", [round(g, 2) for g in gaps])
+        print(f"rank {rank}: steps of {median(gaps):.2f} s, the longest {max(gaps):.2f} s")
     print(f"back after {back_s - first[1].time_s:.1f} s")
 
 

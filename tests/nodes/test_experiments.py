@@ -58,15 +58,21 @@ def read_models(folder: Path) -> Tensor:
     return torch.stack([flatten(decentral.RunResult(folder).model(node)) for node in range(NODES)])
 
 
+def find_refusal(name: str) -> str:
+    try:
+        check_node_ranks(prepare_run(build_settings(name, ranks_per_node=RANKS)))
+    except ConfigError as error:
+        return str(error)
+    return ""
+
+
 def check_methods(names: Iterable[str], **more: Any) -> int:
     """Assert that each method is refused, or learns and resumes; return how many have the simulator's numbers."""
     warnings.simplefilter("ignore")
     compared = 0
     for name in names:
-        try:
-            check_node_ranks(prepare_run(build_settings(name, ranks_per_node=RANKS)))
-        except ConfigError as error:
-            assert any(reason in str(error) for reason in REFUSALS), (name, error)
+        if refusal := find_refusal(name):
+            assert any(reason in refusal for reason in REFUSALS), (name, refusal)
             continue
         prepared = prepare_run(settings := build_settings(name, **TWO_BY_TWO, **more))
         folder, again = Path(name), Path(f"{name}-resumed")

@@ -302,7 +302,6 @@ def names_mistakes() -> None:
 
 
 CASES = (
-    trains_with_every_method,
     learns_what_nodes_of_one_rank_do,
     ddp_averages_over_all_ranks,
     keeps_copies_equal_in_16_bits,
@@ -323,5 +322,10 @@ def test_a_loop_on_nodes_of_two_ranks(tmp_path: Path) -> None:
     start(__name__, tmp_path, *(case.__name__ for case in CASES))
 
 
+@pytest.mark.long
+def test_every_method_has_the_numbers_of_one_rank_or_is_refused(tmp_path: Path) -> None:
+    start(__name__, tmp_path, trains_with_every_method.__name__)
+
+
 if __name__ == "__main__":
-    run_cases(CASES)
+    run_cases((*CASES, trains_with_every_method))

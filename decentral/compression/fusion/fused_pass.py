@@ -13,7 +13,8 @@ Each number is rounded as by the same operations of torch, which vectors outside
 import ctypes
 from abc import ABC, abstractmethod
 from array import array
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from math import sqrt
 from threading import Thread, local
 from typing import TYPE_CHECKING, TypeAlias
@@ -84,12 +85,17 @@ def begin_pass(like: Tensor, threads: int = 1) -> FusedPass:
     return _CompiledPass(like, threads) if is_fusible([like]) else _TorchPass(like)
 
 
-def never_wait_for_compiler() -> None:
-    """Let the calling thread's passes use torch's operations until another thread has compiled their kernel.
+@contextmanager
+def compile_in_background() -> Iterator[None]:
+    """Let this thread's passes within the context use torch's operations until another thread has their kernel.
 
     Compiling takes a tenth of a second. Some kernels are first needed in the middle of a run, as when a node returns.
     """
-    _thread.never_waits = True
+    _thread.must_not_wait = True
+    try:
+        yield
+    finally:
+        _thread.must_not_wait = False
 
 
 def decode_message(bits: int, message: Tensor, size: int) -> Tensor:
@@ -203,7 +209,7 @@ class _CompiledPass(FusedPass):
 
         if not self._operations or not self._size:
             return 0.0
-        find_kernel = request_kernel if hasattr(_thread, "never_waits") else compile_kernel
+        find_kernel = request_kernel if getattr(_thread, "must_not_wait", False) else compile_kernel
         if (kernel := find_kernel(tuple(self._operations), self._dtype.itemsize)) is None:
             return self._run_by_torch()
         turns, rest = divmod(self._size, kernel.length)

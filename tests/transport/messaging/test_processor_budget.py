@@ -1,6 +1,5 @@
 """The budget counts what messages take from the training, by clocks that the tests set."""
 
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from threading import enumerate as list_threads
 from types import SimpleNamespace
@@ -10,7 +9,7 @@ import torch
 
 from decentral.compression.block_levels import LEVELS
 from decentral.compression.fusion import kernels
-from decentral.compression.fusion.fused_pass import begin_pass
+from decentral.compression.fusion.fused_pass import begin_pass, compile_in_background
 from decentral.interface.processor import Processor
 from decentral.runtime.transport.messaging import processor_budget
 from decentral.runtime.transport.messaging.processor_budget import BURST_S, LONGEST_PAUSE_S, START_S, ProcessorBudget
@@ -88,13 +87,13 @@ def test_a_responder_has_the_same_bits_while_its_kernel_is_compiled(monkeypatch:
 
     monkeypatch.setattr(kernels, "_kernels", {})
     monkeypatch.setattr(kernels, "_requested", set())
-    with ThreadPoolExecutor(1, initializer=processor_budget.prepare_thread) as responder:
+    with compile_in_background():
         with kernels._compiling:
-            meanwhile = responder.submit(run_pass).result(60)
+            meanwhile = run_pass()
         for compiler in (each for each in list_threads() if each.name == "decentral compiler"):
             compiler.join()
         assert len(kernels._kernels) == 1
-        assert all(map(torch.equal, meanwhile, responder.submit(run_pass).result(60)))
+        assert all(map(torch.equal, meanwhile, run_pass()))
 
 
 @pytest.mark.parametrize(

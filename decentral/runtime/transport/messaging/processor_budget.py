@@ -17,7 +17,6 @@ from threading import local
 
 import torch
 
-from decentral.compression.fusion.fused_pass import never_wait_for_compiler
 from decentral.interface.processor import Processor
 from decentral.runtime.transport.gpu.devices import allow_calls_during_capture
 from decentral.runtime.transport.messaging.thread_times import read_training_times
@@ -122,8 +121,7 @@ _prepared = local()
 
 
 def prepare_thread() -> None:
-    """Keep the calling thread from disturbing the training by torch's threads, a call to CUDA, or compiling."""
-    never_wait_for_compiler()  # meanwhile a step would wait for this thread's lock
+    """Keep the calling thread from disturbing the training, by torch's own threads or by a call to CUDA."""
     if torch.get_num_threads() > 1:
         with suppress(AttributeError, OSError, TypeError):  # no OpenMP
             ctypes.CDLL(None).omp_set_num_threads(1)  # torch.set_num_threads would also hold for all later threads

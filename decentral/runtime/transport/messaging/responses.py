@@ -16,6 +16,7 @@ from math import inf
 from threading import TIMEOUT_MAX, Condition, Event, Lock
 from time import monotonic, sleep, thread_time
 
+from decentral.compression.fusion.fused_pass import compile_in_background
 from decentral.errors import MissingEnvironmentError
 from decentral.interface.effects import SENDER_DIED, Message, Outgoing, Respond, Responder
 from decentral.interface.processor import Processor
@@ -59,7 +60,7 @@ class Responses:
         """Answer the effect; raises as `check` does, and MissingEnvironmentError for an unfit link."""
         responder = effect.responder
         self._ensure_open(responder)
-        with self._turn, self._changed:
+        with self._turn, self._changed, compile_in_background():
             began_s = thread_time()
             self.check()
             self._responder, self._flush, self._is_answering = responder, effect.flush, True
@@ -215,7 +216,8 @@ class Responses:
         began_s = monotonic()
         try:
             prepare_thread()
-            action()
+            with compile_in_background():  # a step would wait for the lock
+                action()
         except Exception as error:  # noqa: BLE001  `check` raises it
             self._error = error
         self._has_answered = True
