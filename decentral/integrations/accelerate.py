@@ -80,6 +80,7 @@ class _Gossip:
         accelerator.register_load_state_pre_hook(self._see_load)
         run_within(accelerator, "save_state", self._merge)
         run_within(accelerator, "load_state", self._load_nodes)
+        accelerator.load_state = partial(self._load_state, accelerator.load_state)
 
     def _prepare(self, prepare: Any, *given: Any, **options: Any) -> Any:
         models = [*(each for each in given if isinstance(each, nn.Module)), *self._accelerator._models]
@@ -129,6 +130,11 @@ class _Gossip:
             write_node_state(model, self._accelerator.step, Path(folder, name))
             for wrapped in api.list_wrapped(model):
                 self._saving.enter_context(use_whole_state(model, wrapped.optimizer))
+
+    def _load_state(self, load: Any, *positional: Any, **named: Any) -> Any:
+        if any(map(has_shards, self._accelerator._models)):  # the whole optimizer would not fit on a GPU
+            named.setdefault("map_location", "cpu")
+        return load(*positional, **named)
 
     def _see_load(self, models: list[nn.Module], folder: str) -> None:
         self._folder = Path(folder)

@@ -55,7 +55,8 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
     def setup_environment(self) -> None:
         self.set_world_ranks()
         # Without another launcher, Lightning starts the ranks itself, and leaves out these variables.
-        variables = {"RANK": str(self.global_rank), "LOCAL_WORLD_SIZE": str(self.num_processes)}
+        local_size = os.environ.get("LOCAL_WORLD_SIZE", str(self.num_processes))
+        variables = {"RANK": str(self.global_rank), "LOCAL_WORLD_SIZE": local_size}
         with use_environment(variables if "MASTER_ADDR" in os.environ else {}):
             job.ensure_init(self._ranks_per_node)
         if job.survives():

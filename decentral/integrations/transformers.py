@@ -31,7 +31,7 @@ from decentral.integrations.trainers.node_state import (
 from decentral.integrations.trainers.sharding import shard_within_node, take_over_fsdp
 from decentral.integrations.trainers.shuffles import seed_sampler
 from decentral.integrations.trainers.trl_trainers import check_independent_steps
-from decentral.integrations.trainers.whole_states import accept_whole_state, use_whole_state
+from decentral.integrations.trainers.whole_states import accept_whole_state, has_shards, use_whole_state
 from decentral.runtime.launch.nodes.counting import RanksPerNode
 
 _MOST_PASSES = 10**6
@@ -162,9 +162,11 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
 
     @contextmanager
     def _resume(self, checkpoint: str | None) -> Iterator[None]:
-        # With several ranks transformers 5.12 loads the optimizer to "cpu:0", which torch refuses.
+        # With several ranks the Trainer loads the whole optimizer to its device. Only shards fit on a GPU, and
+        # transformers 5.12 names the CPU "cpu:0", which torch refuses.
+        loads_to_cpu = self._trainer.args.device.type == "cpu" or has_shards(self._trainer.model)
         with (
-            use_state(num_processes=1) if self._trainer.args.device.type == "cpu" else nullcontext(),
+            use_state(num_processes=1) if loads_to_cpu else nullcontext(),
             accept_whole_state(self._trainer.model, self._optimizer),
         ):
             yield

@@ -182,6 +182,18 @@ def test_a_node_that_loses_a_rank_returns(name: str, launcher: Any, victim: int,
     check_end(tmp_path, 400)
 
 
+@pytest.mark.long
+def test_sigterm_to_one_node_lets_the_other_go_on(tmp_path: Path) -> None:
+    write_experiment(tmp_path, rounds=150, transport={"survive": True, "timeout_s": 600})
+    with start_command(tmp_path, *DECENTRAL, "train", "e.yaml", "--out", "run") as job:
+        wait_for_checkpoint(job, tmp_path)
+        processes = list_ranks(tmp_path)
+        for rank in (2, 3):
+            os.kill(processes[rank], signal.SIGTERM)
+        assert job.wait(PATIENCE_S) == 0, (tmp_path / "log").read_text()
+    assert decentral.RunResult(tmp_path / "run").curves["round"][-1] >= 150
+
+
 @pytest.mark.filterwarnings("ignore:streaming (steps|is asynchronous)")
 def test_explain_and_launch_count_nodes_and_ranks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     from decentral.cli.explain import explain

@@ -139,6 +139,31 @@ def learns_what_nodes_of_one_rank_do() -> None:
             decentral.unwrap(model)
 
 
+def searches_lines_by_the_loss_of_the_node() -> None:
+    def build(model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.LBFGS(model.parameters(), max_iter=2, line_search_fn="strong_wolfe")
+
+    model = train_node({"algorithm": "dsgd"}, build)
+    torch.testing.assert_close(flatten(model), train_as_one_rank({"algorithm": "dsgd"}, build), rtol=0, atol=1e-2)
+    decentral.unwrap(model)
+
+
+def leaves_a_loop_between_forward_pass_and_step() -> None:
+    """With ad-psgd, a rank sends before its gradient only if its last reply has arrived."""
+    model = build_model()
+    model, optimizer = decentral.wrap(model, build_sgd(model), algorithm="ad-psgd")
+    for _ in range(10):
+        for passes, step in enumerate(optimizer.steps(100)):
+            loss = compute_loss(model, dist.get_rank(), step)
+            if passes == 3:
+                break
+            loss.backward()
+            optimizer.step()
+        with decentral.evaluate_averaged(model):
+            assert_equal_in_job(flatten(model))
+    decentral.unwrap(model)
+
+
 def ddp_averages_over_all_ranks() -> None:
     model, alone = train_node({"algorithm": "ddp"}), build_model()
     optimizer = build_sgd(alone)
@@ -303,6 +328,8 @@ def names_mistakes() -> None:
 
 CASES = (
     learns_what_nodes_of_one_rank_do,
+    searches_lines_by_the_loss_of_the_node,
+    leaves_a_loop_between_forward_pass_and_step,
     ddp_averages_over_all_ranks,
     keeps_copies_equal_in_16_bits,
     streams_its_share_and_gathers_what_changed,

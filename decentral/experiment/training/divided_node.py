@@ -27,6 +27,7 @@ from decentral.experiment.training.snapshot import RANK_PREFIX, Snapshot, captur
 from decentral.interface.algorithm import Algorithm, State
 from decentral.interface.peer import Peer
 from decentral.runtime.drivers.driver import Driver, GradientFunction
+from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.handover import OPTIMIZER
 from decentral.runtime.multirank.divided_optimizer import DividedOptimizer
 from decentral.runtime.node import Node
@@ -179,6 +180,7 @@ class DividedNode(HostedNodes):
             if order == Order.END:
                 break
             actions[Order(int(order))]()
+        self._leave_together()
         code, _, text = node.ranks.broadcast_bytes(_PLACE, b"").decode().partition(" ")
         if code:
             error = build_error(text, int(code))
@@ -199,7 +201,13 @@ class DividedNode(HostedNodes):
     def _dismiss(self, outcome: str) -> None:
         if isinstance(node := self._node, LeadingNode) and node.are_others_waiting:
             with node.order(Order.END):
+                self._leave_together()
                 node.ranks.broadcast_bytes(_PLACE, outcome.encode())
+
+    def _leave_together(self) -> None:
+        """If one rank has left the job, as after SIGTERM on this host alone, let no other wait for its neighbors."""
+        assert isinstance(self.driver, RankDriver)
+        self.driver.leave_together()
 
 
 def _order(node: Node, order: Order) -> AbstractContextManager[None]:

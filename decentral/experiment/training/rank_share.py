@@ -15,6 +15,7 @@ from decentral.interface.optimizer import FlatOptimizer, TorchOptimizerFactory
 from decentral.interface.peer import Layout
 from decentral.runtime.multirank.share import Share
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
+from decentral.seeding import derive_seed
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -31,7 +32,7 @@ class _GradientOverRanks(Computation[LossAndGradient]):
         if (samples := len(targets)) >= ranks.size:  # otherwise each takes all
             inputs, targets = (each.tensor_split(ranks.size)[ranks.index] for each in (inputs, targets))
             weight = len(targets) / samples
-        own = Batch(inputs, targets, seed ^ (ranks.index << 40))
+        own = Batch(inputs, targets, derive_seed(seed, ranks.index, "forward of a rank"))
         loss, gradient = problem.differentiate(self.at, own, is_extra=self.is_repeated)
         ranks.sum_(total_loss := loss.reshape(1) * weight)
         ranks.sum_(gradient.mul_(weight))

@@ -35,6 +35,7 @@ from decentral.interface.algorithm import Algorithm
 from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.events import log_event
 
+# With the names of `job.py` that release 0.2 had here.
 __all__ = [
     "agree_on_batch_size",
     "count_ranks",

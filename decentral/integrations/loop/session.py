@@ -134,7 +134,7 @@ class Session:
             counts = gather_sample_counts(world, driver, epoch, samples)
             rounds = plan.build_rounds(self.world, driver, self.counts, epoch, counts)
             if world.ranks.size > 1 and not flat.is_sharded and not rounds.has_one_model:
-                group = self.node_groups.ensure_group(world.node_ranks)
+                group, local.ranks = self.node_groups.ensure_group(world.node_ranks), world.ranks
                 rounds.gradients = NodeGradients(rounds.node, flat, world, group, epoch, always=local.needs_closure)
             rounds.log, self._log = self._log, None
             if rounds.log is not None:

@@ -6,6 +6,7 @@ from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.serialization import config as serialization_config
 
 from decentral.integrations.loop import job
 from decentral.runtime.shards import distribute_like, is_sharded, reshard
@@ -67,6 +68,8 @@ def accept_whole_state(model: nn.Module, optimizer: Optimizer | None = None) -> 
                 hook = module.register_load_state_dict_pre_hook(_divide_parameters)  # type: ignore[no-untyped-call]
                 stack.enter_context(hook)
             if optimizer is not None:
+                stack.callback(setattr, serialization_config.load, "mmap", serialization_config.load.mmap)
+                serialization_config.load.mmap = True  # so that the ranks of a host share one copy of the file
                 stack.enter_context(optimizer.register_load_state_dict_pre_hook(_divide_optimizer_state))
         yield
 
@@ -79,8 +82,13 @@ def _divide_parameters(module: nn.Module, state: dict[str, Any], prefix: str, *_
 
 def _divide_optimizer_state(optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+    def divide(value: Any, parameter: Tensor) -> Any:
+        own = distribute_like(value, parameter)
+        return own.clone() if isinstance(own, Tensor) else own  # the file may be written again
+
     states = {
-        index: {key: distribute_like(value, parameters[index]) for key, value in state.items()}
+        index: {key: divide(value, parameters[index]) for key, value in state.items()}
         for index, state in saved["state"].items()
     }
     return {**saved, "state": states}

@@ -12,6 +12,8 @@ from decentral.runtime.shards import get_shard, wrap_shard
 from decentral.runtime.state_serialization import pack, read_bytes, unpack, write_bytes
 from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
+_PLACE = "the load of an optimizer"
+
 
 class DividedOptimizer:
     """The state dict of an optimizer, with plain tensors, and with the state of only some of its parameters.
@@ -41,17 +43,18 @@ class DividedOptimizer:
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Load the parts of all ranks, which call this together; the settings of the groups are the first rank's."""
-        parts = [state_dict] if self._ranks.size == 1 else self._gather_parts(state_dict)
-        parameters = self._list_parameters()
-        states = {
-            index: {key: _wrap_if_of_shard(value, parameters[index]) for key, value in state.items()}
-            for part in parts
-            for index, state in part["state"].items()
-        }
-        self._optimizer.load_state_dict({**parts[0], "state": states})
+        parameters, own = self._list_parameters(), [*state_dict["state"].items()]
+        states = {}
+        for turn in range(int(self._ranks.max(_PLACE, len(own)))):  # one parameter of each rank, to save main memory
+            for part in self._gather(dict(own[turn : turn + 1])):
+                for index, state in part.items():
+                    states[index] = {key: _wrap_if_of_shard(value, parameters[index]) for key, value in state.items()}
+        self._optimizer.load_state_dict({**self._gather({**state_dict, "state": {}})[0], "state": states})
 
-    def _gather_parts(self, own: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-        contents = self._ranks.gather_bytes("the load of an optimizer", write_bytes(*pack(to_plain(own), "optimizer")))
+    def _gather(self, own: Mapping[Any, Any]) -> list[Mapping[Any, Any]]:
+        if self._ranks.size == 1:
+            return [own]
+        contents = self._ranks.gather_bytes(_PLACE, write_bytes(*pack(to_plain(own), "optimizer")))
         return [unpack(*read_bytes(content), None) for content in contents]
 
 

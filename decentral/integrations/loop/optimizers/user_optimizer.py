@@ -16,6 +16,7 @@ from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.interface.optimizer import describe_beyond_sgd
 from decentral.interface.peer import Layout
 from decentral.optim.lookahead import unwrap_lookahead
+from decentral.runtime.transport.groups.node_ranks import NodeRanks
 
 Closure = Callable[[], Tensor]
 """Computes the user's loss and gradients at the current model, and returns the loss."""
@@ -46,6 +47,7 @@ class UserOptimizer:
         answer: the latest gradients of the user's loop, until the algorithm has finished its round.
         is_stepping: True while the user's optimizer steps for the algorithm.
         gather: returns the numbers of all nodes, which call it together.
+        ranks: that take the same steps, and so get the same loss from a closure: the mean of theirs.
     """
 
     def __init__(self, optimizer: Optimizer, model: FlatModel, rate_factor: float = 1.0) -> None:
@@ -57,6 +59,7 @@ class UserOptimizer:
         self.answer: GradientAnswer | None = None
         self.is_stepping = False
         self.gather: Callable[[list[float]], list[list[float]]] = lambda numbers: [numbers]
+        self.ranks = NodeRanks()
         self._never_used: list[bool] | None = None
 
     def bind(self, x: Tensor, layout: Layout) -> "UserOptimizer":
@@ -190,7 +193,11 @@ class UserOptimizer:
         evaluated = [self._observe_parameters()]  # the user's loop has already made the first evaluation
 
         def again() -> Tensor | None:
-            return loss if evaluated and evaluated.pop() == self._observe_parameters() else closure()
+            own = loss if evaluated and evaluated.pop() == self._observe_parameters() else closure()
+            if self.ranks.size == 1 or own is None:
+                return own
+            (losses,) = self.ranks.agree("a closure", float(own.detach() if isinstance(own, Tensor) else own))
+            return torch.as_tensor(own).new_tensor(sum(losses) / len(losses))
 
         with torch.enable_grad():
             self._optimizer.step(again)  # type: ignore[arg-type]

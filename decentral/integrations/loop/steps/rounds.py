@@ -63,6 +63,7 @@ class RoundRunner(RoundProgress):
         self._answer_count, self._reads_gradient = 0, algorithm.reads_gradient
         self.sends_gradients = algorithm.reads_gradient
         self._before: list[object] = []  # what `observe_state` returned when the step began
+        self._has_any_rank_acted: bool | None = None  # before this round's gradient; None if all ranks act alike
         self._left_version = -1  # of x after the last round; the method's writes raise it, and the user's do not
 
     @property
@@ -186,6 +187,13 @@ class RoundRunner(RoundProgress):
 
     @property
     def can_withdraw(self) -> bool:
+        if self._has_any_rank_acted is not None:
+            return self.is_running and not (self._has_any_rank_acted or self._answer_count)
+        return self._is_untouched
+
+    @property
+    def _is_untouched(self) -> bool:
+        """Whether the round that has begun has neither changed nor sent anything at this rank."""
         has_moved = self.node.request is None or self.node.request.at is not self._model.x
         return (
             not (has_moved or self.node.effect_count or self._answer_count)
@@ -236,6 +244,8 @@ class RoundRunner(RoundProgress):
         self.step_count += self.works_on_request
         self.has_just_returned = False  # the others count on it from the beginning of its first round
         self._advance(self.node.begin)
+        if self.is_asynchronous and self.ranks.size > 1:  # what a rank does first may depend on what has reached it
+            self._has_any_rank_acted = self.ranks.any("a step", not self._is_untouched)
         if self.is_running:
             self.observer.before_gradient()
 

@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from functools import partial
 from math import isfinite, isnan
 from numbers import Integral, Real
@@ -23,6 +23,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, Notice, find_stack_level
 from decentral.integrations.loop.optimizers.schedulers import LoopSchedulers
+from decentral.integrations.loop.steps.budget import Budget
 from decentral.integrations.loop.steps.loop_end import LoopEnd
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.runtime.drivers.rank import RankDriver
@@ -30,18 +31,6 @@ from decentral.runtime.events import log_event
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import NO_END
 from decentral.runtime.step_total import StepTotal
-
-
-@dataclass
-class Budget:
-    """One call of `steps`, the same at all nodes."""
-
-    call: int = 0  # its number, from 1
-    start: int = 0  # the job's step at which it starts in a run from step 0
-    end: int = 0  # with `seconds`: the step at which nodes with rounds compare their clocks next
-    first: int = 0  # the job's step at which it has really started
-    seconds: float | None = None
-    done: int = 0  # the job's steps of an asynchronous method since then
 
 
 class StepLoop:
