@@ -7,7 +7,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
 from safetensors.torch import load_file
 from torch import nn
 from torch.optim import Optimizer
@@ -158,10 +157,9 @@ class _Gossip:
 
 def _load_weights(model: nn.Module, folder: Path, ending: str) -> None:
     """Load a model of `save_state`, which has written tied weights under only one of their names."""
-    if (file := folder / f"model{ending}.safetensors").exists():
-        saved = load_file(file)
-    else:
-        saved = torch.load(folder / f"pytorch_model{ending}.bin", "cpu", weights_only=True)
+    if not (file := folder / f"model{ending}.safetensors").exists():
+        raise ConfigError(f"found no {file}; with FSDP, save the state with safe_serialization=True, the default")
+    saved = load_file(file)
     own = model.state_dict(keep_vars=True)
     by_identity = {id(own[name]): tensor for name, tensor in saved.items() if name in own}
     model.load_state_dict(saved | {name: by_identity[id(t)] for name, t in own.items() if id(t) in by_identity})

@@ -18,13 +18,14 @@ import yaml
 from torch import Tensor
 
 import decentral
+from decentral.config import Transport
 from decentral.config.registry import METHODS
 from decentral.errors import ConfigError
 from decentral.experiment.checkpoint.resume import ResumePoint
 from decentral.experiment.comparison.compare import Recording
 from decentral.experiment.main_method import follow_main_method, run_main_method
 from decentral.experiment.results.run_folder import create_run_folder
-from decentral.experiment.setup.node_ranks import check_node_ranks
+from decentral.experiment.setup.preparation import check_transport_support
 from decentral.integrations.loop.job import get_session
 from tests.hosts.jobs import wait_until
 from tests.laws.methods import build_settings, prepare_run
@@ -60,7 +61,7 @@ def read_models(folder: Path) -> Tensor:
 
 def find_refusal(name: str) -> str:
     try:
-        check_node_ranks(prepare_run(build_settings(name, ranks_per_node=RANKS)))
+        check_transport_support(prepare_run(build_settings(name, ranks_per_node=RANKS)), Transport())
     except ConfigError as error:
         return str(error)
     return ""

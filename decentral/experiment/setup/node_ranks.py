@@ -1,15 +1,14 @@
 """What an experiment's `ranks_per_node` means for a command, and what it cannot be combined with."""
 
 import warnings
-from typing import TYPE_CHECKING
 
 from decentral.config import Experiment
 from decentral.errors import ConfigError, Notice
+from decentral.experiment.training.task import Task
+from decentral.interface.algorithm import Algorithm
 from decentral.runtime.launch.launchers.detection import LaunchedRank
 from decentral.runtime.launch.nodes.counting import count_ranks_per_node
-
-if TYPE_CHECKING:
-    from decentral.experiment.setup.preparation import PreparedRun
+from decentral.runtime.multirank.share import check_method_takes_shares
 
 _KEY = ("ranks_per_node",)
 
@@ -39,11 +38,8 @@ def refuse_several_ranks(experiment: Experiment, subject: str) -> None:
         raise ConfigError(f"{subject} needs nodes of one rank; leave this out, or use -s ranks_per_node=1", _KEY)
 
 
-def check_node_ranks(prepared: "PreparedRun") -> None:
-    """Raise ConfigError unless the ranks of a node can divide a run's minibatches and model."""
-    from decentral.runtime.multirank.share import check_method_takes_shares
-
-    experiment, algorithm, name = prepared.experiment, prepared.algorithm, prepared.method.algorithm.name
+def check_node_ranks(experiment: Experiment, algorithm: Algorithm | None, name: str, task: Task) -> None:
+    """Raise ConfigError unless the ranks of a node can divide the minibatches and the model of a named method."""
     if experiment.ranks_per_node == 1:
         return
     if algorithm is None:
@@ -51,9 +47,9 @@ def check_node_ranks(prepared: "PreparedRun") -> None:
     check_method_takes_shares(algorithm)
     needs_one_rank = {
         name: algorithm.needs_samples or algorithm.has_server,
-        "adaptive_batch": prepared.task.batch_policy is not None,
-        "sparsity": prepared.task.sparsity is not None,
-        "a list of models": bool(prepared.task.groups),
+        "adaptive_batch": task.batch_policy is not None,
+        "sparsity": task.sparsity is not None,
+        "a list of models": bool(task.groups),
     }
     for subject, is_used in needs_one_rank.items():
         if is_used:

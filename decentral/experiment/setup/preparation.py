@@ -340,7 +340,7 @@ def prepare_main_method(
 def check_transport_support(prepared: PreparedRun, transport: Transport) -> None:
     """Raise ConfigError if a method's nodes cannot run on real processes, with a transport on their device."""
     prepared.plan.check_transport(transport, prepared.task.device_name)
-    check_node_ranks(prepared)
+    check_node_ranks(prepared.experiment, prepared.algorithm, prepared.method.algorithm.name, prepared.task)
 
 
 def is_user_method(method: ResolvedMethod) -> bool:
