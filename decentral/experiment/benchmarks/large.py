@@ -126,7 +126,11 @@ def _run_ddp(world: World, epochs: Iterator[int], steps: int, model: SleepingMod
         parallel = DistributedDataParallel(model, gradient_as_bucket_view=True)
         if averager is not None:  # over the transport that the other methods have, which beats gloo's sockets
             parallel.register_comm_hook(None, averager.build_hook())
-        return time_steps(model, parallel, model.build_optimizer(), range(steps))
+        cost = time_steps(model, parallel, model.build_optimizer(), range(steps))
+        # Were DDP the group's last owner, it would join gloo's threads with Python's lock held, which they may need.
+        del parallel
+        gc.collect()
+        return cost
 
 
 def _run_wrapped(
