@@ -127,10 +127,10 @@ def test_two_ranks_are_one_with_twice_the_batch(nodes: int, create_hosts: Create
         print(nodes, kind, {key: [float(f"{each:.4g}") for each in found[kind][key]] for key in shown})
     alone = found.pop("alone")
     for divided in found.values():
-        spread = max(max(losses) - min(losses) for losses in (alone["loss"], divided["loss"]))
-        assert abs(mean(divided["loss"]) - mean(alone["loss"])) <= spread
-        for key, share in (("sent", 1), ("bytes_sent", 1), ("state", 0.5)):
-            assert mean(divided[key]) == pytest.approx(share * mean(alone[key]), rel=0.15), key
+        for key in ("loss", "sent", "bytes_sent"):  # streams do not fill their line in every run
+            spread = max(max(runs) - min(runs) for runs in (alone[key], divided[key]))
+            assert mean(divided[key]) == pytest.approx(mean(alone[key]), abs=spread, rel=0.05 * (key != "loss")), key
+        assert median(divided["state"]) == pytest.approx(median(alone["state"]) / 2, rel=0.01)
 
 
 def start_training(hosts: Hosts, nodes: int, **settings: Any) -> tuple[list[Command], list[str]]:

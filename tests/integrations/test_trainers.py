@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integrations.ranks import TORCHRUN, start
+from tests.integrations.ranks import TORCHRUN, is_older, start
 from tests.wrapping.test_supervised_script import SUPERVISE, run
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -49,10 +49,12 @@ import decentral
 from transformers import TrainerCallback
 
 sys.path.insert(0, {root!r})
+from tests.integrations.fsdp_stand_in import allow_fsdp_on_cpu
 from tests.integrations.tiny_models import build_trainer
 
-decentral.init({{"survive": True}})
-rank, waits = decentral.rank(), sys.argv[2] == "1"
+has_shards = sys.argv[3] == "2"
+decentral.init({{"survive": True}}, ranks_per_node=int(sys.argv[3]))
+rank, waits = int(os.environ["RANK"]), sys.argv[2] == "1"
 is_first = not Path(f"started-{{rank}}").exists()
 Path(f"started-{{rank}}").touch()
 
@@ -67,7 +69,9 @@ class Dying(TrainerCallback):
 
 
 every = dict(eval_strategy="steps", eval_steps=100, save_strategy="steps", save_steps=100)
-trainer = build_trainer({{"algorithm": sys.argv[1], "topology": "complete"}}, max_steps=300, **every)
+every |= {{"fsdp": True}} if has_shards else {{}}
+with allow_fsdp_on_cpu():
+    trainer = build_trainer({{"algorithm": sys.argv[1], "topology": "complete"}}, max_steps=300, **every)
 trainer.add_callback(Dying())
 trainer.train()
 Path(f"result-{{rank}}").write_text(json.dumps([trainer.state.global_step, trainer.evaluate()["eval_loss"]]))
@@ -76,14 +80,22 @@ trainer.save_model("final")
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("algorithm", "restarts"), [("streaming", 0), ("streaming", 1), ("dsgd", 1)])
-def test_the_trainer_outlives_its_first_rank(algorithm: str, restarts: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("algorithm", "restarts", "nodes", "ranks"),
+    [("streaming", 0, 3, 1), ("streaming", 1, 3, 1), ("dsgd", 1, 3, 1), ("streaming", 0, 2, 2), ("streaming", 1, 2, 2)],
+)
+def test_the_trainer_outlives_its_first_rank(
+    algorithm: str, restarts: int, nodes: int, ranks: int, tmp_path: Path
+) -> None:
+    """Nodes of two ranks have shards."""
+    if ranks > 1 and is_older("transformers", "5.20"):
+        pytest.skip("this release names FSDP2 in another way")
     (tmp_path / "train.py").write_text(SURVIVING.format(root=str(Path(__file__).parents[2])))
-    supervise = sys.executable, *SUPERVISE, "--nproc", 3, "--restarts", restarts
-    code, log = run(tmp_path, *supervise, "train.py", algorithm, restarts)
+    supervise = sys.executable, *SUPERVISE, "--nproc", nodes * ranks, "--restarts", restarts
+    code, log = run(tmp_path, *supervise, "train.py", algorithm, restarts, ranks)
     assert code == 0, log
     results = [path.read_text() for path in tmp_path.glob("result-*")]
-    assert len(results) == 2 + restarts
+    assert len(results) == (nodes - 1 + restarts) * ranks
     ((step, loss),) = map(json.loads, {*results})
     assert step == 300
     assert loss < 2
