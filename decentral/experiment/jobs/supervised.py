@@ -246,7 +246,9 @@ def _take_place(
     is_local = is_loopback(job.address.host) and "LOCAL_RANK" not in os.environ
 
     def find_local_rank(rank: int) -> int | None:
-        return rank if is_local else rank % count if count > 1 else None
+        if is_local:
+            return rank
+        return rank % count if count > 1 else None
 
     node = claim_missing(supervisor, job, places, node, find_local_rank)
     print_stderr(f"node {node} joins the job {where}")

@@ -24,4 +24,4 @@ def host_share(
     peer.written = own.share.written
     peer.compute_norm = NormOverParts(layout, [1] * len(layout), world.ranks, start.device)
     algorithm = replace(prepared.algorithm, local=own)
-    return DividedNode(algorithm, driver, {node: peer}, {node: objective}, own.gradient, share=own)
+    return DividedNode(algorithm, driver, {node: peer}, {node: objective}, own.gradient, local=own)

@@ -98,21 +98,21 @@ class LeadingNode(Node):
 
 @dataclass
 class DividedNode(HostedNodes):
-    """Hosts one rank's share of a node; `algorithm.local` is `share`, and the peer has its layout."""
+    """Hosts one rank's share of a node; `local` is the algorithm's, and the peer has the layout of its share."""
 
-    share: RankShare = field(kw_only=True)
+    local: RankShare = field(kw_only=True)
     _node: Node | None = None
 
     def _create_node(self, number: int, start: Tensor) -> Node:
-        ranks = self.share.share.ranks
+        ranks = self.local.share.ranks
         kind = LeadingNode if ranks.is_first else Node
-        node = self._node = kind(self.algorithm, start[self.share.share.part].clone(), self.peers[number], self.driver)
-        node.shared[OPTIMIZER] = DividedOptimizer(self.share.whole.optimizer, ranks)
+        node = self._node = kind(self.algorithm, start[self.local.share.part].clone(), self.peers[number], self.driver)
+        node.shared[OPTIMIZER] = DividedOptimizer(self.local.whole.optimizer, ranks)
         return node
 
     def read_model(self, node: Node) -> Tensor:
         with _order(node, Order.GATHER):
-            return self.share.gather(node.x)
+            return self.local.gather(node.x)
 
     def weigh_model(self, node: Node) -> tuple[Tensor, float] | None:
         """Return the whole model with the first rank's weight; the other ranks may have weights of their own."""
@@ -122,11 +122,11 @@ class DividedNode(HostedNodes):
             (weight, *_), are_weighted = node.ranks.agree("an evaluation", own_weight, weighted is not None)
             if not any(are_weighted):
                 return None
-            return self.share.share.assemble(own * (weight / own_weight) if own_weight else node.x * weight), weight
+            return self.local.share.assemble(own * (weight / own_weight) if own_weight else node.x * weight), weight
 
     def capture(self, node: Node, round: int, seconds: float, progress: object = None) -> Snapshot:
         """Return a snapshot of the whole model and its optimizer, with the method's state of each rank as bytes."""
-        number, whole = node.peer.node, State(self.read_model(node), self.share.whole)
+        number, whole = node.peer.node, State(self.read_model(node), self.local.whole)
         with _order(node, Order.SAVE):
             states = _gather_states(node)
         snapshot = capture(whole, self.objectives[number], round, seconds, self.driver.bytes_sent[number], progress)
@@ -141,7 +141,7 @@ class DividedNode(HostedNodes):
 
     def _load(self, node: Node, snapshot: Snapshot | None) -> None:
         """Restore each rank from the snapshot that the first one has."""
-        ranks, whole = node.ranks, self.share.whole
+        ranks, whole = node.ranks, self.local.whole
         own_state = _scatter_states(node, {} if snapshot is None else snapshot.tensors)
         content = b""
         if snapshot is not None:
@@ -150,7 +150,7 @@ class DividedNode(HostedNodes):
         content = ranks.broadcast_bytes("the load of a checkpoint", content)
         snapshot = snapshot or Snapshot.from_document(*read_bytes(content))
         restore(snapshot, replace(node.state, x=whole.x, local=whole), self.objectives[node.peer.node])
-        node.x.copy_(whole.x[self.share.share.part])
+        node.x.copy_(whole.x[self.local.share.part])
         if own_state:
             document, tensors = read_bytes(own_state)
             node.load_state_dict({**document, "algorithm": tensors})
