@@ -14,7 +14,7 @@ from decentral.runtime.transport.authentication import read_secret
 from decentral.runtime.transport.links import NO_ANSWER
 from decentral.runtime.transport.tcp.addresses import Address, Place
 from decentral.runtime.transport.tcp.certificates import derive_contexts
-from decentral.runtime.transport.tcp.event_loop import Tasks, get_loop, is_loop_thread, run_in_loop
+from decentral.runtime.transport.tcp.event_loop import Tasks, get_loop, run_in_loop
 from decentral.runtime.transport.tcp.listener import FOR_SESSION, HANDSHAKE_S, Listener, RefusedError, dial
 from decentral.runtime.transport.tcp.session import Session
 
@@ -242,13 +242,18 @@ class Endpoint:
                 elif session.quiet_ticks >= _BEAT_TICKS:
                     session.send()
 
-    def close(self) -> None:
-        """Free the port, and end the sessions once their messages have arrived. Streams stay open."""
+    def close(self, *, wait: bool = True) -> None:
+        """Free the port, and end the sessions once their messages have arrived. Streams stay open.
+
+        Args:
+            wait: whether to return only then. A finalizer must not wait: the garbage collector runs it in any thread,
+                which may hold a lock that the loop needs.
+        """
         if not self.is_open_here:
             return
         self.is_closed = True
         closing = asyncio.run_coroutine_threadsafe(self._close(), get_loop())
-        if not is_loop_thread():  # the garbage collector may call this anywhere
+        if wait:
             closing.result()
 
     async def _close(self) -> None:

@@ -7,12 +7,11 @@ import sys
 import traceback
 from collections.abc import Coroutine
 from concurrent.futures import CancelledError
-from threading import Lock, Thread, current_thread
+from threading import Lock, Thread
 from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-_THREAD_NAME = "decentral sessions"
 _STARTING = Lock()
 _LOOPS: dict[int, asyncio.AbstractEventLoop] = {}  # by process; a fork keeps its parent's, whose tasks must not run
 
@@ -25,14 +24,9 @@ def get_loop() -> asyncio.AbstractEventLoop:
         if os.getpid() not in _LOOPS:
             loop = asyncio.SelectorEventLoop(selectors.PollSelector())  # a fork would share the state of epoll
             loop.set_exception_handler(_print_error)
-            Thread(target=loop.run_forever, name=_THREAD_NAME, daemon=True).start()
+            Thread(target=loop.run_forever, name="decentral sessions", daemon=True).start()
             _LOOPS[os.getpid()] = loop
     return _LOOPS[os.getpid()]
-
-
-def is_loop_thread() -> bool:
-    """Whether the caller runs in the loop's thread, where it must not wait."""
-    return current_thread().name == _THREAD_NAME
 
 
 def run_in_loop(coroutine: Coroutine[Any, Any, T]) -> T:

@@ -26,14 +26,15 @@ class OwnPort:
         self._store = store
         self._lock = Lock()
         self._calls: Calls | None = None
-        self._close: Callable[[], object] = lambda: None
+        self._endpoint: Endpoint | None = None
 
     def _open(self) -> Calls:
         with self._lock:
             if self._calls is None:
                 endpoint = Endpoint(self._place, self._store.compare_set("job of ports", "", token_hex(16)).decode())
                 self._calls = Calls(endpoint)
-                self._close = finalize(self, endpoint.close)
+                self._endpoint = endpoint
+                finalize(self, endpoint.close, wait=False)
                 endpoint.start()
             return self._calls
 
@@ -48,4 +49,5 @@ class OwnPort:
 
     def close(self) -> None:
         """Free the port, if it was opened."""
-        self._close()
+        if self._endpoint is not None:
+            self._endpoint.close()
