@@ -29,7 +29,7 @@ _MODULES = {
     "decentral.runtime.programs.peer": ("ProgramPeer",),
     "decentral.runtime.programs.running": ("ProgramResult",),
     "decentral.interface": ("Algorithm", "Peer", "State"),
-    "decentral.integrations.loop.job": ("init", "local_rank", "node_mesh", "rank", "shutdown", "size"),
+    "decentral.integrations.loop.job": ("init", "local_rank", "node_mesh", "rank", "should_save", "shutdown", "size"),
     "decentral.integrations.loop.api": (
         "agree_on_batch_size",
         "evaluate_averaged",

@@ -25,6 +25,7 @@ from decentral.integrations.loop.job import init as init
 from decentral.integrations.loop.job import local_rank as local_rank
 from decentral.integrations.loop.job import node_mesh as node_mesh
 from decentral.integrations.loop.job import rank as rank
+from decentral.integrations.loop.job import should_save as should_save
 from decentral.integrations.loop.job import shutdown as shutdown
 from decentral.integrations.loop.job import size as size
 from decentral.integrations.loop.neighbors import Neighbors as Neighbors

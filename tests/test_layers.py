@@ -43,6 +43,7 @@ MAY_IMPORT_DISTRIBUTED = (
     *RUNS_ALGORITHMS,
     "decentral.runtime.ddp",
     "decentral.runtime.shards",
+    "decentral.runtime.health",  # for the store
     "decentral.integrations.loop.job",  # for an annotation
     "decentral.integrations.loop.state.checkpoint_planners",
     "decentral.integrations.trainers.sharding",

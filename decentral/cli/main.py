@@ -31,6 +31,7 @@ from decentral.cli import (
     report,
     simulate,
     speedup,
+    status,
     supervise,
     topology,
     topology_explain,
@@ -73,6 +74,7 @@ app.command("supervise", rich_help_panel=FAULTS, context_settings={"allow_inters
     supervise.supervise
 )
 app.command("join", rich_help_panel=FAULTS)(join.join)
+app.command("status", rich_help_panel=FAULTS)(status.status)
 app.command("chaos", rich_help_panel=FAULTS)(chaos.chaos)
 app.command("doctor", rich_help_panel=TOOLS)(doctor.doctor)
 topology.app.command("explain")(topology_explain.explain)

@@ -48,10 +48,11 @@ class Transport(Section):
     heal: bool = False
     """Whether the neighbors of a missing node link with each other until it is back, with `survive`."""
     max_refusals: int = Field(3, ge=1)
-    """Wrong messages after which a node does not link with their sender again, with `survive`."""
+    """Wrong messages after which a node does not link with their sender again, with `survive`; and spikes in a row
+    from which a node comes back."""
     max_magnitude: float | None = Field(1e4, gt=1)
     """Factor by which a received number may exceed the largest of the node's own, or 1, with `survive`; null for
-    any."""
+    any, and then no node checks its steps for spikes."""
     restarts: int = Field(0, ge=0, le=1000)
     """How often `train` starts the process of a failed node again, with `survive`; it takes a neighbor's model.
     Under torchrun the default is its --max-restarts."""

@@ -60,8 +60,11 @@ from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.events import log_event
+from decentral.runtime.health.node_health import NodeHealth
+from decentral.runtime.health.reports import Activity
 from decentral.runtime.initial_model import broadcast_initial_model, broadcast_within_node
 from decentral.runtime.launch.process_settings import free_at_once
+from decentral.runtime.launch.supervision.excuses import excuse_minority
 from decentral.runtime.launch.world import World
 from decentral.runtime.multirank.share import Share
 from decentral.runtime.simulator import (
@@ -186,6 +189,7 @@ def run_rank(
             hosting = _host_node(world, epoch, prepared, driver, objective, timeline)
             with limit_node_cpu(prepared, world.rank), hosting as hosted:
                 trained = _train_and_evaluate(prepared, hosted, observe, policy, world, tree, timeline, shared)
+            excuse_minority(world, driver.health)
             if not world.transport.survive:
                 trained.transport = gather_transports(driver, hosted.transports)
             return trained
@@ -316,8 +320,10 @@ def _train_and_evaluate(
         evaluate, evaluator.merge = pacer.switch(is_on=False)(evaluate), pacer.switch(is_on=True)(evaluator.merge)
     if timeline is not None:
         evaluate = timeline.time_calls("evaluate", evaluate)
-    if world and world.transport.survive:
-        evaluate = _skip_failed_evaluations(evaluate, driver)
+    if isinstance(driver, RankDriver) and driver.health is not None:
+        evaluate = driver.health.reporter.during(Activity.EVALUATING)(evaluate)
+        if driver.health.survives:
+            evaluate = _skip_failed_evaluations(evaluate, driver, driver.health)
     start, saved = prepared.task.share_initial_vector(), policy.snapshots if policy else None
     with open_checkpointer(policy, driver, world, tree) as checkpointer:
         if algorithm.is_asynchronous:
@@ -348,16 +354,18 @@ def _make_room(evaluate: EvaluateFunction, idle: Mapping[int, Objective]) -> Eva
     return measure
 
 
-def _skip_failed_evaluations(evaluate: EvaluateFunction, driver: Driver) -> EvaluateFunction:
+def _skip_failed_evaluations(evaluate: EvaluateFunction, driver: Driver, health: NodeHealth) -> EvaluateFunction:
     """Let training go on without an evaluation that fails, or that leaves out this node."""
 
     def measure(*args: Any, **kwargs: Any) -> None:
         try:
             evaluate(*args, **kwargs)
         except ExcludedNodeError:
-            return  # this node comes back before its next round
+            health.companions = ()  # this node comes back before its next round
         except LostMeetingError as error:
             _report_skip(driver, str(error))
+        else:
+            health.see_average(driver.living_nodes)
 
     return measure
 

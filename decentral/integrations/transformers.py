@@ -23,6 +23,7 @@ from decentral.integrations.trainers.job_steps import JobSteps
 from decentral.integrations.trainers.merged_model import hold_merged, read_metrics, use_merged
 from decentral.integrations.trainers.node_state import (
     NodeState,
+    check_same_step,
     keep_saved_plan,
     load_node_state,
     read_node_state,
@@ -81,6 +82,8 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         self._distributed_type, self._survives = trainer.accelerator.distributed_type, job.survives()
         self._has_wrapped, self._epoch_steps = False, 1
         self._saved: NodeState | None = None
+        self._has_loaded_node_state = False
+        self._is_checkpointing = False
         self._job_steps: JobSteps | None = None
         contexts: dict[str, Callable[..., AbstractContextManager[None]]] = {
             "_load_from_checkpoint": self._read_checkpoint,
@@ -170,16 +173,28 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
             accept_whole_state(self._trainer.model, self._optimizer),
         ):
             yield
-        if checkpoint is not None:
-            saved, self._saved = self._saved, None
-            load_node_state(self._trainer.model, saved, checkpoint)
+        self._load_node_state(checkpoint)
+
+    def _load_node_state(self, checkpoint: str | None) -> None:
+        """All ranks call it once in a training, also those without a checkpoint."""
+        is_loaded = load_node_state(self._trainer.model, self._saved, checkpoint)
+        world = job.get_session().world
+        if not is_loaded and checkpoint is not None and world.rank > 0 and not world.returns:
+            self._trainer._load_from_checkpoint(checkpoint)  # `wrap` has put node 0's weights there, which may be older
+        self._saved = None
+        self._has_loaded_node_state = True
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
         wrapped, callbacks = self._wrapped, self._trainer.callback_handler.callbacks
         state.num_train_epochs //= _MOST_PASSES
+        if not self._has_loaded_node_state:  # later releases of transformers load nothing without a checkpoint
+            self._load_node_state(None)
+        self._has_loaded_node_state = False
         if wrapped is not None and (wrapped.rounds.has_own_pace or self._survives):
             place = next(place for place, each in enumerate(callbacks) if isinstance(each, DefaultFlowCallback))
             callbacks[place] = self._job_steps = JobSteps(wrapped, self._epoch_steps)
+        elif wrapped is not None:
+            check_same_step(wrapped, state.global_step)
 
     def _add_metrics(self, logs: dict[str, float], *_: Any, **__: Any) -> AbstractContextManager[None]:
         if "loss" in logs or "train_loss" in logs:
@@ -218,15 +233,19 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
     def _save(self) -> Iterator[None]:
         with self._merge(), ExitStack() as stack:
             if self._survives and (wrapped := self._wrapped) is not None:  # the first living node writes for all
-                world = wrapped.world
-                is_writer = world.rank == wrapped.driver.living_nodes[0] and world.ranks.is_first
-                index = 0 if is_writer else world.job.rank
+                index = 0 if self._is_writer(wrapped) else max(wrapped.world.job.rank, 1)
                 stack.enter_context(use_state(distributed_type=DistributedType.NO, process_index=index))
             for module in self._trainer.model.modules():  # or `save_pretrained` writes no weights but on rank 0
                 if hasattr(module, "should_save_on_this_rank"):
                     vars(module)["should_save_on_this_rank"] = bool
                     stack.callback(vars(module).pop, "should_save_on_this_rank", None)
             yield
+
+    def _is_writer(self, wrapped: WrappedModel) -> bool:
+        """A minority writes checkpoints too, since all other hosts may be gone for good; but no final model."""
+        health, world = wrapped.driver.health, wrapped.world
+        is_first = health is not None and health.companions[:1] == (world.rank,) and world.ranks.is_first
+        return job.should_save() or (self._is_checkpointing and is_first)
 
     @contextmanager
     def _save_model(self, *_: Any, **__: Any) -> Iterator[None]:
@@ -239,10 +258,14 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
     @contextmanager
     def _save_checkpoint(self, model: Any, trial: Any, *_: Any, **__: Any) -> Iterator[None]:  # noqa: ARG002
         trainer, step = self._trainer, self._trainer.state.global_step
-        with self._save():
-            if not trainer.args.save_only_model:
-                write_node_state(trainer.model, step, Path(trainer._get_output_dir(trial), f"checkpoint-{step}"))
-            yield
+        self._is_checkpointing = True
+        try:
+            with self._save():
+                if not trainer.args.save_only_model:
+                    write_node_state(trainer.model, step, Path(trainer._get_output_dir(trial), f"checkpoint-{step}"))
+                yield
+        finally:
+            self._is_checkpointing = False
 
     def _load_best(self) -> AbstractContextManager[None]:
         self.on_train_end()

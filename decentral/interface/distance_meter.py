@@ -157,10 +157,11 @@ class DistanceMeter:
             self._compute = compute
         elif self._pending is None or self._pending[1].query():
             last = self.read()
-            self._compute, self._pending = lambda: last, _start_copy_to_host(compute())
+            self._compute, self._pending = lambda: last, start_copy_to_host(compute())
 
 
-def _start_copy_to_host(number: Tensor) -> tuple[Tensor, Any]:
+def start_copy_to_host(number: Tensor) -> tuple[Tensor, Any]:
+    """Return where a GPU's number `()` will be in main memory, and the CUDA event of its arrival."""
     host = torch.empty((), dtype=number.dtype, device="cpu", pin_memory=True).copy_(number, non_blocking=True)
     arrived = torch.cuda.Event()  # type: ignore[no-untyped-call]
     arrived.record(torch.cuda.current_stream(number.device))

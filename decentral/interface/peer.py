@@ -134,6 +134,9 @@ class Peer:
         processor: on which the node's responder runs.
         written: a method that changes only some parts of `state.x` in a step may record them, to spare the node's other
             ranks a copy of the rest.
+        before_update: a method that mixes around its local step calls it before that step, so that the step alone is
+            checked for spikes.
+        after_update: the same after that step.
     """
 
     node: int
@@ -152,6 +155,8 @@ class Peer:
     processor: Processor = field(default_factory=Processor)
     absent: int = 0
     written: WrittenParts = field(default_factory=WrittenParts)
+    before_update: Callable[[], None] = field(default=lambda: None, repr=False, compare=False)
+    after_update: Callable[[], None] = field(default=lambda: None, repr=False, compare=False)
 
     def row(self, turn: int | None = None) -> Row:
         """Return this node's row of the mixing matrix in a turn of the schedule; the current round's by default.

@@ -6,6 +6,7 @@ import torch
 from torch import Tensor, nn
 
 from decentral.runtime.drivers.driver import Driver
+from decentral.runtime.health.progress_lines import ProgressLines
 from decentral.runtime.pieces import split_large
 
 StateDict = dict[str, Tensor]
@@ -40,7 +41,9 @@ def average_vectors(
     if len(pieces := split_large(first)) == 1:
         return _average(driver, vectors, weights)
     mean = torch.empty_like(first)
+    progress = ProgressLines("averaging the models")
     for piece in pieces:
+        progress.show(piece.start / len(first))
         mean[piece] = _average(driver, {node: vector[piece] for node, vector in vectors.items()}, weights)
     return mean
 

@@ -18,6 +18,10 @@ _MEMBERSHIP_EVENTS = (
     ("node_back", logging.INFO, r"node (?P<node>\d+) is back"),
     ("partition", logging.WARNING, r"the graph has fallen into (?P<parts>\d+) parts"),
     ("link_refused", logging.WARNING, r"refused a link"),
+    ("spike", logging.WARNING, r"node (?P<node>\d+) has had a spike"),
+    ("script_differs", logging.WARNING, r"node (?P<node>\d+) (differs|is refused)"),
+    ("older_checkpoint", logging.WARNING, r"node (?P<node>\d+) has (no|a) checkpoint"),
+    ("partial_average", logging.WARNING, r"the average covers (?P<covered>\d+) of (?P<nodes>\d+) nodes"),
 )
 """Name, level and beginning of each line of the membership; nodes pass these lines on as text."""
 

@@ -69,13 +69,13 @@ class Handover:
         """Return the names of tensors that may be of another step or neighbor than the rest, in groups that may not.
 
         One group is the model. The others are the optimizer's state of one parameter each: Adam's first moment must not
-        meet a second moment that has not seen the same gradients.
+        meet a second moment that has not seen the same gradients. Of a module's weights alone, each is a group.
         """
         groups = defaultdict(list)
         for name in self.tensors:
             if match := _STATE_OF_PARAMETER.match(name):
                 groups[match[0]].append(name)
-        return [[_X], *groups.values()]
+        return [[_X], *groups.values()] if _X in self.tensors else [[name] for name in self.tensors]
 
     def to_bytes(self) -> bytes:
         """Return everything, for another process."""

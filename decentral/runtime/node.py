@@ -14,17 +14,22 @@ from collections.abc import Callable, Mapping
 from math import inf
 from time import monotonic
 from typing import Any
+from weakref import finalize
 
 from torch import Tensor
 
 from decentral.errors import ExcludedNodeError, LostMeetingError
 from decentral.interface.absence import begin_step
 from decentral.interface.algorithm import Algorithm, State
-from decentral.interface.peer import Computation, Effect, Peer
+from decentral.interface.peer import Computation, Effect, LossAndGradient, Peer
 from decentral.runtime.drivers.driver import Driver, FinishedStep, GradientFunction, Step, advance_step
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.handover import OF_EACH_RANK, Handover, Stateful
+from decentral.runtime.health.node_health import NodeHealth
+from decentral.runtime.health.reporter import Reporter
+from decentral.runtime.health.reports import Activity
+from decentral.runtime.health.spike_guard import NoGuard, SpikeGuard
 from decentral.runtime.method_state import copy_fields, load_fields, pack_copied_fields, save_fields
 from decentral.runtime.step_checks import check_step
 from decentral.runtime.stored_vectors import page_out, store_copy
@@ -54,10 +59,14 @@ class Node:
         perform: answers an effect that communicates.
         before_wait: called before a step communicates for the first time.
         ranks: of the node.
+        health: that of a real process with others.
+        guard: against a step that would spoil the others' models.
         effect_count: how often the step under way has communicated.
         waits_since: `monotonic()` when the node began to communicate, if it does so now.
         waited_s: seconds spent in communication so far.
     """
+
+    is_guarded = True
 
     def __init__(self, algorithm: Algorithm, x: Tensor, peer: Peer, driver: Driver) -> None:
         self.algorithm, self.peer, self.driver = algorithm, peer, driver
@@ -83,6 +92,18 @@ class Node:
         if isinstance(driver, RankDriver):
             self._rank = driver
             self.perform: Callable[[Effect[Any]], object] = driver.answer
+        self.health = driver.health if isinstance(driver, RankDriver) else None
+        self.guard = NoGuard() if self.health is None else self._watch_health(self.health)
+
+    def _watch_health(self, health: NodeHealth) -> NoGuard:
+        """Begin to report, and return the node's guard."""
+        health.reporter.start()
+        finalize(self, health.reporter.stop).atexit = False
+        if not (self.is_guarded and health.has_guard and self.algorithm.communicates) or self.algorithm.liars:
+            return NoGuard()
+        guard = SpikeGuard(self.x, self.peer.layout, self.algorithm, health, self._rank.withdraw)
+        self.peer.before_update, self.peer.after_update = guard.watch, guard.pause
+        return guard
 
     @property
     def survives(self) -> bool:
@@ -113,6 +134,8 @@ class Node:
         """Give the step the result of its request, and run it to the next; return None at its end."""
         if self._initial_x is not None:
             self._rank.check_loss(result)
+        if isinstance(result, LossAndGradient):
+            self.guard.check_gradient(result.gradient)
         return self._advance(result)
 
     def run_step(self, gradient: GradientFunction) -> Tensor:
@@ -145,8 +168,11 @@ class Node:
             while not isinstance(effect := advance_step(self._step, answer), FinishedStep):
                 if isinstance(effect, Computation):
                     self.request = effect
+                    self.guard.watch()
                     return effect
                 answer = self._communicate(effect)
+            self.guard.check()
+            self.guard.watch()
             self._rank.end_round()
             self._step = self.request = None
             self.end_step(effect.loss)
@@ -156,12 +182,16 @@ class Node:
         return None
 
     def _communicate(self, effect: Effect[Any]) -> object:
+        self.guard.pause()
         self.effect_count += 1
+        if self.health is not None:
+            self.health.reporter.report.effects = self.effect_count
         if self.effect_count == 1:
             self.before_wait()
         self.waits_since = began = monotonic()
         try:
-            return self.perform(effect)
+            with self._rank.report_activity(Activity.WAITING):
+                return self.perform(effect)
         finally:
             self.waited_s += monotonic() - began
             self.waits_since = None
@@ -192,9 +222,12 @@ class Node:
             else:
                 self.round = min(back.round, self.last_round)
             has_returned = True
+            self.guard.follow_return()
         self._forget_lost_neighbors()
         if (cohort := self.driver.find_cohort(self.peer.node)) is not None:
             self.peer.absent = int(self.ranks.max("a step", self.peer.nodes - len(cohort)))
+            if self.health is not None:
+                self.health.companions = cohort
         return has_returned
 
     def _forget_lost_neighbors(self) -> None:
@@ -211,6 +244,13 @@ class Node:
         """Count a step that has ended; raise ConfigError if the method has broken its contract."""
         check_step(self.algorithm, self.state, self.x, loss)
         self.round, self.loss, self.is_prepared = self.round + 1, loss, False
+        if self.health is not None:
+            self._report_step(self.health.reporter)
+
+    def _report_step(self, reporter: Reporter) -> None:
+        reporter.count_step(self.round, self.waited_s)
+        if reporter.wants_statistics:
+            reporter.take_statistics(self.algorithm.read_statistics(self.state, self.peer))
 
     def start_segment(self, limit_s: float = inf) -> None:
         """Start a segment of an asynchronous run, without waiting for others; no wait of a step outlasts `limit_s`."""
@@ -242,9 +282,13 @@ class Node:
             return
         assert not self.is_running
         self.is_in_segment = self.is_prepared = False
+        self.guard.pause()
         began = monotonic()
         try:
-            with self.ranks.fail_together("the end of a segment", ExcludedNodeError, LostMeetingError):
+            with (
+                self._rank.report_activity(Activity.WAITING),
+                self.ranks.fail_together("the end of a segment", ExcludedNodeError, LostMeetingError),
+            ):
                 self._rank.drain(self.serve if self.tracer is None else self.tracer.trace_serving(self.serve))
             self._rank.count_node_bytes()
         except BaseException as error:
@@ -255,10 +299,12 @@ class Node:
         finally:
             self.elapsed_s, self.waited_s = self._rank.now_s(), self.waited_s + monotonic() - began
         self.segment, self._must_resume = self.segment + 1, True
+        self.guard.watch()
 
     def restart(self, keep: Mapping[str, Any] | None = None) -> None:
         """Make the state that of a run that starts from the present model; or only the fields other than `keep`."""
         self.driver.finish_exchanges()
+        self.guard.forget()
         self.peer.round = 0
         self.state = self.algorithm.init(self.x, self.peer)
         for name, value in (keep or {}).items():
@@ -317,6 +363,7 @@ class Node:
             ConfigError: it has fields that this state has not.
         """
         self.driver.finish_exchanges()
+        self.guard.forget()
         names = load_fields(self.state, saved)
         self.round, self.origin = int(saved["round"]), saved.get("origin", 0)
         self._must_resume = self.algorithm.is_asynchronous

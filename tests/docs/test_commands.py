@@ -20,6 +20,8 @@ BLOCK = re.compile(
 )
 # Commands that install, need root or a cluster, or have a placeholder for the reader's own hosts and folders.
 ELSEWHERE = re.compile(r"^(?:make|pip|sudo|sbatch|srun|kubectl|sky) .*\n|^.*(?:HOST|RUN\b).*\n", re.MULTILINE)
+ALARM = re.compile(r"nothing like it|node \d+ (differs|is refused):")
+"""Of a spike, or a changed script, which no page has."""
 
 
 def copy_checkout(folder: Path) -> None:
@@ -58,3 +60,4 @@ def test_every_command_succeeds(page: Path, tmp_path: Path) -> None:
             done = type_commands(ELSEWHERE.sub("", text), tmp_path)
             assert done.returncode == int(note.removeprefix("exit code ") or 0), f"{text}\n{done.stdout[-3000:]}"
             assert output in done.stdout, f"{text}\n{done.stdout[-3000:]}"
+            assert not ALARM.search(done.stdout), f"{text}\n{done.stdout[-3000:]}"

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -106,7 +107,7 @@ def test_measurements_that_fail_are_skipped_with_one_line_each(
             raise LostMeetingError("gone")
         calls.append(round)
 
-    measure = _skip_failed_evaluations(evaluate, driver)
+    measure = _skip_failed_evaluations(evaluate, driver, Mock())
     for round in range(5):
         measure(round)
     assert (calls, caplog.messages) == ([0, 1, 4], lines)

@@ -234,6 +234,8 @@ def test_distilgpt2_learns_resumes_and_loads(loop: str, distilgpt2: str, create_
         for host, command in enumerate(commands):
             assert command.wait(3 * PATIENCE_S) == 0, command.output
             assert "all nodes start from the merged model" not in command.output
+            if is_own and host:  # the guide saves once
+                continue
             loss, own_steps = command.wait_for(r"held-out loss (\S+) after (\d+) steps").groups()
             assert abs(int(own_steps) - steps) <= 2
             saved = compute_held_out_loss(hosts.get_disk(host) / "tuned", distilgpt2)

@@ -5,6 +5,8 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from tests.integrations.ranks import TORCHRUN, is_older, start
 from tests.wrapping.test_supervised_script import SUPERVISE, run
@@ -100,6 +102,55 @@ def test_the_trainer_outlives_its_first_rank(
     assert step == 300
     assert loss < 2
     assert all((tmp_path / folder / "model.safetensors").exists() for folder in ("final", "out/checkpoint-300"))
+
+
+RESUMING = """
+import json, sys
+from pathlib import Path
+
+import decentral, torch
+from transformers import TrainerCallback
+
+sys.path.insert(0, {root!r})
+from tests.integrations.tiny_models import build_trainer
+
+decentral.init({{"survive": sys.argv[2] == "True"}})
+rates = {{}}
+
+
+class Recording(TrainerCallback):
+    def on_step_begin(self, args, state, control, lr_scheduler, **_):
+        if resumes and not rates:
+            torch.save(trainer.model.state_dict(), f"{{name}}.pt")
+        rates[state.global_step] = lr_scheduler.get_last_lr()[0]
+
+
+resumes = Path("first-0").exists()
+checkpoint = "out/checkpoint-20" if resumes and decentral.rank() == 1 else None
+name = f"{{'second' if resumes else 'first'}}-{{decentral.rank()}}"
+saving = dict(save_strategy="no" if resumes else "steps", save_steps=20)
+trainer = build_trainer({{"algorithm": sys.argv[1]}}, max_steps=40, **saving)
+trainer.add_callback(Recording())
+trainer.train(resume_from_checkpoint=checkpoint)
+Path(name).write_text(json.dumps([*rates.items()]))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("algorithm", "survive"), [("dsgd", True), ("streaming", False)])
+def test_a_trainer_without_a_checkpoint_starts_from_that_of_another_node(
+    algorithm: str, survive: bool, tmp_path: Path
+) -> None:
+    (tmp_path / "train.py").write_text(RESUMING.format(root=str(Path(__file__).parents[2])))
+    for _ in range(2):
+        code, log = run(tmp_path, sys.executable, *SUPERVISE, "--nproc", 2, "train.py", algorithm, survive)
+        assert code == 0, log
+    assert "node 0 has no checkpoint, and starts at step 20 with the model of node 1" in log
+    first_rates = dict(pair for rank in (0, 1) for pair in json.loads((tmp_path / f"first-{rank}").read_text()))
+    rates = json.loads((tmp_path / "second-0").read_text())
+    saved, begun = load_file(tmp_path / "out/checkpoint-20/model.safetensors"), torch.load(tmp_path / "second-0.pt")
+    assert all(torch.equal(begun[name], tensor) for name, tensor in saved.items())
+    assert rates[0] == [20, pytest.approx(first_rates[20], rel=0.1)]
 
 
 REFUSED = {

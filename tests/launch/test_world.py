@@ -53,8 +53,7 @@ def test_ranks_meet_and_agree_on_what_the_first_says(meeting: str) -> None:
 def test_a_rank_with_another_experiment_is_refused_and_named(meeting: str) -> None:
     """Two ranks with other batch sizes would train to the end, and the curves would look plausible."""
     found = outcomes(3, lambda rank: 8 if rank == 2 else 7)
-    assert found[:2] == ["runs/0", "runs/0"]
-    assert found[2] == ("node 2 reads another experiment than node 0; give every rank the same file and -s options")
+    assert found == ["node 2 reads another experiment than node 0; give every rank the same file and -s options"] * 3
 
 
 def test_another_number_of_ranks_than_nodes_is_refused_before_they_meet() -> None:

@@ -31,7 +31,7 @@ from tests.wrapping.notices import IGNORE_NOTICES_OF_METHODS
 pytestmark = pytest.mark.timeout(120)
 
 TYPES = {"steps": int, "bytes_sent": int, "waited_s": float, "mean_staleness": float, "max_staleness": int}
-TYPES |= {"neighbors": int, "living_neighbors": int, "neighbor_distance": float}
+TYPES |= {"neighbors": int, "living_neighbors": int, "neighbor_distance": float, "averaged_nodes": int}
 TYPES_OF_STREAMS = {"pass_steps": float} | {f"limited_by_{each}": int for each in ("link", "latency", "processor")}
 NAMES = [*(name for name in METHODS if name != "ddp"), "none"]
 """Threads have no default process group, which DDP needs."""
@@ -238,7 +238,7 @@ def test_a_gpu_is_never_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
         events.append(Event())
         return number, SimpleNamespace(query=events[-1].is_set)
 
-    monkeypatch.setattr(distance_meter, "_start_copy_to_host", start_copy)
+    monkeypatch.setattr(distance_meter, "start_copy_to_host", start_copy)
     meter = DistanceMeter(torch.zeros(4).as_subclass(type("OnGPU", (Tensor,), {"is_cuda": True})))
     meter.record([(1, torch.ones(4))])
     assert meter.read() == UNKNOWN

@@ -159,9 +159,11 @@ class Gossip(Algorithm):
             pending = await mixer.wait(state.mixer, x, pending, peer, turn)
             if mixer.has_jumped(pending):
                 rule.follow_jump(state)
+            peer.before_update()
         # The step comes before the mixer's change: weight decay must use the point of the gradient.
         rule.update_(state, gradient, peer, mixes)
         if overlaps:
+            peer.after_update()
             await mixer.apply_(state.mixer, x, pending, peer, turn)
         elif mixes and self.order == "adapt-then-combine":
             await mixer.mix_(state.mixer, x, peer, turn)

@@ -25,6 +25,7 @@ from decentral.errors import (
 )
 from decentral.experiment.jobs.netlab import NetworkLab, current_lab_options
 from decentral.experiment.setup.node_ranks import count_node_ranks, refuse_several_ranks
+from decentral.experiment.setup.same_inputs import list_settings
 from decentral.runtime.events import log_consensus_step, log_links
 from decentral.runtime.launch.groups.transport_choice import check_transport_device, read_emulated_links
 from decentral.runtime.launch.launchers.detection import (
@@ -42,6 +43,7 @@ from decentral.runtime.launch.process_settings import end_with_parent, use_envir
 from decentral.runtime.launch.rendezvous.admission import publish_experiment
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.rendezvous.tls import check_tls
+from decentral.runtime.launch.supervision.excuses import excuse_trouble
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.gpu.devices import describe_unused_accelerator, resolve_device, select_device
@@ -261,7 +263,7 @@ def _supervise_all(
     starting = list_ranks(transport.list_starting_nodes(experiment.nodes), count)
     variables = {**variables, "LOCAL_WORLD_SIZE": str(len(starting))}
     with closing(JobStore.keep(get_named_interface(transport), transport.connect_timeout_s)) as job:
-        publish_experiment(job.store, experiment_digest(experiment))
+        publish_experiment(job.store, experiment_digest(experiment), list_settings(experiment))
         advice = advise_join(experiment, folder)
         supervisor = Supervisor(job, experiment.nodes * count, print_stderr, transport.restarts, disturb, advice=advice)
         for rank in starting:
@@ -330,7 +332,8 @@ def join_world(this: LaunchedRank, experiment: Experiment, digest: int) -> World
             warnings.warn(notice, Notice, stacklevel=2)
     transport, count = experiment.transport, count_node_ranks(experiment, this)
     with advise_if_left_over():
-        job = World.join(this, transport, experiment.nodes, digest, device, experiment.folder, ranks_per_node=count)
+        nodes, folder, settings = experiment.nodes, experiment.folder, list_settings(experiment)
+        job = World.join(this, transport, nodes, digest, device, folder, ranks_per_node=count, settings=settings)
     job = replace(job, on_linked=log_links if job.rank == 0 else None)
     if experiment.ranks_per_node == 1:
         return job
@@ -346,6 +349,9 @@ def stay_in_node(world: World) -> Iterator[None]:
         is_graceful = True
     except PreemptedError:  # all of them get it
         is_graceful = True
+        raise
+    except BaseException as error:
+        excuse_trouble(world, error)
         raise
     finally:
         world.leave_node(graceful=is_graceful)

@@ -32,6 +32,7 @@ from decentral.experiment.run import experiment_digest
 from decentral.experiment.setup.consensus_steps import load_consensus_steps
 from decentral.experiment.setup.node_ranks import count_node_ranks
 from decentral.experiment.setup.preparation import prepare_main_method
+from decentral.experiment.setup.same_inputs import list_settings
 from decentral.experiment.setup.sites import load_present_sites
 from decentral.experiment.setup.stream_plans import keep_plan
 from decentral.runtime.launch.groups.transport_choice import check_surviving_transport
@@ -113,7 +114,7 @@ def _meet(this: LaunchedRank, experiment: Experiment) -> tuple[JobStore, int]:
         raise_file_limit()
         ranks.warn_of_separate(this)
         job, rank = meet_endpoints(this, transport), starting[this.rank]
-    admit(job.store, rank, starting, experiment_digest(experiment))
+    admit(job.store, rank, starting, experiment_digest(experiment), list_settings(experiment))
     if was_linked(job.store, rank):
         _check_can_return(experiment)
     return job, rank
@@ -232,7 +233,8 @@ def _take_place(
     job: JobStore, running: RunningJob, experiment: Experiment, where: str, node: int | None
 ) -> tuple[Supervisor, int]:
     """Return a supervisor that has claimed a missing node, and that node; `where` names the job in messages."""
-    check_experiment(job.store, f"this process, with {running.file} as it is now,", experiment_digest(experiment))
+    who = f"a process on {socket.gethostname()}, with {running.file} as it is now,"
+    check_experiment(job.store, who, experiment_digest(experiment), list_settings(experiment))
     _check_can_return(experiment)
     if not wait_for_start(job, experiment.nodes, experiment.transport.connect_timeout_s, where):
         raise _explain_over(where)

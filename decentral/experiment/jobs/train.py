@@ -18,6 +18,7 @@ from decentral.experiment.checkpoint.resume import (
 from decentral.experiment.comparison.compare import Recording
 from decentral.experiment.jobs import ranks, resuming
 from decentral.experiment.jobs.netlab import NetworkLab
+from decentral.experiment.jobs.status import publish_status
 from decentral.experiment.jobs.supervised import supervise_launched_rank
 from decentral.experiment.main_method import follow_main_method, run_main_method, write_missing_comparison
 from decentral.experiment.report.progress import show_progress
@@ -172,6 +173,7 @@ class _TrainingJob:
         world.ranks.broadcast_bytes(_START, str(folder).encode())
         with (
             lock_run_folder(folder) if ranks.reports_results(this) else nullcontext(),
+            publish_status(world, folder),
             show_progress(experiment.rounds, world.rank == 0) as progress,
         ):
             recording = Recording(folder, self.invocation.command, progress, writes=world.rank == 0)

@@ -5,11 +5,16 @@ may be another version on another host.
 """
 
 import json
+from collections.abc import Iterator
+from secrets import token_hex
 from zlib import crc32
 
+from decentral.config import Experiment
 from decentral.errors import ConfigError
 from decentral.experiment.setup.preparation import PreparedRun
+from decentral.runtime.launch.rendezvous.differences import ALLOW_VARIABLE, allows_changes, find_differences
 from decentral.runtime.launch.world import World
+from decentral.runtime.model_structure import describe_layers
 
 FAULTS = {
     "data": "loaded other samples than node 0; all nodes must load identical data: seed all random numbers",
@@ -28,14 +33,33 @@ def check_same_inputs(world: World, prepared: PreparedRun, epoch: int) -> None:
         ConfigError: at all ranks, if one of them differs.
         LostNeighborError: a rank did not report its inputs in time.
     """
-    own = compute_fingerprints(prepared)
+    layers = describe_layers(prepared.task.initial_models[0])
+    own = {**compute_fingerprints(prepared), "layers": layers}
     first = json.loads(world.broadcast_text(f"inputs/{epoch}", json.dumps(own)))
     different = next((key for key in FAULTS if own[key] != first[key]), None)
     fault = f"node {world.rank} {FAULTS[different]}" if different else ""
+    if not fault and not allows_changes() and (differences := find_differences(layers, first["layers"])):
+        found = next(iter(differences.values()))
+        fault = f"node {world.rank} is refused: {found}; copy the same code to all hosts, or set {ALLOW_VARIABLE}=1"
+    if fault and world.returns:
+        world.open_announcements().post(token_hex(8), fault)
     if first_fault := world.broadcast_first_text(f"inputs/{epoch}/faults", fault):
         error = ConfigError(first_fault)
         error.echo = first_fault != fault
         raise error
+
+
+def list_settings(experiment: Experiment) -> dict[str, str]:
+    """Return the values of an experiment as JSON, by keys such as `optimizer.lr`."""
+    return dict(_flatten(experiment.model_dump(mode="json"), ""))
+
+
+def _flatten(section: dict[str, object], prefix: str) -> Iterator[tuple[str, str]]:
+    for key, value in section.items():
+        if isinstance(value, dict):
+            yield from _flatten(value, f"{prefix}{key}.")
+        else:
+            yield f"{prefix}{key}", json.dumps(value)
 
 
 def compute_fingerprints(prepared: PreparedRun) -> dict[str, int]:

@@ -15,6 +15,7 @@ from decentral.errors import ConfigError
 from decentral.experiment.training.metric import Metric
 from decentral.interface.local_problem import use_evaluation_mode
 from decentral.interface.sample_weights import MAX_PASS_SIZE, SampleWeights, split_evenly
+from decentral.runtime.health.progress_lines import ProgressLines
 
 EVALUATION_BATCH = 1024
 """Test samples whose outputs are joined for one call of the loss, unless these have more than `MAX_JOINED_BYTES`."""
@@ -49,8 +50,11 @@ def score(module: nn.Module, data: Data, metric: Metric | None = None, pass_size
     total, samples, right = 0.0, 0.0, 0
     predicted: list[Tensor] = []
     kept: list[tuple[Tensor, Tensor]] = []  # outputs and targets for the metric
+    progress, done = ProgressLines("scoring a model"), 0
     with use_evaluation_mode(module):
         for outputs, targets, loss in _run_test_samples(module, data, pass_size):
+            done += len(targets)
+            progress.show(done / len(data.test_targets))
             scores, counted = select_counted(outputs, targets, data)
             if weight := float(SampleWeights.of(data.loss)(targets).sum()):
                 total, samples = total + loss * weight, samples + weight

@@ -6,24 +6,40 @@ from contextlib import contextmanager
 from decentral.config.user_code import describe_error
 from decentral.errors import DecentralError, DivergedError, LostNeighborError, PreemptedError
 from decentral.runtime.drivers.rank import RankDriver
+from decentral.runtime.launch.supervision.excuses import excuse_trouble
+from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.world import World
 
 
 @contextmanager
 def share_faults(world: World, epoch: int, driver: RankDriver) -> Iterator[None]:
-    """Report an error within the context to the other ranks, and raise it with the first fault of any of them."""
+    """Report an error within the context to the other ranks, and raise it with the first fault of any of them.
+
+    Under `survive`, they go on without a host that has trouble of its own.
+    """
     try:
         yield
     except PreemptedError:
         raise
-    except DecentralError as error:
-        if driver.is_left_out:  # the others go on
+    except (Exception, KeyboardInterrupt) as error:
+        if trouble := excuse_trouble(world, error):
+            driver.leave(f"it {trouble}")
+        if driver.is_left_out or not isinstance(error, Exception):
             raise
+        tells_each_host = world.transport.survive and not world.one_machine
+        roster = Roster(world.shared_store)
+        if not isinstance(error, DecentralError):
+            if tells_each_host:  # this one gets the traceback
+                roster.claim_report(DecentralError.exit_code)
+            world.report(epoch, DecentralError(f"node {world.rank} failed: {describe_error(error)}"))
+            raise
+        if tells_each_host and not error.echo and not str(error).startswith("node "):
+            error.args = (f"node {world.rank} failed: {error}",)
         world.report(epoch, error)
-        raise _add_first_cause(error, world.first_fault(epoch)) from error
-    except Exception as error:
-        world.report(epoch, DecentralError(f"node {world.rank} failed: {describe_error(error)}"))
-        raise
+        cause = _add_first_cause(error, world.first_fault(epoch))
+        if tells_each_host:
+            cause.echo = not roster.claim_report(cause.exit_code)
+        raise cause from error
 
 
 def _add_first_cause(error: DecentralError, first: tuple[int, str] | None) -> DecentralError:

@@ -158,7 +158,8 @@ def evaluate_averaged(
     """Return a context in which a wrapped model is the average of all nodes' models; all ranks enter and exit together.
 
     Use it for evaluation and for the final model: training never averages over all nodes. Parameters are averaged, and
-    with `buffers="average"` in `wrap` also floating-point buffers.
+    with `buffers="average"` in `wrap` also floating-point buffers. With `survive` it covers the nodes that train
+    together: `stats` tells their number, and a line says so if some are missing.
 
     Args:
         patience_s: extra time to wait at the end, compared with a step, for ranks that evaluate longer.
@@ -170,7 +171,8 @@ def evaluate_averaged(
 
     Example:
         >>> with decentral.evaluate_averaged(model):
-        ...     torch.save(model.state_dict(), "model.pt")
+        ...     if decentral.should_save():
+        ...         torch.save(model.state_dict(), "model.pt")
     """
     averaged = _use_averages(get_session().find_all_wrapped(model), patience_s, weight_matching)
     return averaged if (log := get_step_log()) is None else log.pause(averaged)
@@ -260,8 +262,11 @@ def state_dict(optimizer: Optimizer) -> dict[str, Any]:
 def load_state_dict(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
     """Load what `state_dict` returned on this rank; every rank loads its own, at the same place of the script.
 
+    Of a job with another number of nodes, or another plan, only the step is taken. A rank may have an older state, or
+    none: it then gets the newest one from a neighbor, in the first loop of `optimizer.steps`.
+
     Raises:
-        ConfigError: the state is of another rank, number of ranks or method, or a round is under way.
+        ConfigError: the state is of another rank, method or model, or a round is under way.
 
     Example:
         >>> saved = decentral.state_dict(optimizer)
@@ -278,6 +283,7 @@ def stats(optimizer: Optimizer | nn.Module) -> dict[str, int | float]:
     - `steps`, `bytes_sent`, `waited_s`: this node's completed steps, its bytes, and its seconds in communication.
     - `mean_staleness`, `max_staleness`: in steps, of what an asynchronous method has used; 0 for others.
     - `neighbors`, `living_neighbors`: how many the node has, and how many of them it has not lost.
+    - `averaged_nodes`: how many nodes the latest `evaluate_averaged` covers; 0 before the first.
     - `neighbor_distance`: the Euclidean distance from its model to the weighted mean of its neighbors' models in its
       last exchange, as they were sent; of the public copies, if a method has them. For a model of more than 16,384
       numbers it is estimated from a sample. It is -1 before the first exchange, and where a node never sees its

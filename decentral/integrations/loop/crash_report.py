@@ -1,6 +1,6 @@
 """Tells whose error ended a job: its traceback is marked with the rank, and the other ranks say one line.
 
-Under `decentral supervise`, only the first rank with an error prints it, and tells the supervisors to end the job.
+Under `decentral supervise`, only a host's first rank with an error prints it, and tells the supervisors to end the job.
 """
 
 import logging
@@ -18,6 +18,7 @@ from decentral.runtime.launch.launchers.detection import BY_HAND, SUPERVISED_SCR
 from decentral.runtime.launch.launchers.torchrun import JobOutcome, write_error_file
 from decentral.runtime.launch.nodes.counting import name_rank
 from decentral.runtime.launch.step_counts import StepCounts
+from decentral.runtime.launch.supervision.excuses import excuse_trouble
 from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.media.gloo import describe_connection_error
@@ -33,7 +34,7 @@ class CrashReport:
     def __init__(self, world: World, counts: StepCounts) -> None:
         self._world, self._counts = world, counts
         self._name = name_rank(world.job.rank, world.ranks.size)
-        self._roster = Roster(world.supervisors_store or world.job.store)
+        self._roster = Roster(world.shared_store)
         self._is_supervised = SUPERVISED_SCRIPT in os.environ
         if self._is_supervised and not world.transport.survive:
             self._roster.require_all_ranks()
@@ -53,7 +54,7 @@ class CrashReport:
             raise SystemExit(self._report_to_supervisor(error))  # Python's own exit code would be 1 for all errors
         if (mpi_context := self._world.job.mpi_context) is not None and not self._world.transport.survive:
             mpi_context.abort_at_exit()
-        if isinstance(error, BrokenCollectiveError) and not self._claim_report(error.exit_code):
+        if isinstance(error, BrokenCollectiveError) and not self._roster.claim_report(error.exit_code):
             sleep(LINGER_S)
             return
         if isinstance(error, LostNeighborError):
@@ -64,7 +65,8 @@ class CrashReport:
             self._before(kind, error, trace)
             return
         summary = summarize_error(error)
-        self._counts.report_failure(summary)
+        if not excuse_trouble(self._world, error):
+            self._counts.report_failure(summary)
         write_error_file(summary, of_user_code=True)
         self._print(error)
 
@@ -81,7 +83,7 @@ class CrashReport:
             self._counts.report_failure(summary)
         elif not isinstance(error, BrokenCollectiveError):
             sleep(LINGER_S)  # the supervisor of the lost rank knows more, and ends this one
-        if self._claim_report(code):
+        if self._roster.claim_report(code):
             self._print(error, as_line=isinstance(error, LostNeighborError))
             with suppress(RuntimeError):  # now, since the script's threads may keep this process alive
                 self._roster.end_job(JobOutcome(code, f"{self._name} failed: {summary}"))
@@ -90,17 +92,14 @@ class CrashReport:
         return code
 
     def _goes_on_without_node(self, error: BaseException) -> bool:
-        """Whether the node has diverged, was left out, or has not come back yet."""
+        """Whether the node has trouble of its own, has diverged, was left out, or has not come back yet."""
         if not self._world.transport.survive or isinstance(error, BrokenCollectiveError):
             return False
+        if excuse_trouble(self._world, error):
+            return True
         with suppress(RuntimeError):
             return isinstance(error, DivergedError) or Liveness(self._world.store).is_dead(self._world.rank)
         return True  # without the store, nobody can be told
-
-    def _claim_report(self, code: int) -> bool:
-        with suppress(RuntimeError):
-            return self._roster.claim_report(code)
-        return True
 
     def _print(self, error: BaseException, *, as_line: bool = False) -> None:
         if as_line:

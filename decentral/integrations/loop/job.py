@@ -13,7 +13,7 @@ from decentral.integrations.loop.arguments.settings import SectionSpec, prefix_e
 from decentral.integrations.loop.crash_report import CrashReport
 from decentral.integrations.loop.measurement.step_log import StepLog
 from decentral.integrations.loop.session import Session
-from decentral.integrations.loop.wrapped_model import is_ending_in_peace
+from decentral.integrations.loop.wrapped_model import find_ending_error
 from decentral.runtime.launch.groups.default_group import DefaultGroup, adopt_ranks
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.launchers.rank_count import describe_separate_jobs
@@ -166,6 +166,20 @@ def size() -> int:
     return get_session().world.size
 
 
+def should_save() -> bool:
+    """Return whether this is the one rank of the job that is to save the model, and to print results.
+
+    That is node 0. With `survive` it is the first node of the latest average or step, so a job that has lost its first
+    host still saves. On a node that was left out of those, or that is in a minority beyond a partition, it is no rank.
+
+    Example:
+        >>> with decentral.evaluate_averaged(model):
+        ...     if decentral.should_save():
+        ...         torch.save(model.state_dict(), "model.pt")
+    """
+    return get_session().should_save()
+
+
 def node_mesh(device_type: str | None = None, *, replicas: int = 1) -> "DeviceMesh":
     """Return the device mesh of this node's ranks alone, for `fully_shard`; they call this function together.
 
@@ -194,11 +208,13 @@ def shutdown() -> None:
     """
     global _world, _session, _default_group, _crash_report, _overrides, _log
     atexit.unregister(shutdown)
-    if _world is not None and not is_ending_in_peace():  # first, or the node's other ranks would fail in their groups
-        _world.leave_node(graceful=False)
+    if _session is not None and (error := find_ending_error()) is not None:
+        _session.leave_after(error)
     for part in (_log, _crash_report, _session):
         if part is not None:
             part.close()
+    if _session is not None and find_ending_error() is None:
+        _session.leave_last_model()
     if _world is not None:
         _world.leave_node(graceful=True)
     for connection in (_default_group, _world):

@@ -31,6 +31,7 @@ from decentral.integrations.loop.state.distributed_checkpoint import (
     extend_planners,
     load_algorithm_state,
 )
+from decentral.integrations.loop.state.last_model import keep_last_model
 from decentral.integrations.loop.state.load_detection import LoadDetector
 from decentral.integrations.loop.state.load_within_round import LoadWithinRound
 from decentral.integrations.loop.state.new_start import NewStart
@@ -43,6 +44,7 @@ from decentral.optim.state import iterate_state_tensors
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.step_counts import StepCounts
+from decentral.runtime.launch.supervision.excuses import excuse_minority
 from decentral.runtime.launch.world import World
 from decentral.runtime.statistics import Statistics, build_statistics, read_statistics
 from decentral.runtime.transport.gpu.devices import is_capturing_graph
@@ -208,11 +210,12 @@ class WrappedModel:
     def read_statistics(self) -> Statistics:
         """See `decentral.stats`."""
         rounds, graph, rank = self.rounds, self.plan.node_plan.topology, self.world.rank
+        of_average = {"averaged_nodes": self.average.node_count}
         if isinstance(rounds, RoundRunner):
             of_steps = read_statistics(rounds.node, () if graph is None else graph.neighbors(rank))
-            return {key: value + self.average.merges.get(key, 0) for key, value in of_steps.items()}
+            return {key: value + self.average.merges.get(key, 0) for key, value in of_steps.items()} | of_average
         neighbors = self.world.size - 1 if rounds.has_one_model else 0
-        return build_statistics(rounds.round, self.driver.bytes_sent[rank], rounds.waited_s, neighbors)
+        return build_statistics(rounds.round, self.driver.bytes_sent[rank], rounds.waited_s, neighbors) | of_average
 
     def state_dict(self) -> dict[str, Any]:
         """See `decentral.state_dict`."""
@@ -249,6 +252,7 @@ class WrappedModel:
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """See `decentral.load_state_dict`."""
+        self.optimizer.loop.newest_state.announce_load()
         self._drain("decentral.load_state_dict")
         self.optimizer.loop.finish_left_loop(moves_schedulers=False)  # the script loads their states too
         self.saver.load(saved)
@@ -256,17 +260,25 @@ class WrappedModel:
         self.counts.forget_rounds(self.run_number)
         self._loaded.add("algorithm")
 
-    def close(self, why: str) -> None:
-        """Remove the hooks from the model, which keeps its parameters, and close the links."""
+    def close(self, why: str) -> dict[str, Tensor] | None:
+        """Remove the hooks from the model, which keeps its parameters, and close the links.
+
+        Returns:
+            The job's last weights, if it may be up to this node to keep them from being lost.
+        """
         if self.average.is_held:
             self.average.keep()
         has_crashed = getattr(sys, "last_value", None) is not None
-        is_graceful = is_ending_in_peace()
+        is_graceful = find_ending_error() is None
         if is_graceful:
             try:
                 self.rounds.drain()
             except LostNeighborError as error:
                 log_event(logging.WARNING, "messages_lost", f"messages that were in flight are lost: {error}")
+        unsaved_weights = None
+        if is_graceful and not self.rounds.has_failed:
+            excuse_minority(self.world, self.driver.health)
+            unsaved_weights = keep_last_model(self.average)
         if not self.rounds.has_failed and not has_crashed:
             self._warn_if_alone()
             self.counts.report_end(self.run_number, self.rounds.round)
@@ -276,6 +288,7 @@ class WrappedModel:
         CHECKPOINTED.discard(self)
         self.rounds.end(why)
         self.driver.close(graceful=is_graceful)
+        return unsaved_weights
 
     def _warn_if_alone(self) -> None:
         """Warn if nodes trained without ever exchanging anything, judging by node 0."""
@@ -297,9 +310,10 @@ class WrappedModel:
             )
 
 
-def is_ending_in_peace() -> bool:
-    """Return whether no error of the script has led to the present call, at its exit or in a handler."""
-    return getattr(sys, "last_value", None) is None and not isinstance(sys.exception(), Exception | KeyboardInterrupt)
+def find_ending_error() -> BaseException | None:
+    """Return the error of the script that has led to the present call, at its exit or in a handler; or None."""
+    handled = sys.exception()
+    return getattr(sys, "last_value", None) or (handled if isinstance(handled, Exception | KeyboardInterrupt) else None)
 
 
 def _running_statistics(module: nn.Module) -> Iterator[str]:

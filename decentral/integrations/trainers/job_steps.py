@@ -24,16 +24,19 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
         self._end = self._step = self._logged_step = self._first_step = 0
         self._own_steps = self._logged_own_steps = 0
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
+    def on_train_begin(self, args: Any, state: Any, control: Any, lr_scheduler: Any, **_: Any) -> None:  # noqa: ARG002
+        optimizer = self._wrapped.optimizer
+        optimizer.loop.skip_to(state.global_step)
+        optimizer.loop.agree_on_start(_select_followed(lr_scheduler), [optimizer])
+        if not self._wrapped.world.returns:  # another node's checkpoint may be newer
+            state.global_step = optimizer.loop.job_step
         self._step = self._logged_step = self._first_step = state.global_step
-        self._wrapped.optimizer.loop.skip_to(state.global_step)
 
     def on_step_begin(self, args: Any, state: Any, control: Any, lr_scheduler: Any, **_: Any) -> None:  # noqa: ARG002
         """Begin the next loop that has a pass for this node; a resumed run makes the calls of one from step 0."""
-        scheduler = None if hasattr(lr_scheduler, "patience") else lr_scheduler  # which follows evaluations
         while self._loop is None and self._end < state.max_steps:
             start, self._end = self._end, self._find_end(args, state)
-            loop = self._wrapped.optimizer.steps(self._end - start, scheduler=scheduler)
+            loop = self._wrapped.optimizer.steps(self._end - start, scheduler=_select_followed(lr_scheduler))
             if next(loop, None) is not None:
                 self._loop = cast("Generator[int, None, None]", loop)
             elif self._end > self._step and not self._wrapped.optimizer.loop.is_behind:
@@ -81,3 +84,8 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
         """End a loop that a callback or an error has left."""
         if self._loop is not None:
             self._loop.close()
+
+
+def _select_followed(scheduler: Any) -> Any:
+    """Return a scheduler if it is to be kept at the job's step; None for one that follows evaluations."""
+    return None if hasattr(scheduler, "patience") else scheduler

@@ -77,15 +77,20 @@ def load_node_state(model: nn.Module, saved: NodeState | None, checkpoint: objec
     """Load the node's state after the trainer's own loads, if every node has one that fits; return whether so.
 
     All ranks call it together. Otherwise the method starts anew from the merged model, and a line says why.
+
+    Args:
+        checkpoint: names the one that this node resumes from; None if it has none.
     """
     found = api.list_wrapped(model)
     if not found or found[0].world.returns:  # it takes a neighbor's state
         return False
     world = found[0].world
     reason = max(world.ranks.gather_bytes("the load of a checkpoint", _find_misfit(found, saved).encode())).decode()
-    rows = found[0].driver.gather({world.rank: [float(bool(reason))]}, world.transport.connect_timeout_s)
-    if lacking := [node for node, (lacks,) in enumerate(rows) if lacks == 1]:
-        if world.rank == lacking[0] and world.ranks.is_first:
+    flags = [float(bool(reason)), float(checkpoint is not None)]
+    rows = found[0].driver.gather({world.rank: flags}, world.transport.connect_timeout_s)
+    if any(lacks == 1 for lacks, _ in rows):
+        speaker = next((node for node, row in enumerate(rows) if row == [1, 1]), None)
+        if world.rank == speaker and world.ranks.is_first:
             line = f"all nodes start from the merged model of {checkpoint}, since node {world.rank} {reason}"
             log_event(logging.WARNING, "resumed_merged", line, node=world.rank)
         return False
@@ -100,6 +105,17 @@ def load_node_state(model: nn.Module, saved: NodeState | None, checkpoint: objec
             divide_optimizer(wrapped.optimizer, wrapped.model).load_state_dict(own["optimizer"])
             wrapped.load_state_dict(own["algorithm"])
     return True
+
+
+def check_same_step(wrapped: WrappedModel, step: int) -> None:
+    """Raise ConfigError at all ranks, which call it together, unless their trainers begin at the same step."""
+    world = wrapped.world
+    steps = [int(row[0]) for row in wrapped.driver.gather({world.rank: [float(step)]}, world.transport.timeout_s)]
+    if min(steps) != max(steps):
+        raise ConfigError(
+            f"node {steps.index(min(steps))} begins at step {min(steps)}, and node {steps.index(max(steps))} at "
+            f"{max(steps)}; copy the newest checkpoint to all hosts, or train with `survive`, which does that"
+        )
 
 
 def _find_misfit(found: list[WrappedModel], saved: NodeState | None) -> str:

@@ -63,6 +63,7 @@ class DDPNode(Node):
 
     state: PlainState
     model: DistributedDataParallel
+    is_guarded = False  # all nodes take the same step
 
     def __init__(
         self, algorithm: Algorithm, x: Tensor, peer: Peer, driver: Driver, parameters: Sequence[nn.Parameter]

@@ -1,7 +1,7 @@
 """The rank driver hosts one node in one real process, and performs its effects over links to its neighbors."""
 
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, closing, suppress
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from math import isfinite
 from time import perf_counter
 from typing import Any
@@ -33,6 +33,8 @@ from decentral.runtime.drivers.asynchronous import MAX_SLOWDOWN, MessageReceiver
 from decentral.runtime.drivers.driver import Driver, FinishedStep, Step, advance_step, mixed_communication_error
 from decentral.runtime.drivers.rank_collectives import BuildGroup, RankCollectives
 from decentral.runtime.handover import Handover
+from decentral.runtime.health.node_health import NodeHealth
+from decentral.runtime.health.reports import Activity
 from decentral.runtime.transport.connect import Links
 from decentral.runtime.transport.frames import RunInfo
 from decentral.runtime.transport.gpu.transfer_watch import TransferWatch
@@ -58,6 +60,9 @@ class RankDriver(Driver):
         membership: of the node's neighbors, if the run survives failures.
         watch: keeps the deadlines of transfers on a GPU.
         ranks: of the node, if it has several. `bytes_sent` then has those of all, as of the end of their last step.
+
+    Attributes:
+        health: what the rank tells the others of its node; None if it has no others.
     """
 
     def __init__(
@@ -71,6 +76,8 @@ class RankDriver(Driver):
         ranks: NodeRanks | None = None,
     ) -> None:
         self.ranks = ranks or NodeRanks()
+        self.health: NodeHealth | None = None
+        self._has_withdrawn = False
         self._others_bytes = 0  # among `bytes_sent`, of the node's other ranks
         self._run, self._node = run, run.node
         self.hosted_nodes, self.bytes_sent = (run.node,), {run.node: 0}
@@ -134,6 +141,10 @@ class RankDriver(Driver):
         receiver.end_run()
         self._collectives.gather(torch.zeros(1), kind="end")  # no node sends again before all have discarded pushes
 
+    def report_activity(self, activity: Activity) -> AbstractContextManager[None]:
+        """Return a context within which the node's report says what it does."""
+        return nullcontext() if self.health is None else self.health.reporter.during(activity)
+
     def hold_responder(self) -> AbstractContextManager[None]:
         """Return a context within which no other thread changes the node's state."""
         return self._responses.hold()
@@ -157,6 +168,14 @@ class RankDriver(Driver):
         if self.membership is not None:
             self.membership.leave(reason)
 
+    def withdraw(self, reason: str) -> None:
+        """Call `leave` within a step, of which nothing further reaches a neighbor."""
+        assert self.membership is not None
+        self._has_withdrawn = True
+        self.membership.leave(reason, needs_state=True)
+        if not self._passes_tokens:  # a node without links would take the others' tokens for lost
+            self.membership.drop_all()
+
     @property
     def _passes_tokens(self) -> bool:
         """Whether the node sends messages in rounds; others then hold backups of what it had."""
@@ -164,6 +183,8 @@ class RankDriver(Driver):
 
     def _receive(self, effect: Receive) -> Message | None:
         """Return the next message; to a node that is left out while it waits for tokens, that of its own death."""
+        if self._has_withdrawn and self._passes_tokens:
+            return Message(self._node, SENDER_DIED, ())
         message = self._receiver.receive(effect)
         if self.membership is None or not self._passes_tokens:
             return message
@@ -179,7 +200,9 @@ class RankDriver(Driver):
             return None
         if self.leave_together():
             self._responses.stop()
-            back = self.membership.rejoin(hand_over())
+            with self.report_activity(Activity.COMING_BACK):
+                back = self.membership.rejoin(hand_over())
+            self._has_withdrawn = False
             self._world_group.skip_round(back.round - 1)
             return back
         self.membership.admit(round, rounds, hand_over)
@@ -248,7 +271,8 @@ class RankDriver(Driver):
             case Gather(payload=payload):
                 return self._collectives.gather_payloads(payload)
             case Send():
-                self._messages.send(effect)
+                if not self._has_withdrawn:
+                    self._messages.send(effect)
                 return None
             case Receive():
                 return self._receive(effect)
@@ -354,3 +378,5 @@ class RankDriver(Driver):
             self._messages.close(graceful=not self._failed)
         self._exchanges.close()
         self._collectives.close()
+        if self.health is not None:
+            self.health.reporter.close()

@@ -9,6 +9,10 @@ from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.rank_collectives import BuildGroup
 from decentral.runtime.drivers.traced_links import trace_links
 from decentral.runtime.events import log_event
+from decentral.runtime.health.node_health import NodeHealth
+from decentral.runtime.health.quorum import Quorum
+from decentral.runtime.health.reporter import Reporter
+from decentral.runtime.health.reports import Reports
 from decentral.runtime.launch.groups.link_groups import build_graph_group, build_linked_group
 from decentral.runtime.launch.process_settings import warn_of_file_limit
 from decentral.runtime.launch.supervision.first_fault import end_rank
@@ -25,6 +29,7 @@ from decentral.runtime.transport.groups.surviving_group import SteppingGroup
 from decentral.runtime.transport.store.operations import is_first_to_ask
 from decentral.runtime.transport.survival.liveness import Liveness, announce_linked, was_linked
 from decentral.runtime.transport.survival.notices import Rumor
+from decentral.runtime.transport.survival.surviving_neighbors import SurvivingNeighbors
 from decentral.runtime.transport.tcp.addresses import LOOPBACK, Place
 from decentral.topology.edge_coloring import split_into_matchings
 from decentral.topology.topology import Topology
@@ -77,7 +82,8 @@ def build_driver(
     info = RunInfo(run, epoch, world.rank, world.size, transport.timeout_s, transport.survive)
     build_group: BuildGroup
     if transport.survive and topology is not None:
-        survival = Survival(world.store, world.build_connector(epoch), transport, world.notify, world.ranks)
+        connector = world.build_connector(epoch)
+        survival = Survival(world.store, connector, transport, world.notify, world.open_announcements(), world.ranks)
         membership, living = survival.build(info, topology, links, returns)
         if world.lifeline is not None:
             world.lifeline.on_silence = partial(membership.leave, "one of its ranks does not answer")
@@ -87,7 +93,22 @@ def build_driver(
         world_group, build_group = _build_groups(world, epoch, topology)
     stream = None if world.backend is None else world.backend.stream
     watch = TransferWatch(info, stream, partial(end_rank, world.store, epoch, world.rank))
-    return RankDriver(info, links, world_group, build_group, membership, watch, world.ranks)
+    driver = RankDriver(info, links, world_group, build_group, membership, watch, world.ranks)
+    if world.size > 1 or transport.survive:
+        driver.health = _build_health(world, epoch, topology, membership)
+    return driver
+
+
+def _build_health(
+    world: World, epoch: int, topology: Topology | None, membership: SurvivingNeighbors | None
+) -> NodeHealth:
+    reporter = Reporter(Reports(world.shared_store, epoch, world.size, world.ranks.index), world.rank)
+    announcements = world.open_announcements()
+    if world.returns:
+        announcements.pop_news()  # which are old
+    quorum = Quorum(world.store, world.transport.list_starting_nodes(world.size))
+    neighbors = {*range(world.size)} - {world.rank} if topology is None else topology.neighbors(world.rank)
+    return NodeHealth(reporter, announcements, quorum, world.transport, neighbors, membership)
 
 
 def _warn_if_open(world: World) -> None:

@@ -16,6 +16,7 @@ from decentral.config import Transport
 from decentral.errors import DecentralError, LostNeighborError
 from decentral.runtime.emulation.paced_links import Pacer
 from decentral.runtime.events import log_membership
+from decentral.runtime.health.announcements import Announcements
 from decentral.runtime.launch.groups.link_groups import link_tree
 from decentral.runtime.launch.groups.process_groups import GroupBuilder
 from decentral.runtime.launch.groups.transport_choice import (
@@ -32,6 +33,7 @@ from decentral.runtime.launch.process_settings import (
     raise_file_limit,
     use_environment,
 )
+from decentral.runtime.launch.rendezvous.admission import Settings
 from decentral.runtime.launch.rendezvous.arrival import arrive, read_place
 from decentral.runtime.launch.rendezvous.link_address import select_nccl_interface
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface
@@ -102,6 +104,7 @@ class World:
         folder: Path = Path(),
         max_nodes: int | None = None,
         ranks_per_node: int = 1,
+        settings: Settings | None = None,
     ) -> "World":
         """Connect to the other ranks.
 
@@ -112,6 +115,7 @@ class World:
             folder: in which relative paths of `transport.emulate` start.
             max_nodes: of a script's job, whose further places are vacant at first.
             ranks_per_node: by which `nodes`, `max_nodes` and `transport.vacant` count ranks.
+            settings: of the experiment, to name the one that differs.
 
         Raises:
             ConfigError: there are more or fewer ranks than nodes, or rank 0 has another experiment or secret.
@@ -133,7 +137,7 @@ class World:
             transport, pacer = transport.model_copy(update={"name": "gloo"}), Pacer(launched.rank, table)
         backend = choose_backend(transport, device) if device is not None else None
         mpi_context = None if transport.survive else init_mpi(launched, transport)
-        arrival = arrive(launched, transport, digest, supervisor, mpi_context)
+        arrival = arrive(launched, transport, digest, settings, supervisor, mpi_context)
         interface, address = arrival.link_address
         if interface is not None:
             transport = transport.model_copy(update={"interface": interface})
@@ -184,6 +188,15 @@ class World:
     def speaks_for_job(self) -> bool:
         """Whether this is the first rank of node 0, which says what all ranks would."""
         return self.rank == 0 and self.ranks.is_first
+
+    @property
+    def shared_store(self) -> Store:
+        """The store that all ranks of the job share with their supervisors, if they have any."""
+        return self.supervisors_store or self.job.store
+
+    def open_announcements(self) -> Announcements:
+        """Return this rank's part in the lines that all hosts print."""
+        return Announcements(self.shared_store, self.notify if self.ranks.is_first else None)
 
     def leave_node(self, *, graceful: bool) -> None:
         """Close what connects this rank with the others of its node; under `survive`, they end unless `graceful`."""

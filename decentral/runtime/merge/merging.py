@@ -23,6 +23,7 @@ from torch import Tensor
 from decentral.interface.peer import Layout
 from decentral.runtime import pieces
 from decentral.runtime.drivers.driver import Driver, all_reduce_bytes
+from decentral.runtime.health.progress_lines import ProgressLines
 from decentral.runtime.merge.blocks import Span, Summary, split_spans, summarize_blocks
 from decentral.runtime.merge.low_digits import WORD_BITS, count_words, pack_rows, unpack_rows
 from decentral.runtime.transport.gpu.devices import synchronize
@@ -158,7 +159,9 @@ class _Merging:
     def _merge_blocks(self, chosen: Tensor, units: Tensor, bits: int) -> dict[int, Tensor]:
         """Write some blocks of the model; return for each hosted node the blocks `(blocks,)` that it has got wrong."""
         wrong = {node: torch.zeros_like(chosen, dtype=torch.int32) for node in self.vectors}
-        for piece in self._split_pieces(chosen, bits):
+        progress, all_pieces = ProgressLines("averaging the models"), [*self._split_pieces(chosen, bits)]
+        for done, piece in enumerate(all_pieces):
+            progress.show(done / len(all_pieces))
             if self.living != self.driver.living_nodes:
                 break
             total = self._add_up({node: self._encode_piece(node, piece, units, bits) for node in self.vectors})

@@ -11,11 +11,19 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from decentral.errors import ConfigError, LostNeighborError, find_stack_level
+from decentral.integrations.loop.arguments.script_identity import (
+    compare_scripts,
+    describe_script,
+    describe_settings,
+    refuse,
+)
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.launch.nodes.counting import name_rank
+from decentral.runtime.launch.rendezvous.differences import find_differences
 from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.world import World
+from decentral.runtime.model_structure import describe_layers
 from decentral.runtime.transport.gpu.devices import count_devices, gpu_uuid
 from decentral.runtime.transport.store.operations import is_first_to_ask
 
@@ -63,9 +71,15 @@ def compare_within_node(world: World, model: nn.Module, description: str) -> Non
 
 
 def compare_arguments(
-    world: World, epoch: int, run: int, description: str, optimizer: Optimizer, arguments: dict[str, str]
+    world: World,
+    epoch: int,
+    run: int,
+    description: str,
+    model: nn.Module,
+    optimizer: Optimizer,
+    arguments: dict[str, str],
 ) -> None:
-    """Compare this rank's arguments with node 0's, and warn if the optimizers' settings differ.
+    """Compare this rank's script and arguments with node 0's, and warn if the optimizers' settings differ.
 
     Args:
         epoch: number of the wrapped model in this job.
@@ -74,24 +88,31 @@ def compare_arguments(
         arguments: descriptions of further arguments that must be equal.
 
     Raises:
-        ConfigError: the arguments differ.
+        ConfigError: the arguments differ, or the script in a way that `compare_scripts` refuses.
         LostNeighborError: node 0 timed out.
     """
+    wrapped = describe_layers(model) | {"the method": description}
+    script = {"code": wrapped | describe_script(), "settings": describe_settings()}
     own_settings = describe_optimizer(optimizer)
-    own = {"run": str(run), "arguments": arguments, "optimizer": own_settings}
+    own = {"run": str(run), "arguments": arguments, "optimizer": own_settings, **script}
     first = json.loads(world.broadcast_text(f"wrap/{epoch}", json.dumps(own)))
     if first["run"] != own["run"]:
-        raise ConfigError(
-            f"node {world.rank} wraps another model, algorithm or topology than node 0 ({description}); "
-            "every rank must call decentral.wrap with the same"
+        differences = find_differences(wrapped, first["code"])
+        found = next((text for name, text in differences.items() if name in wrapped), description)
+        refuse(
+            world,
+            f"node {world.rank} wraps another model, algorithm or topology than node 0 ({found}); "
+            "every rank must call decentral.wrap with the same",
         )
     if found := _find_difference(arguments, first["arguments"]):
-        raise ConfigError(f"node {world.rank} calls decentral.wrap with {found}; every rank must give the same")
+        refuse(world, f"node {world.rank} calls decentral.wrap with {found}; every rank must give the same")
+    compare_scripts(world, script, first)
     if found := _find_difference(own_settings, first["optimizer"]):
-        warnings.warn(
-            f"node {world.rank} has an optimizer with {found}; methods expect the same settings on every node",
-            stacklevel=find_stack_level(),
-        )
+        line = f"node {world.rank} has an optimizer with {found}; methods expect the same settings on every node"
+        warnings.warn(line, stacklevel=find_stack_level())
+        announcements = world.open_announcements()
+        announcements.claim(key := f"optimizer/{found}")  # this host has the warning
+        announcements.post(key, line)
 
 
 def describe_optimizer(optimizer: Optimizer) -> dict[str, str]:

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from time import monotonic
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -22,6 +22,7 @@ from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.averaged_model import average_vectors, to_summation_dtype
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
+from decentral.runtime.health.reports import Activity
 from decentral.runtime.launch.step_counts import SAME_NUMBER, StepCounts, poll
 from decentral.runtime.launch.world import World
 from decentral.runtime.merge import merge_models
@@ -32,6 +33,13 @@ ALLOWED_LAG_S = 5.0
 _PLACE = "decentral.evaluate_averaged"
 
 
+class LastAverage(NamedTuple):
+    """An average that all living nodes have seen to its end."""
+
+    vector: Tensor | None  # (d,) in main memory; only at the first of them, if that is not node 0
+    step_count: int
+
+
 @dataclass(eq=False)
 class ModelAverage:
     """The averages of one wrapped model on this node; see `WrappedModel` for the arguments.
@@ -39,6 +47,7 @@ class ModelAverage:
     Attributes:
         merges: their share of the statistics.
         is_held: whether the module has the average outside of any context.
+        node_count: how many nodes the latest average covers; 0 before the first.
     """
 
     world: World
@@ -52,7 +61,10 @@ class ModelAverage:
     matching: WeightMatching | None  # that `wrap` was given
     merges: dict[str, Any] = field(default_factory=Counter)
     is_held: bool = False
+    node_count: int = 0
     _average_count: int = 0
+    _was_alone: bool = False  # the last time; a script that comes back passes through many averages
+    _last: LastAverage | None = None
     _merged_bytes: int = 0  # by this rank
     _exit: ExitStack = field(default_factory=ExitStack)
     _own_buffers: dict[int, tuple[Tensor, Tensor]] = field(default_factory=dict)  # by id, each and its own value
@@ -70,6 +82,7 @@ class ModelAverage:
             yield self.model.module
             return
         is_alone = self._enter(matching)
+        average = self.model.held_vector
         try:
             yield self.model.module
         finally:
@@ -77,6 +90,13 @@ class ModelAverage:
         if not is_alone:
             with suppress(ExcludedNodeError, LostMeetingError):  # the node trains on, or comes back
                 compare_progress(self.driver, self.world.rank, self.rounds, self.optimizer, patience_s)
+                takes_charge = self.world.transport.survive and self.driver.living_nodes[0] == self.world.rank > 0
+                self._last = LastAverage(average.cpu() if takes_charge else None, self.rounds.step_count)
+
+    @property
+    def last(self) -> LastAverage | None:
+        """The average of the latest `use`, if that has ended with a meeting, and no step has followed."""
+        return self._last if self._last is not None and self._last.step_count == self.rounds.step_count else None
 
     def hold(self) -> None:
         """Make the module the average until `keep`; the node's own model can still be saved."""
@@ -90,6 +110,7 @@ class ModelAverage:
         self.driver.finish_exchanges()  # of a round that has begun, and may be sending the node's own model
         self.model.take_parameters()
         self._own_buffers.clear()
+        self.rounds.node.guard.forget()
         self._leave()
 
     def read_own_buffers(self) -> dict[str, Tensor]:
@@ -102,15 +123,30 @@ class ModelAverage:
         matching = fit_matching(matching, self.model) or self.matching
         self.optimizer.loop.check_outside(_PLACE)
         self.world.ranks.agree(_PLACE)
+        self._last = None
+        nodes: tuple[int, ...] | None = ()  # None if no nodes have met
         try:
             self.optimizer.loop.finish_left_loop()
             self.rounds.drain()
+            if self.world.transport.survive:
+                self.model.read_parameters()
+                self.rounds.node.guard.check()
             is_alone = self.optimizer.loop.is_behind
-            with self.world.ranks.fail_together(_PLACE, ExcludedNodeError, LostMeetingError):
+            with (
+                self.driver.report_activity(Activity.WAITING),
+                self.world.ranks.fail_together(_PLACE, ExcludedNodeError, LostMeetingError),
+            ):
                 average, buffers, means = self._read_own_model() if is_alone else self._compute_average(matching)
-        except (ExcludedNodeError, LostMeetingError):
+            nodes = () if is_alone else self.driver.living_nodes
+        except (ExcludedNodeError, LostMeetingError) as error:
             is_alone, (average, buffers, means) = True, self._read_own_model()
+            nodes = None if isinstance(error, LostMeetingError) else ()
+        self.node_count = len(nodes) if nodes else 1
+        self._was_alone = is_alone
+        if self.driver.health is not None and nodes is not None:
+            self.driver.health.see_average(nodes)
         self._count_merge()
+        self._exit.enter_context(self.driver.report_activity(Activity.EVALUATING))
         self._exit.enter_context(self.model.use_vector(average))
         self._exit.enter_context(self.rounds.suspend())
         with torch.no_grad():
@@ -130,7 +166,7 @@ class ModelAverage:
 
     def _read_own_model(self) -> tuple[Tensor, list[Tensor], list[Tensor]]:
         line = f"node {self.world.rank} cannot average with the others here, so it evaluates its own model"
-        if self.world.ranks.is_first:
+        if self.world.ranks.is_first and not (self._was_alone or self.optimizer.loop.is_over):
             log_event(logging.WARNING, "not_averaged", line, node=self.world.rank)
         self.model.read_parameters()
         with torch.inference_mode(False):

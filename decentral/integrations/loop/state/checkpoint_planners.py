@@ -116,8 +116,7 @@ def _plan_reads(world: Any, original: Any, planner: Any) -> Any:
         name = _name_state(world, path)
         if name not in stored and path[-1] != KEY:  # release 0.2 has one rank's state for all
             name = _join(path)
-        is_complete = (name if world.size == 1 else _name_for(world.size - 1, name)) in stored
-        if path[-1] == KEY and not is_complete:  # as in a checkpoint of DDP, or of fewer nodes
+        if path[-1] == KEY and name not in stored:  # as in a checkpoint of DDP
             del holder[KEY]
         _replace_entries(planner, path, name, holder.get(path[-1]) if path[-1] == KEY else holder[path[-1]])
     own = {name: own_name for name in planner.state_dict if (own_name := _name_for(world.rank, name)) in stored}

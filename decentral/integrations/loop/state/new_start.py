@@ -181,6 +181,7 @@ class NewStart(RoundObserver):
         step = None if self.rounds.is_in_loop else self.rounds.step_count
         stale_nodes = self._ballots.vote(step, says_yes=is_stale)
         if stale_nodes:
+            self.rounds.node.guard.forget()
             with suppress(ExcludedNodeError):  # the node comes back with a neighbor's model
                 self.rounds.drain()
             self.model.write_weights(weights)

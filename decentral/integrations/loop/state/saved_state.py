@@ -15,6 +15,7 @@
 Version 1 has no `origin`, `layout`, `weights` and `tree`: its `algorithm` holds the fields themselves.
 """
 
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -22,7 +23,7 @@ from zlib import crc32
 
 from torch import Tensor
 
-from decentral.errors import ConfigError
+from decentral.errors import ConfigError, Notice, find_stack_level
 from decentral.integrations.loop.arguments.method_description import find_difference
 from decentral.integrations.loop.arguments.plans import Plan
 from decentral.integrations.loop.model.flat_model import FlatModel
@@ -79,10 +80,16 @@ class StateSaver:
     def load(self, saved: Mapping[str, Any]) -> None:
         """Load what `save` returned on this node; fields of the State that it lacks get their initial values.
 
+        Of a job with other nodes or another plan, only the step is taken, and the algorithm starts anew there.
+
         Raises:
-            ConfigError: the state is of another node, number of nodes, method or model, or a round is under way.
+            ConfigError: the state is of another node, method or model, or a round is under way.
         """
         self._end_begun_round("loaded")
+        self._check_form(saved)
+        if change := self._describe_other_job(saved):
+            self._load_step(saved, change)
+            return
         self.check(saved)
         current = get_own_fields(self.rounds.state)
         if saved["version"] == 1:
@@ -94,6 +101,26 @@ class StateSaver:
         if self.new_start is not None:
             self.new_start.see_state(saved.get("weights"), loaded if len(loaded) < len(current) else None)
 
+    def _describe_other_job(self, saved: Mapping[str, Any]) -> str:
+        """Say how a state of the same method differs in its nodes or its plan; empty if it does not."""
+        difference = find_difference(saved["method"], self.plan.description, self.plan.options)
+        if difference is not None and difference.key == "algorithm":
+            return ""
+        if saved["nodes"] != self.world.size:  # options may follow from the graph, as a consensus step does
+            return f"{saved['nodes']} nodes"
+        graph = self.plan.node_plan.topology
+        has_plans = "plan" in saved and graph is not None and graph.plan is not None
+        return "another plan" if has_plans and difference is not None and difference.key == "topology" else ""
+
+    def _load_step(self, saved: Mapping[str, Any], change: str) -> None:
+        self._check_layout(saved)
+        self.model.load_unrounded(saved.get("unrounded"))
+        self.rounds.round = int(saved["round"])
+        self.rounds.restart()
+        if self.world.speaks_for_job:
+            line = f"the checkpoint is of a job with {change}, so nodes resume with models and optimizers alone"
+            warnings.warn(line, Notice, stacklevel=find_stack_level())
+
     def _widen(self, tensor: Tensor, field: object) -> Tensor:
         """Convert a tensor of version 1, when algorithms worked in the dtype of the parameters, to that of today."""
         is_kept = tensor.dtype != self.model.dtype or (isinstance(field, Tensor) and field.dtype == tensor.dtype)
@@ -102,8 +129,7 @@ class StateSaver:
     def _compute_layout_checksum(self) -> int:
         return crc32(repr([block.shape for block in self.model.layout]).encode())
 
-    def check(self, saved: Mapping[str, Any]) -> None:
-        """Raise the ConfigError that `load` would for this state, and change nothing."""
+    def _check_form(self, saved: Mapping[str, Any]) -> None:
         if not is_saved_state(saved):
             content = f"the keys {list(saved)[:4]}" if isinstance(saved, Mapping) else f"a {type(saved).__name__}"
             raise ConfigError(f"found {content} as the algorithm's state; give it what decentral.state_dict returned")
@@ -111,6 +137,10 @@ class StateSaver:
             raise ConfigError(
                 f"found a checkpoint with version {saved['version']!r}; required: at most {VERSION}; update decentral"
             )
+
+    def check(self, saved: Mapping[str, Any]) -> None:
+        """Raise ConfigError unless `load` would take the whole state; change nothing."""
+        self._check_form(saved)
         ranks = self.world.ranks
         place = {"nodes": self.world.size, "node": self.world.rank, "ranks": ranks.size, "rank": ranks.index}
         for key, required in place.items():
@@ -122,13 +152,16 @@ class StateSaver:
         if difference := find_difference(saved["method"], self.plan.description, self.plan.options):
             if difference.key == "topology" and "plan" in saved:
                 raise ConfigError(
-                    "found a checkpoint of another plan of streams; write its entry 'plan' to a .yaml file and give "
-                    "that as the topology, or load the model and the optimizer alone"
+                    'found a checkpoint of another plan of streams; wrap with topology="auto", or load the model and '
+                    "the optimizer alone"
                 )
             raise ConfigError(
                 f"found a checkpoint whose `{difference.key}` is {difference.saved}; required: {difference.required}; "
                 "give decentral.wrap the arguments that it had then, or load the model and the optimizer alone"
             )
+        self._check_layout(saved)
+
+    def _check_layout(self, saved: Mapping[str, Any]) -> None:
         if saved.get("layout") not in (None, self._compute_layout_checksum()):
             raise ConfigError(
                 "found a checkpoint of a model whose trained parameters have other shapes; wrap the same model, or "

@@ -23,9 +23,11 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from decentral.errors import ConfigError, ExcludedNodeError, LostMeetingError, Notice, find_stack_level
 from decentral.integrations.loop.optimizers.schedulers import LoopSchedulers
+from decentral.integrations.loop.state.newest_state import NewestState
 from decentral.integrations.loop.steps.budget import Budget
 from decentral.integrations.loop.steps.loop_end import LoopEnd
 from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.integrations.loop.steps.skipped_passes import SkippedPasses
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.world import World
@@ -39,6 +41,10 @@ class StepLoop:
     Args:
         run_index: number of its model in the job.
         list_rounds: returns the rounds of all wrapped optimizers of this rank, by that number.
+        take_last_model: loads it into a node that has come too late for the run, and returns whether it has.
+
+    Attributes:
+        is_over: whether the job has ended all loops without this node, which has its last model.
     """
 
     def __init__(
@@ -48,9 +54,13 @@ class StepLoop:
         rounds: RoundProgress,
         run_index: int,
         list_rounds: Callable[[], Mapping[int, RoundProgress]],
+        newest_state: NewestState,
+        take_last_model: Callable[[], bool],
     ) -> None:
-        self._list_rounds = list_rounds
-        self._answers_before: dict[int, int] = {}  # by model, its gradients before this loop
+        self.newest_state = newest_state
+        self._take_last_model = take_last_model
+        self.is_over = False
+        self._skipped_passes = SkippedPasses(world, rounds, list_rounds)
         self._world, self._driver, self._rounds, self._run_index = world, driver, rounds, run_index
         self._budget, self._calls, self._began = Budget(), 0, monotonic()
         self._step_count = 0  # the rounds' at the end of the last call
@@ -61,7 +71,6 @@ class StepLoop:
         self._kept: dict[str, Any] = {}  # shared state, while the script catches up with the job
         self._end: LoopEnd | None = None  # of the last loop, until the ranks have agreed on its step
         self._has_warned = False
-        self._has_skipped_pass = False
         self._is_skipping = not world.returns  # until the first loop that is not done already
         self._max_in_node = partial(world.ranks.max, "optimizer.steps")
         self._spent_s = 0.0  # of the latest call, as the node's ranks have last agreed
@@ -87,11 +96,16 @@ class StepLoop:
         self._has_warned = True
         if self._world.returns or step == self.job_step:
             return
+        self.newest_state.announce_load()
         if self._rounds.is_asynchronous:
             self.job_step = step
         else:
             self._rounds.round = step
             self._rounds.restart()
+
+    def agree_on_start(self, scheduler: LRScheduler | None, optimizers: list[Optimizer]) -> None:
+        """Take the newest state that any node has loaded; all ranks call it before their first loop."""
+        self.job_step = self.newest_state.agree(self.job_step, scheduler, optimizers)
 
     @property
     def progress(self) -> float:
@@ -151,11 +165,14 @@ class StepLoop:
     ) -> Iterator[int]:
         """Yield the job's step whenever this node owes a gradient; see `GossipOptimizer.steps`."""
         rounds = self._rounds
+        if self.is_over:
+            return
         rounds.check_can_begin()
         if rounds.is_in_loop:
             raise ConfigError("found a loop of `optimizer.steps` within another one; end the first before")
         with suppress(ExcludedNodeError):  # the node comes back before its first step
             self.finish_left_loop()
+        self.agree_on_start(scheduler, optimizers)
         self._calls += 1
         if self._calls < self._budget.call:
             return
@@ -191,7 +208,7 @@ class StepLoop:
                     f"has {step} done, so it is skipped; a resumed script must begin with its first epoch again"
                 )
         self._find_schedulers(scheduler, optimizers, step)
-        self._answers_before = {number: other.answer_total for number, other in self._list_rounds().items()}
+        self._skipped_passes.begin_loop()
         began = self._began
         for name, state in self._kept.items():  # such as a scheduler that the script has stepped meanwhile
             rounds.shared[name].load_state_dict(state)
@@ -220,7 +237,14 @@ class StepLoop:
             self._follow()
             is_timed = self._budget.seconds is not None and not rounds.is_asynchronous
             rounds.admit_until(self._budget.end if is_timed else NO_END)
-            if rounds.prepare():
+            try:
+                has_returned = rounds.prepare()
+            except ExcludedNodeError:
+                self.is_over = self._take_last_model()
+                if not self.is_over:
+                    raise
+                return False
+            if has_returned:
                 if self._calls < self._budget.call:
                     self._keep_shared_state()
                     return False
@@ -299,32 +323,11 @@ class StepLoop:
         answered, round = rounds.answer_total, rounds.round
         yield self._follow(is_pass=True)
         if rounds.answer_total == answered:
-            self._skip_pass()
+            self._skipped_passes.take_step()
         else:
             self._schedulers.see_pass()
         if rounds.round > round:
             self._count_step()
-
-    def _skip_pass(self) -> None:
-        """Take the step of a pass that has ended without `optimizer.step()`, without a gradient of this node."""
-        for number, other in self._list_rounds().items():
-            is_stepped_too = number != self._run_index and other.answer_total > self._answers_before.get(number, 0)
-            if is_stepped_too and not other.is_asynchronous and self._world.size > 1:
-                raise ConfigError(
-                    "found a pass of `optimizer.steps` without optimizer.step() in a loop that steps a second wrapped "
-                    "optimizer, for whose step other ranks would wait; draw another minibatch within the pass"
-                )
-        if not self._has_skipped_pass:
-            self._has_skipped_pass = True
-            warnings.warn(
-                f"node {self._world.rank} has ended a pass of `optimizer.steps` without optimizer.step(), so it takes "
-                "part in that step without a gradient; to accumulate gradients, loop within one pass",
-                Notice,
-                stacklevel=find_stack_level(),
-            )
-        self._rounds.gradients.finish(is_skipped=True)
-        self._rounds.skip_gradient()
-        self._rounds.gradients.end_step()
 
     def _count_step(self) -> None:
         if self._total is not None:
@@ -336,6 +339,8 @@ class StepLoop:
         if is_pass and self._budget.seconds is None:  # other nodes may have spent the rest since the step began
             step = min(step, self._budget.end - 1)
         self._schedulers.follow(step)
+        if self._rounds.is_asynchronous and self._driver.health is not None:
+            self._driver.health.reporter.report.job_step = step
         return step
 
     def _leave(self) -> None:

@@ -9,7 +9,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 from decentral.config import Transport
 from decentral.errors import ConfigError
 from decentral.runtime.launch.launchers.detection import LaunchedRank
-from decentral.runtime.launch.rendezvous.admission import admit
+from decentral.runtime.launch.rendezvous.admission import Settings, admit
 from decentral.runtime.launch.rendezvous.endpoint_meeting import meet_endpoints
 from decentral.runtime.launch.rendezvous.link_address import LinkAddress, choose_link_address
 from decentral.runtime.launch.rendezvous.meeting import Meeting, get_named_interface, meet
@@ -69,6 +69,7 @@ def arrive(
     launched: LaunchedRank,
     transport: Transport,
     digest: int,
+    settings: Settings | None,
     supervisor: SupervisorClient | None,
     mpi_context: MPIContext | None,
 ) -> Arrival:
@@ -82,14 +83,14 @@ def arrive(
     starting = transport.list_starting_nodes(launched.size)
     if transport.survive and supervisor is None:
         job = meet_endpoints(launched, transport, has_own_store=dist.is_initialized())
-        admit(job.store, launched.rank, starting, digest)
+        admit(job.store, launched.rank, starting, digest, settings)
         link_address = choose_link_address(launched, transport, Meeting(job.store, ""), job.describe_host()[0])
         return Arrival(job.store, job.store, job.calls, link_address, job.close)
     if transport.survive and supervisor is not None:
         meeting = Meeting(supervisor.store, "")
     else:
         meeting = _meet_at_store(launched, transport, mpi_context)
-    admit(meeting.store, launched.rank, starting, digest)
+    admit(meeting.store, launched.rank, starting, digest, settings)
     if supervisor is not None:
         link_address = choose_link_address(launched, transport, meeting, supervisor.describe_host()[0])
         return Arrival(meeting.store, supervisor.store, supervisor, link_address, lambda: None, meeting.keeper)

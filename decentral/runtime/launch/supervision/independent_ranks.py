@@ -24,7 +24,7 @@ from decentral.errors import DivergedError, LostNeighborError, PreemptedError
 from decentral.runtime.events import disable_logging
 from decentral.runtime.launch.launchers.detection import RETURNS
 from decentral.runtime.launch.launchers.torchrun import JobOutcome, explain_failures, forward_signal
-from decentral.runtime.launch.nodes.counting import name_rank
+from decentral.runtime.launch.nodes.counting import list_ranks, name_rank
 from decentral.runtime.launch.nodes.lifeline import ENDED_WITH_NODE
 from decentral.runtime.launch.process_settings import collect_signals, use_environment
 from decentral.runtime.launch.supervision.first_fault import has_reported
@@ -42,6 +42,7 @@ END_S = 30
 """Time that ranks have to exit after a signal."""
 NO_SURVIVAL = 'the others were stopped; they go on if the script calls decentral.init({"survive": True})'
 _CAUGHT_BY_TORCH = signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT
+_TOO_EARLY = "before all nodes were linked, so the others were stopped"
 _WITH_NODE = "ended with another rank of its node"
 _LOSSES = {
     DivergedError.exit_code: "diverged",
@@ -140,23 +141,29 @@ class Supervisor:
         """Run a command on all ranks; at the end of the block, stop the rest with the signal that ended it, if any."""
         self._began, self._command, self._logs = monotonic(), command, logs
         number = signal.SIGTERM
+        leaving: list[int] = []
         try:
             for rank in self._restarts:
                 self._begin(rank)
             yield
         except SignalException as error:
             number = error.sigval
-            if self._job.is_first:
+            is_own_affair = number == signal.SIGINT and not self._job.endpoint.place.loopback
+            if self._job.is_first and not is_own_affair:
                 self._roster.end_job(_describe_signal(number))
+            leaving = [*self._running]
             self._on_end(_describe_signal(number))
             raise
         finally:
             self._end([*self._running], number)
+            for rank in leaving:
+                self._liveness.declare_dead(rank)
 
     def _begin(self, rank: int) -> None:
         if was_linked(self._store, rank):
             self._liveness.declare_dead(rank)
             self._replaced[rank] = self._liveness.read_version(rank)
+            self._roster.report_restart(rank, is_running=True)
         logs = self._logs / f"{rank}-{self._restarts[rank]}"
         logs.mkdir()
         variables = {**self._job.build_environment(rank, self._size), **self._variables[rank]}
@@ -232,7 +239,12 @@ class Supervisor:
             return None
         if outcome := self._follow_job():
             return outcome
-        return JobOutcome(0) if self._roster.has_finished() else self._explain_loss("no node is left")
+        if not self._roster.has_finished():
+            return self._explain_loss("no node is left")
+        if (saver := self._roster.find_lost_saver()) is None:
+            return JobOutcome(0)
+        reason = f"{self._name(saver)} {self._lost.get(saver, 'was lost')}, when it alone was left to save the model"
+        return JobOutcome(LostNeighborError.exit_code, reason, is_reported=False)
 
     def _list_members(self) -> dict[int, int]:
         """Return the process ids of the ranks that take part in the run."""
@@ -251,13 +263,36 @@ class Supervisor:
     def _handle_exit(self, rank: int, failure: ProcessFailure | None) -> JobOutcome | None:
         """Return the job's outcome if the end of a rank ends it; None if it goes on."""
         outcome = None
-        if failure is None:
+        excuse = self._roster.read_excuse(rank)
+        if excuse:
+            outcome = self._handle_excuse(rank, excuse, has_failed=failure is not None)
+        elif failure is None:
             self._roster.report_finished(rank)
-        elif outcome := self._handle_failure(rank, failure):
+        else:
+            outcome = self._handle_failure(rank, failure)
+        if outcome is not None:
             self._roster.end_job(outcome)
         if rank not in self._running:
-            self._claims.release(rank)
+            self._release(rank)
         return outcome
+
+    def _handle_excuse(self, rank: int, excuse: str, *, has_failed: bool) -> JobOutcome | None:
+        """Go on without a rank whose host is in trouble, or that has ended in a minority; it is not started again."""
+        self._note_loss(rank, excuse)
+        if not are_all_linked(self._store, self._size):
+            return self._explain_loss(_TOO_EARLY)
+        self._liveness.declare_dead(rank)
+        self._stays |= not has_failed  # the job may yet succeed, on hosts that can be reached
+        return None
+
+    def _is_node_excused(self, rank: int) -> bool:
+        count = read_ranks_per_node(self._store)
+        return any(map(self._roster.read_excuse, list_ranks([rank // count], count)))
+
+    def _release(self, rank: int) -> None:
+        if rank in self._replaced:
+            self._roster.report_restart(rank, is_running=False)
+        self._claims.release(rank)
 
     def _handle_failure(self, rank: int, failure: ProcessFailure) -> JobOutcome | None:
         if failure.exitcode == PreemptedError.exit_code and Path(failure.error_file).exists():
@@ -273,11 +308,11 @@ class Supervisor:
                 return JobOutcome(code, f"{self._name(rank)} ended with exit code {code}; the others were stopped")
             return explain_failures({rank: failure})
         if not are_all_linked(self._store, self._size):
-            return self._explain_loss("before all nodes were linked, so the others were stopped")
+            return self._explain_loss(_TOO_EARLY)
         self._liveness.declare_dead(rank)
         is_over = self._roster.has_finished() or self._roster.read_outcome() is not None
         can_return = not is_over and not all(map(self._liveness.is_dead, range(self._size)))
-        if self._restarts[rank] and can_return and (code < 0 or code in _LOSSES):
+        if self._restarts[rank] and can_return and (code < 0 or code in _LOSSES) and not self._is_node_excused(rank):
             self._restarts[rank] -= 1
             self._causes.pop(rank, None)
             self._tell(rank, f"{self._lost.pop(rank)}, and is started again")
@@ -329,7 +364,7 @@ class Supervisor:
         for context in contexts:
             context.close(signal.SIGKILL)
         for rank in ranks:
-            self._claims.release(rank)
+            self._release(rank)
 
 
 def _poll_rank(context: PContext) -> RunProcsResult | None:

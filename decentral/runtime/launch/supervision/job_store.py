@@ -12,6 +12,7 @@ from secrets import token_hex
 
 from decentral.errors import ConfigError
 from decentral.runtime.launch.supervision.script_store import ScriptStore
+from decentral.runtime.launch.supervision.status_service import serve_status
 from decentral.runtime.launch.supervision.supervisor_socket import SOCKET_VARIABLE, RankServer
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.media.interfaces import list_addresses
@@ -51,6 +52,7 @@ class JobStore:
         self._joined_at: Address | None = None
         self._rank_server: RankServer | None = None
         self._script_store: ScriptStore | None = None
+        serve_status(self.endpoint, self.store)
         atexit.register(self.close)  # so that the others get this process's last words
 
     @classmethod

@@ -1,9 +1,11 @@
 """What the supervisors of one job tell each other of its end."""
 
+from contextlib import suppress
 from socket import gethostname
 
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
+from decentral.runtime.health.announcements import name_output
 from decentral.runtime.launch.launchers.torchrun import JobOutcome
 from decentral.runtime.transport.store.operations import is_first_to_ask
 
@@ -43,8 +45,37 @@ class Roster:
         return JobOutcome(int(code), reason, is_reported=False)
 
     def claim_report(self, code: int) -> bool:
-        """Return True to the first supervisor or rank that wants to tell the user why the job ends with a code."""
-        return is_first_to_ask(self._store, f"reports/{code}")
+        """Return True to a host's first supervisor or rank that wants to tell why the job ends with a code."""
+        with suppress(RuntimeError):
+            return is_first_to_ask(self._store, f"reports/{name_output()}/{code}")
+        return True  # without the store, each does
+
+    def excuse(self, rank: int, reason: str) -> None:
+        """Say why the job goes on without a rank's process, which is about to end, as `has a full disk`."""
+        self._store.set(f"excuses/{rank}", reason)
+
+    def read_excuse(self, rank: int) -> str:
+        """Return what `excuse` has said of a rank's latest process; empty if nothing."""
+        return str(self._store.get(key).decode()) if self._store.check([key := f"excuses/{rank}"]) else ""
+
+    def report_restart(self, rank: int, *, is_running: bool) -> None:
+        """Report that a rank gets a process for the running job, or that this process has ended."""
+        self._store.set(f"restarted/{rank}", "1" * is_running)
+        if is_running:
+            self.excuse(rank, "")
+
+    def is_restarted(self, rank: int) -> bool:
+        """Whether a rank has a process that was started for the running job."""
+        return bool(self._store.check([key := f"restarted/{rank}"]) and self._store.get(key))
+
+    def name_saver(self, rank: int) -> None:
+        """Report that the other ranks end, and leave it to this one to save the model."""
+        self._store.set("saver", str(rank))
+
+    def find_lost_saver(self) -> int | None:
+        """Return the rank that `name_saver` has named, unless it has finished."""
+        saver = int(self._store.get("saver")) if self._store.check(["saver"]) else None
+        return None if saver is None or self.has_finished(saver) else saver
 
     def require_all_ranks(self) -> None:
         """Tell all supervisors that the ranks do not go on without one of them."""

@@ -10,6 +10,7 @@ import networkx as nx
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 
 from decentral.config import Transport
+from decentral.runtime.health.announcements import Announcements
 from decentral.runtime.launch.supervision.first_fault import read_first_fault, write_first_fault
 from decentral.runtime.transport.connect import Connector, Links
 from decentral.runtime.transport.frames import RunInfo
@@ -42,6 +43,7 @@ class Survival:
     connector: Connector
     transport: Transport
     notify: Callable[[str], None]
+    announcements: Announcements
     ranks: NodeRanks
 
     def build(
@@ -57,7 +59,7 @@ class Survival:
         control = connect_again(replace(self.connector, is_bulk=False), "control", [*links.by_neighbor])
         kinds = [links, control, connect_again(self.connector, "sums", [*links.by_neighbor])]
         faults = partial(read_first_fault, store, run.epoch), partial(write_first_fault, store, run.epoch)
-        recorder, liveness = Recorder(store, self.notify, *faults), Liveness(store)
+        recorder, liveness = Recorder(run.node, store, self.announcements, self.notify, *faults), Liveness(store)
         weights = compute_bridge_weights(topology) if transport.heal else ()
         membership = Membership[RankEdge](
             run.node, topology.directed_graph, transport, monotonic, recorder, bridge_weights=weights

@@ -253,7 +253,8 @@ class Mesh:
                 for endpoint in others[-_DIALED_WHEN_ALONE:]:
                     self._redials.setdefault(endpoint, _Redial(now_s, now_s))
             for endpoint, redial in [*self._redials.items()]:
-                if endpoint in self._direct:
+                is_visitor = endpoint not in self.cards and now_s > redial.lost_s + LONGEST_REDIAL_S
+                if endpoint in self._direct or is_visitor:
                     del self._redials[endpoint]
                 elif now_s >= redial.due_s and endpoint in self.cards:
                     self._redials[endpoint] = redial.postpone(now_s)

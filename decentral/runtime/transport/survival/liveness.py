@@ -14,7 +14,8 @@ from uuid import uuid4
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from decentral.runtime.handover import Handover
-from decentral.runtime.transport.store.operations import is_first_to_ask, raise_number, read_number
+from decentral.runtime.health.announcements import Announcements
+from decentral.runtime.transport.store.operations import raise_number, read_number
 from decentral.runtime.transport.store.timed_store import StoreCalls
 from decentral.runtime.transport.survival.activity import RESPONSE_S
 from decentral.runtime.transport.survival.edges import Edge, LinkRecord, Listener
@@ -73,8 +74,15 @@ class Liveness:
         raise_number(self._store, name_record(self._store, "version", rumor.node), rumor.version)
 
     def declare_dead(self, rank: int) -> None:
-        """Record that a rank has gone."""
-        self.record(Rumor(rank, self.read_version(rank) | 1))
+        """Record that a rank's process has ended."""
+        version = self.read_version(rank) | 1
+        self.record(Rumor(rank, version))
+        raise_number(self._store, name_record(self._store, "ended", rank), version)
+
+    def has_ended(self, rank: int) -> bool:
+        """Whether a rank is known to have no process that trains; one that is only gone may be beyond a partition."""
+        ended = read_number(self._store, name_record(self._store, "ended", rank))
+        return ended > 0 and ended >= self.read_version(rank)
 
     def is_dead(self, rank: int) -> bool:
         """Whether a rank has gone, and is not back."""
@@ -84,9 +92,11 @@ class Liveness:
 class Recorder(Listener):
     """Writes what one rank's membership learns to the record, in a thread, and tells the user.
 
-    Of the ranks that decide the same, the first tells the user; while the store cannot say which that is, all do.
+    Of a host's ranks that decide the same, the first tells the user; while the store cannot say which that is, all do.
+    Why a node has left by itself is told on all hosts.
 
     Args:
+        node: that of this rank.
         read_fault: returns the first error that is known to end the run, or None.
         write_fault: records one, unless another is known.
 
@@ -96,19 +106,27 @@ class Recorder(Listener):
 
     def __init__(
         self,
+        node: int,
         store: Store,
+        announcements: Announcements,
         notify: Callable[[str], None],
         read_fault: Callable[[], tuple[int, str] | None],
         write_fault: Callable[[int, str], None],
     ) -> None:
-        self._store, self._liveness, self._calls = store, Liveness(store), StoreCalls(RESPONSE_S)
+        self._node = node
+        self._announcements = announcements
+        self._liveness = Liveness(store)
+        self._calls = StoreCalls(RESPONSE_S)
         self.notify, self._read_fault, self._write_fault = notify, read_fault, write_fault
         self.log_link: Callable[[LinkRecord], None] = lambda _: None
         self._telling: list[Thread] = []
         self._partition: int | None = None
 
     def on_left_out(self, node: int, incarnation: int, line: str) -> None:
-        self._tell_if_first(f"left out/{node}/{incarnation}", line)
+        key = f"left out/{node}/{incarnation}"
+        if node == self._node:
+            self._calls.submit(lambda: self._announcements.post(key, line))
+        self._tell_if_first(key, line)
 
     def on_rumor(self, rumor: Rumor) -> None:
         self._calls.submit(lambda: self._liveness.record(rumor))
@@ -129,7 +147,7 @@ class Recorder(Listener):
         self.log_link(record)
 
     def _tell_if_first(self, key: str, line: str) -> None:
-        is_first = self._calls.submit(lambda: is_first_to_ask(self._store, key))
+        is_first = self._calls.submit(lambda: self._announcements.claim(key))
         earlier = [*filter(Thread.is_alive, self._telling)]
 
         def tell() -> None:

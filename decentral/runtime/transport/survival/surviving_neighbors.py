@@ -126,10 +126,15 @@ class SurvivingNeighbors(Neighbors):
                 self._membership.end_wait(is_complete)
         return frame
 
-    def leave(self, reason: str) -> None:
-        """Let the others go on without this node, unless they do already."""
+    def leave(self, reason: str, *, needs_state: bool = False) -> None:
+        """Let the others go on without this node, unless they do already.
+
+        Args:
+            needs_state: whether it takes a neighbor's state also if it was left out before, for lagging.
+        """
         with self._lock:
             self._membership.leave(reason)
+            self._membership.keeps_state &= not needs_state
 
     def leave_together(self) -> bool:
         """Leave if another rank of this node is left out, and return whether the node is; all its ranks call this."""

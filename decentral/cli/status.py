@@ -1,0 +1,80 @@
+"""`decentral status JOB`: show the nodes of a running job."""
+
+import json as json_module
+import sys
+from contextlib import suppress
+from time import sleep
+from typing import Annotated, Any
+
+import typer
+
+from decentral.cli.console import JsonOutput, print_json
+from decentral.cli.imports import import_without_collection
+from decentral.cli.options import AsJson
+from decentral.config.notices import print_stderr
+from decentral.experiment.report.console import print_table, stdout
+
+WATCH_EVERY_S = 2.0
+_TITLES = ("Node", "Host", "State", "Step", "Steps/s", "Seen", "Links", "Pass", "Limit")
+
+
+def status(
+    job: Annotated[str, typer.Argument(metavar="JOB", help="HOST:PORT of any member of a job, or its run folder.")],
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Show it anew every two seconds; with `--json`, as one line each.")
+    ] = False,
+    json: AsJson = False,
+) -> None:
+    """Show the nodes of a running job: step, speed, last sign of life, links, and the time of a pass with its limit.
+
+    A job that has a secret answers only with the same DECENTRAL_SECRET.
+    """
+    with import_without_collection():
+        from decentral.experiment.jobs.status import NoJobError, read_status
+    found = read_status(job)
+    if not watch:
+        print_json(found) if json else _print_nodes(found["nodes"])
+        return
+    with suppress(KeyboardInterrupt):
+        while True:
+            _print_update(found, as_json=json)
+            sleep(WATCH_EVERY_S)
+            try:
+                found = read_status(job)
+            except NoJobError:
+                print_stderr(f"the job is over, or does not answer at {job} any more")
+                return
+
+
+def _print_update(found: dict[str, Any], *, as_json: bool) -> None:
+    stream = JsonOutput.stream or sys.stdout
+    if as_json:
+        stream.write(json_module.dumps(found) + "\n")
+    else:
+        stdout().clear() if stream.isatty() else stdout().print()
+        _print_nodes(found["nodes"])
+    stream.flush()
+
+
+def _print_nodes(nodes: list[dict[str, Any]]) -> None:
+    if nodes:
+        print_table(_TITLES, [*map(_format_node, nodes)], text_titles=("Host", "State", "Limit"))
+    else:
+        stdout().print("the job runs, and no node has begun to train yet")
+
+
+def _format_node(node: dict[str, Any]) -> list[str]:
+    if node["host"] is None:
+        return [str(node["node"]), "-", node["state"], *["-"] * (len(_TITLES) - 3)]
+    links = len(node["neighbors"])
+    return [
+        str(node["node"]),
+        node["host"],
+        node["state"],
+        str(node["step"]),
+        f"{node['steps_per_s']:.3g}" if node["steps_per_s"] else "-",
+        f"{node['last_seen_s']:.0f} s",
+        f"{links}/{links + len(node['lost_neighbors'])}",
+        "-" if node["pass_s"] is None else f"{node['pass_s']:.3g} s",
+        node["limited_by"] or "-",
+    ]

@@ -1,0 +1,94 @@
+"""The status of a running job, by the address of a member or by its run folder."""
+
+import json
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from threading import Event, Thread
+from time import time
+
+from decentral.errors import ConfigError
+from decentral.experiment.jobs.running_job import JOB_FILE, read_running_job
+from decentral.experiment.results.run_folder import write_json
+from decentral.runtime.health.reporter import CLOSING_S, REPORT_EVERY_S
+from decentral.runtime.health.status import Status, StatusBoard
+from decentral.runtime.launch.process_settings import use_environment
+from decentral.runtime.launch.rendezvous.job_secret import read_kept_secret
+from decentral.runtime.launch.supervision.status_service import ask_status
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.authentication import SECRET_VARIABLE
+from decentral.runtime.transport.tcp.addresses import Address
+
+STATUS_FILE = "status.json"
+"""In the run folder of a job without `survive`, whose members answer at no port, while it runs."""
+OUTDATED_S = 60.0
+"""Age of that file from which on its job is taken for dead."""
+
+
+class NoJobError(ConfigError):
+    """No job runs at an address, or in a folder."""
+
+
+@contextmanager
+def publish_status(world: World, folder: Path) -> Iterator[None]:
+    """Let node 0 of a job without `survive` keep its status in the run folder within the context."""
+    if world.rank != 0 or world.transport.survive:
+        yield
+        return
+    is_over = Event()
+
+    def write() -> None:
+        board = StatusBoard(world.shared_store)
+        with suppress(RuntimeError, OSError):  # the training itself reports a store or a disk that fails
+            while not is_over.wait(REPORT_EVERY_S):
+                board.refresh()
+                write_json(folder / STATUS_FILE, board.describe())
+
+    thread = Thread(target=write, name="decentral status", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join(CLOSING_S)
+        (folder / STATUS_FILE).unlink(missing_ok=True)
+
+
+def read_status(job: str) -> Status:
+    """Return the status of a job, given `HOST:PORT` of any member, or its run folder.
+
+    Raises:
+        NoJobError: none runs there.
+        ConfigError: the argument is neither, or the job has another secret.
+    """
+    folder, address = Path(job), Address.parse(job)
+    if address is not None and address.port and not folder.exists():
+        return _ask_any([address])
+    if (folder / JOB_FILE).exists():
+        running = read_running_job(folder)
+        secret = os.environ.get(SECRET_VARIABLE) or read_kept_secret(running.secret_file)
+        with use_environment({SECRET_VARIABLE: secret}):
+            return _ask_any(running.list_addresses())
+    with suppress(FileNotFoundError, NotADirectoryError):
+        if time() - (folder / STATUS_FILE).stat().st_mtime < OUTDATED_S:
+            status: Status = json.loads((folder / STATUS_FILE).read_bytes())
+            return status
+    if not (folder / "started.json").exists():
+        raise ConfigError(
+            f"found {job!r}; required: HOST:PORT of a member of a job, or the folder of `decentral train`"
+        )
+    raise NoJobError(f"no job trains in {folder} now; `decentral report {folder}` shows what it has recorded")
+
+
+def _ask_any(addresses: list[Address]) -> Status:
+    failures = []
+    for address in addresses:
+        try:
+            return ask_status(address)
+        except ConnectionError as error:
+            failures.append(str(error))
+    raise NoJobError(
+        f"found no job at {', '.join(failures[:4])}; give the address and port of a host that runs it, with `survive` "
+        "or under `decentral supervise`"
+    )

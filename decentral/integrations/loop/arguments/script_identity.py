@@ -1,0 +1,94 @@
+"""Finds out whether a rank runs the same script as node 0, in the same way, and tells all hosts what differs.
+
+    the script's text, the model's layers        under `survive` the rank is refused
+    its arguments, variables that it names       the same if it comes to a running job that has no secret
+
+Arguments often differ by host. But without a secret, only they tell a rank of another job from one that comes back.
+"""
+
+import os
+import re
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from secrets import token_hex
+from shlex import join
+from typing import NoReturn
+
+from decentral.errors import ConfigError
+from decentral.runtime.launch.rendezvous.differences import ALLOW_VARIABLE, allows_changes, find_differences
+from decentral.runtime.launch.world import World
+from decentral.runtime.transport.authentication import read_secret
+
+_NAME = re.compile(r"""["']([A-Z][A-Z0-9_]+)["']""")
+_OF_HOSTS = re.compile(
+    r"(DECENTRAL|MASTER|LOCAL|GROUP|ROLE|NODE|TORCHELASTIC|SLURM|OMPI|PMIX?|MPI|CUDA|GLOO|NCCL|OMP|XDG|HF)_.*"
+    r"|RANK|WORLD_SIZE|HOME|HOSTNAME|PATH|PYTHONPATH|PWD|TMPDIR|USER"
+)
+_LOCAL_RANK = re.compile(r"--local[-_]rank[= ]\d+ ?")
+_SECRET_OPTION = re.compile(r"(--\S*(?:token|key|secret|password)[= ])(\S+)", re.IGNORECASE)
+_NAMED_DIFFERENCES = 3
+
+
+def describe_script() -> dict[str, str]:
+    """Return a digest of the main script, without its comments and empty lines."""
+    lines = (line.rstrip() for line in _read_script().splitlines())
+    return {"the script's digest": _digest("\n".join(line for line in lines if line.lstrip()[:1] not in ("", "#")))}
+
+
+def describe_settings() -> dict[str, str]:
+    """Return the script's arguments, and a digest of each environment variable that is named in its text."""
+    arguments = _LOCAL_RANK.sub("", join(sys.argv[1:])).strip()
+    arguments = _SECRET_OPTION.sub(lambda match: match[1] + _digest(match[2]), arguments)
+    names = {name for name in _NAME.findall(_read_script()) if name in os.environ and not _OF_HOSTS.fullmatch(name)}
+    variables = {f"the digest of ${name}": _digest(os.environ[name]) for name in sorted(names)}
+    return {"the command line": f"`{arguments}`" if arguments else "empty", **variables}
+
+
+def _read_script() -> str:
+    with suppress(AttributeError, OSError, TypeError):  # such as in a notebook
+        return Path(sys.modules["__main__"].__file__).read_text("utf-8", "replace")  # type: ignore[arg-type]
+    return ""
+
+
+def _digest(text: str) -> str:
+    return sha256(text.encode(errors="replace")).hexdigest()[:6]
+
+
+def compare_scripts(world: World, own: Mapping[str, Mapping[str, str]], first: Mapping[str, Mapping[str, str]]) -> None:
+    """Tell all hosts in what this rank differs from node 0; both have the entries `code` and `settings`.
+
+    Raises:
+        ConfigError: the rank must not take a place.
+    """
+    in_code = find_differences(own["code"], first["code"])
+    in_settings = find_differences(own["settings"], first["settings"])
+    by_host = world.open_store("settings by host")
+    if world.returns:
+        in_settings = {name: text for name, text in in_settings.items() if not by_host.check([name])}
+    else:
+        for name in in_settings:
+            by_host.set(name, "1")
+    if not (differences := in_code | in_settings):
+        return
+    listed = "; ".join([*differences.values()][:_NAMED_DIFFERENCES])
+    if len(differences) > _NAMED_DIFFERENCES:
+        listed += f"; and {len(differences) - _NAMED_DIFFERENCES} more"
+    may_be_another_job = world.returns and read_secret() is None
+    if world.transport.survive and (in_code or may_be_another_job) and not allows_changes():
+        remedy = f"run the job's script there, or allow the change by {ALLOW_VARIABLE}=1"
+        refuse(world, f"node {world.rank} is refused: {listed}; {remedy}")
+    # At the start, one line stands for all nodes that differ in the same.
+    key = token_hex(8) if world.returns else " ".join(differences)
+    announcements, line = world.open_announcements(), f"node {world.rank} differs: {listed}"
+    announcements.post(key, line)
+    announcements.tell(key, line)
+
+
+def refuse(world: World, line: str) -> NoReturn:
+    """Raise ConfigError; a running job, which goes on without this rank, is told why."""
+    if world.returns:
+        world.open_announcements().post(token_hex(8), line)
+    raise ConfigError(line)

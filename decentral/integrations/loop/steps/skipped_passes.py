@@ -1,0 +1,50 @@
+"""Passes of `optimizer.steps` that end without `optimizer.step()`, as after a bad minibatch."""
+
+import warnings
+from collections.abc import Callable, Mapping
+
+from decentral.errors import ConfigError, Notice, find_stack_level
+from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.runtime.launch.world import World
+
+
+class SkippedPasses:
+    """Takes the steps of such passes for one wrapped optimizer.
+
+    Args:
+        list_rounds: returns the rounds of all wrapped optimizers of this rank, by the number of their model.
+    """
+
+    def __init__(
+        self, world: World, rounds: RoundProgress, list_rounds: Callable[[], Mapping[int, RoundProgress]]
+    ) -> None:
+        self._world = world
+        self._rounds = rounds
+        self._list_rounds = list_rounds
+        self._answers_before: dict[int, int] = {}  # by model, its gradients before this loop
+        self._has_warned = False
+
+    def begin_loop(self) -> None:
+        """Note which optimizers have been stepped how often."""
+        self._answers_before = {number: other.answer_total for number, other in self._list_rounds().items()}
+
+    def take_step(self) -> None:
+        """Take the step of a skipped pass, without a gradient of this node."""
+        for number, other in self._list_rounds().items():
+            is_stepped_too = other is not self._rounds and other.answer_total > self._answers_before.get(number, 0)
+            if is_stepped_too and not other.is_asynchronous and self._world.size > 1:
+                raise ConfigError(
+                    "found a pass of `optimizer.steps` without optimizer.step() in a loop that steps a second wrapped "
+                    "optimizer, for whose step other ranks would wait; draw another minibatch within the pass"
+                )
+        if not self._has_warned:
+            self._has_warned = True
+            warnings.warn(
+                f"node {self._world.rank} has ended a pass of `optimizer.steps` without optimizer.step(), so it takes "
+                "part in that step without a gradient; to accumulate gradients, loop within one pass",
+                Notice,
+                stacklevel=find_stack_level(),
+            )
+        self._rounds.gradients.finish(is_skipped=True)
+        self._rounds.skip_gradient()
+        self._rounds.gradients.end_step()

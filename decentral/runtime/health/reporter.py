@@ -1,0 +1,126 @@
+"""A thread that sends one rank's report, so that no step waits for the store."""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from socket import gethostname
+from threading import Event, Lock, Thread
+from time import monotonic, monotonic_ns
+from typing import NamedTuple
+
+from decentral.runtime.health.reports import Activity, Report, Reports
+
+REPORT_EVERY_S = 1.0
+SPEED_READINGS = 10
+"""Reports with a new step over which the speed is measured."""
+CLOSING_S = 2.0
+"""Seconds that the last report may take; the store's host may be gone."""
+_LIMIT = "limited_by_"
+
+
+class _Reading(NamedTuple):
+    time_s: float  # of the end of a step
+    steps: int  # of this process
+    waited_s: float
+
+
+class Reporter:
+    """Sends the report of a node from `start` to `close`.
+
+    Attributes:
+        report: which the node's own thread keeps up to date.
+        chores: are called in the thread before each report; they may use the store.
+        wants_statistics: whether `take_statistics` is due.
+    """
+
+    def __init__(self, reports: Reports, node: int) -> None:
+        self.reports = reports
+        self.node = node
+        self.report = Report(gethostname())
+        self.chores: list[Callable[[], None]] = []
+        self.wants_statistics = True
+        self._active_since_s = monotonic()
+        self._latest = _Reading(monotonic(), 0, 0.0)
+        self._readings = deque[_Reading](maxlen=SPEED_READINGS)
+        self._sending = Lock()  # so that no report replaces a later one
+        self._is_closed = Event()
+        self._thread = Thread(target=self._run, name="decentral reporter", daemon=True)
+
+    def start(self) -> None:
+        """Begin to send, unless that has begun."""
+        if self._thread.ident is None:
+            self._thread.start()
+
+    def count_step(self, steps: int, waited_s: float) -> None:
+        """Note the end of a step, with the node's steps and its seconds in communication so far."""
+        self.report.steps = steps
+        self.report.effects = 0
+        self.set_activity(Activity.TRAINING)
+        self._latest = _Reading(self._active_since_s, self._latest.steps + 1, waited_s)
+
+    def take_statistics(self, statistics: Mapping[str, int | float]) -> None:
+        """Note what the method tells of its passes, by the keys of `decentral.stats`."""
+        self.wants_statistics = False
+        steps = statistics.get("pass_steps")
+        self.report.pass_steps = None if steps is None else round(steps, 1)
+        limits = (key.removeprefix(_LIMIT) for key, holds in statistics.items() if key.startswith(_LIMIT) and holds)
+        self.report.pass_limit = next(limits, None)
+
+    def set_activity(self, activity: str) -> None:
+        """Note what the node does from now on."""
+        self._active_since_s = monotonic()
+        self.report.activity = activity
+
+    @contextmanager
+    def during(self, activity: Activity) -> Iterator[None]:
+        """Report an activity within the context."""
+        before = self.report.activity
+        self.set_activity(activity)
+        try:
+            yield
+        finally:
+            self.set_activity(before)
+
+    def send(self) -> None:
+        """Send the report now; raises RuntimeError if the store is gone."""
+        with self._sending:
+            own = replace(self.report, usual=self.report.usual.copy(), jumps=self.report.jumps.copy())
+            own.number = monotonic_ns()
+            own.activity_s = round(monotonic() - self._active_since_s, 1)
+            self.reports.write(self.node, own)
+
+    def _measure_speed(self) -> None:
+        latest = self._latest
+        if latest.steps and (not self._readings or self._readings[-1].steps < latest.steps):
+            self._readings.append(latest)
+        if len(self._readings) > 1:
+            first = self._readings[0]
+            seconds = latest.time_s - first.time_s
+            self.report.steps_per_s = float(f"{(latest.steps - first.steps) / seconds:.3g}")
+            self.report.waiting_share = round((latest.waited_s - first.waited_s) / seconds, 2)
+
+    def _run(self) -> None:
+        with suppress(RuntimeError):  # the store has ended with its process
+            if self.node == 0:
+                self.reports.announce_run()
+            self.send()
+            is_closed = False
+            while not is_closed:
+                is_closed = self._is_closed.wait(REPORT_EVERY_S)
+                self._measure_speed()
+                self.wants_statistics = True
+                for chore in [*self.chores]:
+                    chore()
+                self.send()
+
+    def stop(self) -> None:
+        """Let the thread do the chores and send the report a last time."""
+        self.set_activity(Activity.ENDED)
+        self._is_closed.set()
+
+    def close(self) -> None:
+        """Call `stop`, and wait for the thread."""
+        self.stop()
+        if self._thread.is_alive():
+            self._thread.join(CLOSING_S)

@@ -1,0 +1,67 @@
+"""The state of a running job, from the reports of its nodes, as `decentral status` shows it."""
+
+from time import monotonic
+from typing import Any
+
+from torch.distributed import Store  # type: ignore[attr-defined]
+
+from decentral.runtime.health.reports import Activity, Report, Reports
+
+SILENT_S = 5.0
+"""Seconds without a report after which a node counts as silent."""
+Status = dict[str, Any]
+"""`nodes` has an entry for each place of the job, and is empty before the first run. JSON can write it."""
+
+
+class StatusBoard:
+    """Follows the reports of a job. Hosts' clocks may differ, so it notes itself when each report has come.
+
+    Args:
+        store: which all ranks of the job share.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._nodes = 0
+        self._latest: dict[int, tuple[Report, float]] = {}  # by node, with the time at which it was first read
+
+    def refresh(self) -> None:
+        """Read the reports; call it about once a second. Raises RuntimeError if the store is gone."""
+        if (reports := Reports.find_latest(self._store)) is None:
+            return
+        self._nodes = reports.nodes
+        for node in range(reports.nodes):
+            report, known = reports.read(node), self._latest.get(node)
+            if report is not None and (known is None or known[0].number != report.number):
+                self._latest[node] = report, monotonic()
+
+    def describe(self) -> Status:
+        """Return the status as of the last `refresh`."""
+        return {"nodes": [self._describe_node(node) for node in range(self._nodes)]}
+
+    def _describe_node(self, node: int) -> dict[str, Any]:
+        report, read_s = self._latest.get(node, (None, 0.0))
+        if report is None:
+            return dict.fromkeys(_describe_report(Report(""), 0.0)) | {"node": node, "state": "vacant"}
+        return _describe_report(report, monotonic() - read_s) | {"node": node}
+
+
+def _describe_report(report: Report, age_s: float) -> dict[str, Any]:
+    is_silent = age_s > SILENT_S and report.activity != Activity.ENDED
+    # Every step communicates for a moment.
+    is_short_wait = report.activity == Activity.WAITING and report.activity_s < 1
+    has_pass = report.pass_steps is not None and report.steps_per_s > 0
+    return {
+        "node": None,
+        "host": report.host,
+        "state": "silent" if is_silent else Activity.TRAINING.value if is_short_wait else report.activity,
+        "step": report.steps if report.job_step is None else report.job_step,
+        "own_steps": report.steps,
+        "steps_per_s": report.steps_per_s,
+        "last_seen_s": round(age_s, 1),
+        "neighbors": report.neighbors,
+        "lost_neighbors": report.lost_neighbors,
+        "pass_steps": report.pass_steps,
+        "pass_s": round((report.pass_steps or 0) / report.steps_per_s, 3) if has_pass else None,
+        "limited_by": report.pass_limit or ("neighbors" if report.waiting_share > 0.5 else None),
+    }

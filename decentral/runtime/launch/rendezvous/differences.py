@@ -1,0 +1,21 @@
+"""Names what a process has other than node 0, and whether the user lets it take part all the same."""
+
+import os
+from collections.abc import Mapping
+
+ALLOW_VARIABLE = "DECENTRAL_ALLOW_CHANGES"
+"""Set to 1 for a process that may take a place although its script, its model's layers or its release differ."""
+
+
+def allows_changes() -> bool:
+    """Whether the user has set `ALLOW_VARIABLE`."""
+    return os.environ.get(ALLOW_VARIABLE, "") not in ("", "0")
+
+
+def find_differences(own: Mapping[str, str], first: Mapping[str, str]) -> dict[str, str]:
+    """Describe each fact that differs, as `layer '1' is Tanh(), where node 0 has ReLU()`, by its name."""
+    return {
+        name: f"{name} is {own.get(name, 'missing')}, where node 0 has {first.get(name, 'none')}"
+        for name in {**first, **own}
+        if own.get(name) != first.get(name)
+    }

@@ -1,0 +1,87 @@
+"""The manual's loop with `survive`, as a script on hosts. Variables change it; a file `accident` makes one happen."""
+
+import json
+import os
+import time
+from pathlib import Path
+from zlib import crc32
+
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+import decentral
+
+EPOCHS, STEPS = int(os.environ.get("EPOCHS", "3")), int(os.environ.get("STEPS", "100"))
+SHIFT = int(os.environ.get("SHIFT", "0"))
+
+decentral.init({"survive": True})
+torch.manual_seed(0)
+teacher, test = torch.randn(32, 10), torch.randn(4000, 32)
+model = nn.Sequential(nn.Linear(32, 64), nn.Tanh() if "TANH" in os.environ else nn.ReLU(), nn.Linear(64, 10))
+torch.manual_seed(os.getpid())
+inner = torch.optim.SGD(model.parameters(), 0.02, momentum=0.9)
+_, optimizer = decentral.wrap(model, inner, algorithm="streaming", topology="auto")
+scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS * STEPS)
+
+checkpoint = Path("checkpoint.pt")
+if checkpoint.exists():
+    weights, local, schedule, algorithm = torch.load(checkpoint)
+    model.load_state_dict(weights)
+    optimizer.load_state_dict(local)
+    scheduler.load_state_dict(schedule)
+    decentral.load_state_dict(optimizer, algorithm)
+
+
+def have_accident() -> None:
+    """Let the accident happen that the file names, between the backward pass and the step."""
+    if not (file := Path("accident")).exists():
+        return
+    kind = file.read_text()
+    file.unlink()
+    if kind == "memory":
+        torch.empty(1 << 50)
+    if kind == "exception":
+        raise ValueError("the script's own")
+    with torch.no_grad():
+        for parameter in model.parameters():
+            assert parameter.grad is not None
+            parameter.grad.mul_(1e5 if kind == "spike" else 1)
+            parameter.mul_(1000 if kind == "weights" else 1)
+
+
+def log(name: str, **values: object) -> None:
+    """Add a line of JSON to a file."""
+    with Path(name).open("a") as file:
+        file.write(json.dumps({"time_s": time.monotonic(), **values}) + "\n")
+
+
+for epoch in range(EPOCHS):
+    step = None
+    for step in optimizer.steps(STEPS, scheduler=scheduler):
+        inputs = torch.randn(32, 32)
+        optimizer.zero_grad()
+        cross_entropy(model(inputs), ((inputs @ teacher).argmax(1) + SHIFT) % 10).backward()  # type: ignore[no-untyped-call]
+        have_accident()
+        optimizer.step()
+        largest = max(parameter.abs().max().item() for parameter in model.parameters())
+        log("steps.jsonl", step=step, rate=scheduler.get_last_lr()[0], largest=largest, process=os.getpid())
+        time.sleep(0.005 if Path("hurry").exists() else 0.05)
+    if step is not None:
+        states = [model.state_dict(), optimizer.state_dict(), scheduler.state_dict(), decentral.state_dict(optimizer)]
+        torch.save(states, "checkpoint.new")
+        Path(f"epoch-{epoch}.pt").write_bytes(Path("checkpoint.new").read_bytes())
+        Path("checkpoint.new").replace(checkpoint)
+    with decentral.evaluate_averaged(model), torch.no_grad():
+        outputs, labels = model(test), (test @ teacher).argmax(1)
+        log(
+            "epochs.jsonl",
+            epoch=epoch,
+            nodes=decentral.stats(optimizer)["averaged_nodes"],
+            loss=cross_entropy(outputs, labels).item(),
+            accuracy=(outputs.argmax(1) == labels).float().mean().item(),
+            model=crc32(outputs.numpy().tobytes()),
+        )
+        if decentral.should_save() and epoch == EPOCHS - 1:
+            torch.save(model.state_dict(), "model.pt")
+decentral.shutdown()

@@ -1,0 +1,165 @@
+"""One host's accident is not the job's: a script on hosts with disks of their own, each under `decentral supervise`."""
+
+import json
+import shutil
+import signal
+import sys
+from math import cos, pi
+
+import pytest
+
+from tests.hosts.accidents import SCRIPT, Job
+from tests.hosts.hosts import DECENTRAL, PORT
+from tests.hosts.jobs import PATIENCE_S, CreateHosts, wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+
+
+def test_after_a_bad_step_the_loss_is_that_of_an_undisturbed_job(create_hosts: CreateHosts) -> None:
+    """`pytest -s` shows the losses."""
+    hosts, losses = create_hosts(4), {}
+    for kind in ("nothing", "spike", "weights"):
+        for host in range(4):
+            hosts.erase(host)
+        job = Job(hosts, EPOCHS=2, STEPS=250).start_all()
+        job.train_on(range(4), 130)
+        job.harm(2, kind)
+        losses[kind] = job.finish(range(4))["loss"]
+        told = [command.output.count("times as large as any recent one") for command in job.commands.values()]
+        assert told == [kind != "nothing"] * 4
+        assert max(row["largest"] for host in (0, 1, 3) for row in job.read(host, "steps")) < 10
+    sys.stdout.write(f"test losses: {losses}\n")
+    assert max(losses.values()) < 1.1 * losses["nothing"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "victim", "code", "why"),
+    [
+        ("Ctrl-C", 2, 130, "it was interrupted"),
+        ("Ctrl-C", 0, 130, "it was interrupted"),
+        ("full disk", 2, 4, "it has a full disk"),
+        ("memory", 1, 4, "it is out of memory"),
+    ],
+)
+def test_the_others_go_on_without_a_host_in_trouble(
+    create_hosts: CreateHosts, kind: str, victim: int, code: int, why: str
+) -> None:
+    job = Job(create_hosts(3)).start_all()
+    job.harm(victim, kind)
+    others = {0, 1, 2} - {victim}
+    assert job.finish(others)["accuracy"] > 0.8
+    assert job.commands[victim].wait() == code
+    for node in others:
+        output = job.commands[node].output
+        assert output.count(why) == output.count(f"the average covers 2 of 3 nodes, without node {victim}") == 1
+
+
+def test_a_job_whose_disks_are_all_full_fails(create_hosts: CreateHosts) -> None:
+    job = Job(create_hosts(2)).start_all()
+    for host in range(2):
+        job.harm(host, "full disk")
+    for command in job.commands.values():
+        assert command.wait() == 4
+        assert "has a full disk" in command.output
+
+
+def test_each_host_says_whose_exception_has_ended_the_job(create_hosts: CreateHosts) -> None:
+    job = Job(create_hosts(3)).start_all()
+    job.harm(2, "exception")
+    assert [command.wait() for command in job.commands.values()] == [1] * 3
+    assert [command.output.count("Traceback") for command in job.commands.values()] == [0, 0, 1]
+    for node in (0, 1):
+        assert job.commands[node].output.count("node 2 failed: ValueError: the script's own") == 1
+
+
+def test_a_host_that_wakes_after_the_end_does_not_pass_for_the_job(create_hosts: CreateHosts) -> None:
+    job = Job(hosts := create_hosts(3), EPOCHS=2).start_all()
+    hosts.unplug(0)
+    job.signal_all(0, signal.SIGSTOP)
+    job.finish([1, 2])
+    hosts.plug(0)
+    job.signal_all(0, signal.SIGCONT)
+    assert job.commands[0].wait(PATIENCE_S) == 4
+    assert "the average covers 1 of 3 nodes, without nodes 1, 2; those may train on" in job.commands[0].output
+    assert "node 0 has ended with 1 of 3 nodes, so its model is not the job's" in job.commands[0].output
+    assert job.list_savers() == [1]
+    assert (hosts.get_disk(0) / "decentral-minority.safetensors").exists()
+
+
+def test_the_last_host_is_the_job_if_the_others_have_left(create_hosts: CreateHosts) -> None:
+    job = Job(create_hosts(3), EPOCHS=2).start_all()
+    job.harm(0, "Ctrl-C")
+    job.harm(1, "Ctrl-C")
+    job.finish([2])
+
+
+def test_a_changed_script_is_refused_at_the_start_and_all_hosts_learn_why(create_hosts: CreateHosts) -> None:
+    job = Job(create_hosts(3))
+    for node in range(3):
+        job.start(node, **{"TANH": "1"} if node == 2 else {})
+    for command in job.commands.values():
+        assert command.wait(PATIENCE_S) == 2
+        assert "node 2 is refused: layer '1' is Tanh(), where node 0 has ReLU()" in command.output
+
+
+def test_no_rank_of_another_job_or_script_takes_a_place_unless_it_is_allowed(create_hosts: CreateHosts) -> None:
+    job = Job(hosts := create_hosts(4), size=3, EPOCHS=100, DECENTRAL_SECRET="").start_all()
+    hosts.kill(1)
+    edited = SCRIPT.replace("torch.randn(32, 32)", "torch.randn(16, 32)")
+    for script, variables, difference in ((SCRIPT, {"SHIFT": "1"}, r"\$SHIFT is"), (edited, {}, "script's digest is")):
+        (hosts.get_disk(3) / "train.py").write_text(script)
+        stranger = job.start(1, host=3, **variables)
+        assert stranger.wait(PATIENCE_S) == 2
+        for command in job.commands.values():
+            command.wait_for(f"node 1 is refused: .*{difference}")
+        assert job.read(3, "steps") == []
+    job.start(1, host=3, DECENTRAL_ALLOW_CHANGES="1")
+    job.train_on([3], 10)
+    for command in job.commands.values():
+        command.wait_for("node 1 differs: the script's digest is")
+
+
+@pytest.mark.parametrize("epochs", [(1, 1, 0), (None, 1, 1), (1, 1), (0, 1, None, None)], ids=str)
+def test_a_job_resumes_from_the_newest_checkpoint(create_hosts: CreateHosts, epochs: tuple[int | None, ...]) -> None:
+    job = Job(hosts := create_hosts(4), size=3, EPOCHS=4, STEPS=60).start_all()
+    wait_until(lambda: all(len(job.read(host, "epochs")) >= 2 for host in range(3)))
+    for host in range(3):
+        hosts.kill(host)
+    accuracy = job.read(0, "epochs")[1]["accuracy"]
+    for host, epoch in enumerate(epochs):
+        disk = hosts.get_disk(host)
+        for name in ("steps.jsonl", "epochs.jsonl", "checkpoint.pt"):
+            (disk / name).unlink(missing_ok=True)
+        if epoch is not None:
+            shutil.copy(disk / f"epoch-{epoch}.pt", disk / "checkpoint.pt")
+    job = Job(hosts, size=len(epochs), EPOCHS=4, STEPS=60).start_all()
+    job.finish(range(len(epochs)))
+    for host in range(len(epochs)):
+        first = job.read(host, "steps")[0]
+        assert 120 <= first["step"] < 130
+        assert first["rate"] == pytest.approx(0.01 * (1 + cos(pi * first["step"] / 240)))
+        assert job.read(host, "epochs")[0]["accuracy"] > accuracy - 0.01
+        assert job.commands[host].output.count("and starts at step 120") == sum(epoch != 1 for epoch in epochs)
+
+
+def test_any_member_tells_the_status(create_hosts: CreateHosts) -> None:
+    job = Job(hosts := create_hosts(4), size=3, EPOCHS=100).start_all()
+    words = [*DECENTRAL, "status", f"{hosts.get_address(1)}:{PORT}"]
+    watch = hosts.start(3, [*words, "--watch", "--json"], job.variables)
+    watch.wait_for('"pass_s": [0-9]')
+    hosts.power_off(0)
+    nodes = json.loads(watch.wait_for(r'.*"silent".*"lost_neighbors": \[0\].*"lost_neighbors": \[0\].*\n')[0])["nodes"]
+    assert [(node["host"], node["state"] == "silent") for node in nodes] == [(f"host{i}", i == 0) for i in range(3)]
+    assert [node["neighbors"] for node in nodes[1:]] == [[2], [1]]
+    table = hosts.start(3, words, job.variables)
+    assert table.wait() == 0
+    sys.stdout.write(table.output)
+    assert [line.split()[:2] for line in table.output.splitlines() if "host" in line] == [
+        [str(i), f"host{i}"] for i in range(3)
+    ]
+    stranger = hosts.start(3, words, {"DECENTRAL_SECRET": "other"})
+    assert (stranger.wait(), stranger.output.count("\n")) == (2, 1)
+    assert "another secret than the job" in stranger.output
+    for host in (1, 2):
+        hosts.kill(host)
+    assert watch.wait() == 0
