@@ -16,5 +16,9 @@ from tests.launch.conftest import machine as machine
 def create_hosts(machine: None) -> Iterator[CreateHosts]:
     """`create_hosts(3)` makes three hosts, which are gone after the test; further words go to `netlab run`."""
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(TemporaryDirectory()))  # `tmp_path` may be in /dev/shm, which hosts replace
-        yield lambda count, *links: stack.enter_context(Hosts(count, folder, links))
+
+        def create(count: int, *links: str) -> Hosts:
+            folder = Path(stack.enter_context(TemporaryDirectory()))  # hosts replace /dev/shm, where `tmp_path` may be
+            return stack.enter_context(Hosts(count, folder, links))
+
+        yield create

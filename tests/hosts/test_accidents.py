@@ -77,8 +77,7 @@ def test_a_host_that_wakes_after_the_end_does_not_pass_for_the_job(create_hosts:
     hosts.unplug(0)
     job.signal_all(0, signal.SIGSTOP)
     job.finish([1, 2])
-    hosts.plug(0)
-    job.signal_all(0, signal.SIGCONT)
+    job.signal_all(0, signal.SIGCONT)  # unplugged, or it might yet read that it is left out, and only try to return
     assert job.commands[0].wait(PATIENCE_S) == 4
     assert "the average covers 1 of 3 nodes, without nodes 1, 2; those may train on" in job.commands[0].output
     assert "node 0 has ended with 1 of 3 nodes, so its model is not the job's" in job.commands[0].output

@@ -43,6 +43,7 @@ from decentral.runtime.launch.launchers.detection import (
     LaunchedRank,
     count_restarts,
 )
+from decentral.runtime.launch.launchers.torchrun import JobOutcome
 from decentral.runtime.launch.nodes.counting import list_ranks
 from decentral.runtime.launch.process_settings import end_with_parent, raise_file_limit, use_environment
 from decentral.runtime.launch.rendezvous.admission import admit, check_experiment, runs_experiment
@@ -50,9 +51,11 @@ from decentral.runtime.launch.rendezvous.endpoint_meeting import meet_endpoints
 from decentral.runtime.launch.rendezvous.job_secret import MADE_VARIABLE, read_kept_secret
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.rendezvous.tls import check_tls
+from decentral.runtime.launch.supervision.first_fault import read_first_fault
 from decentral.runtime.launch.supervision.independent_ranks import Supervisor
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.newcomers import claim_missing, explain_occupied, find_job, wait_for_start
+from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.supervision.script_job import SCRIPT_DIGEST
 from decentral.runtime.planning.method_loading import can_return
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
@@ -146,7 +149,7 @@ def _run_launched(
     supervisor = Supervisor(job, experiment.nodes * count, print_stderr, restarts, stays=stays, advice=advice)
     if supervisor.claim([rank], lambda _: this.local_rank) is None:
         raise explain_occupied(job, rank // count)
-    _run(supervisor, invocation, experiment, folder, this.local_size)
+    _run(job, supervisor, invocation, experiment, folder, this.local_size)
     if not (folder / COMPARISON_FILE).exists():
         prepared = prepare_main_method(
             keep_plan(keep_table_rules(experiment, folder), folder),
@@ -158,12 +161,20 @@ def _run_launched(
 
 
 def _run(
-    supervisor: Supervisor, invocation: Invocation, experiment: Experiment, folder: Path, local_size: int | None
+    job: JobStore,
+    supervisor: Supervisor,
+    invocation: Invocation,
+    experiment: Experiment,
+    folder: Path,
+    local_size: int | None,
 ) -> None:
     variables = ranks.build_rank_variables(experiment) | {SUPERVISED_ALONE: "1"}
     variables |= {"LOCAL_WORLD_SIZE": str(local_size)} if local_size else {}
     supervisor.on_linked = partial(add_addresses, folder)
-    ranks.raise_on_failure(supervisor.run(invocation.list_arguments(folder), variables), invocation, folder)
+    outcome = supervisor.run(invocation.list_arguments(folder), variables)
+    if (fault := read_first_fault(job.store, 0)) is not None and outcome.code == fault[0]:  # once on each host
+        outcome = JobOutcome(*fault, is_reported=not Roster(job.store).claim_report(outcome.code))
+    ranks.raise_on_failure(outcome, invocation, folder)
 
 
 def join_job(run: str, node: int | None) -> tuple[int, Path]:
@@ -187,7 +198,7 @@ def join_job(run: str, node: int | None) -> tuple[int, Path]:
         with closing(_find_job(running, experiment.transport, run)) as job:
             supervisor, node = _take_place(job, running, experiment, f"in {run}", node)
             invocation = Invocation("train", running.file, running.overrides, running.options)
-            _run(supervisor, invocation, experiment, folder, _count_joining_ranks(job))
+            _run(job, supervisor, invocation, experiment, folder, _count_joining_ranks(job))
     return node, Path(run)
 
 
@@ -205,7 +216,7 @@ def _join_by_address(address: str, node: int | None) -> tuple[int, Path]:
         supervisor, node = _take_place(job, running, experiment, f"at {address}", node)
         _adopt_job(job, running)
         invocation = Invocation("train", running.file, running.overrides, running.options)
-        _run(supervisor, invocation, experiment, running.folder, _count_joining_ranks(job))
+        _run(job, supervisor, invocation, experiment, running.folder, _count_joining_ranks(job))
     return node, running.folder
 
 

@@ -26,20 +26,24 @@ def share_faults(world: World, epoch: int, driver: RankDriver) -> Iterator[None]
             driver.leave(f"it {trouble}")
         if driver.is_left_out or not isinstance(error, Exception):
             raise
-        tells_each_host = world.transport.survive and not world.one_machine
-        roster = Roster(world.shared_store)
         if not isinstance(error, DecentralError):
-            if tells_each_host:  # this one gets the traceback
-                roster.claim_report(DecentralError.exit_code)
+            _claim_report(world, DecentralError.exit_code)
             world.report(epoch, DecentralError(f"node {world.rank} failed: {describe_error(error)}"))
             raise
-        if tells_each_host and not error.echo and not str(error).startswith("node "):
+        is_read_elsewhere = world.transport.survive and not world.one_machine
+        if is_read_elsewhere and not error.echo and not str(error).startswith("node "):
             error.args = (f"node {world.rank} failed: {error}",)
         world.report(epoch, error)
         cause = _add_first_cause(error, world.first_fault(epoch))
-        if tells_each_host:
-            cause.echo = not roster.claim_report(cause.exit_code)
+        if not cause.echo:
+            _claim_report(world, cause.exit_code)
         raise cause from error
+
+
+def _claim_report(world: World, code: int) -> None:
+    """Keep this host's supervisors from saying why the job ends, since this rank does."""
+    if world.transport.survive:
+        Roster(world.shared_store).claim_report(code)
 
 
 def _add_first_cause(error: DecentralError, first: tuple[int, str] | None) -> DecentralError:

@@ -33,6 +33,8 @@ from decentral.runtime.transport.tcp.sealed_stream import SealedStream
 
 MOST_HELPERS = 3
 """Further neighbors from which a node gets pieces of its state."""
+NOTICE_S = 60.0
+"""Seconds of attempts after which a line says so; the job may have ended meanwhile."""
 _REQUEST, _ANSWER = Struct("<qq?"), Struct("<qqq")
 _RETURN = "its return to the job"
 _FAILURES = BrokenLinkError, LostNeighborError, OSError, RuntimeError  # the other end has failed again
@@ -163,8 +165,13 @@ class Readmission:
         """
         began, self._lead = monotonic(), 0
         fetch = StateFetch(self._node, own, self._call_for_state, self._notify)
+        has_told = False
         while True:
-            obstacle = self._find_obstacle(max(began, fetch.progressed_at) + self._relinker.connect_timeout_s)
+            since_s, timeout_s = max(began, fetch.progressed_at), self._relinker.connect_timeout_s
+            if not has_told and monotonic() > since_s + NOTICE_S:
+                has_told = True
+                self._notify(f"node {self._node} finds no neighbor to come back to, and tries for {timeout_s:g} s")
+            obstacle = self._find_obstacle(since_s + timeout_s)
             if not self.ranks.any(_RETURN, obstacle is None):
                 raise ExcludedNodeError(f"node {self._node} cannot come back: {obstacle}")
             ways, living = json.loads(self.ranks.broadcast_bytes(_RETURN, json.dumps(self._list_ways()).encode()))
