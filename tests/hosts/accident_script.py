@@ -13,6 +13,7 @@ from torch.nn.functional import cross_entropy
 import decentral
 
 EPOCHS, STEPS = int(os.environ.get("EPOCHS", "3")), int(os.environ.get("STEPS", "100"))
+STEP_S = float(os.environ.get("STEP_S", "0.05"))
 SHIFT = int(os.environ.get("SHIFT", "0"))
 
 decentral.init({"survive": True})
@@ -66,7 +67,7 @@ for epoch in range(EPOCHS):
         optimizer.step()
         largest = max(parameter.abs().max().item() for parameter in model.parameters())
         log("steps.jsonl", step=step, rate=scheduler.get_last_lr()[0], largest=largest, process=os.getpid())
-        time.sleep(0.005 if Path("hurry").exists() else 0.05)
+        time.sleep(STEP_S)
     if step is not None:
         states = [model.state_dict(), optimizer.state_dict(), scheduler.state_dict(), decentral.state_dict(optimizer)]
         torch.save(states, "checkpoint.new")

@@ -38,7 +38,7 @@ def test_after_a_bad_step_the_loss_is_that_of_an_undisturbed_job(create_hosts: C
         ("Ctrl-C", 2, 130, "it was interrupted"),
         ("Ctrl-C", 0, 130, "it was interrupted"),
         ("full disk", 2, 4, "it has a full disk"),
-        ("memory", 1, 4, "it is out of memory"),
+        ("memory", 0, 4, "it is out of memory"),
     ],
 )
 def test_the_others_go_on_without_a_host_in_trouble(

@@ -17,8 +17,8 @@ from tests.hosts.jobs import PATIENCE_S, CreateHosts
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1500)]
 
-HOSTS, EPOCHS, STEPS = 5, 60, 200
-LAST_ACCIDENT_STEP = 0.88 * EPOCHS * STEPS
+HOSTS, EPOCHS, STEPS = 5, 30, 200
+LAST_ACCIDENT_STEP = 0.85 * EPOCHS * STEPS
 """After it, hosts have the time to come back."""
 Accident = Callable[[Job, int, int], None]
 """Harms a host, and returns once that trains again; the second host is one that is not harmed."""
@@ -87,7 +87,7 @@ def measure_goodput(job: Job, step_s: float, asleep_s: float = 0.0) -> float:
 
 
 def test_the_job_ends_with_one_good_model(create_hosts: CreateHosts) -> None:
-    calm, job = (Job(create_hosts(HOSTS), EPOCHS=EPOCHS, STEPS=STEPS).start_all() for _ in range(2))
+    calm, job = (Job(create_hosts(HOSTS), EPOCHS=EPOCHS, STEPS=STEPS, STEP_S=0.1).start_all() for _ in range(2))
     random, counts, began_s = Random(0), Counter[str](), monotonic()
     kinds = cycle([kind for _ in range(5) for kind in random.sample([*ACCIDENTS], len(ACCIDENTS))])
 

@@ -66,7 +66,7 @@ class Supervisor:
         restarts: how often the process of each node is started again.
         disturb: called many times a second, to injure the job on purpose.
         stays: whether to wait for the job's outcome after the loss of all own ranks, since a launcher would take a
-            failure for that of the job. The first supervisor always waits.
+            failure for that of the job. The first supervisor waits too, unless its host is in trouble.
         advice: how the user can bring back a lost node, said at once; empty if that is not possible.
         on_end: called with the outcome as soon as it is known.
 
@@ -89,6 +89,7 @@ class Supervisor:
     ) -> None:
         self._job, self._store, self._declared, self._notify = job, job.store, size, notify
         self._claims = Claims(job)
+        self._ends_job = job.is_first  # until its host has trouble
         self._max_restarts, self._disturb, self._stays, self._advice = restarts, disturb, stays, advice
         self._liveness, self._roster, self._on_end = Liveness(job.store), Roster(job.store), on_end
         self._restarts: dict[int, int] = {}  # left, for each own rank
@@ -180,7 +181,7 @@ class Supervisor:
             if self._disturb is not None:
                 self._disturb(self._list_members())
             sleep(LOOK_EVERY_S)
-        if self._job.is_first:
+        if self._ends_job:
             self._roster.end_job(outcome)
         self._on_end(outcome)
         for rank, how in sorted(self._lost.items()) if outcome.code == 0 else ():
@@ -231,9 +232,9 @@ class Supervisor:
 
     def _conclude(self) -> JobOutcome | None:
         """Return the outcome when no own rank runs; None while there are ranks of others to wait for."""
-        if not self._job.is_first and not self._lost:
+        if not self._ends_job and not self._lost:
             return JobOutcome(0)
-        if not self._job.is_first and not self._stays:
+        if not self._ends_job and not self._stays:
             return self._explain_loss("the job goes on without it, if it is not over")
         if self._claims.list_held(self._size):
             return None
@@ -282,7 +283,10 @@ class Supervisor:
         if not are_all_linked(self._store, self._size):
             return self._explain_loss(_TOO_EARLY)
         self._liveness.declare_dead(rank)
-        self._stays |= not has_failed  # the job may yet succeed, on hosts that can be reached
+        if not has_failed:
+            self._stays = True  # the job may yet succeed, on hosts that can be reached
+        elif not self._stays and set(self._claims.list_held(self._size)) - self._restarts.keys():
+            self._ends_job = False  # the user gets the host back, to mend it
         return None
 
     def _is_node_excused(self, rank: int) -> bool:
