@@ -124,26 +124,23 @@ def resolve_topology(
             would be ignored by the algorithm.
     """
     options = _to_mapping(topology)
-    graph, mixes = options.get("name"), algorithm is None or algorithm.uses_weights
-    with (
-        prefix_errors_with_key(),
-        _silence_other_ranks(),
-        rewrite_options_in_warnings(_format_as_argument),
-    ):
-        if isinstance(graph, nx.Graph):
-            section = validate_sections(topology={**options, "name": "graph"}).topology
-            check_mixing_weights(algorithm, section, type(algorithm).__name__)
-            return build_from_graph(graph, section, nodes, mixes=mixes)
-        limit = options.pop("graph") if graph == AUTO and isinstance(options.get("graph"), nx.Graph) else None
+    graph = options.get("name")
+    mixes = algorithm is None or algorithm.uses_weights
+    allowed_links = options.pop("graph") if graph == AUTO and isinstance(options.get("graph"), nx.Graph) else None
+    if isinstance(graph, nx.Graph):
+        options["name"] = "graph"
+    with prefix_errors_with_key(), _silence_other_ranks():
         section = validate_sections(topology=options).topology
         check_mixing_weights(algorithm, section, type(algorithm).__name__)
-        if section.name == AUTO:
-            plan = agree(gallery.read_request(section, nodes, Path(), limit))
+        # Agreeing waits for other ranks. Those that are threads would wait for the lock of the context below.
+        plan = agree(gallery.read_request(section, nodes, Path(), allowed_links)) if section.name == AUTO else None
+        with rewrite_options_in_warnings(_format_as_argument):
+            if isinstance(graph, nx.Graph):
+                return build_from_graph(graph, section, nodes, mixes=mixes)
+            if nodes == 1 and plan is None:  # a ring of one node has no edges, and other graphs lack this size
+                gallery.find(section.name, Path())
+                return Topology.static(section.name, nx.empty_graph(1), "metropolis")
             return gallery.load(section, nodes, Path(), mixes=mixes, plan=plan)
-        if nodes == 1:  # a ring of one node has no edges, and other graphs do not exist in this size
-            gallery.find(section.name, Path())
-            return Topology.static(section.name, nx.empty_graph(1), "metropolis")
-        return gallery.load(section, nodes, Path(), mixes=mixes)
 
 
 @contextmanager
