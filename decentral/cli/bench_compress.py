@@ -79,9 +79,11 @@ def _print(document: dict[str, Any]) -> None:
         f"a copy takes {copy['median_ms']:.2f} ms ({copy['min_ms']:.2f} to {copy['max_ms']:.2f}), "
         f"{copy['gb_s']:.1f} GB/s; encode includes error feedback, add includes its checks; GB/s: of vector bytes"
     )
-    speed, rows = ("GB/s", "copies"), []
+    speed = ("GB/s", "copies")
+    rows = []
     for row in document["subjects"]:
-        encode, add = row["encode"], row["add"]
+        encode = row["encode"]
+        add = row["add"]
         spread = f"{encode['min_ms']:.1f}, {encode['max_ms']:.1f}"
         first, *rest = _cells(encode)
         rows.append((row["name"], f"{row['bytes']}", f"{row['ratio']:.1f}", first, spread, *rest, *_cells(add)))

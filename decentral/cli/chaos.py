@@ -64,7 +64,8 @@ def chaos(
     rounds = folder / "rounds"
     rounds.mkdir()
     faults = ProcessFaults(FaultPlan(kills, every, seed, freezes, frozen), experiment.nodes, partial(has_begun, rounds))
-    invocation, code = ranks.Invocation("train", file, overrides), 0
+    invocation = ranks.Invocation("train", file, overrides)
+    code = 0
     with lock_run_folder(folder):
         write_consensus_steps(steps, folder)
         try:

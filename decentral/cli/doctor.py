@@ -24,7 +24,8 @@ def doctor(json: AsJson = False) -> None:
     job = examine_job(launched) if launched is not None and launched.size > 1 else []
     if launched is not None and launched.rank > 0:
         return
-    out, findings = stdout(), []
+    out = stdout()
+    findings = []
     for finding in (*job, *examine()):
         findings.append(finding)
         if not json:

@@ -170,7 +170,8 @@ def _print(document: dict[str, Any], prepared: "list[PreparedRun]") -> None:
             out.print(line)
     costs = []
     for row in document["methods"]:
-        sent, memory = row["bytes_per_round_busiest_node"], sum(row["memory_bytes_busiest_node"].values())
+        sent = row["bytes_per_round_busiest_node"]
+        memory = sum(row["memory_bytes_busiest_node"].values())
         costs.append((row["name"], format_value(in_bytes, sent), format_value(in_bytes, memory)))
     out.print("\nat the busiest node:")
     print_table(("method", "sent per round", "memory"), costs)

@@ -57,7 +57,8 @@ def export(
         from decentral.experiment.results.recorded_encoding import describe_encoding
 
     tensors, metadata = load_model(run, from_, model, weight_matching=weight_matching)
-    encoding, pretrained = describe_encoding(run), read_pretrained_run(run)
+    encoding = describe_encoding(run)
+    pretrained = read_pretrained_run(run)
     output = output or Path("model.safetensors" if pretrained is None else "model")
     if pretrained is None or output.suffix == ".safetensors":
         write_model(output, tensors, {**metadata, **encoding})

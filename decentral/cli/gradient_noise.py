@@ -27,7 +27,9 @@ def estimate_noise(task: "Task") -> dict[str, Any]:
 
 def print_noise(found: dict[str, Any]) -> None:
     """Print the document of `estimate_noise` in words."""
-    out, batch_size, samples = stdout(), found["batch_size"], found["samples"]
+    out = stdout()
+    batch_size = found["batch_size"]
+    samples = found["samples"]
     if found["ratio"] is None:
         out.print(
             f"\ngradient noise at the start: too large to measure with {samples} samples; the speed-up saturates at no "

@@ -131,7 +131,8 @@ def launch(
         overrides = add_override(overrides, "nodes", str(nodes), "--nodes")
     if ranks_per_node is not None:
         overrides = add_override(overrides, "ranks_per_node", ranks_per_node, "--ranks-per-node")
-    loaded, source = load_experiment(file, overrides), find_experiment(file)
+    loaded = load_experiment(file, overrides)
+    source = find_experiment(file)
     experiment = loaded.experiment
     if experiment.transport.name == "mpi" and launcher not in STARTS_MPI:
         with loaded.document.locate_errors():
@@ -205,7 +206,8 @@ def _count_ranks(experiment: "Experiment", ranks_per_host: int | None) -> tuple[
 def _warn_without_checkpoints(experiment: "Experiment") -> None:
     from decentral.config import MethodSection
 
-    method, checkpoint = experiment.algorithm, experiment.checkpoint
+    method = experiment.algorithm
+    checkpoint = experiment.checkpoint
     if isinstance(method, MethodSection) and method.is_asynchronous and not (checkpoint.every or checkpoint.every_s):
         key = "every" if experiment.duration_s is None else "every_s"
         warnings.warn(

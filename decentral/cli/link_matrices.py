@@ -16,7 +16,8 @@ def describe_network(experiment: "Experiment", parameters: int) -> dict[str, Any
     """Return the rates and latencies that a clock with matrices uses, as a document; null is no limit."""
     from decentral.experiment.setup.simulator_setup import build_virtual_time
 
-    clock, nodes = experiment.clock, range(experiment.nodes)
+    clock = experiment.clock
+    nodes = range(experiment.nodes)
     if clock is None or (clock.rates is None and clock.latencies is None) or len(nodes) == 1:
         return None
     time = build_virtual_time(clock, len(nodes), folder=experiment.folder)

@@ -58,7 +58,11 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     rich_markup_mode="markdown",
 )
-TRAIN, PREPARE, RESULTS, FAULTS, TOOLS = "Train and compare", "Prepare", "Results", "Fault tolerance", "Tools"
+TRAIN = "Train and compare"
+PREPARE = "Prepare"
+RESULTS = "Results"
+FAULTS = "Fault tolerance"
+TOOLS = "Tools"
 app.command("train", rich_help_panel=TRAIN)(train.train)
 app.command("simulate", rich_help_panel=TRAIN)(simulate.simulate)
 app.command("speedup", rich_help_panel=TRAIN)(speedup.speedup)

@@ -37,7 +37,8 @@ def _note_encoding(file: Path) -> None:
 
 def _note_namesake(file: Path) -> None:
     """Print a notice if a name means a shipped experiment, while the current folder has another `NAME.yaml`."""
-    own, shipped = Path(f"{file}.yaml"), list_shipped_experiments().get(str(file))
+    own = Path(f"{file}.yaml")
+    shipped = list_shipped_experiments().get(str(file))
     if shipped is None or file.is_file() or not own.is_file():
         return
     if own.read_bytes() != shipped.read_bytes():

@@ -135,7 +135,8 @@ def print_prediction(document: dict[str, Any]) -> None:
     """Print the predictions as a table, under a line with the link and the number of nodes."""
     from decentral.experiment.report.quantities import format_value, in_bytes
 
-    out, link = stdout(), document["link"]
+    out = stdout()
+    link = document["link"]
     where = " on one host"
     if link is not None:
         where = f", {link['rate_bit_s'] / 1e6:g} Mbit/s each way, {_ms(link['latency_s'])} one way"

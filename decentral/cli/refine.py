@@ -55,7 +55,9 @@ def write_refined_schedule(
 
 def print_refinement(document: dict[str, Any]) -> None:
     """Print some rounds of a refined schedule, and how to use it."""
-    out, norms, factors = stdout(), document["gradient_norms"], document["factors"]
+    out = stdout()
+    norms = document["gradient_norms"]
+    factors = document["factors"]
     rounds = sorted({*((len(factors) - 1) * tenth // 10 for tenth in range(11)), factors.index(max(factors))})
     out.print(f"\nschedule refined from a pilot of {document['method']} at seed {document['seed']}:")
     rows = [(str(round), f"{norms[round]:.3g}", f"{factors[round]:.3f}") for round in rounds]

@@ -72,7 +72,8 @@ def speedup(
         from decentral.experiment.jobs.speedup import measure_speedup
 
     overrides = add_emulation(add_straggler_override(set_ or [], straggler), emulate)
-    out, continues = _choose_folder(out, resume, continue_), continue_ or resume is not None
+    out = _choose_folder(out, resume, continue_)
+    continues = continue_ or resume is not None
     traced = parse_trace_rounds(trace, trace_rounds)
     lab = build_lab(netlab, rate=rate, latency=latency, jitter=jitter, loss=loss)
     if predict:

@@ -45,7 +45,8 @@ def supervise(
             supervise_script,
         )
 
-    command, transport = build_command(words, is_module=is_module), build_transport(interface, connect_timeout_s)
+    command = build_command(words, is_module=is_module)
+    transport = build_transport(interface, connect_timeout_s)
     # Not typer.Exit, to which `run` adds a line about an experiment's results.
     if join is not None:
         raise SystemExit(join_script(command, join, nproc, restarts, transport, print_stderr))

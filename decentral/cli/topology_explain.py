@@ -99,7 +99,8 @@ def _notes(analysis: "TopologyAnalysis") -> list[str]:
 def _format_traffic(traffic: "Traffic", model_bytes: float | None) -> str:
     from decentral.experiment.report.quantities import format_value, in_bytes
 
-    mean, busiest = traffic.messages_mean, traffic.messages_busiest
+    mean = traffic.messages_mean
+    busiest = traffic.messages_busiest
     text = f"messages per node and round {mean:.4g}, busiest node {busiest}"
     if model_bytes is None:
         return text

@@ -56,7 +56,8 @@ def write_picture(topology: "Topology", output: Path, matrix: bool) -> dict[str,
     from decentral.topology.drawing.figures import draw_topology, is_drawable
     from decentral.topology.drawing.picture import RC_PARAMS
 
-    kind, content = output.suffix.lower()[1:], io.BytesIO()
+    kind = output.suffix.lower()[1:]
+    content = io.BytesIO()
     style = RC_PARAMS | {"svg.fonttype": "path"}  # letters as shapes: the file must not depend on installed fonts
     with matplotlib.rc_context(style):
         metadata = {"Date": None} if kind == "svg" else {"Software": None}  # the same picture gives the same file

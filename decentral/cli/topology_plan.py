@@ -62,7 +62,8 @@ def _find_plan(experiment: "Experiment") -> "Plan | None":
     from decentral.topology.auto.plan import SUFFIXES
     from decentral.topology.auto.request import AUTO
 
-    section, this = experiment.topology, detect_launcher()
+    section = experiment.topology
+    this = detect_launcher()
     if Path(section.name).suffix in SUFFIXES:
         return None if this and this.rank else gallery.load(section, experiment.nodes, experiment.folder).plan
     section = section if section.name == AUTO else Topology(name=AUTO)

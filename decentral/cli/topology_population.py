@@ -112,7 +112,8 @@ def _to_document(population: "Integers", kills: dict[int, int], tokens: int) -> 
 
 
 def _print(documents: list[dict[str, Any]], graph: str, tokens: int) -> None:
-    recovery, rows = f"steps until {_count_recovered(tokens)} live again after each loss", []
+    recovery = f"steps until {_count_recovered(tokens)} live again after each loss"
+    rows = []
     for run, one in enumerate(documents):
         waited = ["never" if k["steps_until_enough"] is None else f"{k['steps_until_enough']:,}" for k in one["kills"]]
         final = str(one["final"] or "extinct")

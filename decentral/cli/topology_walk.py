@@ -117,7 +117,8 @@ def _simulate_walks(chains: list["Chain"], steps: int, tokens: int, seed: int) -
 
     from decentral.topology.analysis.walk_analysis import analyze_walk, logarithmic_marks, simulate_walks
 
-    target, marks = chains[0].target, logarithmic_marks(steps)
+    target = chains[0].target
+    marks = logarithmic_marks(steps)
     return [
         WalkResult(
             _label(chain),
@@ -145,7 +146,8 @@ def _to_document(result: WalkResult) -> dict[str, Any]:
     """Return a walk as a document; None stands for infinity and for values that are not computed."""
     import numpy as np
 
-    analysis, survey = result.analysis, result.survey
+    analysis = result.analysis
+    survey = result.survey
     low, high = np.quantile(survey.distances, [0.1, 0.9], axis=0)
     mixing = analysis.mixing_time
     return {
@@ -178,17 +180,20 @@ def _to_document(result: WalkResult) -> dict[str, Any]:
 def _print(walks: list[WalkResult], topology: "Topology") -> None:
     import numpy as np
 
-    marks, requested = walks[0].survey.marks, walks[0].chain
+    marks = walks[0].survey.marks
+    requested = walks[0].chain
     steps = int(marks[-1])
     columns = np.flatnonzero(np.isin(marks, [steps // 10**k for k in range(SHOWN_DISTANCES)])).tolist()
-    distance_titles, rows = [f"TV at {marks[at]:,}" for at in columns], []
+    distance_titles = [f"TV at {marks[at]:,}" for at in columns]
+    rows = []
     for one in walks:
         variance = one.analysis.variance if one.on_target else None
         distances = one.survey.distances.mean(axis=0)[columns]
         shown = [f"{distance:.4f}" for distance in distances.tolist()]
         shown_variance = "-" if variance is None else f"{variance:.4g}"
         rows.append((one.label, *shown, shown_variance, _format_cover_time(one.survey)))
-    out, tokens = stdout(), len(walks[0].survey.visits)
+    out = stdout()
+    tokens = len(walks[0].survey.visits)
     out.print(f"  {topology.name}: {topology.nodes} nodes, {len(topology.edges)} edges; {tokens} tokens, each alone")
     print_table(("walk", *distance_titles, "asymptotic variance", "visits to cover (10-90 %)"), rows)
     for line in _notes(walks, requested):
@@ -236,7 +241,8 @@ def _draw(walks: list[WalkResult], topology: "Topology", seed: int, out: Path) -
     from decentral.experiment.report.walk_figure import Curve, WalkVisits, draw_walks
 
     shown = [walks[0], *walks[-1:]] if len(walks) > 1 else walks
-    target, title = walks[0].chain.target, f"token 0 of seed {seed}"
+    target = walks[0].chain.target
+    title = f"token 0 of seed {seed}"
     visited = [WalkVisits(one.label, one.survey.visits[0]) for one in shown]
     curves = [Curve(one.label, one.survey.marks, one.survey.distances, _predict_distances(one)) for one in walks]
     write_file(out, draw_walks(topology.graph, target, visited, curves, title, out.suffix.lower()[1:]))

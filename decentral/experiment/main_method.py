@@ -61,14 +61,16 @@ def run_main_method(
         LostNeighborError: a rank failed.
         PreemptedError: SIGTERM ended the run.
     """
-    folder, command = recording.folder, recording.command
+    folder = recording.folder
+    command = recording.command
     experiment = keep_plan(keep_table_rules(experiment, folder), folder if origin else None)
     prepared = _prepare_on_ranks(world, experiment, folder, log)
     experiment = prepared.experiment
     policy = build_checkpoint_policy(folder, prepared, "wall", command, origin)
     if world.returns:
         trace_rounds = origin = None  # the ranks compare their clocks only at the start
-    followed, tracing = recording.follow(prepared), TraceSettings(folder, trace_rounds) if trace_rounds else None
+    followed = recording.follow(prepared)
+    tracing = TraceSettings(folder, trace_rounds) if trace_rounds else None
     if (log_round := open_round_log(world.rank)) is not None:
         followed = followed.report_rounds(log_round)
     shared = SharedMetricsWriter(folder) if prepared.survives or not world.one_machine else None
@@ -106,7 +108,8 @@ def write_missing_comparison(folder: Path, command: str, prepared: PreparedRun, 
     Args:
         host: one on which a node has trained to the end, if that is known.
     """
-    rows, failure = read_metrics(folder / METRICS_FILE) if (folder / METRICS_FILE).exists() else [], None
+    rows = read_metrics(folder / METRICS_FILE) if (folder / METRICS_FILE).exists() else []
+    failure = None
     if not _is_whole(rows, prepared):
         found = f"its evaluations end with round {rows[-1].round}" if rows else "it has no evaluation"
         rest = f"a node on {host} has trained to the end" if host else "look on the hosts whose nodes went on"
@@ -165,7 +168,8 @@ class _Record:
     def run(self, perform: Runner) -> Comparison:
         """Perform the run, and write its comparison."""
         result, diverged = run_and_record(self.recording, ".", self.prepared, perform, self.metrics)
-        recording, prepared = self.recording, self.prepared
+        recording = self.recording
+        prepared = self.prepared
         if self._is_shared and diverged is None:
             recording = replace(
                 recording, writes=not prepared.survives or _is_whole(self.metrics.evaluations, prepared)

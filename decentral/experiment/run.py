@@ -112,7 +112,8 @@ def simulate(
 
 def check_simulatable(prepared: PreparedRun) -> None:
     """Raise ConfigError for DDP, which has no simulated nodes, and for asynchronous methods without virtual time."""
-    section, clock = prepared.method.algorithm, prepared.experiment.clock
+    section = prepared.method.algorithm
+    clock = prepared.experiment.clock
     if prepared.algorithm is None:
         raise ConfigError("DDP runs on real processes only; use `decentral train`", section.path)
     if not prepared.algorithm.is_asynchronous:
@@ -131,7 +132,8 @@ def check_simulatable(prepared: PreparedRun) -> None:
 
 def _build_simulator(prepared: PreparedRun, objectives: Mapping[int, Objective], log: EventLog | None) -> Driver:
     """Build the driver of a simulated run; if it survives failures, gossip in rounds goes on without crashed nodes."""
-    gradients, topology = [each.gradient for each in objectives.values()], prepared.topology
+    gradients = [each.gradient for each in objectives.values()]
+    topology = prepared.topology
     if (clock := add_stragglers(prepared.experiment)) is None:
         return LockstepDriver(gradients)
     time = build_virtual_time(clock, prepared.nodes, prepared.task.seed, prepared.experiment.folder, log)
@@ -185,7 +187,8 @@ def run_rank(
             share_faults(world, epoch, driver),
         ):
             _copy_initial_models(world, prepared, driver, objective)
-            policy, shared = resume(driver) if resume else policy, partial(share, driver) if share else None
+            policy = resume(driver) if resume else policy
+            shared = partial(share, driver) if share else None
             hosting = _host_node(world, epoch, prepared, driver, objective, timeline)
             with limit_node_cpu(prepared, world.rank), hosting as hosted:
                 trained = _train_and_evaluate(prepared, hosted, observe, policy, world, tree, timeline, shared)
@@ -236,7 +239,9 @@ def _host_node(
     world: World, epoch: int, prepared: PreparedRun, driver: RankDriver, objective: Objective, timeline: Timeline | None
 ) -> Iterator[HostedNodes]:
     """Host this process's node within the context: traced, and slowed down if it is a straggler."""
-    node, tracer, straggler = world.rank, None, prepared.build_straggler(world.rank)
+    node = world.rank
+    tracer = None
+    straggler = prepared.build_straggler(world.rank)
     local = prepared.optimizer_factory
     algorithm = prepared.algorithm or PlainStep(local=local)
     if timeline is not None:
@@ -246,14 +251,16 @@ def _host_node(
     if prepared.is_ddp:
         communication = prepared.build_ddp_communication()
         with ddp_group(world, epoch) as averager:
-            communication.averager, communication.straggler = averager, straggler
+            communication.averager = averager
+            communication.straggler = straggler
             yield HostedDDP(*parts, tracer=tracer, communication=communication, timeline=timeline)
         return
     with wrap_user_errors(prepared):
         hosted = HostedNodes(*parts) if world.ranks.size == 1 else host_share(world, prepared, driver, objective, local)
         gradient = hosted.gradient or objective.gradient
         gradient = gradient if timeline is None else TracedGradient(objective, timeline, gradient)
-        hosted.gradient, hosted.tracer = gradient if straggler is None else straggler.slow_gradient(gradient), tracer
+        hosted.gradient = gradient if straggler is None else straggler.slow_gradient(gradient)
+        hosted.tracer = tracer
         with hosted.lead() if isinstance(hosted, DividedNode) else nullcontext():
             yield hosted
 
@@ -272,10 +279,12 @@ def build_driver(
     world: World, prepared: PreparedRun, run: int, epoch: int, timeline: Timeline | None = None
 ) -> RankDriver:
     """Build the driver of this process's node for one run."""
-    x, layout = prepared.meta_vector(), prepared.task.for_node(world.rank).layout
+    x = prepared.meta_vector()
+    layout = prepared.task.for_node(world.rank).layout
     if world.ranks.size > 1:
         share = Share(world.ranks, layout)
-        x, layout = x[share.part], share.layout
+        x = x[share.part]
+        layout = share.layout
     driver = prepared.plan.connect(world, x, layout, experiment_digest=run, run_index=epoch, timeline=timeline)
     if driver.membership is not None:
         driver.membership.recorder.log_link = log_link
@@ -292,9 +301,12 @@ def _train_and_evaluate(
     timeline: Timeline | None = None,
     share: ShareFunction | None = None,
 ) -> TrainedModules:
-    driver, peers, objectives = hosted.driver, hosted.peers, hosted.objectives
+    driver = hosted.driver
+    peers = hosted.peers
+    objectives = hosted.objectives
     modules = {node: objective.module for node, objective in objectives.items()}
-    algorithm, schedule = hosted.algorithm, prepared.training_schedule
+    algorithm = hosted.algorithm
+    schedule = prepared.training_schedule
     meter = BatchMeter(driver, {node: own.adaptive_batches for node, own in objectives.items()}, observe)
     observe = omit_withheld_loss(algorithm, meter.observe)
     hub = HUB if algorithm.has_idle_hub or algorithm.has_server else None
@@ -303,7 +315,8 @@ def _train_and_evaluate(
         prepared.task, driver, modules, observe, prepared.diagnostics, prepared.topology, schedule, hub, estimator
     )
     evaluator.leave_out(algorithm.liars)
-    evaluator.counts_merge, evaluator.share = algorithm.ends_with_merge, share
+    evaluator.counts_merge = algorithm.ends_with_merge
+    evaluator.share = share
     evaluator.records_merge = hub is None and {find_target(prepared.experiment), prepared.experiment.budget_s} != {None}
     evaluator.sites = SiteEvaluator(prepared, driver) if prepared.task.data.sites else None
     evaluate: EvaluateFunction = evaluator
@@ -317,14 +330,16 @@ def _train_and_evaluate(
     if prepared.meta_vector().nbytes > pieces.LARGE_BYTES:
         evaluate = _make_room(evaluate, objectives if world and not algorithm.reads_gradient else {})
     if world and (pacer := world.pacer):  # evaluations are no training time, so they need not wait
-        evaluate, evaluator.merge = pacer.switch(is_on=False)(evaluate), pacer.switch(is_on=True)(evaluator.merge)
+        evaluate = pacer.switch(is_on=False)(evaluate)
+        evaluator.merge = pacer.switch(is_on=True)(evaluator.merge)
     if timeline is not None:
         evaluate = timeline.time_calls("evaluate", evaluate)
     if isinstance(driver, RankDriver) and driver.health is not None:
         evaluate = driver.health.reporter.during(Activity.EVALUATING)(evaluate)
         if driver.health.survives:
             evaluate = _skip_failed_evaluations(evaluate, driver, driver.health)
-    start, saved = prepared.task.share_initial_vector(), policy.snapshots if policy else None
+    start = prepared.task.share_initial_vector()
+    saved = policy.snapshots if policy else None
     with open_checkpointer(policy, driver, world, tree) as checkpointer:
         if algorithm.is_asynchronous:
             segments = SegmentCheckpointer(checkpointer) if checkpointer else None

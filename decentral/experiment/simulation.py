@@ -101,7 +101,8 @@ def compare_experiment(
 @contextmanager
 def configure_torch(experiment: Experiment) -> Iterator[None]:
     """Compute with the experiment's threads and precision within the context."""
-    threads, products = torch.get_num_threads(), torch.get_float32_matmul_precision()
+    threads = torch.get_num_threads()
+    products = torch.get_float32_matmul_precision()
     torch.set_num_threads(experiment.threads)
     Precision(experiment.precision).configure_matrix_products()
     try:

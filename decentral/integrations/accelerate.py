@@ -66,7 +66,9 @@ class _Gossip:
     """Replaces methods of one accelerator."""
 
     def __init__(self, accelerator: Any, arguments: Mapping[str, Any]) -> None:
-        self._accelerator, self._arguments, self._folder = accelerator, arguments, Path()
+        self._accelerator = accelerator
+        self._arguments = arguments
+        self._folder = Path()
         self._saving = ExitStack()  # the contexts of a `save_state`
         accelerator.prepare = partial(self._prepare, accelerator.prepare)
         accelerator.prepare_model = partial(accelerator.prepare_model, evaluation_mode=True)  # which makes no DDP

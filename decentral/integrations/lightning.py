@@ -48,7 +48,9 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
     def __init__(self, *, ranks_per_node: RanksPerNode | None = None, **arguments: Any) -> None:
         super().__init__()
         self._ranks_per_node = ranks_per_node
-        self._arguments, self._validation, self._logged_step = arguments, ExitStack(), 0
+        self._arguments = arguments
+        self._validation = ExitStack()
+        self._logged_step = 0
         self._saved: NodeState | None = None
         self._loaded_path = ""
 
@@ -80,7 +82,8 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:  # noqa: ARG002
         trainer = self.lightning_module.trainer
-        step, period = trainer.global_step, trainer.log_every_n_steps
+        step = trainer.global_step
+        period = trainer.log_every_n_steps
         if period and step // period > self._logged_step // period:
             self._logged_step = step
             for logger in trainer.loggers:
@@ -113,7 +116,8 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
 
     def load_checkpoint(self, checkpoint_path: Any, *positional: Any, **named: Any) -> dict[str, Any]:
         checkpoint: dict[str, Any] = super().load_checkpoint(checkpoint_path, *positional, **named)
-        self._saved, self._loaded_path = None, checkpoint_path
+        self._saved = None
+        self._loaded_path = checkpoint_path
         if self.lightning_module.trainer.state.fn == "fit":
             link = Path(checkpoint_path)  # such as last.ckpt
             with suppress(FileNotFoundError):
@@ -124,7 +128,8 @@ class GossipStrategy(DDPStrategy):  # type: ignore[misc]
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         super().load_optimizer_state_dict(checkpoint)
-        saved, self._saved = self._saved, None
+        saved = self._saved
+        self._saved = None
         load_node_state(self.model, saved, self._loaded_path)
 
     def _name_node_file(self, checkpoint: Any) -> str:

@@ -78,9 +78,12 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
     """The contexts in which the methods of one Trainer run."""
 
     def __init__(self, trainer: Any, arguments: Mapping[str, Any]) -> None:
-        self._trainer, self._arguments = trainer, arguments
-        self._distributed_type, self._survives = trainer.accelerator.distributed_type, job.survives()
-        self._has_wrapped, self._epoch_steps = False, 1
+        self._trainer = trainer
+        self._arguments = arguments
+        self._distributed_type = trainer.accelerator.distributed_type
+        self._survives = job.survives()
+        self._has_wrapped = False
+        self._epoch_steps = 1
         self._saved: NodeState | None = None
         self._has_loaded_node_state = False
         self._is_checkpointing = False
@@ -116,7 +119,8 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         return None if (wrapped := self._wrapped) is None else wrapped.optimizer
 
     def _train(self, train: Any, *positional: Any, **named: Any) -> Any:
-        trainer, callbacks = self._trainer, self._trainer.callback_handler.callbacks
+        trainer = self._trainer
+        callbacks = self._trainer.callback_handler.callbacks
         if self._has_wrapped and (wrapped := self._wrapped) is not None:
             api.unwrap(trainer.model)
             trainer.optimizer = None if trainer.optimizer is None else wrapped.optimizer.inner
@@ -127,7 +131,8 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         finally:
             if self._job_steps is not None:
                 self._job_steps.close()
-                callbacks[callbacks.index(self._job_steps)], self._job_steps = DefaultFlowCallback(), None
+                callbacks[callbacks.index(self._job_steps)] = DefaultFlowCallback()
+                self._job_steps = None
 
     def _build_sampler(self, build: Any, *positional: Any, **named: Any) -> Any:
         sampler = build(*positional, **named)
@@ -185,7 +190,8 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         self._has_loaded_node_state = True
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:  # noqa: ARG002
-        wrapped, callbacks = self._wrapped, self._trainer.callback_handler.callbacks
+        wrapped = self._wrapped
+        callbacks = self._trainer.callback_handler.callbacks
         state.num_train_epochs //= _MOST_PASSES
         if not self._has_loaded_node_state:  # later releases of transformers load nothing without a checkpoint
             self._load_node_state(None)
@@ -243,7 +249,8 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
 
     def _is_writer(self, wrapped: WrappedModel) -> bool:
         """A minority writes checkpoints too, since all other hosts may be gone for good; but no final model."""
-        health, world = wrapped.driver.health, wrapped.world
+        health = wrapped.driver.health
+        world = wrapped.world
         is_first = health is not None and health.companions[:1] == (world.rank,) and world.ranks.is_first
         return job.should_save() or (self._is_checkpointing and is_first)
 
@@ -257,7 +264,8 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
 
     @contextmanager
     def _save_checkpoint(self, model: Any, trial: Any, *_: Any, **__: Any) -> Iterator[None]:  # noqa: ARG002
-        trainer, step = self._trainer, self._trainer.state.global_step
+        trainer = self._trainer
+        step = self._trainer.state.global_step
         self._is_checkpointing = True
         try:
             with self._save():

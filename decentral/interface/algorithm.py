@@ -98,7 +98,8 @@ class Algorithm(Traits, ABC):
     @classmethod
     def label(cls, options: Any, graph: str) -> list[str]:
         """Return the parts of the method's label, from its section and its topology's label; some may be empty."""
-        order, every = getattr(options, "order", ""), getattr(options, "every", 1)
+        order = getattr(options, "order", "")
+        every = getattr(options, "every", 1)
         return [options.name, ORDERS.get(order, ""), graph, f"tau={every}" if every > 1 else ""]
 
     @property

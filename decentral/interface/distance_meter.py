@@ -43,7 +43,8 @@ class CoordinateSample:
         self._counts: Tensor | float = 1.0  # how many coordinates each one stands for
         if self.length <= WHOLE_SIZE:
             return
-        quota, starts = max(SAMPLE_SIZE // len(sizes), MIN_TENSOR_SAMPLE), np.cumsum([0, *sizes])
+        quota = max(SAMPLE_SIZE // len(sizes), MIN_TENSOR_SAMPLE)
+        starts = np.cumsum([0, *sizes])
         bounds = [start + np.arange(quota + 1) * size // quota for start, size in zip(starts, sizes, strict=False)]
         edges = np.unique(np.concatenate(bounds))
         indices = np.random.default_rng(0).integers(edges[:-1], edges[1:])
@@ -73,7 +74,9 @@ class DistanceMeter:
     """
 
     def __init__(self, x: Tensor | None = None, sizes: Sequence[int] = ()) -> None:
-        self._x, self._marked, self._marked_scale = x, x, 1.0
+        self._x = x
+        self._marked = x
+        self._marked_scale = 1.0
         self._samples: dict[int, CoordinateSample] = {}  # by the vector's length
         self._compute: Callable[[], Tensor | float] = lambda: UNKNOWN
         self._parts: dict[int, tuple[Tensor | float, float, int]] = {}  # norm, share and length, by fragment
@@ -84,7 +87,8 @@ class DistanceMeter:
     def mark(self, vector: Tensor, scale: float = 1.0) -> Tensor:
         """Note that a vector that is sent in place of `state.x` is `scale` times the model, and return it."""
         if self._x is not None:
-            self._marked, self._marked_scale = vector, scale
+            self._marked = vector
+            self._marked_scale = scale
         return vector
 
     def find_scale(self, vector: Tensor) -> float:
@@ -116,7 +120,8 @@ class DistanceMeter:
         sample = self._get_sample(own[0])
         sums = [(factor, sample.take(total)) for factor, (total, _) in others]
         masses = [(factor, mass.clone()) for factor, (_, mass) in others]
-        own_sum, own_mass = sample.take(own[0]), own[1].clone()
+        own_sum = sample.take(own[0])
+        own_mass = own[1].clone()
         self._keep(sample, lambda: _add_up(sums) / _add_up(masses) - own_sum / own_mass, masses)
 
     def record_part(self, part: int, change: Tensor, share: float) -> None:
@@ -132,7 +137,8 @@ class DistanceMeter:
     def _join_parts(self) -> float:
         assert self._x is not None
         parts = [*self._parts.values()]
-        squares, size = sum((float(norm) / share) ** 2 for norm, share, _ in parts), sum(size for *_, size in parts)
+        squares = sum((float(norm) / share) ** 2 for norm, share, _ in parts)
+        size = sum(size for *_, size in parts)
         return sqrt(squares * len(self._x) / size)
 
     def read(self) -> float:
@@ -157,7 +163,8 @@ class DistanceMeter:
             self._compute = compute
         elif self._pending is None or self._pending[1].query():
             last = self.read()
-            self._compute, self._pending = lambda: last, start_copy_to_host(compute())
+            self._compute = lambda: last
+            self._pending = start_copy_to_host(compute())
 
 
 def start_copy_to_host(number: Tensor) -> tuple[Tensor, Any]:

@@ -22,7 +22,8 @@ def copy_to_host(x: Tensor) -> np.ndarray:
 
 def squared_norm(x: Tensor, center: Tensor | None = None) -> float:
     """Compute ||x - center||^2, summed in float64 on the host."""
-    x, total = x.reshape(-1), 0.0
+    x = x.reshape(-1)
+    total = 0.0
     for start in range(0, len(x), _AT_ONCE):
         part = x[start : start + _AT_ONCE]
         numbers = copy_to_host(part if center is None else part - center[start : start + _AT_ONCE])

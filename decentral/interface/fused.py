@@ -70,7 +70,9 @@ def sum_into(out: Tensor, weights: Sequence[float], vectors: Sequence[Tensor]) -
 
 def prepare_sum(out: Tensor, weights: Sequence[float]) -> Callable[[Any], None]:
     """Return a function that computes `sum_into` of the vectors at some addresses, `(k,)` uintp, with less overhead."""
-    flat, numbers, loop = out.numpy(), _round_weights(out.dtype, *weights), _load_loops().sum_into
+    flat = out.numpy()
+    numbers = _round_weights(out.dtype, *weights)
+    loop = _load_loops().sum_into
 
     def compute(addresses: Any) -> None:
         loop(flat, numbers, addresses)
@@ -125,7 +127,8 @@ def add_weighted_differences(total: Tensor, own: Tensor, weights: Sequence[float
         weights: k numbers.
         vectors: k vectors `(d,)`, k >= 0, that `is_fusible` accepts together with `own`.
     """
-    flat, flat_own = total.numpy().reshape(-1), own.numpy().reshape(-1)
+    flat = total.numpy().reshape(-1)
+    flat_own = own.numpy().reshape(-1)
     numbers = np.array(weights, dtype=flat_own.dtype)
     if _loops is not None:
         _loops.add_weighted_differences(flat, flat_own, numbers, _addresses(vectors))
@@ -154,7 +157,8 @@ def add_differences_(x: Tensor, weights: Sequence[float], vectors: Sequence[Tens
         for weight, vector in zip(weights, vectors, strict=True):
             x.add_(vector.to(x.dtype, copy=True).sub_(own).mul_(weight))
         return
-    flat, patterns = x.numpy().reshape(-1), own.view(torch.int16).numpy().view(np.uint16)
+    flat = x.numpy().reshape(-1)
+    patterns = own.view(torch.int16).numpy().view(np.uint16)
     numbers = np.array(weights, dtype=flat.dtype)
     _load_loops().add_16_bit_differences(flat, numbers, _addresses(vectors), patterns, own.dtype is torch.bfloat16)
     torch.autograd.graph.increment_version(x)

@@ -55,8 +55,12 @@ def _fence(typing_context: Any) -> Any:  # noqa: ARG001  numba's signature
 @jit
 def _stream_sum(out: Any, weights: Any, addresses: Any) -> Any:
     """Do the work of `sum_into` for two or three vectors, past the cache; return how many numbers are done."""
-    staged, done, last = np.empty(_STREAMED_CHUNK, out.dtype), out.size - out.size % _STREAMED_CHUNK, addresses.size - 1
-    s, v, w = weights[0], weights[1], weights[2] if last == 2 else out.dtype.type(0)
+    staged = np.empty(_STREAMED_CHUNK, out.dtype)
+    done = out.size - out.size % _STREAMED_CHUNK
+    last = addresses.size - 1
+    s = weights[0]
+    v = weights[1]
+    w = weights[2] if last == 2 else out.dtype.type(0)
     for offset in range(0, done * out.itemsize, staged.nbytes):
         a = _pointer_at(addresses[0] + np.uintp(offset), out)
         b = _pointer_at(addresses[1] + np.uintp(offset), out)
@@ -71,19 +75,25 @@ def _stream_sum(out: Any, weights: Any, addresses: Any) -> Any:
 
 @jit
 def sum_into(out: Any, weights: Any, addresses: Any) -> None:
-    count, partial_sums, staged = addresses.size, np.empty(CHUNK, out.dtype), np.empty(CHUNK, out.dtype)
-    is_in_place, s, zero = out.ctypes.data in addresses, weights[0], out.dtype.type(0)
+    count = addresses.size
+    partial_sums = np.empty(CHUNK, out.dtype)
+    staged = np.empty(CHUNK, out.dtype)
+    is_in_place = out.ctypes.data in addresses
+    s = weights[0]
+    zero = out.dtype.type(0)
     is_large = out.nbytes >= STREAMED_BYTES and out.ctypes.data % _LINE_BYTES == 0
     done = _stream_sum(out, weights, addresses) if is_large and 2 <= count <= 3 and not is_in_place else 0
     for start in range(done, out.size, CHUNK):
         stop = min(start + CHUNK, out.size)
         # A loop that writes what it reads through another pointer is not vectorized.
-        target, total = staged[: stop - start] if is_in_place else out[start:stop], partial_sums[: stop - start]
+        target = staged[: stop - start] if is_in_place else out[start:stop]
+        total = partial_sums[: stop - start]
         a = numba.carray(_pointer_at(addresses[0], out), out.size)[start:stop]
         for k in range(1, max(2, count), 2):  # two vectors at a time; a missing one is `a`, whose term is 0
             b = numba.carray(_pointer_at(addresses[k if k < count else 0], out), out.size)[start:stop]
             c = numba.carray(_pointer_at(addresses[k + 1 if k + 1 < count else 0], out), out.size)[start:stop]
-            v, w = weights[k] if k < count else zero, weights[k + 1] if k + 1 < count else zero
+            v = weights[k] if k < count else zero
+            w = weights[k + 1] if k + 1 < count else zero
             if count <= 3:
                 for i in range(total.size):
                     target[i] = s * a[i] - (v * (a[i] - b[i]) + w * (a[i] - c[i]))
@@ -106,7 +116,9 @@ def sum_into(out: Any, weights: Any, addresses: Any) -> None:
 def discard_rounding(out: Any, result: Any, before: Any, tolerance: Any) -> None:
     scratch = np.empty(CHUNK, out.dtype)
     for start in range(0, out.size, CHUNK):
-        target, new, old = out[start : start + CHUNK], result[start : start + CHUNK], before[start : start + CHUNK]
+        target = out[start : start + CHUNK]
+        new = result[start : start + CHUNK]
+        old = before[start : start + CHUNK]
         for i in range(target.size):
             scratch[i] = old[i] if abs(new[i] - old[i]) <= abs(old[i]) * tolerance else new[i]
         for i in range(target.size):
@@ -117,9 +129,11 @@ def discard_rounding(out: Any, result: Any, before: Any, tolerance: Any) -> None
 def add_weighted_differences(total: Any, own: Any, weights: Any, addresses: Any) -> None:
     for start in range(0, total.size, CHUNK):
         stop = min(start + CHUNK, total.size)
-        target, mine = total[start:stop], own[start:stop]
+        target = total[start:stop]
+        mine = own[start:stop]
         for k in range(addresses.size):
-            part, weight = numba.carray(_pointer_at(addresses[k], own), own.size)[start:stop], weights[k]
+            part = numba.carray(_pointer_at(addresses[k], own), own.size)[start:stop]
+            weight = weights[k]
             for i in range(target.size):
                 target[i] += weight * (part[i] - mine[i])
 
@@ -152,9 +166,11 @@ def _widen_float16(pattern: Any) -> Any:
 def add_16_bit_differences(x: Any, weights: Any, addresses: Any, own: Any, is_bfloat16: Any) -> None:
     number = x.dtype.type
     for start in range(0, x.size, CHUNK):
-        target, mine = x[start : start + CHUNK], own[start : start + CHUNK]
+        target = x[start : start + CHUNK]
+        mine = own[start : start + CHUNK]
         for k in range(addresses.size):
-            part, weight = numba.carray(_pointer_at(addresses[k], own), x.size)[start : start + CHUNK], weights[k]
+            part = numba.carray(_pointer_at(addresses[k], own), x.size)[start : start + CHUNK]
+            weight = weights[k]
             if is_bfloat16:
                 for i in range(target.size):
                     target[i] += weight * (number(_widen_bfloat16(part[i])) - number(_widen_bfloat16(mine[i])))

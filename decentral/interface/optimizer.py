@@ -174,7 +174,8 @@ class FlatOptimizer:
             without_gradient = self._list_without_gradient(gradient)
             for parameter, block in zip(self.parameters, self.layout, strict=True):
                 parameter.grad = None if block in without_gradient else block.of(gradient)
-            self._gradient, self._gradient_address = gradient, gradient.data_ptr()
+            self._gradient = gradient
+            self._gradient_address = gradient.data_ptr()
 
     def _split(self, x: Tensor) -> list[Tensor]:
         return [block.of(x).data for block in self.layout]

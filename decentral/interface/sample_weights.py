@@ -72,7 +72,8 @@ def split_batch(loss: object, inputs: Tensor, targets: Tensor, size: int) -> Ite
 
     Parts in which no target counts are left out.
     """
-    weights, parts = SampleWeights.of(loss), split_evenly(targets, size)
+    weights = SampleWeights.of(loss)
+    parts = split_evenly(targets, size)
     totals = [float(weights(part).sum()) if weights.applies_to(part) else len(part) for part in parts]
     total = sum(totals)
     for some_inputs, some_targets, weight in zip(split_evenly(inputs, size), parts, totals, strict=True):

@@ -191,7 +191,8 @@ class Traits:
 
     def to_part(self, name: str) -> Part:
         """Return what the method guarantees and needs, for `check_parts`."""
-        limits, guarantees = self.list_limits(), EVERYTHING
+        limits = self.list_limits()
+        guarantees = EVERYTHING
         for guarantee in Guarantee:
             if not getattr(self, FLAGS[guarantee]) if guarantee in FLAGS else guarantee in limits:
                 guarantees &= ~guarantee

@@ -27,6 +27,7 @@ class WrittenParts:
     def pop(self, x: Tensor, since_version: int) -> set[tuple[int, int]]:
         """Return start and stop of each part of `x: (d,)` that may have changed since a version, and begin anew."""
         is_known = (self._first_version, self._last_version) == (since_version, x._version)
-        parts, self._parts = self._parts, set()
+        parts = self._parts
+        self._parts = set()
         self._last_version = -1
         return parts if is_known else {(0, len(x))}

@@ -26,7 +26,8 @@ async def agree(algorithm: Algorithm | None, row: Row, nodes: int, size: int, de
     if group == 1:
         return largest.max()
     # An all-reduce takes means only, so each member has a place of its own.
-    sizes, place = torch.zeros(group, dtype=torch.float32, device=device), row.node % group
+    sizes = torch.zeros(group, dtype=torch.float32, device=device)
+    place = row.node % group
     sizes[place] = largest.max()
     mean = await AllReduce(sizes, tuple(range(row.node - place, row.node - place + group)))
     return (mean.max() * group).round()

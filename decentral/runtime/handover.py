@@ -24,7 +24,8 @@ UNTRAINED = "model"
 OPTIMIZER = "optimizer"
 OF_EACH_RANK = (UNTRAINED, OPTIMIZER)
 """The shared state that each rank of a node takes from its counterpart. Its first rank takes the rest for all."""
-_INITIAL_X, _X = "initial x", "state.x"
+_INITIAL_X = "initial x"
+_X = "state.x"
 _STATE_OF_PARAMETER = re.compile(r".*\.state\.\d+\.")  # as torch's optimizers number it
 
 

@@ -27,7 +27,8 @@ def broadcast_initial_model(driver: Driver, *modules: nn.Module, patience_s: flo
     """
     total = sum(tensor.nbytes for tensor in _list_tensors(modules[0]))
     most = pieces.PIECE_BYTES if total > pieces.LARGE_BYTES else total
-    tensors, bundle = list(zip(*map(_list_tensors, modules), strict=True)), list[tuple[Tensor, ...]]()
+    tensors = list(zip(*map(_list_tensors, modules), strict=True))
+    bundle = list[tuple[Tensor, ...]]()
     if tensors and not driver.is_left_out:
         tensors = _select_different(driver, tensors, patience_s)
     for copies in tensors:

@@ -43,7 +43,8 @@ def match_models(
     }
     counts = {node: [float(matching.count_moved(each))] for node, each in permutations.items()}
     # The search may have ended here after one sweep, and take all of them at another node.
-    moved, living = driver.gather(counts, MAX_SWEEPS * (perf_counter() - began)), driver.living_nodes
+    moved = driver.gather(counts, MAX_SWEEPS * (perf_counter() - began))
+    living = driver.living_nodes
     share = sum(moved[node][0] for node in living) / (max(len(living) - 1, 1) * matching.unit_count)
     return MatchedModels(matched, summands, permutations, share)
 

@@ -69,16 +69,22 @@ class Node:
     is_guarded = True
 
     def __init__(self, algorithm: Algorithm, x: Tensor, peer: Peer, driver: Driver) -> None:
-        self.algorithm, self.peer, self.driver = algorithm, peer, driver
+        self.algorithm = algorithm
+        self.peer = peer
+        self.driver = driver
         self._initial_x = None  # a returning node starts from it again
         if peer.node in driver.lost_neighbors:
-            peer.lost, self._initial_x = driver.lost_neighbors[peer.node], store_copy(x.cpu())
+            peer.lost = driver.lost_neighbors[peer.node]
+            self._initial_x = store_copy(x.cpu())
             peer.bridges = driver.bridges.get(peer.node, {})
         peer.processor = driver.processors.get(peer.node, peer.processor)
         self.state: State = algorithm.init(x, peer)
         self.x: Tensor = getattr(self.state, "x", x)  # a trial finds out if `init` has returned no State
         self.round = self.origin = self.effect_count = 0
-        self.last_round, self.segment, self.elapsed_s, self.waited_s = NO_END, 1, 0.0, 0.0
+        self.last_round = NO_END
+        self.segment = 1
+        self.elapsed_s = 0.0
+        self.waited_s = 0.0
         self.request: Computation[Any] | None = None
         self.loss: Tensor | None = None
         self.shared: dict[str, Stateful] = {}
@@ -102,7 +108,8 @@ class Node:
         if not (self.is_guarded and health.has_guard and self.algorithm.communicates) or self.algorithm.liars:
             return NoGuard()
         guard = SpikeGuard(self.x, self.peer.layout, self.algorithm, health, self._rank.withdraw)
-        self.peer.before_update, self.peer.after_update = guard.watch, guard.pause
+        self.peer.before_update = guard.watch
+        self.peer.after_update = guard.pause
         return guard
 
     @property
@@ -126,7 +133,8 @@ class Node:
         if self.algorithm.is_asynchronous and not self.is_in_segment:
             self.start_segment()
         self._rank.begin_round(self.round)
-        step, self.effect_count = self.next_step(), 0
+        step = self.next_step()
+        self.effect_count = 0
         self._step = step if self.tracer is None else self.tracer.trace_round(step, self.round)
         return self._advance(None)
 
@@ -202,7 +210,8 @@ class Node:
         Returns:
             Whether this node has come back, so that its round and its state may be others than before.
         """
-        self.is_prepared, has_returned = True, False
+        self.is_prepared = True
+        has_returned = False
         if self._initial_x is None:
             return False
         is_asynchronous = self.algorithm.is_asynchronous
@@ -218,7 +227,9 @@ class Node:
             else:
                 self.algorithm.come_back(self.state, self.peer)
             if is_asynchronous:
-                self.segment, self.is_in_segment, self._must_resume = back.round, False, False
+                self.segment = back.round
+                self.is_in_segment = False
+                self._must_resume = False
             else:
                 self.round = min(back.round, self.last_round)
             has_returned = True
@@ -243,7 +254,9 @@ class Node:
     def end_step(self, loss: Tensor) -> None:
         """Count a step that has ended; raise ConfigError if the method has broken its contract."""
         check_step(self.algorithm, self.state, self.x, loss)
-        self.round, self.loss, self.is_prepared = self.round + 1, loss, False
+        self.round = self.round + 1
+        self.loss = loss
+        self.is_prepared = False
         if self.health is not None:
             self._report_step(self.health.reporter)
 
@@ -263,7 +276,8 @@ class Node:
 
     def resume(self) -> None:
         """Let the method go on after the end of a segment."""
-        self.peer.round, self._must_resume = self.round - self.origin, False
+        self.peer.round = self.round - self.origin
+        self._must_resume = False
         self.algorithm.resume(self.state, self.peer)
 
     def serve(self) -> Step:
@@ -294,11 +308,13 @@ class Node:
         except BaseException as error:
             self.abort(error)
             if isinstance(error, LostMeetingError):  # all go on, and may meet at the end of the next segment
-                self.segment, self._must_resume = self.segment + 1, True
+                self.segment = self.segment + 1
+                self._must_resume = True
             raise
         finally:
             self.elapsed_s, self.waited_s = self._rank.now_s(), self.waited_s + monotonic() - began
-        self.segment, self._must_resume = self.segment + 1, True
+        self.segment = self.segment + 1
+        self._must_resume = True
         self.guard.watch()
 
     def restart(self, keep: Mapping[str, Any] | None = None) -> None:
@@ -365,6 +381,7 @@ class Node:
         self.driver.finish_exchanges()
         self.guard.forget()
         names = load_fields(self.state, saved)
-        self.round, self.origin = int(saved["round"]), saved.get("origin", 0)
+        self.round = int(saved["round"])
+        self.origin = saved.get("origin", 0)
         self._must_resume = self.algorithm.is_asynchronous
         return names

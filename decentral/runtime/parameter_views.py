@@ -17,7 +17,8 @@ class ParameterCopies:
     """Tensors with memory of their own, copied from the blocks of a flat vector and back."""
 
     def __init__(self, tensors: list[Tensor], layout: Layout) -> None:
-        self._tensors, self._layout = tensors, layout
+        self._tensors = tensors
+        self._layout = layout
 
     @torch.no_grad()
     def write(self, vector: Tensor) -> None:
@@ -43,7 +44,8 @@ class ParameterViews:
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter], layout: Layout, *, separate: bool = False) -> None:
-        self._parameters, self._layout = parameters, layout
+        self._parameters = parameters
+        self._layout = layout
         self._build_view = _build_separate_view if separate else _build_view
         self.vector: Tensor | None = None
         self._address = 0
@@ -64,7 +66,8 @@ class ParameterViews:
             memories = self._moved.find(vector, self._list_memories)
         for parameter, memory in zip(self._parameters, memories, strict=False):
             parameter.data = memory
-        self.vector, self._address = vector, vector.data_ptr()
+        self.vector = vector
+        self._address = vector.data_ptr()
         if self._copies is not None:
             self._copies.write(vector)
 
@@ -72,7 +75,9 @@ class ParameterViews:
         """Leave the parameters without values and memory until the next `point_at`."""
         for parameter in self._parameters:
             parameter.data = parameter.new_empty(()).expand(parameter.shape)
-        self.vector, self._copied, self._copies = None, {}, None
+        self.vector = None
+        self._copied = {}
+        self._copies = None
         self._moved.clear()
 
     def read(self) -> None:
@@ -116,7 +121,8 @@ class ParameterViews:
         """Give memory of their own to those of these parameters that cannot be views."""
         self._moved.clear()
         for position in positions:
-            block, strides = self._layout[position], self._strides[position]
+            block = self._layout[position]
+            strides = self._strides[position]
             is_misaligned = needs_alignment(vector.device) and block.start * vector.element_size() % ALIGNMENT
             if is_misaligned or not _build_view(vector, block, strides).is_contiguous():
                 self._copied[position] = vector.new_empty_strided(block.shape, strides)
@@ -139,7 +145,8 @@ def _build_view(vector: Tensor, block: Block, strides: tuple[int, ...]) -> Tenso
 
 def _build_separate_view(vector: Tensor, block: Block, strides: tuple[int, ...]) -> Tensor:
     """Return the block's memory as a tensor with a storage that has only this memory, and keeps the vector's alive."""
-    size, numbers = vector.element_size(), torch.Size(block.shape).numel()
+    size = vector.element_size()
+    numbers = torch.Size(block.shape).numel()
     start = (vector.storage_offset() + block.start) * size
     storage = vector.untyped_storage()[start : start + numbers * size]
     return vector.new_empty(0).set_(storage, 0, block.shape, strides)

@@ -4,7 +4,8 @@ from torch import Tensor
 
 LARGE_BYTES = 1 << 26
 """A vector of up to so many is one piece, which is fastest."""
-PIECE_BYTES, PIECES_IN_FLIGHT = 1 << 21, 3
+PIECE_BYTES = 1 << 21
+PIECES_IN_FLIGHT = 3
 
 
 def split_large(x: Tensor) -> list[slice]:

@@ -23,7 +23,8 @@ def pool(driver: RankDriver, own: Sequence[bytes], patience_s: float = 0.0) -> l
     Returns:
         For each purpose the contents in order of their first ranks, without those of ranks that failed meanwhile.
     """
-    (node,), marks = driver.hosted_nodes, [float(mark) for content in own for mark in (len(content), crc32(content))]
+    (node,) = driver.hosted_nodes
+    marks = [float(mark) for content in own for mark in (len(content), crc32(content))]
     rows = driver.gather({node: marks}, patience_s)
     holders: dict[tuple[int, int, int], list[int]] = {}  # by purpose, size and CRC
     for other in (living := [other for other, row in enumerate(rows) if row[0] >= 0]):  # not NaN
@@ -32,7 +33,8 @@ def pool(driver: RankDriver, own: Sequence[bytes], patience_s: float = 0.0) -> l
                 holders.setdefault((purpose, int(size), int(crc)), []).append(other)
     sent = {key: ranks[0] for key, ranks in holders.items() if ranks != living}
     parts = (own[purpose] if sender == node else bytes(size) for (purpose, size, _), sender in sent.items())
-    received, start = _overlay(driver, b"".join(parts)), 0
+    received = _overlay(driver, b"".join(parts))
+    start = 0
     found: list[list[bytes]] = [[] for _ in own]
     for (purpose, size, crc), ranks in holders.items():
         if crc32(content := own[purpose] if node in ranks else received[start : start + size]) == crc:

@@ -238,7 +238,8 @@ def unpack(tree: Any, tensors: Mapping[str, Tensor], fresh: object, device: torc
 
 class _Unpacker:
     def __init__(self, tensors: Mapping[str, Tensor], fresh: object, device: torch.device) -> None:
-        self._tensors, self._device = tensors, device
+        self._tensors = tensors
+        self._device = device
         self._in_place_ids = {id(optimizer.x) for optimizer in _find_optimizers(fresh)} | {
             id(getattr(fresh, "x", None))
         }
@@ -307,7 +308,8 @@ class _Unpacker:
         x, state = content
         self.unpack(x, fresh.x, f"{name}.x")
         # load_state_dict moves the state to the parameters' device, but leaves step counters on the CPU.
-        before, self._device = self._device, _CPU
+        before = self._device
+        self._device = _CPU
         state = self.unpack(state, _optimizer_state(fresh), f"{name}.optimizer")
         self._device = before
         fresh.optimizer.load_state_dict(state)
@@ -350,7 +352,8 @@ def move_fields_to_parts(trees: Mapping[str, Any], fresh: Any) -> Mapping[str, A
     """Return the trees of a State's fields; if a release has stored those of its rule and mixer flat, within these."""
     if not hasattr(fresh, "earlier_scratch") or "mixer" in trees:
         return trees
-    rest, nested = dict(trees), dict[str, Any](rule=None, mixer=None)
+    rest = dict(trees)
+    nested = dict[str, Any](rule=None, mixer=None)
     for name in nested:
         if is_dataclass(part := getattr(fresh, name)):
             own = {field.name: rest.pop(field.name) for field in fields(part) if field.name in rest}

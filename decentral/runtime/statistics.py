@@ -36,7 +36,9 @@ def build_statistics(
 
 def read_statistics(node: Node, neighbors: Collection[int]) -> Statistics:
     """Return the statistics of a node; under a centralized method, all other nodes are its neighbors."""
-    algorithm, peer, driver = node.algorithm, node.peer, node.driver
+    algorithm = node.algorithm
+    peer = node.peer
+    driver = node.driver
     count = peer.nodes - 1 if algorithm.centralized else len(neighbors)
     lost = count if driver.is_left_out else sum(neighbor in peer.lost for neighbor in neighbors)
     distance = peer.meter.read()
@@ -63,7 +65,9 @@ class MeteredMessages:
     """
 
     def __init__(self, perform: Callable[[Effect[Any]], Any], peer: Peer) -> None:
-        self._perform, self._peer, self._meter = perform, peer, peer.meter
+        self._perform = perform
+        self._peer = peer
+        self._meter = peer.meter
         self._posted: dict[Ticket, Payload] = {}
 
     def answer(self, effect: Effect[Any]) -> object:
@@ -89,5 +93,6 @@ class MeteredMessages:
             if scale := self._meter.find_scale(vector):
                 row = self._peer.row().weights  # of another turn, if the method counts its own
                 weights = {j: row[j] if received.keys() <= row.keys() else 1.0 for j in received}
-                share, terms = sum(weights.values()), [(weights[j], received[j][place]) for j in received]
+                share = sum(weights.values())
+                terms = [(weights[j], received[j][place]) for j in received]
                 self._meter.record([*terms, (-share, vector)], scale * share)

@@ -55,7 +55,8 @@ class StepTotal:
         self._cohort = () if find_cohort else tuple(range(world.size))
         self._own = 0
         self._reading = _Reading(known, 0, len(find_cohort() if find_cohort else self._cohort), 0)
-        self._has_news, self._is_closed = Event(), Event()
+        self._has_news = Event()
+        self._is_closed = Event()
         self._has_news.set()
         self._thread = Thread(target=self._report, name="decentral step total", daemon=True)
         self._thread.start()
@@ -94,7 +95,8 @@ class StepTotal:
     def _read(self, own: int) -> _Reading:
         if self._find_cohort is None:
             return _Reading(0, self._add_steps("all", own - self._reading.own), len(self._cohort), own)
-        cohort, before = self._find_cohort(), self._cohort
+        cohort = self._find_cohort()
+        before = self._cohort
         self._cohort = cohort
         name = f"{crc32(repr(cohort).encode()):08x}"
         if cohort != before:

@@ -24,7 +24,8 @@ class Straggler:
     """
 
     def __init__(self, slowdowns: Sequence[Slowdowns], least_s: float = 0.0) -> None:
-        self._slowed, self._least_s = slowdowns, least_s
+        self._slowed = slowdowns
+        self._least_s = least_s
         self._start_s: float | None = None
         self._current_step: _StepStart | None = None
         self._stretch = 1.0  # factor of CPU time that reaches `least_s`, from the last DDP step
@@ -32,7 +33,8 @@ class Straggler:
     @contextmanager
     def slow_down(self, clock: Callable[[], float]) -> Iterator[None]:
         """Make the work within the context take longer; `clock` measures its normal duration."""
-        began_s, clocked_s = perf_counter(), clock()
+        began_s = perf_counter()
+        clocked_s = clock()
         if self._start_s is None:
             self._start_s = began_s
         yield

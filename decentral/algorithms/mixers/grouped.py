@@ -115,14 +115,16 @@ class Grouped(Mixer):
         """Return what this node exchanges, its model or its part of the model, and a peer with that layout."""
         if state.part is None:
             return x, peer
-        own, narrowed = self._own_slice(x, peer), copy(peer)
+        own = self._own_slice(x, peer)
+        narrowed = copy(peer)
         state.part[: own.stop - own.start] = x[own]
         narrowed.layout = _cut_layout(peer.layout, own.start, len(state.part))
         return peer.meter.mark(state.part), narrowed
 
     def _own_slice(self, x: Tensor, peer: Peer) -> slice:
         """Return the slice of the spread result that this node contributes."""
-        member, d = peer.node % self.group, x.numel()
+        member = peer.node % self.group
+        d = x.numel()
         if self.between == "leaders":
             return slice(0, 0 if member else d)
         size = -(-d // self.group)

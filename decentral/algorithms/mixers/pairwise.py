@@ -59,13 +59,15 @@ class Pairwise(AsynchronousMixer):
     async def start(self, state: PairState, x: Tensor, peer: Peer, turn: int) -> None:
         state.is_replaced = False
         if state.asked != NOBODY and peer.round - state.since > self.slowdown_limit * max(state.quickest, 1):
-            state.overdue[state.asked], state.asked = state.since, NOBODY
+            state.overdue[state.asked] = state.since
+            state.asked = NOBODY
         if turn == LOCAL_STEP or state.asked != NOBODY:
             return
         if neighbors := [j for j in peer.row(turn).to if j not in state.overdue]:
             # The text seeds the draw: another wording would change all runs.
             chosen = build_turn_generator(peer.seed, peer.round, f"whom node {peer.node} asks").integers(len(neighbors))
-            state.asked, state.since = neighbors[int(chosen)], peer.round
+            state.asked = neighbors[int(chosen)]
+            state.since = peer.round
             state.offered.copy_(x)
             await peer.send(state.asked, (state.offered,), state.kinds())
 
@@ -108,7 +110,8 @@ class Pairwise(AsynchronousMixer):
         return self.max_delay is not None and state.asked != NOBODY and peer.round - state.since >= self.max_delay
 
     async def _handle_message(self, state: PairState, x: Tensor, message: Message, peer: Peer) -> None:
-        sender, own = message.sender, peer.node
+        sender = message.sender
+        own = peer.node
         if message.kind == SENDER_DIED:
             self.forget(state, sender)
             return

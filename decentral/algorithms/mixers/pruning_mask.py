@@ -34,7 +34,8 @@ class PruningMask(EliasFanoSelector):
         values = source.x - source.reference if source.reference.size else source.x
         x = torch.from_numpy(values)
         kept = torch.ones_like(x, dtype=torch.bool)
-        weights, parts = split_vector(x, self.space.layout), split_vector(kept, self.space.layout)
+        weights = split_vector(x, self.space.layout)
+        parts = split_vector(kept, self.space.layout)
         for name, mask in self.pruning.compute_masks(weights, self.pruning.amount).items():
             parts[name].copy_(mask)
         indices = np.flatnonzero(kept.numpy()).astype(np.uint32)

@@ -37,7 +37,8 @@ class NotebookProgress:
     """Progress below a notebook's cell."""
 
     def __init__(self, total: int) -> None:
-        self._total, self._shown_s = total, monotonic()
+        self._total = total
+        self._shown_s = monotonic()
         self._lines, self._texts = dict[str, str](), dict[str, str]()  # by run, as HTML and without the bar
         self._display: Any = import_module("IPython.display")
         self._handle = self._display.display(self._display.HTML(""), display_id=True)
@@ -47,9 +48,11 @@ class NotebookProgress:
         if isinstance(at, int):
             if monotonic() - self._shown_s < REDRAWN_EVERY_S:
                 return
-            round, text = at, self._texts.get(name, "")
+            round = at
+            text = self._texts.get(name, "")
         else:
-            round, text = at.round, terminal.format_evaluation(at)
+            round = at.round
+            text = terminal.format_evaluation(at)
             self._texts[name] = text
         bar = f'<progress value="{round}" max="{self._total}"></progress>'
         self._lines[name] = f"{bar} {escape(name)}: {escape(text)}"

@@ -166,7 +166,8 @@ class RunResult:
             >>> run.predict([{"age": 61, "town": "north"}])
             array(['ill'], dtype=object)
         """
-        inputs, module = self.encoding.encode(rows), self.model(which)
+        inputs = self.encoding.encode(rows)
+        module = self.model(which)
         with torch.no_grad():
             return np.concatenate(
                 [self.encoding.decode(module(part)) for part in torch.split(inputs, EVALUATION_BATCH)]
@@ -176,7 +177,8 @@ class RunResult:
         """Build a node's module; a recorded encoding gives its sizes, so that the table may be gone or changed."""
         if not (self.folder / ENCODING_FILE).exists():
             return self._prepared.task.for_node(node).build_module().cpu()
-        experiment, encoding = self._experiment, self.encoding
+        experiment = self._experiment
+        encoding = self.encoding
         section = next(section for section, nodes in deal_models(experiment) if node in nodes)
         dtype = getattr(torch, experiment.dtype)
         with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings

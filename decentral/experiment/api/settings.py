@@ -85,7 +85,8 @@ def _list_edges(graph: nx.Graph) -> dict[str, Any]:
 
 def _name_code(code: Any) -> str:
     """Return the name by which a function or class can be imported."""
-    module, name = getattr(code, "__module__", None), getattr(code, "__qualname__", "")
+    module = getattr(code, "__module__", None)
+    name = getattr(code, "__qualname__", "")
     if module is None or not name.isidentifier():
         raise ConfigError(f"found {code!r}; required: a function or class at the top level of a module or notebook")
     return f"{module}.{name}" if isinstance(code, type) and issubclass(code, Optimizer) else f"{module}:{name}"
@@ -104,7 +105,8 @@ def write_experiment(loaded: LoadedExperiment, folder: Path) -> Iterator[tuple[P
         options = [f"{'.'.join(map(str, path))}={json.dumps(value)}" for path, value in settings.items()]
         yield Path(document.source), options
         return
-    file, is_new = folder / EXPERIMENT_FILE, not folder.exists()
+    file = folder / EXPERIMENT_FILE
+    is_new = not folder.exists()
     folder.mkdir(parents=True, exist_ok=True)
     earlier_content = file.read_bytes() if file.exists() else None
     write_json(file, document.tree | {"name": loaded.experiment.name, "root": str(loaded.experiment.folder)})

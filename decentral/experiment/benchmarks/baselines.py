@@ -30,7 +30,8 @@ StepAndFinish = tuple[Step, Callable[[], None]]
 
 def build_ddp(prepared: PreparedRun, node: int, hook: Any = None, **settings: Any) -> StepAndFinish:
     """Build an ordinary training loop with DistributedDataParallel, which receives the hook and the settings."""
-    objective, local = _build_objective(prepared, node), prepared.optimizer_factory
+    objective = _build_objective(prepared, node)
+    local = prepared.optimizer_factory
     model = DistributedDataParallel(objective.module, **settings)
     if hook is not None:
         model.register_comm_hook(None, hook)
@@ -42,9 +43,11 @@ def build_ddp_method(
     prepared: PreparedRun, driver: Driver, averager: GradientAverager | None
 ) -> tuple[StepAndFinish, str | None]:
     """Build the node of an experiment's `ddp`, with its options; return also what carries its gradients."""
-    (node,), communication = driver.hosted_nodes, prepared.build_ddp_communication()
+    (node,) = driver.hosted_nodes
+    communication = prepared.build_ddp_communication()
     communication.averager = averager
-    peers, objectives = {node: prepared.build_peer(node)}, {node: _build_objective(prepared, node)}
+    peers = {node: prepared.build_peer(node)}
+    objectives = {node: _build_objective(prepared, node)}
     hosted = HostedDDP(
         PlainStep(local=prepared.optimizer_factory), driver, peers, objectives, communication=communication
     )
@@ -61,7 +64,8 @@ def build_decent_dp(prepared: PreparedRun, node: int, topology: str) -> StepAndF
     model = DecentralizedDataParallel(
         prepared.task.build_module(), partial(_bucket_optimizer, prepared), topology=topology, _local_world_size=1
     )
-    batches, loss_of = prepared.task.build_batches(node), prepared.task.data.loss
+    batches = prepared.task.build_batches(node)
+    loss_of = prepared.task.data.loss
 
     def step(_round: int) -> None:
         inputs, targets = batches.next()

@@ -45,7 +45,8 @@ def build_table(experiment: Experiment, attacks: Sequence[str] = ATTACKS) -> Ite
 
 
 def _vary(method: ResolvedMethod, graph: str, attack: str) -> ResolvedMethod:
-    (topology, f), options = GRAPHS[graph], method.algorithm.model_dump()
+    (topology, f) = GRAPHS[graph]
+    options = method.algorithm.model_dump()
     options["attack"] = None if attack == "none" else {"name": attack, "nodes": options["attack"]["nodes"]}
     options["check_agreement"] = graph != "dumbbell"  # which every rule refuses
     if "f" in (rule := options.get("aggregation", options)):

@@ -82,7 +82,8 @@ class _Subject:
 
     def time_add(self, turn: int) -> float:
         """Return the seconds to check, decode and add a message."""
-        messages, key = {1: self.message}, RandomKey(0, turn, 0)
+        messages = {1: self.message}
+        key = RandomKey(0, turn, 0)
         return _time_action(lambda: self.compressor.add(self.reference, {1: 0.5}, messages, key), self.x.device)
 
 
@@ -122,7 +123,8 @@ def bench_compress(
     generator = torch.Generator().manual_seed(0)
     x, start = (torch.randn(parameters, dtype=dtype, generator=generator).to(device) for _ in range(2))
     start *= 0.1
-    reference, space = torch.empty_like(x), Space.of(x, square_layout(parameters))
+    reference = torch.empty_like(x)
+    space = Space.of(x, square_layout(parameters))
     subjects = {}
     for name in names or list_subjects(device):
         compressor = build_compressor(SUBJECTS[name], space)

@@ -59,7 +59,8 @@ def bench_large(world: World, experiment: Experiment, loop: LargeLoop, report: C
         MissingEnvironmentError: the system is not Linux.
     """
     check_nodes(world.size)
-    world, epochs = replace(world, on_linked=None), count(1)
+    world = replace(world, on_linked=None)
+    epochs = count(1)
     subjects: dict[str, Callable[[SleepingModel], StepCost]] = {PLAIN: _run_plain}
     for method in resolve_methods(experiment):
         is_ddp = method.algorithm.name == "ddp"
@@ -137,7 +138,8 @@ def _run_wrapped(
     world: World, epochs: "count[int]", method: ResolvedMethod, steps: int, model: SleepingModel
 ) -> StepCost:
     with closing(Session(world, epochs)) as session:
-        algorithm, topology = to_arguments(method.algorithm), to_arguments(method.topology)
+        algorithm = to_arguments(method.algorithm)
+        topology = to_arguments(method.topology)
         _, optimizer = session.wrap(model, model.build_optimizer(), algorithm=algorithm, topology=topology)
         wrapped = session.find_wrapped(model)
 

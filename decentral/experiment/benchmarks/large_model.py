@@ -14,7 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
 
-LAYERS, WIDTH = 32, 1024
+LAYERS = 32
+WIDTH = 1024
 LEARNING_RATE = 1e-3
 _COPIED_NUMBERS = 1 << 26  # far more than any cache holds
 
@@ -109,7 +110,8 @@ def time_steps(
         forward: the model, or what wraps it.
         read_traffic: returns the bytes that the rank has sent, and its passes over the model.
     """
-    readings, lags = [], []
+    readings = []
+    lags = []
     for step in steps:
         forward(torch.zeros(())).backward()  # type: ignore[no-untyped-call]
         optimizer.step()

@@ -45,7 +45,8 @@ def bench_memory(world: World, experiment: Experiment, folder: Path, report: Cal
         ConfigError: the nodes have different models, or these are not on the CPU.
         MissingEnvironmentError: the system is not Linux.
     """
-    world, epochs = replace(world, on_linked=None), count(1)
+    world = replace(world, on_linked=None)
+    epochs = count(1)
     prepared = prepare_all(experiment, resolve_methods(experiment), experiment.seeds[0], ConsensusSteps(world))
     main = prepared[0]
     gossip = [

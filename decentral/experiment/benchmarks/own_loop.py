@@ -35,11 +35,13 @@ def build_own_loop(prepared: PreparedRun, node: int, session: Session | None = N
 
 def build_model_and_optimizer(prepared: PreparedRun, session: Session | None = None) -> tuple[nn.Module, Optimizer]:
     """Build those of such a loop."""
-    model, factory = prepared.task.build_module(), prepared.optimizer_factory
+    model = prepared.task.build_module()
+    factory = prepared.optimizer_factory
     optimizer = factory.constructor(model.parameters(), **factory.options)
     if session is None:
         return model, optimizer
-    algorithm, topology = to_arguments(prepared.method.algorithm), to_arguments(prepared.method.topology)
+    algorithm = to_arguments(prepared.method.algorithm)
+    topology = to_arguments(prepared.method.topology)
     return session.wrap(model, optimizer, algorithm=algorithm, topology=topology, seed=prepared.task.seed)
 
 

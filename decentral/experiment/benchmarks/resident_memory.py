@@ -7,7 +7,8 @@ from pathlib import Path
 from decentral.errors import MissingEnvironmentError
 from decentral.runtime.launch.process_settings import return_freed_memory
 
-STATUS, RESET = Path("/proc/self/status"), Path("/proc/self/clear_refs")
+STATUS = Path("/proc/self/status")
+RESET = Path("/proc/self/clear_refs")
 
 
 def reset_peak() -> int:

@@ -173,7 +173,8 @@ def _time_interleaved(
 
 def _measure_ring_rate(driver: RankDriver, node: int, ring: Topology) -> float:
     """Measure the bytes/s that each node sends while all send on a ring: a lab's hosts may share too few cores."""
-    frame, row = torch.zeros(LINK_TRIAL_BYTES, dtype=torch.uint8), ring.row(node, 0)
+    frame = torch.zeros(LINK_TRIAL_BYTES, dtype=torch.uint8)
+    row = ring.row(node, 0)
 
     async def exchange() -> Tensor:
         await Exchange(ExchangeMessages.broadcast((frame,), row.to, row.sources))

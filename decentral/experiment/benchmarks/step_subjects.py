@@ -103,7 +103,8 @@ def _remove_communication(prepared: PreparedRun) -> PreparedRun:
 
 def _gossip(stack: ExitStack, world: World, prepared: PreparedRun, epoch: int, run: int) -> Subject:
     report_first_size(prepared.task)
-    node, objective = world.rank, replace(prepared.task, batch_policy=None).build_objective(world.rank)
+    node = world.rank
+    objective = replace(prepared.task, batch_policy=None).build_objective(world.rank)
     driver = stack.enter_context(closing(build_driver(world, prepared, run, epoch)))
     assert prepared.algorithm is not None
     hosted = HostedNodes(prepared.algorithm, driver, {node: prepared.build_peer(node)}, {node: objective})

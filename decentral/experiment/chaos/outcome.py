@@ -46,7 +46,8 @@ def measure_outcome(folder: Path, nodes: int, faults: Sequence[Fault], exit_code
     whole = np.sort(np.concatenate(begun))
     if len(whole) < 2:
         return ChaosOutcome(exit_code=exit_code, nodes=nodes, seconds=0, step_s=0, goodput=0, faults=[])
-    start_s, seconds = float(whole[0]), float(whole[-1] - whole[0])
+    start_s = float(whole[0])
+    seconds = float(whole[-1] - whole[0])
     step_s = float(np.median(np.concatenate([np.diff(times) for times in begun if len(times) > 1])))
     costs = [
         FaultCost(

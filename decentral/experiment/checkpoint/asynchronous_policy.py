@@ -8,7 +8,8 @@ class SegmentCheckpointer(SegmentPolicy):
     """Segment policy that writes a checkpoint at the end of a segment."""
 
     def __init__(self, checkpointer: Checkpointer) -> None:
-        self.every, self.every_s = checkpointer.policy.section.every, checkpointer.policy.section.every_s
+        self.every = checkpointer.policy.section.every
+        self.every_s = checkpointer.policy.section.every_s
         self._checkpointer = checkpointer
 
     def begin(self, snapshots: SnapshotFunction) -> None:

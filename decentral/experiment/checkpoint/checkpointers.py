@@ -23,7 +23,9 @@ class Checkpointer:
     """Checkpointer of a run whose nodes are all in this process."""
 
     def __init__(self, policy: CheckpointPolicy, signals: Signals, hosted: Sequence[int]) -> None:
-        self.policy, self._signals, self._hosted = policy, signals, hosted
+        self.policy = policy
+        self._signals = signals
+        self._hosted = hosted
         self._checkpoints = CheckpointStore(policy.run_folder)
         self._latest = policy.restored.manifest.round if policy.restored else -1  # saved, or being saved
         self._began = False
@@ -81,7 +83,8 @@ class Checkpointer:
         """Prepare for the first round."""
 
     def _take_request(self, number: int, is_last: bool) -> CheckpointRequest:  # noqa: ARG002
-        request, self._signals.request = self._signals.request, CheckpointRequest.NOTHING
+        request = self._signals.request
+        self._signals.request = CheckpointRequest.NOTHING
         return request
 
     def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:  # noqa: ARG002
@@ -140,7 +143,8 @@ class RankCheckpointer(Checkpointer):
             return
         if request is CheckpointRequest.STOP:
             raise self._preemption_error("no checkpoint was written: not all nodes answered")
-        self._refused, self._signals.request = 0, CheckpointRequest.NOTHING
+        self._refused = 0
+        self._signals.request = CheckpointRequest.NOTHING
         warnings.warn("no checkpoint was written: not all nodes answered", stacklevel=2)
 
     def _preemption_error(self, what: str) -> PreemptedError:

@@ -36,7 +36,8 @@ def open_checkpointer(
     if policy is None:
         yield None
         return
-    hosted, survives = driver.hosted_nodes, world is not None and world.transport.survive
+    hosted = driver.hosted_nodes
+    survives = world is not None and world.transport.survive
     signals = Signals(policy.interval_s if survives or 0 in hosted else None)  # one clock is enough, unless it may fail
     if world is None:
         checkpointer = Checkpointer(policy, signals, hosted)

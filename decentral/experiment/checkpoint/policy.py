@@ -62,7 +62,8 @@ class Signals:
 
     def __init__(self, interval_s: float | None = None) -> None:
         self.interval_s = interval_s
-        self._request, self._since_s = CheckpointRequest.NOTHING, monotonic()
+        self._request = CheckpointRequest.NOTHING
+        self._since_s = monotonic()
 
     @property
     def request(self) -> CheckpointRequest:

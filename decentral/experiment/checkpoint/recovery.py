@@ -21,8 +21,12 @@ class Recovery:
     """
 
     def __init__(self, driver: RankDriver, origin: ResumePoint, prepared: PreparedRun, patience_s: float) -> None:
-        self._driver, self._origin, self._prepared, self._patience_s = driver, origin, prepared, patience_s
-        self._node, self._checkpoints = driver.hosted_nodes[0], CheckpointStore(origin.run_folder)
+        self._driver = driver
+        self._origin = origin
+        self._prepared = prepared
+        self._patience_s = patience_s
+        self._node = driver.hosted_nodes[0]
+        self._checkpoints = CheckpointStore(origin.run_folder)
 
     def recover(self) -> Manifest:
         """Return the manifest, without the files that no host has; this rank's disk then has those that it needs."""
@@ -63,7 +67,8 @@ class Recovery:
 
     def _pool_manifest(self, round: int) -> Manifest:
         """Return the manifest of a round that lists most files: the parts of a graph each write their own."""
-        own, error = b"", None
+        own = b""
+        error = None
         try:
             own = self._checkpoints.read_manifest(round).to_bytes() if round in self._checkpoints.list_rounds() else b""
         except ConfigError as found:
@@ -77,7 +82,8 @@ class Recovery:
     def _fetch_files(self, manifest: Manifest) -> list[str]:
         """Copy to each rank's disk the files that it lacks; return the names of those that none has."""
         needed = manifest.files.keys() & {METRICS_FILE, *name_node_files(manifest.find_source(self._node))}
-        lacking, lost = [name for name in sorted(needed) if not self._checkpoints.has_file(manifest, name)], []
+        lacking = [name for name in sorted(needed) if not self._checkpoints.has_file(manifest, name)]
+        lost = []
         for name in sorted({name for text in self._pool(" ".join(lacking)) for name in text.decode().split()}):
             if not (copies := self._pool(self._checkpoints.find_file(manifest, name) or b"")):
                 lost.append(name)
@@ -99,7 +105,8 @@ class Recovery:
         if not left.saved_nodes:
             raise ConfigError(f"{missing}; {advice}")
         own = self._checkpoints.read_snapshot(left, left.find_source(self._node))
-        algorithm, is_plain = self._prepared.algorithm, own.for_another_node().tree == own.tree
+        algorithm = self._prepared.algorithm
+        is_plain = own.for_another_node().tree == own.tree
         if not (is_plain or (algorithm and algorithm.resumes_from_models)):
             raise ConfigError(f"{missing}, without which {self._prepared.label} cannot go on; {advice}")
         check_manifest(left, self._prepared)

@@ -113,7 +113,8 @@ def warn_of_changes(manifest: Manifest, prepared: PreparedRun) -> None:
 
 
 def _digest_user_code(prepared: PreparedRun) -> dict[str, str]:
-    graph, folder = prepared.method.topology.name, prepared.experiment.folder
+    graph = prepared.method.topology.name
+    folder = prepared.experiment.folder
     files = [gallery.find(graph, folder)] if graph.endswith(".py") and prepared.topology else []
     return digest_user_files(folder, files)
 
@@ -191,7 +192,8 @@ def restore_run_folder(
     Raises:
         ConfigError: a file has changed since it was checked.
     """
-    run, experiment = policy.run_folder, prepared.experiment
+    run = policy.run_folder
+    experiment = prepared.experiment
     if experiment.ranks_per_node != 1 and (manifest.clock == "wall") != (policy.manifest.clock == "wall"):
         remedy = "resume by the command that has begun the run"
         raise ConfigError(f"simulated nodes have no ranks, and so other checkpoints; {remedy}", ("ranks_per_node",))
@@ -251,8 +253,10 @@ def _log_resume(run: Path, round: int, command: str) -> None:
 
 
 def _check_same(manifest: Manifest, prepared: PreparedRun) -> None:
-    experiment, algorithm = prepared.experiment, prepared.algorithm
-    own, resizes = experiment.model_dump(mode="json"), manifest.nodes != experiment.nodes
+    experiment = prepared.experiment
+    algorithm = prepared.algorithm
+    own = experiment.model_dump(mode="json")
+    resizes = manifest.nodes != experiment.nodes
     assert algorithm is not None
     changeable = (*CHANGEABLE_KEYS, *(["nodes"] if algorithm.resumes_from_models else []))
     for path, before, now in _differences(manifest.experiment, own):

@@ -232,7 +232,8 @@ class CheckpointStore:
         name, other = name_node_files(node)
         path = self.round_folder(manifest.round) / name
         is_in_parts = self.has_file(manifest, name) and manifest.files[name].bytes > pieces.LARGE_BYTES
-        stored, numbers = b"" if is_in_parts else self.read_file(manifest, name), self.read_file(manifest, other)
+        stored = b"" if is_in_parts else self.read_file(manifest, name)
+        numbers = self.read_file(manifest, other)
         try:
             return Snapshot.from_document(
                 json.loads(numbers), read_large_tensors(path) if is_in_parts else load(stored)

@@ -17,7 +17,8 @@ from decentral.runtime.transport.store.checkpoint_coordinator import CheckpointR
 
 SIGNALS_APART_S = 1.0
 """Seconds within which a launcher's SIGTERM reaches all ranks; a checkpoint for a later one would lack the others."""
-_STOPS, _STAYS = b"stops", b"stays"
+_STOPS = b"stops"
+_STAYS = b"stays"
 
 
 class SurvivorCheckpointer(Checkpointer):
@@ -26,7 +27,9 @@ class SurvivorCheckpointer(Checkpointer):
     def __init__(self, policy: CheckpointPolicy, signals: Signals, driver: RankDriver, world: World) -> None:
         super().__init__(policy, signals, driver.hosted_nodes)
         assert driver.membership is not None
-        self._driver, self._agreement, self._world = driver, driver.membership.agreement, world
+        self._driver = driver
+        self._agreement = driver.membership.agreement
+        self._world = world
         self._complete = self._latest
         self._intents: list[bytes] = []  # of the nodes at the last checkpoint
 
@@ -49,7 +52,8 @@ class SurvivorCheckpointer(Checkpointer):
             raise self._preemption_error(saved)
 
     def _save(self, number: int, round: int, snapshots: Mapping[int, Snapshot]) -> None:  # noqa: ARG002
-        report, self._intents = "", []
+        report = ""
+        self._intents = []
         with suppress(FileNotFoundError):  # a part of the graph that is further on may remove the round's folder
             report = format_report(self._write(round, snapshots), self._world)
         own = [report.encode(), _STOPS if self._must_stop() else _STAYS]

@@ -16,7 +16,8 @@ from decentral.experiment.scoring.evaluation import EvaluationCallback
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.loop import TrainingSchedule
 
-EVALUATIONS, FIRST_ROUNDS = 20, 3
+EVALUATIONS = 20
+FIRST_ROUNDS = 3
 PILOT_SHARE = 0.25
 """Of the budget, about which a pilot lasts."""
 
@@ -41,7 +42,8 @@ class Budget:
 
     def fit(self, prepared: PreparedRun) -> PreparedRun:
         """Return the run as it spends the experiment's budget, if that has one; all ranks call this together."""
-        experiment, schedule = prepared.experiment, prepared.training_schedule
+        experiment = prepared.experiment
+        schedule = prepared.training_schedule
         if (budget_s := experiment.budget_s) is None:
             return prepared
         if prepared.is_asynchronous:
@@ -88,7 +90,8 @@ class Budget:
 
 def _follow(prepared: PreparedRun, schedule: TrainingSchedule, find_share: Callable[[int], float]) -> PreparedRun:
     """Return the run with a new length; `find_share` returns the spent share of the budget in a round."""
-    local, rounds = prepared.optimizer_factory, prepared.experiment.rounds
+    local = prepared.optimizer_factory
+    rounds = prepared.experiment.rounds
     if (factor := local.lr_factor) is not None:
         local = replace(local, lr_factor=lambda round: factor(min(int(find_share(round) * rounds), rounds - 1)))
     return replace(prepared.with_optimizer(local), training_schedule=schedule)

@@ -111,7 +111,8 @@ def compare_on_ranks(
         ConfigError: bad input, found before the first run of its seed.
         LostNeighborError: a rank failed.
     """
-    epochs, experiment = count(), add_plans(experiment, resolve_methods(experiment), world)
+    epochs = count()
+    experiment = add_plans(experiment, resolve_methods(experiment), world)
 
     def perform(method: PreparedRun, run_folder: Path) -> Runner:
         tracing = TraceSettings(run_folder, trace_rounds) if trace_rounds else None
@@ -120,8 +121,10 @@ def compare_on_ranks(
     def trial(method: PreparedRun, observe: EvaluationCallback) -> object:
         return run_rank(world, method, next(epochs), experiment_digest(experiment), observe)
 
-    steps, chosen = load_consensus_steps(folder, world, log), TunedMethods(resolve_methods(experiment))
-    data, budget = load_own_site(experiment, world), Budget(trial, world.broadcast_text)
+    steps = load_consensus_steps(folder, world, log)
+    chosen = TunedMethods(resolve_methods(experiment))
+    data = load_own_site(experiment, world)
+    budget = Budget(trial, world.broadcast_text)
     finished = FinishedRuns(folder, repr(read_network()), world.rank == 0, world.broadcast_text)
     check = partial(check_transport_support, transport=world.transport)
     if tuning:
@@ -149,9 +152,11 @@ def compare_simulated(
     Raises:
         ConfigError: bad input, found before the first run of its seed.
     """
-    steps, experiment = load_consensus_steps(folder), add_plans(experiment, resolve_methods(experiment))
+    steps = load_consensus_steps(folder)
+    experiment = add_plans(experiment, resolve_methods(experiment))
     chosen = TunedMethods(candidates or select_simulatable(resolve_methods(experiment)))
-    clock, finished = add_stragglers(experiment), FinishedRuns(folder, "simulated")
+    clock = add_stragglers(experiment)
+    finished = FinishedRuns(folder, "simulated")
     budget = Budget(simulate, is_steady=clock is not None and clock.is_steady)
     if tuning:
         untuned = select_simulatable(list_untuned_methods(experiment))
@@ -205,9 +210,11 @@ def run_and_record(
 
     The process of the first living node writes the description and the metrics, and each process its nodes' models.
     """
-    folder, diverged = recording.folder / name, None
+    folder = recording.folder / name
+    diverged = None
     folder.mkdir(parents=True, exist_ok=True)
-    metrics, experiment = metrics or MetricsWriter(folder), prepared.experiment
+    metrics = metrics or MetricsWriter(folder)
+    experiment = prepared.experiment
     metric = experiment.metric.name.rpartition(":")[2] if experiment.metric else ""
     events = EventWriter(folder, metric) if experiment.tensorboard else None
 
@@ -254,7 +261,8 @@ def write_comparison(
     chosen: TunedMethods | None = None,
 ) -> Comparison:
     """Build the comparison of some runs, and write it into the folder if the recording `writes`."""
-    experiment, clock = prepared[0].experiment, recording.clock
+    experiment = prepared[0].experiment
+    clock = recording.clock
     metric = describe_metric(experiment.metric)
 
     def runs_of(name: str) -> list[SeedResult]:
@@ -279,7 +287,8 @@ def write_comparison(
     graphs = {
         topology_key(one.method): one.experiment_topology for one in prepared if one.experiment_topology is not None
     }
-    first, tunings = prepared[0].task, chosen.results if chosen else {}
+    first = prepared[0].task
+    tunings = chosen.results if chosen else {}
     score: ScoreName = "test_loss" if first.data.classes is None else "accuracy"
     if experiment.metric is not None and experiment.metric.target is not None:
         score = "metric"

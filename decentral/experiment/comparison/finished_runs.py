@@ -33,7 +33,9 @@ class FinishedRuns:
 
     def find_or_run(self, name: str, prepared: PreparedRun, run: Callable[[], SeedResult]) -> SeedResult:
         """Return the result in the folder `name`; all processes perform the run unless that is of the same settings."""
-        path, digest, text = self.folder / name / RESULT_FILE, self._digest(prepared), ""
+        path = self.folder / name / RESULT_FILE
+        digest = self._digest(prepared)
+        text = ""
         if self.writes:
             with suppress(OSError, ValueError, KeyError, TypeError):  # what cannot be read is made again
                 kept = json.loads(path.read_text())
@@ -48,7 +50,8 @@ class FinishedRuns:
         return SeedResult.model_validate_json(self.broadcast(f"result/{name}", result.model_dump_json()))
 
     def _digest(self, prepared: PreparedRun) -> str:
-        experiment, task = prepared.experiment, prepared.task
+        experiment = prepared.experiment
+        task = prepared.task
         common = experiment.model_dump_json(exclude=_OF_OTHER_RUNS, exclude_defaults=True)
         own = replace(prepared.method, label="", baseline=False), task.seed, len(task.data.train_targets)
         return sha256(repr((self.where, common, own, fingerprint_link_matrices(experiment))).encode()).hexdigest()[:16]

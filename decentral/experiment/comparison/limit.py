@@ -16,7 +16,8 @@ from decentral.experiment.results.speedups import add_efficiencies, add_times_to
 from decentral.experiment.setup.gradient_times import read_gradient_seconds
 from decentral.experiment.setup.preparation import prepare_main_method
 
-LIMIT_FOLDER, LIMIT_NAME = "limit", "all-reduce, free network"
+LIMIT_FOLDER = "limit"
+LIMIT_NAME = "all-reduce, free network"
 PARTS = (256, 64, 16, 8, 4, 2)
 """Without a target, the limit also runs for these parts of the budget, each with a whole learning-rate schedule."""
 
@@ -33,7 +34,8 @@ def add_limit(experiment: Experiment, folder: Path, progress: Progress, tuning: 
         return found.model_copy(update={"name": LIMIT_NAME, "baseline": True, "per_seed": runs})
 
     with warnings.catch_warnings(action="ignore"):  # the other runs gave the same
-        free, budget_s = _free_network(experiment, compared), experiment.budget_s
+        free = _free_network(experiment, compared)
+        budget_s = experiment.budget_s
         limit = simulate(LIMIT_FOLDER, budget_s)
         if compared.target is None and budget_s is not None:
             short = [simulate(f"{LIMIT_FOLDER}/{n}th", budget_s / n, evaluate_every_s=budget_s) for n in PARTS]

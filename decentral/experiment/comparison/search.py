@@ -15,7 +15,8 @@ Trial = Callable[[Settings, Candidate | None], Candidate]
 
 SEARCHED = ("lr", "every", "bits", "rank", "outer_momentum", "outer_lr", "server_lr", "buffer")
 """The settings that a search moves, in its order."""
-FACTOR, BITS = 1.5, (2, 4, 8, 16)
+FACTOR = 1.5
+BITS = (2, 4, 8, 16)
 _OUTER_MOMENTA = {"torch.optim.SGD": SGD_OUTER_MOMENTUM, None: "default"}
 
 
@@ -42,7 +43,8 @@ def try_grid(trial: Trial, rates: Iterable[float]) -> TuningResult:
 
 def search(trial: Trial, start: Settings, trials: int) -> TuningResult:
     """Move each setting in turn up, or down if that does not help, until the trials are spent or no move helps."""
-    best, tried = start, [(trial(start, None), start)]
+    best = start
+    tried = [(trial(start, None), start)]
     directions = dict.fromkeys(start, 1)
     for key in islice(cycle(start), trials * len(start)):
         for direction in (directions[key], -directions[key]):
@@ -87,6 +89,7 @@ def rank(candidate: Candidate) -> tuple[bool, float, float, float]:
 
 def select_best(candidates: list[Candidate]) -> TuningResult:
     """Select the first of the best candidates, and tell whether its rate is the lowest or the highest of several."""
-    best, rates = min(candidates, key=rank), sorted({each.lr for each in candidates})
+    best = min(candidates, key=rank)
+    rates = sorted({each.lr for each in candidates})
     edge = None if len(rates) < 2 else "lowest" if best.lr == rates[0] else "highest" if best.lr == rates[-1] else None
     return TuningResult(lr=best.lr, is_factor=best.is_factor, options=best.options, edge=edge, candidates=candidates)

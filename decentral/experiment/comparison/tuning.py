@@ -70,7 +70,8 @@ def list_untuned_methods(experiment: Experiment) -> list[ResolvedMethod]:
     Raises:
         ConfigError: `tune:` is missing, or names a method or a setting that there is not.
     """
-    section, own = _read_section(experiment), resolve_methods(experiment)
+    section = _read_section(experiment)
+    own = resolve_methods(experiment)
     labeled = resolve_methods(with_common_learning_rate(experiment))
     methods = {each.label: replace(method, label=each.label) for method, each in zip(own, labeled, strict=True)}
     for label, keys in section.only.items():
@@ -101,8 +102,10 @@ def tune(
         ConfigError: the experiment has no `tune:`, or a method has an error.
         LostNeighborError: a rank failed.
     """
-    section, tunings = _read_section(experiment), {}
-    seeds, trials = _seeds_of(section, experiment), _build_trial_experiment(experiment, section)
+    section = _read_section(experiment)
+    tunings = {}
+    seeds = _seeds_of(section, experiment)
+    trials = _build_trial_experiment(experiment, section)
     common = [build_trial_task(experiment, seed) for seed in seeds]
     for index, method in enumerate(candidates):
         fewer = method.nodes and keep_first_nodes(experiment, method.nodes)
@@ -148,7 +151,8 @@ class _Trials:
 
     def run(self, settings: Settings, best: Candidate | None) -> Candidate:
         """Try some settings at each seed."""
-        method, runs = apply_settings(self.method, settings), []
+        method = apply_settings(self.method, settings)
+        runs = []
         options = {key: value for key, value in settings.items() if key != "lr"}
         for task in self.tasks:
             name = self._name_run(method.optimizer.lr, options, task.seed)
@@ -166,9 +170,11 @@ class _Trials:
         return f"{self.name}/{','.join([f'lr={lr:g}', *words])}/seed-{seed}"
 
     def _perform(self, name: str, prepared: PreparedRun, best: Candidate | None) -> SeedResult:
-        folder, seed = self.finished.folder / name, prepared.task.seed
+        folder = self.finished.folder / name
+        seed = prepared.task.seed
         folder.mkdir(parents=True, exist_ok=True)
-        metrics, title = MetricsWriter(folder), f"tune {prepared.label} {folder.parent.name} seed={seed}"
+        metrics = MetricsWriter(folder)
+        title = f"tune {prepared.label} {folder.parent.name} seed={seed}"
         rival: list[Evaluation] = []
         if best is not None and best.failure is None and self.finished.writes:
             rival = read_evaluations(
@@ -192,7 +198,8 @@ def is_hopeless(row: Evaluation, best: Sequence[Evaluation]) -> bool:
     """Whether a trial is far behind where the best one was at the same time, if there is one."""
     if not best or not EARLIEST * best[-1].seconds <= row.seconds < (1 - EARLIEST) * best[-1].seconds:
         return False
-    first, then = best[0].test_loss, [each for each in best if each.seconds <= row.seconds * 1.05][-1].test_loss
+    first = best[0].test_loss
+    then = [each for each in best if each.seconds <= row.seconds * 1.05][-1].test_loss
     if first is None or then is None or then >= first:
         return False
     return row.test_loss is None or first - row.test_loss < LEAST_GAIN * (first - then)
@@ -235,7 +242,8 @@ def _seeds_of(section: Tune, experiment: Experiment) -> Sequence[int]:
 
 
 def _summarize_trials(lr: float, runs: Sequence[SeedResult], experiment: Experiment) -> Candidate:
-    metric, has_target = experiment.metric, find_target(experiment) is not None
+    metric = experiment.metric
+    has_target = find_target(experiment) is not None
     found = compute_medians(runs, describe_metric(metric))
     is_worst = has_target and experiment.target_model == "every-node"
     score = found["worst_node_accuracy" if is_worst else "final_accuracy"]

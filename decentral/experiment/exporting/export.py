@@ -79,7 +79,8 @@ def load_run_models(run: Path, wanted: str | None) -> RunModels:
         return {name: stored[own] for name, own in snapshot.names.items()} if snapshot.names else stored
 
     experiment = manifest.experiment
-    walks, has_hub = _model_walks(experiment), _has_hub(experiment)
+    walks = _model_walks(experiment)
+    has_hub = _has_hub(experiment)
     has_hub_statistics = has_hub and checkpoints.read_snapshot(manifest, HUB).statistics
     read_averaged_model = partial(model, HUB) if has_hub_statistics else None
     return RunModels(name, manifest.round, manifest.nodes, rows[-1], model, walks, has_hub, read_averaged_model, deploy)

@@ -63,7 +63,8 @@ class NetworkLab:
         from decentral.runtime.launch.launchers.torchrun import JobOutcome, RankOutcome, combine_outcomes
 
         with TemporaryDirectory(prefix="decentral-") as folder:
-            report, error_file = Path(folder) / "report.json", f"TORCHELASTIC_ERROR_FILE={folder}/{{host}}.json"
+            report = Path(folder) / "report.json"
+            error_file = f"TORCHELASTIC_ERROR_FILE={folder}/{{host}}.json"
             options = ["--prefix", "none", "--end-together", "--report", str(report), "--env", error_file]
             program = [sys.executable, "-m", "decentral", *arguments]
             code = _run_lab([*self._command(), *options, "--", *program], environment)

@@ -129,7 +129,8 @@ def check_before_launch(nproc: int | None, experiment: Experiment, lab: NetworkL
 
 def check_nproc(nproc: int | None, experiment: Experiment, this: LaunchedRank | None, vacant: int = 0) -> None:
     """Raise ConfigError if `--nproc` differs from the number of the nodes' ranks, also in ranks of another launcher."""
-    nodes, count = experiment.nodes, count_node_ranks(experiment, this)
+    nodes = experiment.nodes
+    count = count_node_ranks(experiment, this)
     if nproc in (None, required := (nodes - vacant) * count):
         return
     if vacant:
@@ -175,7 +176,8 @@ def run_on_ranks(
     from decentral.experiment.setup.preparation import check_transport_support, prepare_all
     from decentral.experiment.setup.stragglers import check_cpu_limits
 
-    experiment, this = loaded.experiment, detect_launcher()
+    experiment = loaded.experiment
+    this = detect_launcher()
     with loaded.document.locate_errors():
         if (transport := experiment.transport).survive:
             at = (*transport.path, "survive")
@@ -330,9 +332,12 @@ def join_world(this: LaunchedRank, experiment: Experiment, digest: int) -> World
     ):
         if notice is not None:
             warnings.warn(notice, Notice, stacklevel=2)
-    transport, count = experiment.transport, count_node_ranks(experiment, this)
+    transport = experiment.transport
+    count = count_node_ranks(experiment, this)
     with advise_if_left_over():
-        nodes, folder, settings = experiment.nodes, experiment.folder, list_settings(experiment)
+        nodes = experiment.nodes
+        folder = experiment.folder
+        settings = list_settings(experiment)
         job = World.join(this, transport, nodes, digest, device, folder, ranks_per_node=count, settings=settings)
     job = replace(job, on_linked=log_links if job.rank == 0 else None)
     if experiment.ranks_per_node == 1:

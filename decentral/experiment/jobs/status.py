@@ -62,7 +62,8 @@ def read_status(job: str) -> Status:
         NoJobError: none runs there.
         ConfigError: the argument is neither, or the job has another secret.
     """
-    folder, address = Path(job), Address.parse(job)
+    folder = Path(job)
+    address = Address.parse(job)
     if address is not None and address.port and not folder.exists():
         return _ask_any([address])
     if (folder / JOB_FILE).exists():

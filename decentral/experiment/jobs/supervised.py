@@ -92,7 +92,8 @@ def supervise_launched_rank(
         folder, resume_point = resuming.choose_run_folder(job.store, experiment, out, resume_point, continues)
         options = [*(resume_point.options if resume_point else ()), *invocation.more]
         made_secret = os.environ.get(SECRET_VARIABLE) if os.environ.get(MADE_VARIABLE) else None
-        file, overrides = invocation.file, invocation.overrides
+        file = invocation.file
+        overrides = invocation.overrides
         with lock_run_folder(folder), announce_job(job, folder, file, overrides, options, made_secret):
             _run_launched(this, job, rank, replace(invocation, more=options), experiment, folder)
     return folder
@@ -116,7 +117,8 @@ def _meet(this: LaunchedRank, experiment: Experiment) -> tuple[JobStore, int]:
             end_with_parent(signal.SIGKILL)  # SIGTERM would ask the whole job to end
         raise_file_limit()
         ranks.warn_of_separate(this)
-        job, rank = meet_endpoints(this, transport), starting[this.rank]
+        job = meet_endpoints(this, transport)
+        rank = starting[this.rank]
     admit(job.store, rank, starting, experiment_digest(experiment), list_settings(experiment))
     if was_linked(job.store, rank):
         _check_can_return(experiment)
@@ -144,7 +146,8 @@ def _run_launched(
     restarts = experiment.transport.restarts
     if "restarts" not in experiment.transport.model_fields_set and can_return(experiment):
         restarts = int(os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0"))
-    stays, advice = this.launcher != BY_HAND.launcher, advise_join(experiment, folder)
+    stays = this.launcher != BY_HAND.launcher
+    advice = advise_join(experiment, folder)
     count = count_node_ranks(experiment, this)
     supervisor = Supervisor(job, experiment.nodes * count, print_stderr, restarts, stays=stays, advice=advice)
     if supervisor.claim([rank], lambda _: this.local_rank) is None:
@@ -190,7 +193,8 @@ def join_job(run: str, node: int | None) -> tuple[int, Path]:
     address = Address.parse(run)
     if address is not None and address.port and not Path(run).exists():
         return _join_by_address(run, node)
-    running, folder = read_running_job(Path(run)), Path(run).resolve()
+    running = read_running_job(Path(run))
+    folder = Path(run).resolve()
     secret = os.environ.get(SECRET_VARIABLE) or read_kept_secret(running.secret_file)
     here = running.working_folder if running.working_folder.is_dir() else Path.cwd()
     with use_environment({SECRET_VARIABLE: secret}), chdir(here):

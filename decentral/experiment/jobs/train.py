@@ -74,7 +74,8 @@ def train_experiment(
     if detect_launcher() is not None:  # Slurm sends it to all processes; those that train take it as a request
         signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     loaded = load_experiment(file, overrides)
-    transport, this = loaded.experiment.transport, detect_launcher()
+    transport = loaded.experiment.transport
+    this = detect_launcher()
     invocation = ranks.Invocation("train", file, overrides, ranks.trace_options(traced_rounds))
     with loaded.document.locate_errors():
         resume_point = resuming.parse_resume_point(resume, checkpoint, out)
@@ -120,7 +121,8 @@ class _TrainingJob:
         """Check the job, start all of its ranks, and wait for them."""
         resume_point = self.resume_point or resuming.find_begun_run(self.out, self.continues)
         resumed = resume_point.run_folder if resume_point else None
-        experiment, command = keep_plan(keep_table_rules(self.experiment, resumed), resumed), self.invocation.command
+        experiment = keep_plan(keep_table_rules(self.experiment, resumed), resumed)
+        command = self.invocation.command
         with ranks.check_before_launch(self.nproc, experiment, lab):
             steps = load_consensus_steps(resumed, log=log_consensus_step)
             prepared = prepare_main_method(experiment, steps)

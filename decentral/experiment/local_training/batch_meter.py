@@ -21,7 +21,8 @@ class BatchMeter:
     def __init__(
         self, driver: Driver, batches: Mapping[int, AdaptiveBatches | None], observe: EvaluationCallback
     ) -> None:
-        self._driver, self._observe = driver, observe
+        self._driver = driver
+        self._observe = observe
         self._batches = {node: each for node, each in batches.items() if each is not None}
         self._counts: list[list[float]] = []  # by node
 

@@ -38,7 +38,8 @@ def scale_learning_rate(
             section.path,
         )
     size = fmean(experiment.batch_size) if isinstance(experiment.batch_size, list) else experiment.batch_size
-    rule, reference = _select_rule(section, method), section.reference or size
+    rule = _select_rule(section, method)
+    reference = section.reference or size
     factor = compute_lr_factor(rule, size, reference)
     formula = f"{'sqrt' if rule == 'sqrt' else ''}(batch size / {reference:g})"
     text = f"{method.label}: the learning rate is lr * {formula}, which is lr * {factor:.4g}{' at first' * grows}"
@@ -62,7 +63,8 @@ def set_up_batches(task: Task, algorithm: Algorithm | None, method: ResolvedMeth
     Raises:
         ConfigError: the sections do not suit the method, the data or the model.
     """
-    section, scaling = method.local_training.adaptive_batch, method.optimizer.batch_scaling
+    section = method.local_training.adaptive_batch
+    scaling = method.optimizer.batch_scaling
     policy = None
     if scaling is not None and scaling.reference is not None:
         _check_fixed_size(scaling, task, algorithm, method.algorithm.name)
@@ -89,10 +91,12 @@ def _check_fixed_size(section: BatchScaling, task: Task, algorithm: Algorithm | 
 
 
 def _check_method(section: GrowingBatch, algorithm: Algorithm | None, name: str) -> None:
-    method, remedy = describe_part(algorithm, name), "give it adaptive_batch: none"
+    method = describe_part(algorithm, name)
+    remedy = "give it adaptive_batch: none"
     check_parts(Part("adaptive_batch", needs=Guarantee.BATCH_GROWTH, remedy=remedy, at=section.path), method)
     if section.agree_every:
-        remedy, at = "leave agree_every out, so that each node has its own size", (*section.path, "agree_every")
+        remedy = "leave agree_every out, so that each node has its own size"
+        at = (*section.path, "agree_every")
         check_parts(Part("agree_every", needs=Guarantee.SIZE_AGREEMENT, remedy=remedy, at=at), method)
 
 

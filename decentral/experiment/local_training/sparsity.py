@@ -33,7 +33,8 @@ def set_up_sparsity(algorithm: Algorithm | None, task: Task, method: ResolvedMet
     Raises:
         ConfigError: the sparsity does not fit the method or a model.
     """
-    section, rule = method.local_training.sparsity, task.sparsity
+    section = method.local_training.sparsity
+    rule = task.sparsity
     if section is None or rule is None:
         return algorithm
     for model in task.initial_models:

@@ -14,7 +14,8 @@ from decentral.experiment.prediction.step_time import Machine
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.runtime.launch.process_settings import count_cores
 
-_SMALLEST_BYTES, _LARGEST_BYTES = 1 << 16, 1 << 26
+_SMALLEST_BYTES = 1 << 16
+_LARGEST_BYTES = 1 << 26
 _LOOPBACK_BYTES = 1 << 24
 _CHUNK_BYTES = 1 << 18
 _REPETITIONS = 5
@@ -41,7 +42,8 @@ def probe_machine(ranks: int, threads: int, model_bytes: int, alone: bool) -> Ma
 def measure_step_seconds(prepared: PreparedRun) -> float:
     """Measure the median time of one step without communication: gradient and local optimizer."""
     node = prepared.task.groups[0].nodes[0] if prepared.task.groups else 0  # one with the largest model
-    x, objective = prepared.task.initial_vector(), replace(prepared.task, batch_policy=None).build_objective(node)
+    x = prepared.task.initial_vector()
+    objective = replace(prepared.task, batch_policy=None).build_objective(node)
     local = prepared.optimizer_factory.bind(x, objective.layout)
     times = []
     for _ in range(2 + _REPETITIONS):
@@ -60,7 +62,8 @@ def _measure_concurrently(count: int, measure: Callable[[], float]) -> float:
 def _memory_bytes_s(model_bytes: int) -> float:
     """Measure the bytes read and written per second when one vector is copied into another."""
     size = min(max(model_bytes, _SMALLEST_BYTES), _LARGEST_BYTES)
-    source, target = torch.ones(size, dtype=torch.uint8), torch.empty(size, dtype=torch.uint8)
+    source = torch.ones(size, dtype=torch.uint8)
+    target = torch.empty(size, dtype=torch.uint8)
     copies = -(-_LARGEST_BYTES // size)
     times = []
     for _ in range(1 + _REPETITIONS):
@@ -81,7 +84,8 @@ def _loopback_bytes_s() -> float:
 
 
 def _transfer_s(near: socket.socket, far: socket.socket) -> float:
-    outgoing, incoming = memoryview(bytes(_LOOPBACK_BYTES)), memoryview(bytearray(_CHUNK_BYTES))
+    outgoing = memoryview(bytes(_LOOPBACK_BYTES))
+    incoming = memoryview(bytearray(_CHUNK_BYTES))
     began = perf_counter()
     sending = Thread(target=near.sendall, args=(outgoing,))
     sending.start()

@@ -36,7 +36,8 @@ def dry_run(prepared: PreparedRun, node: int) -> tuple[DryRun, State]:
         ConfigError: the user's own method fails, or needs numbers.
     """
     assert prepared.algorithm is not None
-    peer, dry = prepared.build_peer(node), DryRun(prepared.nodes)
+    peer = prepared.build_peer(node)
+    dry = DryRun(prepared.nodes)
     begin = prepared.task.batch_policy.imitate_step if prepared.task.batch_policy else begin_step
     try:
         state = prepared.algorithm.init(prepared.meta_vector(node), peer)
@@ -63,7 +64,8 @@ def bytes_per_round(prepared: PreparedRun, node: int) -> float:
         return communication.count_bytes(DRY_ROUNDS * communication.every) / (DRY_ROUNDS * communication.every) + sizes
     if token_traffic.is_token_method(prepared):
         return token_traffic.bytes_per_round(prepared)[node]
-    algorithm, graph = prepared.algorithm, prepared.topology
+    algorithm = prepared.algorithm
+    graph = prepared.topology
     if algorithm and graph and (messages := algorithm.list_messages(prepared.meta_vector(), graph, node)):
         return sum(count * (HEADER_BYTES + payload_bytes(payload)) for count, payload in messages)
     return dry_run(prepared, node)[0].bytes_sent / min(prepared.training_schedule.rounds, DRY_ROUNDS)
@@ -83,7 +85,8 @@ def predict_step(prepared: PreparedRun, setting: Setting) -> Prediction:
 
 def _predict_ddp(prepared: PreparedRun, setting: Setting) -> Prediction:
     """Predict the mean step of DDP, whose compressed buckets are taken to shrink alike."""
-    every, size = prepared.method.algorithm.every, prepared.task.dtype.itemsize
+    every = prepared.method.algorithm.every
+    size = prepared.task.dtype.itemsize
     whole = all_reduce_bytes(prepared.meta_vector(), prepared.nodes)
     share = bytes_per_round(prepared, 0) * every / whole if whole else 1.0
     tensors = [round(torch.Size(block.shape).numel() * size * share) for block in prepared.task.layout]
@@ -115,7 +118,8 @@ def memory_bytes(prepared: PreparedRun, node: int) -> dict[str, int]:
     shard = prepared.task.shards[node]
     data = prepared.task.data
     samples = sum(column[:1].nbytes for column in (data.train_inputs, data.train_targets))
-    held, policy = len(shard), prepared.task.batch_policy
+    held = len(shard)
+    policy = prepared.task.batch_policy
     if isinstance(data.train_inputs, StoredColumn) or data.stream is not None:
         held = prepared.task.batch_sizes[node]  # the others are loaded when they are needed
         held = policy.find_max_size(held, prepared.task.count_samples(node)) if policy else held

@@ -180,12 +180,15 @@ def _predict_reduction_end(buckets: Sequence[AllReduceRecord], backward_s: float
 
 def ddp_bucket_sizes(tensors: Sequence[int]) -> list[int]:
     """Return the bytes of DDP's buckets, first to last: whole gradients in the order of the backward pass."""
-    closed, filling, limit = [], 0, FIRST_BUCKET_BYTES
+    closed = []
+    filling = 0
+    limit = FIRST_BUCKET_BYTES
     for size in reversed(tensors):
         filling += size
         if filling >= limit:
             closed.append(filling)
-            filling, limit = 0, BUCKET_BYTES
+            filling = 0
+            limit = BUCKET_BYTES
     return [*closed, filling] if filling else closed
 
 
@@ -200,16 +203,21 @@ def _round(record: RoundRecord, setting: Setting) -> Prediction:
         touched = (2 * exchange.distinct_messages + exchange.sources) * exchange.frame_bytes + 2 * setting.model_bytes
         overlapped = record.gradients if exchange.overlapped_gradients is None else exchange.overlapped_gradients
         hidden_s += min(wire * (1 - _copying_share(setting)) + latency, overlapped * setting.compute_s)
-        wire_s, latency_s, mixing_s = wire_s + wire, latency_s + latency, mixing_s + touched * memory_s
+        wire_s = wire_s + wire
+        latency_s = latency_s + latency
+        mixing_s = mixing_s + touched * memory_s
     for reduced in record.all_reduces:
         wire, latency = _all_reduce(reduced, setting)
         mixing_s += _summing(reduced, setting)
-        wire_s, latency_s = wire_s + wire, latency_s + latency
+        wire_s = wire_s + wire
+        latency_s = latency_s + latency
     for gathered in record.gathers:
         wire, latency = _hops(gathered.nodes - 1, gathered.frame_bytes, setting)
         frames = 4 + 3 * gathered.nodes if setting.needs_no_wire else 2 + 4 * gathered.nodes
         touched = frames * gathered.frame_bytes + 2 * setting.model_bytes
-        wire_s, latency_s, mixing_s = wire_s + wire, latency_s + latency, mixing_s + touched * memory_s
+        wire_s = wire_s + wire
+        latency_s = latency_s + latency
+        mixing_s = mixing_s + touched * memory_s
     return Prediction(compute_s, wire_s, latency_s, mixing_s, min(hidden_s, compute_s))
 
 

@@ -28,7 +28,8 @@ def bytes_per_round(prepared: PreparedRun) -> list[float]:
     """Return the bytes that each node sends in a round, headers included: the mean over the first rounds."""
     algorithm = _method(prepared)
     assert prepared.topology is not None
-    edges, queries = len(prepared.topology.edges), _queries_per_visit(algorithm)
+    edges = len(prepared.topology.edges)
+    queries = _queries_per_visit(algorithm)
     messages = algorithm.tokens * (algorithm.visits * (1 + 2 * ceil(queries)) + 2 * edges)
     rounds = min(prepared.training_schedule.rounds, max(1, TRIAL_MESSAGES // messages) * getattr(algorithm, "every", 1))
     driver = LockstepDriver([_empty_gradient] * prepared.nodes)
@@ -43,8 +44,10 @@ def bytes_per_round(prepared: PreparedRun) -> list[float]:
 
 def state_and_largest_frame(prepared: PreparedRun, node: int) -> tuple[list[object], int]:
     """Return a node's State without model and optimizer but with its mean tokens, and the largest message's bytes."""
-    algorithm, x = _method(prepared), prepared.meta_vector()
-    state, kinds = algorithm.init(x, prepared.build_peer(node)), algorithm.kinds(x)
+    algorithm = _method(prepared)
+    x = prepared.meta_vector()
+    state = algorithm.init(x, prepared.build_peer(node))
+    kinds = algorithm.kinds(x)
     parts = [getattr(state, field.name) for field in fields(state) if field.name not in ("x", "local", "held")]
     tokens = [kinds[TOKEN]] * ceil(algorithm.tokens / prepared.nodes)
     return [*parts, tokens], HEADER_BYTES + max(map(payload_bytes, kinds))

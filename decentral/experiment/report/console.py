@@ -96,7 +96,8 @@ def _room(columns: Sequence[_Column], width: int) -> int:
 
 
 def _build(columns: Sequence[_Column], width: int) -> Table:
-    widths, room = _least_widths(columns, width), _room(columns, width)
+    widths = _least_widths(columns, width)
+    room = _room(columns, width)
     # What is left goes to the cells of numbers, then to those of text, then to titles.
     order = sorted(range(len(columns)), key=lambda index: columns[index].is_text)
     wanted = [(index, columns[index].cell_width) for index in order]

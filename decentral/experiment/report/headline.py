@@ -82,9 +82,11 @@ def _score(comparison: Comparison, value: float, *, is_metric: bool = False) -> 
 
 def _cost(method: MethodResult, comparison: Comparison) -> str:
     timed = comparison.clock != "none"
-    seconds, rounds = method.seconds_to_target, method.rounds_to_target
+    seconds = method.seconds_to_target
+    rounds = method.rounds_to_target
     text = format_value(in_seconds, seconds) if timed else f"{format_value(in_rounds, rounds)} rounds"
-    missing, seeds = count_missing(method, TARGET_FIELDS[0]).total(), len(method.per_seed)
+    missing = count_missing(method, TARGET_FIELDS[0]).total()
+    seeds = len(method.per_seed)
     slow = missing - sum(run.failure is not None for run in method.per_seed)
     missed = f"{NOT_REACHED} by {slow} of {seeds} seeds" if slow else ""
     notes = ", ".join(note for note in (describe_failures(method), missed) if note)
@@ -104,7 +106,8 @@ def _compare_with_best_baseline(method: MethodResult, comparison: Comparison) ->
 
 def _share_of_seeds(method: MethodResult) -> str:
     """Count the seeds that missed the target, such as ` in 2 of 3 seeds`; empty if all did."""
-    missing, seeds = count_missing(method, TARGET_FIELDS[0]).total(), len(method.per_seed)
+    missing = count_missing(method, TARGET_FIELDS[0]).total()
+    seeds = len(method.per_seed)
     return f" in {missing} of {seeds} seeds" if missing < seeds else ""
 
 

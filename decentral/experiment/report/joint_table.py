@@ -46,7 +46,8 @@ class JointComparison:
 
     def build_rows(self) -> list[tuple[str, bool, list[ScoreEntry | None]]]:
         """Return for each method its name, whether it is a baseline, and an entry per comparison; None if not run."""
-        columns, baselines = [], {}
+        columns = []
+        baselines = {}
         for comparison in self.comparisons.values():
             pairs = zip(tables.list_methods(comparison), tables.build_rows(comparison), strict=True)
             shown = [tables.select_scores(comparison).index(column) for column in self._scores]
@@ -105,7 +106,8 @@ def write_joint_report(joint: JointComparison) -> Path:
         ConfigError: the page cannot be written.
     """
     notes = {title: describe_tuning(one) for title, one in joint.comparisons.items()}
-    rows, captions = joint.build_rows(), build_captions(joint)
+    rows = joint.build_rows()
+    captions = build_captions(joint)
     return write_page(joint.folder, "joint.html.j2", joint=joint, rows=rows, notes=notes, captions=captions)
 
 

@@ -90,7 +90,8 @@ def write_page(folder: Path, template: str, **values: Any) -> Path:
     Raises:
         ConfigError: the page cannot be written.
     """
-    path, page = folder / "report.html", _compile_template(template).render(**values)
+    path = folder / "report.html"
+    page = _compile_template(template).render(**values)
     try:
         write_atomically(path, page.encode())
     except OSError as error:
@@ -111,7 +112,8 @@ def _compile_template(template: str) -> Template:
 
 
 def _curves(comparison: Comparison, series: list[Series]) -> list[dict[str, str]]:
-    score, metric = comparison.score, comparison.metric
+    score = comparison.score
+    metric = comparison.metric
     pairs = [("round", score), ("bytes_per_node", score), ("seconds", score), ("round", "consensus_distance")]
     if comparison.budget_s is not None:
         pairs.insert(0, pairs.pop(2))

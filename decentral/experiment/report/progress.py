@@ -64,7 +64,10 @@ class RunProgress:
     """
 
     def __init__(self, bars: "Progress | None", total: int, shows_rounds: bool = True, runs: int = 0) -> None:
-        self._bars, self._total, self._shows_rounds, self._runs = bars, total, shows_rounds, runs
+        self._bars = bars
+        self._total = total
+        self._shows_rounds = shows_rounds
+        self._runs = runs
         self._tasks: dict[str, Any] = {}
         self._shown_s = -inf
         self._run, self._evaluation = "", ""  # run of the latest call, and its evaluation that has no line yet
@@ -90,7 +93,8 @@ class RunProgress:
 
     def print_evaluation(self) -> bool:
         """Print the latest evaluation if it has no line yet; return whether there was one."""
-        found, self._evaluation = self._evaluation, ""
+        found = self._evaluation
+        self._evaluation = ""
         if found:
             print_stderr(found)
         return bool(found)

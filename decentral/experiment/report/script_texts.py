@@ -25,7 +25,8 @@ def describe_variants(comparison: Comparison) -> str:
 
 
 def _compare(method: MethodResult, speedup: Speedup, target: str) -> str:
-    name, baseline = format_name(method.name), format_name(speedup.over)
+    name = format_name(method.name)
+    baseline = format_name(speedup.over)
     if speedup.finding == "no difference shown":
         return f"No difference shown between {name} and {baseline} (repetitions: {speedup.pairs})."
     if not speedup.median:

@@ -28,7 +28,8 @@ def read_series(folder: Path, comparison: Comparison) -> list[Series]:
     Raises:
         ConfigError: a file is missing, or is not of this program.
     """
-    found, palettes = [], {False: cycle(COLORS), True: cycle(BASELINE_COLORS)}
+    found = []
+    palettes = {False: cycle(COLORS), True: cycle(BASELINE_COLORS)}
     # In the order of the experiment, so that a method has the same color in each of its reports.
     methods = [*comparison.methods, *filter(None, [comparison.limit])]
     styles = {
@@ -41,7 +42,8 @@ def read_series(folder: Path, comparison: Comparison) -> list[Series]:
             runs = [[_show_worst_node(row, comparison) for row in run] for run in runs]
         failed = tuple(run.failure is not None for run in method.per_seed)
         values = align_runs(runs, method.steps_per_round)
-        name, metric = format_name(method.name), comparison.metric
+        name = format_name(method.name)
+        metric = comparison.metric
         found.append(Series(name, *styles[method.name], method.baseline, values, failed, metric))
     return found
 
@@ -88,7 +90,8 @@ def _evaluations_of(folder: Path, run: SeedResult) -> list[Evaluation]:
 
 
 def _collect_quantities(evaluation: Evaluation, steps_per_round: int | None) -> dict[str, float | None]:
-    spread, accuracy = evaluation.accuracy_spread, evaluation.accuracy
+    spread = evaluation.accuracy_spread
+    accuracy = evaluation.accuracy
     recorded = {key: getattr(evaluation, key) for key in TITLES if key in Evaluation.model_fields}
     return recorded | {
         "steps": None if steps_per_round is None else evaluation.round * steps_per_round,

@@ -21,7 +21,8 @@ def build_site_table(comparison: Comparison) -> SiteTable | None:
     methods = [method for method in sort_methods(comparison) if any(run.sites for run in method.per_seed)]
     if not methods:
         return None
-    key, metric = comparison.score, comparison.metric
+    key = comparison.score
+    metric = comparison.metric
     is_higher = metric.better == "higher" if metric and key == "metric" else key == "accuracy"
     quantity = in_percent if key == "accuracy" else in_loss
     sites = next(run.sites for run in methods[0].per_seed if run.sites)
@@ -29,7 +30,8 @@ def build_site_table(comparison: Comparison) -> SiteTable | None:
     alone = [[_find_median(method, node, training, key) for method, training in rivals] for node in range(len(sites))]
     methods = [method for method, training in rivals if training == "alone"]
     best = [(max if is_higher else min)((each for each in row if each is not None), default=None) for row in alone]
-    has_alone, rows = any(value is not None for value in best), []
+    has_alone = any(value is not None for value in best)
+    rows = []
     for node, (site, rival) in enumerate(zip(sites, best, strict=True)):
         cells = [f"{site.samples:,}", f"{site.test_samples:,}", *[format_value(quantity, rival)] * has_alone]
         for value in (_find_median(method, node, "together", key) for method in methods):

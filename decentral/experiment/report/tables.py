@@ -363,7 +363,8 @@ def _best(methods: list[MethodResult], column: Column) -> float | None:
 def _row(method: MethodResult, columns: list[Column], bests: list[float | None]) -> Row:
     cells = [_cell(method, column, best) for column, best in zip(columns, bests, strict=True)]
     failures = [f"{method.run_kind} {run.seed}: {to_printable(run.failure)}" for run in method.per_seed if run.failure]
-    name, rate = format_name(method.name), describe_learning_rate(method)
+    name = format_name(method.name)
+    rate = describe_learning_rate(method)
     said = to_printable(method.algorithm) if method.run_kind == "repetition" else ""
     return Row(name, rate, method.baseline, cells, describe_failures(method), failures, said)
 

@@ -119,7 +119,8 @@ def _name_slowest(axes: Axes, series: ThroughputSeries, height: float) -> None:
 
 
 def _fit(axes: Axes, throughputs: Floats, is_log: bool) -> None:
-    low, high = float(throughputs.min()), float(throughputs.max())
+    low = float(throughputs.min())
+    high = float(throughputs.max())
     if is_log:
         axes.set_xlim(low / 1.3, high * 1.3)
         axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 500 * low else (1,)))

@@ -107,7 +107,8 @@ def _alphas(found: Sequence[Convergence]) -> list[str]:
 
 
 def _gain(convergence: Convergence, base: Convergence, color: str) -> Gain:
-    error, margin = float(convergence.mean_error[-1]), float(convergence.error_margin[-1])
+    error = float(convergence.mean_error[-1])
+    margin = float(convergence.error_margin[-1])
     limit = ""
     if convergence.limit is not None and base.limit is not None:
         limit = f"{convergence.limit[-1] / base.limit[-1]:.2g}"

@@ -28,7 +28,8 @@ def find_arrivals(
     row = next((row for row in rows if _meets([_read_score(row, metric)], row, target, metric)), None)
     if row is None or not row.has_averaged_model:
         return every_node, every_node
-    merged, cost = Arrival(row, row.seconds, row.bytes_per_node), rows[-1].merge
+    merged = Arrival(row, row.seconds, row.bytes_per_node)
+    cost = rows[-1].merge
     if cost is not None and row.round and not (cost.is_counted and row is rows[-1]):
         merged = Arrival(row, row.seconds + cost.seconds, row.bytes_per_node + cost.bytes)
     if every_node is not None and (every_node.row is row or every_node.seconds < merged.seconds > row.seconds):
@@ -66,7 +67,8 @@ def _meets(scores: Sequence[float | None], row: Evaluation, target: float | None
     """Whether all scores meet the target: an accuracy from below, a test loss from above."""
     is_higher_better = row.node_accuracy is not None
     if metric is not None and metric.target is not None:
-        target, is_higher_better = metric.target, metric.better == "higher"
+        target = metric.target
+        is_higher_better = metric.better == "higher"
     if target is None or (worst := find_worst(scores, is_higher_better)) is None:
         return False
     return worst >= target if is_higher_better else worst <= target

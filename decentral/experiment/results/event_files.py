@@ -25,7 +25,9 @@ class EventWriter:
     def __init__(self, run: Path, metric: str) -> None:
         if find_spec("tensorboard") is None:
             raise MissingEnvironmentError('`tensorboard: true` needs its package: pip install "decentral[tensorboard]"')
-        self._folder, self._metric, self._count = run / "tensorboard", metric, 0
+        self._folder = run / "tensorboard"
+        self._metric = metric
+        self._count = 0
         self._writer: Any = None
 
     def write(self, rows: Sequence[Evaluation]) -> None:

@@ -72,7 +72,8 @@ def count_outside(pairs: int) -> int:
 
     The true median is below the k-th of n values with the probability that fewer than k of n fair coins show heads.
     """
-    place, below = 0, 1
+    place = 0
+    below = 1
     while 2 * below <= (1 - CONFIDENCE) * 2**pairs:
         place += 1
         below += comb(pairs, place)

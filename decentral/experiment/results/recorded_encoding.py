@@ -90,7 +90,8 @@ def find_encoding(run: Path) -> RecordedEncoding | None:
     section = validate_sections(data=settings["data"]).data
     if not isinstance(section, Columns) or "missing" in settings["data"]:
         return None
-    experiment, problem = restore_experiment(settings), f"{run} records no encoding, which is rebuilt from its data"
+    experiment = restore_experiment(settings)
+    problem = f"{run} records no encoding, which is rebuilt from its data"
     try:
         with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
             dtype = getattr(torch, experiment.dtype)

@@ -297,7 +297,8 @@ class MetricsWriter:
     """
 
     def __init__(self, folder: Path) -> None:
-        self._path, self.content = folder / "metrics.jsonl", b""
+        self._path = folder / "metrics.jsonl"
+        self.content = b""
 
     @property
     def evaluations(self) -> list[Evaluation]:
@@ -314,7 +315,8 @@ class MetricsWriter:
 
     def write(self, content: bytes) -> None:
         """Give the file a content; of one that continues the last, only the new lines are written."""
-        before, self.content = self.content, content
+        before = self.content
+        self.content = content
         size = self._path.stat().st_size if self._path.exists() else 0
         if not content.startswith(before) or size not in (len(before), len(content)):
             write_atomically(self._path, content)

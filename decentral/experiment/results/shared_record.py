@@ -20,7 +20,8 @@ class SharedMetricsWriter(MetricsWriter):
 
     def share(self, driver: RankDriver, patience_s: float) -> None:
         """Give all ranks the new row, and those that come back the earlier ones; all ranks call this together."""
-        new, self._new = self._new, b""
+        new = self._new
+        self._new = b""
         # The file counts only if all ranks that knew the earlier rows are gone.
         left = b"" if self.content else self.read_file()
         histories, rows = pool(driver, [self.content, new], patience_s)

@@ -24,7 +24,8 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str,
     if not is_large(tensors):
         write_atomically(path, save({name: tensor.clone() for name, tensor in tensors.items()}, metadata))
         return
-    end, apart = 0, {}
+    end = 0
+    apart = {}
     for name, tensor in sorted(tensors.items(), key=lambda pair: pair[1].data_ptr()):
         apart[name] = tensor.clone() if tensor.data_ptr() < end else tensor  # safetensors refuses an overlap
         end = max(end, tensor.data_ptr() + tensor.nbytes)

@@ -41,7 +41,8 @@ def remove_throughputs(runs: Sequence[SeedResult]) -> list[SeedResult]:
 
 def has_unequal_speeds(experiment: Experiment, clock: ClockKind) -> bool:
     """Whether the experiment makes some nodes slower than others."""
-    sizes, virtual_clock = experiment.batch_size, experiment.clock if clock == "virtual" else None
+    sizes = experiment.batch_size
+    virtual_clock = experiment.clock if clock == "virtual" else None
     times = virtual_clock.gradient_s if virtual_clock else 0.0
     unequal = [each for each in (sizes, times) if isinstance(each, list) and len(set(each)) > 1]
     return bool(

@@ -100,7 +100,8 @@ def _format_partition(section: Section | None) -> str:
 
 def _counts(task: Task) -> NDArray[np.int64] | None:
     """Count the targets of each node and class, `(nodes, classes)`, without those that are ignored."""
-    classes, ignored = task.data.classes, task.data.ignored
+    classes = task.data.classes
+    ignored = task.data.ignored
     targets = task.data.train_targets
     if classes is None or isinstance(targets, StoredColumn) or len(task.held_nodes) < len(task.shards):
         return None
@@ -122,7 +123,8 @@ def _node(task: Task, node: int, counts: NDArray[np.int64] | None) -> NodeDataSu
 
 
 def _origins(task: Task, node: int) -> list[str] | None:
-    origins, names = task.data.origins, task.data.origin_names
+    origins = task.data.origins
+    names = task.data.origin_names
     if origins is None:
         return None
     values, sizes = origins[task.shards[node]].unique(return_counts=True)  # type: ignore[no-untyped-call]
@@ -138,7 +140,8 @@ def compute_shares(counts: NDArray[np.int64] | Floats) -> Floats:
 
 def label_distance(counts: NDArray[np.int64]) -> list[float]:
     """Compute the distance of each row of `counts: (nodes, classes)` from their sum."""
-    shares, overall = compute_shares(counts), counts.sum(axis=0) / counts.sum()
+    shares = compute_shares(counts)
+    overall = counts.sum(axis=0) / counts.sum()
     distances: list[float] = (np.abs(shares - overall).sum(axis=1) / 2).tolist()
     return distances
 

@@ -88,14 +88,20 @@ class Evaluator:
         hub: int | None = None,
         estimator: StatisticsEstimator | None = None,
     ) -> None:
-        self._training_schedule, self._serving = schedule, hub
+        self._training_schedule = schedule
+        self._serving = hub
         self.averaged_model: StateDict | None = None
         self.sites: SiteEvaluator | None = None
-        self.counts_merge, self.records_merge, self._merge_bytes = False, False, 0
+        self.counts_merge = False
+        self.records_merge = False
+        self._merge_bytes = 0
         self.merge = merge_models
         self.share: ShareFunction | None = None
-        self._task, self._data = task, task.data.with_test_samples_on(task.device)
-        self._driver, self._modules, self._observe = driver, modules, observe
+        self._task = task
+        self._data = task.data.with_test_samples_on(task.device)
+        self._driver = driver
+        self._modules = modules
+        self._observe = observe
         self._probe = Objective(task.build_module(), task.data.loss, task.build_batches(driver.hosted_nodes[0]))
         self._probe.release()
         self._predictions = "predictions" in diagnostics and task.data.classes is not None
@@ -133,7 +139,8 @@ class Evaluator:
             tokens: tokens at the end of the run.
         """
         buffers = self._node_buffers = self._collect_buffers(models, round)
-        unmatched, moved = models, None
+        unmatched = models
+        moved = None
         if (matching := self._matching) is not None:
             models, shares, orders, moved = match_models(
                 matching, self._task.layout, self._driver, models, shares or {}
@@ -143,7 +150,8 @@ class Evaluator:
         weights = {node: weight for node, (_, weight) in shares.items()} if shares else None
         average, cost = self._average(vectors, weights, self._is_last(round, seconds, free))
         if cost is not None and cost.is_counted:
-            seconds, self._merge_bytes = seconds + cost.seconds, cost.bytes
+            seconds = seconds + cost.seconds
+            self._merge_bytes = cost.bytes
         average = average.to(next(iter(models.values())).dtype)
         self._buffers = average_buffers(self._driver, buffers, self._serving)
         self._buffers |= self._estimator.estimate_for_average(average, round) if self._estimator else {}
@@ -163,7 +171,8 @@ class Evaluator:
         }
         gradients = {node: self._gradient(node, average) for node in models} if self._gradients else {}
         patience_s = TIMEOUT_FACTOR * (perf_counter() - began)
-        nodes, living = self._driver.gather(own, patience_s), self._driver.living_nodes
+        nodes = self._driver.gather(own, patience_s)
+        living = self._driver.living_nodes
         # From here on all nodes go on together, so that further means need no longer timeout than in a round.
         further: dict[str, object] = {**self._compare_gradients(gradients, patience_s)}
         further |= self._bound_consensus_distance(models, patience_s)
@@ -242,14 +251,16 @@ class Evaluator:
         return [own.loss, own.accuracy, distance2, training_loss, seconds, float(sent), disagreement, own.metric]
 
     def _gradient(self, node: int, average: Tensor) -> Tensor:
-        module, sample = self._build_averaged_module(average), draw_fixed_sample(self._task, node)
+        module = self._build_averaged_module(average)
+        sample = draw_fixed_sample(self._task, node)
         return compute_gradient(module, self._data.loss, *sample, self._task.pass_size)
 
     def _compare_gradients(self, gradients: Mapping[int, Tensor], patience_s: float) -> dict[str, float | None]:
         """Compute heterogeneity and diversity from each hosted node's gradient `(d,)` at the averaged model."""
         if not gradients:
             return {}
-        own, mean2 = dict.fromkeys(gradients, 0.0), 0.0
+        own = dict.fromkeys(gradients, 0.0)
+        mean2 = 0.0
         for piece in split_large(next(iter(gradients.values()))):
             mean = self._driver.mean({node: g[piece] for node, g in gradients.items()})
             own = {node: own[node] + squared_norm(g[piece], mean) for node, g in gradients.items()}
@@ -262,7 +273,8 @@ class Evaluator:
 
     def _bound_consensus_distance(self, models: Mapping[int, Tensor], patience_s: float) -> dict[str, float | None]:
         """Bound the consensus distance; if other processes host neighbors, every model is sent to all nodes."""
-        bound, nodes = self._consensus_bound, len(self._task.shards)
+        bound = self._consensus_bound
+        nodes = len(self._task.shards)
         # There is no bound if a node has failed: an edge would lack an end.
         if bound is None or len(self._driver.living_nodes) < nodes:
             return {}

@@ -43,7 +43,8 @@ class GradientNoise:
 
 def estimate_gradient_noise(task: Task) -> GradientNoise:
     """Estimate the noise at the common initial model, on samples that are distributed to nodes as in training."""
-    module, sizes = task.build_module(), [len(shard) for shard in task.shards]
+    module = task.build_module()
+    sizes = [len(shard) for shard in task.shards]
     is_all = sum(sizes) <= MAX_SAMPLES and len({*sizes}) == 1
     if is_all:
         chosen = [(node, index) for node, count in enumerate(sizes) for index in range(count)]
@@ -51,7 +52,8 @@ def estimate_gradient_noise(task: Task) -> GradientNoise:
         random = build_generator(task.seed, -1, "noise")
         nodes = random.integers(len(sizes), size=MAX_SAMPLES).tolist()
         chosen = [(node, int(random.integers(sizes[node]))) for node in nodes]
-    total, squares = torch.zeros(task.parameter_count, dtype=torch.float64), 0.0
+    total = torch.zeros(task.parameter_count, dtype=torch.float64)
+    squares = 0.0
     weights = SampleWeights.of(task.data.loss)
     mean_weights = {node: float(weights(draw_fixed_sample(task, node)[1]).mean()) for node in dict(chosen)}
     for node, index in chosen:

@@ -39,10 +39,14 @@ class NodeEvaluator:
         sites: SiteEvaluator | None = None,
         share: ShareFunction | None = None,
     ) -> None:
-        self._task, self._data = task, task.data.with_test_samples_on(task.device)
-        self._driver, self._objectives, self._observe = driver, objectives, observe
+        self._task = task
+        self._data = task.data.with_test_samples_on(task.device)
+        self._driver = driver
+        self._objectives = objectives
+        self._observe = observe
         self._votes = "predictions" in diagnostics and task.data.classes is not None and sites is None
-        self._sites, self._share = sites, share
+        self._sites = sites
+        self._share = share
 
     def __call__(self, round: int, seconds: float, models: Mapping[int, Tensor], losses: Mapping[int, Tensor]) -> None:
         """Evaluate the hosted models `(d_i,)` after `round` rounds and `seconds` of training."""
@@ -64,7 +68,8 @@ class NodeEvaluator:
         self._share(patience_s) if self._share else self._driver.gather({node: [0.0] for node in models}, patience_s)
 
     def _score(self, node: int, x: Tensor) -> Score:
-        module, task = self._objectives[node].deploy(x), self._task.for_node(node)
+        module = self._objectives[node].deploy(x)
+        task = self._task.for_node(node)
         return score_node(module, task, node, replace(self._data, loss=task.data.loss), self._votes)
 
     def _measure_disagreement(self, scores: Mapping[int, Score]) -> float:

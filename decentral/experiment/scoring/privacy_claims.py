@@ -43,7 +43,8 @@ def account_privacy(
     """State the privacy of ended runs, from their ledgers below `folder`; None if the method is not private."""
     if (method := get_private_method(prepared.algorithm)) is None:
         return None
-    reasons, spent = [*_list_reasons(method, prepared), *([TUNED] if is_tuned else [])], []
+    reasons = [*_list_reasons(method, prepared), *([TUNED] if is_tuned else [])]
+    spent = []
     for run in runs:
         entries = read_ledger(folder / run.folder)
         begun = {entry.round for entry in entries}
@@ -118,7 +119,8 @@ def _list_reasons(method: PrivateMethod, prepared: PreparedRun) -> Iterator[str]
         yield EXACT_GRADIENTS
     if "sharpness" in prepared.diagnostics:
         yield "evaluations record the exact curvature on training samples (leave sharpness out of diagnostics)"
-    train, test = prepared.task.data.train_inputs, prepared.task.data.test_inputs
+    train = prepared.task.data.train_inputs
+    test = prepared.task.data.test_inputs
     if isinstance(train, Tensor) and isinstance(test, Tensor) and torch.equal(train, test):
         yield "the test samples, whose exact scores are recorded, are the training samples (use other data)"
     yield from _list_preprocessing(prepared.experiment.data)

@@ -62,7 +62,8 @@ def measure_sharpness(
     ]
     began = perf_counter()
     own = {node: _estimate_traces(task, node, module, deviations) for node in models}
-    rows, living = driver.gather(own, patience * (perf_counter() - began)), driver.living_nodes
+    rows = driver.gather(own, patience * (perf_counter() - began))
+    living = driver.living_nodes
     trace, weighted = (sum(rows[node][column] for node in living) / len(living) for column in range(2))
     # If a node has failed meanwhile, the probes are of different sets of nodes.
     return {"hessian_trace": to_finite(trace), "consensus_sharpness": to_finite(weighted) if living == before else None}

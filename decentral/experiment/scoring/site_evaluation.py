@@ -29,8 +29,11 @@ class SiteEvaluator:
     """Evaluator of the sites that a driver hosts; only scores leave them."""
 
     def __init__(self, prepared: PreparedRun, driver: Driver) -> None:
-        self._prepared, self._task, self._driver = prepared, prepared.task, driver
-        algorithm, self.rounds = prepared.algorithm, prepared.experiment.rounds
+        self._prepared = prepared
+        self._task = prepared.task
+        self._driver = driver
+        algorithm = prepared.algorithm
+        self.rounds = prepared.experiment.rounds
         # The exact scores of a model that is trained without noise are no part of a private method's account.
         is_compared = algorithm is None or (algorithm.communicates and not algorithm.is_private)
         self._trains_alone = is_compared and bool(prepared.experiment.baselines)
@@ -47,11 +50,13 @@ class SiteEvaluator:
             together: score of the run's model at each hosted node.
             rounds: those of the run if it ends here, for which each node then trains alone; else None.
         """
-        began, own = perf_counter(), {}
+        began = perf_counter()
+        own = {}
         for node, found in together.items():
             alone = self._train_alone(node, rounds) if rounds and self._trains_alone else None
             own[node] = [*_list_numbers(found), *_list_numbers(alone)]
-        rows, living = self._driver.gather(own, TIMEOUT_FACTOR * (perf_counter() - began)), self._driver.living_nodes
+        rows = self._driver.gather(own, TIMEOUT_FACTOR * (perf_counter() - began))
+        living = self._driver.living_nodes
         sites = [
             SiteResult(
                 name=site.name,

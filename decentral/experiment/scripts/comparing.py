@@ -74,7 +74,9 @@ class ScriptComparer:
     """
 
     def __init__(self, plan: Plan, folder: Path, log: Callable[[str], None]) -> None:
-        self._plan, self._folder, self._log = plan, folder.resolve(), log
+        self._plan = plan
+        self._folder = folder.resolve()
+        self._log = log
         self._variants = _list_results(plan.variants or [Variant(SCRIPT, {})])
         self._shape = 1, 1, 1  # ranks, hosts, and cores of a host
 
@@ -135,7 +137,8 @@ class ScriptComparer:
         most_s: float | None = None,
     ) -> ScriptRun | str:
         """Run the command once; return what was measured, or what went wrong."""
-        plan, target = self._plan, self._plan.target
+        plan = self._plan
+        target = self._plan.target
         folder = self._folder / method_folder_name(self._variants.index(variant), variant.name) / label
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(parents=True)
@@ -178,7 +181,8 @@ class ScriptComparer:
 
     def build_document(self) -> ScriptComparison:
         """Return the results so far."""
-        has_target, variants = self._plan.target is not None, self._variants
+        has_target = self._plan.target is not None
+        variants = self._variants
         measured = [variant for variant in variants if variant.runs]
         baseline = next((each for each in measured if each.method.startswith("DDP(")), next(iter(measured), None))
         ranks, hosts, cores = self._shape

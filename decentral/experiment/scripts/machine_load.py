@@ -15,11 +15,14 @@ class MachineLoad:
     """
 
     def __init__(self) -> None:
-        self._began, self._busy_s, self._own_s = monotonic(), _read_busy_s(), _read_own_s()
+        self._began = monotonic()
+        self._busy_s = _read_busy_s()
+        self._own_s = _read_own_s()
 
     def count_other_cores(self) -> float | None:
         """Return how many cores other programs have kept busy on average."""
-        busy_s, wall_s = _read_busy_s(), monotonic() - self._began
+        busy_s = _read_busy_s()
+        wall_s = monotonic() - self._began
         if busy_s is None or self._busy_s is None or wall_s <= 0:
             return None
         return max(0.0, (busy_s - self._busy_s - (_read_own_s() - self._own_s)) / wall_s)

@@ -67,7 +67,8 @@ def run_command(
         ConfigError: there is no such program.
         KeyboardInterrupt: the user has interrupted it; it has ended then.
     """
-    outcome, load = Outcome(), MachineLoad()
+    outcome = Outcome()
+    load = MachineLoad()
     # The folder of this Python comes last, for a torchrun beside it whose environment is not activated.
     path = os.pathsep.join([os.environ.get("PATH", os.defpath), str(Path(sys.executable).parent)])
     environment = {**os.environ, "PYTHONUNBUFFERED": "1", "PATH": path, **variables}

@@ -40,7 +40,8 @@ class VariantTuner:
 
             search(try_settings, {"lr": factor if rate is None else rate, **self._list_options()}, trials)
         best = min(self.variant.trials, key=lambda trial: rank(rate_trial(trial, self.target)))
-        self.variant.variables, self.variant.error = self._apply(best.lr, best.options), best.error
+        self.variant.variables = self._apply(best.lr, best.options)
+        self.variant.error = best.error
         return best
 
     def _try(self, rate: str, options: Settings, most_s: float | None) -> Candidate:

@@ -67,7 +67,8 @@ def read_trace_factors(varies: TraceTime, nodes: int, folder: Path) -> dict[int,
     Raises:
         ConfigError: the file cannot be read, contains something else, or has neither one column nor one for each node.
     """
-    path, at = folder / varies.file, (*varies.path, "file")
+    path = folder / varies.file
+    at = (*varies.path, "file")
     try:
         rows = [line.split(",") for line in path.read_text(encoding="utf-8").splitlines() if line.strip()]
         table = [[float(number) for number in row] for row in rows]

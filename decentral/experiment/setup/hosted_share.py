@@ -17,7 +17,8 @@ def host_share(
 ) -> DividedNode:
     """Return what trains this rank's share of its node, from the initial model."""
     assert prepared.algorithm is not None
-    node, start = world.rank, prepared.task.share_initial_vector()
+    node = world.rank
+    start = prepared.task.share_initial_vector()
     own = RankShare(objective, local, start, world.ranks)
     layout = own.share.layout
     peer = prepared.plan.build_peer(node, layout, prepared.training_task.relative_samples(node))

@@ -27,7 +27,8 @@ def adapt_method(algorithm: Algorithm | None, method: ResolvedMethod, experiment
     Raises:
         ConfigError: the method or another setting needs all nodes.
     """
-    section, name = method.participation, method.algorithm.name
+    section = method.participation
+    name = method.algorithm.name
     if section is None:
         return algorithm
     if section.is_full:
@@ -36,10 +37,8 @@ def adapt_method(algorithm: Algorithm | None, method: ResolvedMethod, experiment
         raise _build_refusal(section, "transport.survive would take absent nodes for late ones", "leave survive out")
     if algorithm is not None and algorithm.has_idle_hub:
         return _limit_jobs(cast(HubMethod, algorithm), section, method, experiment.nodes - 1)
-    algorithm, remedy = (
-        algorithm and algorithm.for_absence(),
-        "use a method such as dsgd or fedavg, or give this one participation: 1",
-    )
+    algorithm = algorithm and algorithm.for_absence()
+    remedy = "use a method such as dsgd or fedavg, or give this one participation: 1"
     part = Part("participation", needs=Guarantee.ABSENCE, remedy=remedy, at=section.path)
     check_parts(part, describe_part(algorithm, name))
     return algorithm
@@ -115,7 +114,8 @@ def describe_participation(algorithm: Algorithm | None, graph: Topology | None) 
     """Describe who takes part and what the predicted bytes mean; None without a server and without draws."""
     if graph is None:
         return None
-    is_served, draws = algorithm is not None and algorithm.has_server, graph.participation
+    is_served = algorithm is not None and algorithm.has_server
+    draws = graph.participation
     if draws is None:
         return "node 0 serves all others" if is_served else None
     period = "each round" if draws.every == 1 else f"{draws.every} rounds at a time"

@@ -80,7 +80,8 @@ class PreparedRun:
     @cached_property
     def plan(self) -> NodePlan:
         """What the run's nodes know without data."""
-        keys, seed = _name_keys(self.method), self.task.seed
+        keys = _name_keys(self.method)
+        seed = self.task.seed
         return NodePlan(self.algorithm, self.topology, self.nodes, keys, seed, self.survives, self.original_topology)
 
     @cached_property
@@ -142,7 +143,9 @@ class PreparedRun:
 
     def summarize(self, folder: str, rows: Sequence[Evaluation], failure: object = None) -> SeedResult:
         """Summarize the run by its evaluations; `folder` is its own, relative to that of the comparison."""
-        target, metric, reason = self.experiment.target, self.experiment.metric, str(failure) if failure else None
+        target = self.experiment.target
+        metric = self.experiment.metric
+        reason = str(failure) if failure else None
         is_merged = self.experiment.target_model == "merged"
         return summarize_run(self.task.seed, folder, rows, target, reason, self.steps_per_round, metric, is_merged)
 
@@ -172,7 +175,8 @@ class PreparedRun:
     @property
     def busiest_nodes(self) -> list[int]:
         """For each distinct model, the node with the most neighbors."""
-        topology, groups = self.topology, [group.nodes for group in self.task.groups] or [(self.busiest_node,)]
+        topology = self.topology
+        groups = [group.nodes for group in self.task.groups] or [(self.busiest_node,)]
         return [max(nodes, key=lambda node: len(topology.neighbors(node)) if topology else 0) for nodes in groups]
 
 
@@ -198,7 +202,8 @@ def prepare(
     if method.nodes is not None:
         shared = shared if shared and len(shared.shards) == method.nodes else None
     experiment, method, local, plan = _plan_without_data(experiment, method, seed)
-    algorithm, topology = plan.algorithm, plan.topology
+    algorithm = plan.algorithm
+    topology = plan.topology
     schedule = TrainingSchedule(
         experiment.rounds, experiment.evaluate_every, experiment.duration_s, experiment.evaluate_every_s
     )
@@ -228,9 +233,11 @@ def _bind_to_task(
         report_equal_weighting(algorithm, [len(shard) for shard in task.shards])
     if algorithm is None:
         return None
-    targets, groups = task.data.train_targets, tuple(group.nodes for group in task.groups)
+    targets = task.data.train_targets
+    groups = tuple(group.nodes for group in task.groups)
     shape = None if task.unlabeled is None else (len(task.unlabeled), *targets.shape[1:], task.data.outputs)
-    samples, groups = tuple(map(len, task.shards)), groups or (tuple(range(experiment.nodes)),)
+    samples = tuple(map(len, task.shards))
+    groups = groups or (tuple(range(experiment.nodes)),)
     try:
         data = RunData(samples, task.data.classes, shape, groups, experiment.rounds, diagnostics)
         algorithm = algorithm.for_data(data, method.algorithm.name)
@@ -247,7 +254,8 @@ def _check_stragglers_and_parameters(prepared: PreparedRun) -> None:
     if is_user_algorithm(prepared.algorithm):  # which may need numbers, so that a meta tensor does not suffice
         is_chosen = bool(prepared.method.optimizer.model_fields_set)
         is_chosen |= prepared.task.sparsity is not None and prepared.task.sparsity.changes_updates
-        x, samples = flat_parameters(prepared.task.initial_model), prepared.training_task.relative_samples
+        x = flat_parameters(prepared.task.initial_model)
+        samples = prepared.training_task.relative_samples
         prepared.plan.try_method(x, prepared.task.layout, is_chosen, samples)
     else:
         prepared.algorithm.init(prepared.meta_vector(0), prepared.build_peer(0))
@@ -266,7 +274,8 @@ def _plan_without_data(
 
 def _plan_method(experiment: Experiment, method: ResolvedMethod, local: TorchOptimizerFactory, seed: int) -> NodePlan:
     """Build a method's algorithm and graph, with the experiment's server and participation."""
-    keys, section = _name_keys(method), method.topology
+    keys = _name_keys(method)
+    section = method.topology
     algorithm = adapt_method(build_algorithm(method.algorithm, local, experiment.folder), method, experiment)
 
     def load_graph(vertices: int) -> Topology:
@@ -282,7 +291,8 @@ def _plan_method(experiment: Experiment, method: ResolvedMethod, local: TorchOpt
         return add_participation(graph, algorithm, method, experiment, seed)
 
     load = None if method.algorithm.centralized or (algorithm and algorithm.has_server) else load_graph
-    nodes, transport = experiment.nodes, experiment.transport
+    nodes = experiment.nodes
+    transport = experiment.transport
     return plan_node(
         algorithm, nodes, transport, keys, load, seed=seed, rounds=experiment.rounds, finish_graph=finish_graph
     )

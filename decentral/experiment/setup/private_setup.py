@@ -33,7 +33,8 @@ def set_up_privacy(
     """
     if (private := get_private_method(algorithm)) is None:
         return algorithm
-    section, samples = method.algorithm, [len(shard) for shard in task.shards]
+    section = method.algorithm
+    samples = [len(shard) for shard in task.shards]
     with locate_at(section.path):
         ready = private.for_run(experiment.rounds, samples, task.batch_sizes)
     _check_task(task, section.name)

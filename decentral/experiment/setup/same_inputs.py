@@ -64,7 +64,8 @@ def _flatten(section: dict[str, object], prefix: str) -> Iterator[tuple[str, str
 
 def compute_fingerprints(prepared: PreparedRun) -> dict[str, int]:
     """Compute a fingerprint of each input that FAULTS names."""
-    task, split = prepared.task, 0
+    task = prepared.task
+    split = 0
     for shard in () if task.data.is_local else task.shards:
         split = crc32(shard.contiguous().numpy().tobytes(), split)
     tensors = [named for model in task.initial_models for named in (*model.named_parameters(), *model.named_buffers())]

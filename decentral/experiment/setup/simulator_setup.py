@@ -53,7 +53,8 @@ def build_virtual_time(
     matrices = read_link_matrices(section, nodes, folder)
     line_bit_s = section.node_rate_bit_s or inf
     lines_bytes_s = [(row[node] or line_bit_s) / 8 for node, row in enumerate(matrices.get("rates", ()))]
-    gradient_s, real = read_gradient_seconds(section, nodes), section.real_size
+    gradient_s = read_gradient_seconds(section, nodes)
+    real = section.real_size
     return VirtualTime(
         gradient_s,
         _build_links(section, nodes, matrices),

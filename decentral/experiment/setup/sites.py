@@ -66,7 +66,8 @@ def check_samples_stay(algorithm: Algorithm | None, task: Task, method: Resolved
     """Raise ConfigError if the data is local, and a method needs a node's samples at another."""
     if algorithm is None or not task.data.is_local:
         return
-    name, at = method.algorithm.name, method.algorithm.path
+    name = method.algorithm.name
+    at = method.algorithm.path
     if algorithm.has_idle_hub:
         problem = f"{name} deals the samples of its hub to the other nodes, and local data stays where it is"
         raise ConfigError(f"{problem}; use a method without a hub, such as ad-psgd", at)

@@ -17,7 +17,8 @@ def build_straggler(experiment: Experiment, node: int, seed: int) -> Straggler |
     Raises:
         ConfigError: there is no such node, or it would stand still for ever.
     """
-    slowdowns, least_s = [], experiment.least_gradient_s
+    slowdowns = []
+    least_s = experiment.least_gradient_s
     for index, each in enumerate(experiment.stragglers):
         at = each.path or ("stragglers", index)
         intervals = build_intervals(each, experiment.nodes, seed, at)

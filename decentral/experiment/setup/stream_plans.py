@@ -63,7 +63,8 @@ def find_plan(experiment: Experiment, section: config.Topology, is_simulated: bo
 
 
 def _assume_links(experiment: Experiment, is_simulated: bool) -> Links:
-    count, emulated = experiment.nodes, experiment.transport.emulate
+    count = experiment.nodes
+    emulated = experiment.transport.emulate
     if emulated is not None and not is_simulated:
         return convert_table(emulated.read(count, experiment.folder), "emulated links")
     if experiment.clock is None:
@@ -71,6 +72,8 @@ def _assume_links(experiment: Experiment, is_simulated: bool) -> Links:
     time = build_virtual_time(experiment.clock, count, folder=experiment.folder)
     table = LinkTable([[inf] * count for _ in range(count)], [[0.0] * count for _ in range(count)])
     for i, j in product(range(count), repeat=2):
-        link, line_bytes_s = time.link(i, j), time.lines[i][0].bytes_s if time.lines else time.node_bytes_s
-        table.rates[i][j], table.latencies[i][j] = 8 * (line_bytes_s if i == j else link.bytes_s), link.latency_s
+        link = time.link(i, j)
+        line_bytes_s = time.lines[i][0].bytes_s if time.lines else time.node_bytes_s
+        table.rates[i][j] = 8 * (line_bytes_s if i == j else link.bytes_s)
+        table.latencies[i][j] = link.latency_s
     return convert_table(table, "the clock's links")

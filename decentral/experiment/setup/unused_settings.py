@@ -76,7 +76,8 @@ def _unused_survival(experiment: Experiment, compared: bool) -> Iterator[str]:
     if not clock.crashes and clock.replay is None:
         return
     sections = _list_algorithms(experiment, compared)
-    names, shipped = {each.name for each in sections}, [each for each in sections if isinstance(each, MethodSection)]
+    names = {each.name for each in sections}
+    shipped = [each for each in sections if isinstance(each, MethodSection)]
     pausing = {each.name for each in shipped if each.is_asynchronous or each.method.passes_tokens}
     if pausing:
         yield (

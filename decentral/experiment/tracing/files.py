@@ -121,7 +121,8 @@ def _chrome(events: Sequence[TraceEvent], other: Mapping[str, Any]) -> bytes:
 
 
 def _titles(origin: TraceOrigin) -> Iterator[TraceEvent]:
-    node, last = origin.node, origin.rounds + origin.dropped_rounds
+    node = origin.node
+    last = origin.rounds + origin.dropped_rounds
     kept_rounds = f", last {origin.rounds} of {last} rounds" if origin.dropped_rounds else ""
     yield TraceEvent(ph="M", name="process_name", pid=node, args={"name": f"node {node} ({origin.host}{kept_rounds})"})
     yield TraceEvent(ph="M", name="process_sort_index", pid=node, args={"sort_index": node})
@@ -130,7 +131,9 @@ def _titles(origin: TraceOrigin) -> Iterator[TraceEvent]:
 
 def _events(span: Span, timeline: Timeline) -> Iterator[TraceEvent]:
     """Yield a span's events, in microseconds since the timeline began."""
-    node, began, ended = timeline.node, _us(span.began_ns - timeline.began_ns), _us(span.ended_ns - timeline.began_ns)
+    node = timeline.node
+    began = _us(span.began_ns - timeline.began_ns)
+    ended = _us(span.ended_ns - timeline.began_ns)
     if span.category == "exchange":
         key = f"{node}/{span.round}/{span.sequence}"
         args = {"round": span.round, "sequence": span.sequence}
@@ -234,7 +237,8 @@ def align_clocks(traces: Sequence[RankTrace]) -> list[TraceEvent]:
         if event.ph != "M"
     ]
     earliest = min(firsts, default=0.0)
-    titles, timed = [], []
+    titles = []
+    timed = []
     for start, trace in zip(starts, traces, strict=True):
         for event in trace.traceEvents:
             if event.ph == "M":
@@ -254,7 +258,9 @@ def build_flow_events(events: Iterable[TraceEvent]) -> Iterator[TraceEvent]:
     sends: dict[_MessageKey, TraceEvent] = {}
     for event in events:
         if event.cat in ("send", "wait", "poll") and event.args is not None and "neighbor" in event.args:
-            sender, receiver, args = event.pid, event.args["neighbor"], event.args
+            sender = event.pid
+            receiver = event.args["neighbor"]
+            args = event.args
             if event.cat != "send":
                 sender, receiver = receiver, sender
             number = (-1, args["message"]) if "message" in args else (args["round"], args["sequence"])

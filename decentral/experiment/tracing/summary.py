@@ -70,7 +70,8 @@ def summarize_traces(traces: Sequence[RankTrace]) -> TraceSummary:
 
 def summarize_rank(trace: RankTrace) -> RankSummary:
     """Summarize one rank."""
-    origin, rounds = trace.otherData, _select_events(trace, "round")
+    origin = trace.otherData
+    rounds = _select_events(trace, "round")
     waits: dict[int, list[float]] = defaultdict(list)
     for event in _waits(trace):
         waits[_neighbor(event)].append((event.dur or 0.0) / 1e3)
@@ -115,7 +116,8 @@ def compute_shares(events: Iterable[TraceEvent]) -> dict[str, float]:
 def compute_overlap(events: Sequence[TraceEvent]) -> float | None:
     """Compute the share of the time of all exchanges in which the rank computed; None without exchanges."""
     computed = sorted((began, ended) for began, ended, category in _spans(events) if category in COMPUTATION)
-    begins, ends = [began for began, _ in computed], [ended for _, ended in computed]
+    begins = [began for began, _ in computed]
+    ends = [ended for _, ended in computed]
     before = [0, *accumulate(ended - began for began, ended in computed)]  # time computed before the k-th span
 
     def computed_until(moment: int) -> int:

@@ -41,7 +41,8 @@ class BatchPolicy:
         return max(min(limit, samples or limit) // batch_size, 1) * batch_size
 
     def build_controller(self, batch_size: int, samples: int | None) -> BatchSizeController:
-        section, limit = self.section, self.find_max_size(batch_size, samples)
+        section = self.section
+        limit = self.find_max_size(batch_size, samples)
         if isinstance(section, sections.NormTest):
             return NormTest(batch_size, limit, eta=section.eta, every=section.every)
         if isinstance(section, sections.DiveBatch):
@@ -65,7 +66,10 @@ class AdaptiveBatches:
     def __init__(
         self, parts: Minibatches, policy: BatchPolicy, batch_size: int, samples: int | None, loss: LossFunction
     ) -> None:
-        self._parts, self.policy, self._samples, self._loss = parts, policy, samples, loss
+        self._parts = parts
+        self.policy = policy
+        self._samples = samples
+        self._loss = loss
         self._controller = policy.build_controller(batch_size, samples)
         # A node with too few samples for the agreed size still passes it on, and takes its learning rate.
         self._agreed = batch_size

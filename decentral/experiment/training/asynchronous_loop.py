@@ -53,7 +53,8 @@ def train_asynchronously(
     driver = hosted.driver
     for dtype in {start.dtype, torch.float64} if is_worth_compiling(driver, start, schedule) else ():
         warm_up(dtype)  # float64 for sums of weights
-    nodes, segments = hosted.build(dict.fromkeys(driver.hosted_nodes, start)), segments or SegmentPolicy()
+    nodes = hosted.build(dict.fromkeys(driver.hosted_nodes, start))
+    segments = segments or SegmentPolicy()
     evaluation = DeferredEvaluation(hosted, nodes, measure)
     run = AsynchronousTraining(hosted, nodes, schedule, evaluation, segments)
 
@@ -86,7 +87,8 @@ def train_asynchronously(
         if _try_to_meet(run_segment, on_skip):
             skips = 0
             continue
-        skips, segments.number = skips + 1, segments.number + 1
+        skips = skips + 1
+        segments.number = segments.number + 1
         if skips == MOST_SKIPS:
             run.finish_unmeasured()
             break

@@ -31,15 +31,20 @@ class AsynchronousTraining(AsynchronousRun):
         evaluation: DeferredEvaluation,
         segments: SegmentPolicy,
     ) -> None:
-        self._hosted, self._nodes, self._driver = hosted, nodes, hosted.driver
-        self._pace, self._evaluation, self._segments = schedule, evaluation, segments
+        self._hosted = hosted
+        self._nodes = nodes
+        self._driver = hosted.driver
+        self._pace = schedule
+        self._evaluation = evaluation
+        self._segments = segments
         for node in nodes.values():
             node.shared["segment"] = self
         self._ended_s = dict.fromkeys(nodes, 0.0)
         self._snapshots_taken = 0
         self._least = 0  # steps of the slowest node
         self._has_synchronized = False
-        self._segment_steps, self._segment_end_s = self._pace.rounds, inf
+        self._segment_steps = self._pace.rounds
+        self._segment_end_s = inf
         self.round = 0
 
     @property
@@ -68,8 +73,11 @@ class AsynchronousTraining(AsynchronousRun):
 
     def progress(self, node: int) -> NodeProgress:
         """Return what a node carries to the next segment beside its State."""
-        evaluation, clock = self._evaluation, (self.simulator_state or {}).get(node)
-        steps, loss, row = self._nodes[node].round, self._nodes[node].loss, evaluation.last_rows[node]
+        evaluation = self._evaluation
+        clock = (self.simulator_state or {}).get(node)
+        steps = self._nodes[node].round
+        loss = self._nodes[node].loss
+        row = evaluation.last_rows[node]
         return NodeProgress(steps, self._ended_s[node], row, loss, evaluation.pending_snapshots(node), clock)
 
     def restore(self, saved: Mapping[int, Snapshot]) -> None:
@@ -78,7 +86,8 @@ class AsynchronousTraining(AsynchronousRun):
             node: read_progress(snapshot, self._nodes[node].x.device) for node, snapshot in saved.items()
         }
         for node, progress in progress_by_node.items():
-            self._nodes[node].round, self._nodes[node].loss = progress.steps, progress.loss
+            self._nodes[node].round = progress.steps
+            self._nodes[node].loss = progress.loss
             self._ended_s[node] = progress.ended_s
             # The final row of a shorter run, at its last step, need not be a row of this one.
             ended = self.is_timed or progress.steps >= self._pace.rounds
@@ -103,7 +112,9 @@ class AsynchronousTraining(AsynchronousRun):
         }
         gathered = driver.gather(own)
         steps, seconds, first_rows, rows = zip(*(gathered[node] for node in driver.living_nodes), strict=True)
-        self.elapsed_s, self._least, self._has_synchronized = max(seconds), int(min(steps)), True
+        self.elapsed_s = max(seconds)
+        self._least = int(min(steps))
+        self._has_synchronized = True
         mean = round(sum(steps) / len(steps))
         self.round = mean if mean >= self.round else self.round + 1  # it names checkpoints; a fast node may fail
         if self.is_over and min(rows) < self.last_row:
@@ -129,7 +140,9 @@ class AsynchronousTraining(AsynchronousRun):
 
     def _begin_segment(self) -> None:
         """Set the end of the next segment, and resume the nodes."""
-        every, every_s, schedule = self._segments.every, self._segments.every_s, self._pace
+        every = self._segments.every
+        every_s = self._segments.every_s
+        schedule = self._pace
         if schedule.duration_s is not None:
             self._segment_end_s = min(schedule.duration_s, inf if every_s is None else self.elapsed_s + every_s)
         else:
@@ -165,7 +178,8 @@ class AsynchronousTraining(AsynchronousRun):
     def _prepare_step(self, node: Node, driver: RankDriver) -> bool:
         """Do what is due between two steps of a real process; return whether its node has another in this segment."""
         if node.prepare():
-            self._segments.number, self._ended_s[node.peer.node] = node.segment, node.elapsed_s
+            self._segments.number = node.segment
+            self._ended_s[node.peer.node] = node.elapsed_s
         if not node.is_in_segment:
             node.start_segment(self._time_limit_s)
         self._take_due_snapshots(driver)
@@ -182,8 +196,10 @@ class AsynchronousTraining(AsynchronousRun):
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Continue the hosted node from where its neighbor is."""
-        self.round, self._snapshots_taken = state_dict["round"], state_dict["row"]
-        self._segment_steps, self._segment_end_s = state_dict["last_step"], state_dict["end_s"]
+        self.round = state_dict["round"]
+        self._snapshots_taken = state_dict["row"]
+        self._segment_steps = state_dict["last_step"]
+        self._segment_end_s = state_dict["end_s"]
         self._evaluation.restart(self._driver.hosted_nodes[0], state_dict["row"])
 
     def finish_unmeasured(self) -> None:

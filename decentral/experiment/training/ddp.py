@@ -39,12 +39,15 @@ class ModulePasses:
     """
 
     def __init__(self, objective: Objective, optimizer: Optimizer) -> None:
-        self._objective, self._optimizer, sparsity = objective, optimizer, objective.sparsity
+        self._objective = objective
+        self._optimizer = optimizer
+        sparsity = objective.sparsity
         self._sparse = None if sparsity is None else SparseTraining(objective.module, optimizer, sparsity.rule)
 
     def run(self, model: nn.Module) -> BackwardPass:
         """Add the gradients of the next minibatch to the parameters' `grad`; `model` is a DDP around the module."""
-        objective, precision = self._objective, self._objective.precision
+        objective = self._objective
+        precision = self._objective.precision
         penalty = objective.penalty() if objective.penalty else None  # of the dense weights
         with nullcontext() if self._sparse is None else self._sparse.training():
             inputs, targets = objective.batches.next()
@@ -56,7 +59,8 @@ class ModulePasses:
         return BackwardPass(loss.detach(), self._step_optimizer)
 
     def _step_optimizer(self) -> None:
-        module, precision = self._objective.module, self._objective.precision
+        module = self._objective.module
+        precision = self._objective.precision
         if precision.loss_scale != 1:
             precision.unscale_([parameter.grad for parameter in module.parameters() if parameter.grad is not None])
         if self._objective.max_grad_norm is not None:
@@ -78,7 +82,8 @@ class HostedDDP(HostedNodes):
         return frozenset({str(self.communication.transport)})
 
     def _build_node(self, number: int, start: Tensor) -> Node:
-        objective, local = self.objectives[number], self.algorithm.local
+        objective = self.objectives[number]
+        local = self.algorithm.local
         assert isinstance(local, TorchOptimizerFactory)
         module = objective.module
         optimizer = local.constructor(module.parameters(), **local.options)
@@ -88,7 +93,8 @@ class HostedDDP(HostedNodes):
         node = DDPNode(algorithm, start.clone(), self.peers[number], self.driver, trained)
         torch.manual_seed(objective.batches.integer_seed("forward"))  # dropout draws from torch's global generator
         node.connect(self.communication, module)
-        passes, node.tracer = ModulePasses(objective, optimizer), self.tracer
+        passes = ModulePasses(objective, optimizer)
+        node.tracer = self.tracer
         if objective.adaptive_batches is not None:
             node.open_step = objective.adaptive_batches.step
 
@@ -120,7 +126,8 @@ def ddp_group(world: World, epoch: int) -> Iterator[GradientAverager | None]:
         LostNeighborError: another rank failed or timed out.
     """
     timeout_s = max(world.transport.timeout_s, world.transport.connect_timeout_s)
-    store, backend = world.run_store(epoch, "ddp"), world.prepare_groups(epoch).choose_ddp_backend()
+    store = world.run_store(epoch, "ddp")
+    backend = world.prepare_groups(epoch).choose_ddp_backend()
     averager = None
     try:
         with world.gloo_interface():
@@ -143,7 +150,8 @@ def ddp_group(world: World, epoch: int) -> Iterator[GradientAverager | None]:
                 "(requires_grad=False) or leave the ddp baseline out"
             ) from error
         if averager is not None and averager.failure is not None:
-            error, backend = averager.failure, averager.name
+            error = averager.failure
+            backend = averager.name
         how = str(error) if isinstance(error, BrokenLinkError) else describe_connection_error(error)
         if how is None:
             raise

@@ -60,8 +60,10 @@ class DeferredEvaluation:
             self._evaluate_row(self._pending.pop(row))
 
     def _copy_node(self, node: int, seconds: float) -> ModelSnapshot:
-        hosted, batches = self.nodes[node], self.objectives[node].adaptive_batches
-        model, share = self.hosted.read_model(hosted), self.hosted.weigh_model(hosted)
+        hosted = self.nodes[node]
+        batches = self.objectives[node].adaptive_batches
+        model = self.hosted.read_model(hosted)
+        share = self.hosted.weigh_model(hosted)
         if hosted.algorithm.ends_with_merge and node in self.driver.down_nodes:  # it cannot know how far behind it is
             share = model * OUTDATED_WEIGHT, OUTDATED_WEIGHT
         return ModelSnapshot(
@@ -136,7 +138,8 @@ class DeferredEvaluation:
         measured = {node for node, row in enumerate(rows) if not isnan(row[0])}
         rows = [row if node in measured else [0.0, 0.0] for node, row in enumerate(rows)]
         histograms = [_trim([int(count) for count in row[2:]]) for row in rows]
-        steps, seconds = [int(row[1]) for row in rows], [row[0] for row in rows]
+        steps = [int(row[1]) for row in rows]
+        seconds = [row[0] for row in rows]
         return AsynchronousProgress(steps=steps, staleness=histograms, seconds=seconds), measured
 
     def _swap_buffers(self, node: int, buffers: Sequence[Tensor]) -> list[Tensor]:

@@ -29,7 +29,8 @@ def score_difficulty(
     Raises:
         ConfigError: the teacher fails or diverges.
     """
-    objective, x = Objective(deepcopy(model).to(device), loss, batches), flat_parameters(model).to(device)
+    objective = Objective(deepcopy(model).to(device), loss, batches)
+    x = flat_parameters(model).to(device)
     adam = TorchOptimizerFactory(torch.optim.Adam, {"lr": section.teacher_lr}).bind(x, objective.layout)
     for _ in range(section.teacher_steps):
         objective.begin_step()

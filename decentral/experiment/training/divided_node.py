@@ -126,7 +126,8 @@ class DividedNode(HostedNodes):
 
     def capture(self, node: Node, round: int, seconds: float, progress: object = None) -> Snapshot:
         """Return a snapshot of the whole model and its optimizer, with the method's state of each rank as bytes."""
-        number, whole = node.peer.node, State(self.read_model(node), self.local.whole)
+        number = node.peer.node
+        whole = State(self.read_model(node), self.local.whole)
         with _order(node, Order.SAVE):
             states = _gather_states(node)
         snapshot = capture(whole, self.objectives[number], round, seconds, self.driver.bytes_sent[number], progress)
@@ -141,7 +142,8 @@ class DividedNode(HostedNodes):
 
     def _load(self, node: Node, snapshot: Snapshot | None) -> None:
         """Restore each rank from the snapshot that the first one has."""
-        ranks, whole = node.ranks, self.local.whole
+        ranks = node.ranks
+        whole = self.local.whole
         own_state = _scatter_states(node, {} if snapshot is None else snapshot.tensors)
         content = b""
         if snapshot is not None:
@@ -222,7 +224,8 @@ def _drain(node: Node) -> None:
 
 def _gather_states(node: Node) -> dict[str, Tensor]:
     """Return at the first rank the method's state of each rank, as bytes; one after the other, to save memory."""
-    ranks, saved = node.ranks, node.state_dict()
+    ranks = node.ranks
+    saved = node.state_dict()
     contents = [write_bytes({key: value for key, value in saved.items() if key != "algorithm"}, saved["algorithm"])]
     if not ranks.is_first:
         ranks.select((0, ranks.index)).gather_bytes("a checkpoint", contents[0])

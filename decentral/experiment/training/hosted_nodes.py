@@ -49,14 +49,17 @@ class HostedNodes:
         return Node(self.algorithm, start.clone(), self.peers[number], self.driver)
 
     def _build_node(self, number: int, start: Tensor) -> Node:
-        node, objective = self._create_node(number, start), self.objectives[number]
+        node = self._create_node(number, start)
+        objective = self.objectives[number]
         begin = begin_step if objective.adaptive_batches is None else objective.adaptive_batches.step
 
         def open_step(algorithm: Algorithm, state: State, peer: Peer) -> Step:
             objective.begin_step(peer.round)
             return begin(algorithm, state, peer)
 
-        node.open_step, node.tracer, node.shared["objective"] = open_step, self.tracer, SharedObjective(objective)
+        node.open_step = open_step
+        node.tracer = self.tracer
+        node.shared["objective"] = SharedObjective(objective)
         return node
 
     def run_step(self, node: Node) -> Tensor:
@@ -96,4 +99,5 @@ class HostedNodes:
         """Restore the nodes from their snapshots."""
         for number, node in nodes.items():
             self._restore_state(node, saved[number])
-            node.round, self.driver.bytes_sent[number] = saved[number].round, saved[number].bytes_sent
+            node.round = saved[number].round
+            self.driver.bytes_sent[number] = saved[number].bytes_sent

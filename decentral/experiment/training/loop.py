@@ -91,10 +91,14 @@ def train(
     """
     if start.is_cpu and hosted.mixes and is_worth_compiling(hosted.driver, start, schedule):
         warm_up(start.dtype)
-    driver, nodes = hosted.driver, hosted.build(own_starts or dict.fromkeys(hosted.peers, start))
-    first, clock, pending_losses = nodes[driver.hosted_nodes[0]], _TrainingClock(), PendingLosses(not start.is_cpu)
+    driver = hosted.driver
+    nodes = hosted.build(own_starts or dict.fromkeys(hosted.peers, start))
+    first = nodes[driver.hosted_nodes[0]]
+    clock = _TrainingClock()
+    pending_losses = PendingLosses(not start.is_cpu)
     for node in nodes.values():
-        node.last_round, node.shared["clock"] = schedule.rounds, clock
+        node.last_round = schedule.rounds
+        node.shared["clock"] = clock
     if saved:
         hosted.restore(nodes, saved)
         clock.seconds = max(saved[number].seconds for number in nodes)
@@ -104,7 +108,8 @@ def train(
         _evaluate(hosted, nodes, clock.seconds, losses, measure, conclude if is_last else None)
 
     boundary = boundary or (lambda *_: None)
-    snapshots, is_evaluated = partial(_take_snapshots, hosted, nodes, clock), bool(saved)
+    snapshots = partial(_take_snapshots, hosted, nodes, clock)
+    is_evaluated = bool(saved)
     while first.round < schedule.rounds:
         # Before a checkpoint, which does not record what is left to forget.
         if not _prepare_all(driver, nodes) and not is_evaluated:
@@ -113,7 +118,8 @@ def train(
             break
         boundary(round, snapshots)
         schedule.on_round(round)
-        began, is_evaluated = driver.read_clock(), True
+        began = driver.read_clock()
+        is_evaluated = True
         losses = hosted.run_round(nodes, round)
         pending_losses.add(round, losses)
         if schedule.is_evaluation_due(round):
@@ -149,11 +155,13 @@ def _evaluate(
     measure: EvaluateFunction,
     conclude: FinalCallback | None,
 ) -> None:
-    algorithm, living = hosted.algorithm, _select_living(hosted.driver, nodes)
+    algorithm = hosted.algorithm
+    living = _select_living(hosted.driver, nodes)
     concluded = {} if conclude is None else conclude({number: node.state for number, node in living.items()})
     weighted = {number: hosted.weigh_model(node) for number, node in living.items()}
     shares = {number: share for number, share in weighted.items() if share is not None}
-    first, models = living[min(living)], hosted.read_models(living)
+    first = living[min(living)]
+    models = hosted.read_models(living)
     notes = algorithm.metrics(first.state)
     keywords = ({"notes": notes} if notes else {}) | concluded
     measure(first.round, seconds, models, losses, *([shares] if shares else []), **keywords)

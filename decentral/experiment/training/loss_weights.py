@@ -41,7 +41,8 @@ def _measure_class_weights(module: nn.Module, data: Data, classes: int) -> Tenso
     """Return each class's weight over that of one class; all 1 if the loss is no such mean."""
     inputs = data.test_inputs[:1]  # not a training sample, of which a private method must not tell
     with torch.no_grad():
-        alone, pair = module(inputs), module(torch.cat([inputs, inputs]))
+        alone = module(inputs)
+        pair = module(torch.cat([inputs, inputs]))
     shape = data.train_targets.shape[1:]
 
     def differentiate(outputs: Tensor, *labels: int) -> Tensor:
@@ -58,7 +59,8 @@ def _measure_class_weights(module: nn.Module, data: Data, classes: int) -> Tenso
     # From the middle, and of several the steepest: the model may be sure of one class, and another may be ignored.
     candidates = {label: differentiate(alone, label).nan_to_num() for label in (classes // 2, classes // 2 - 1, 0)}
     reference = max(candidates, key=lambda label: float(candidates[label].norm()))
-    single, weights = candidates[reference], torch.ones(classes, dtype=torch.float64)
+    single = candidates[reference]
+    weights = torch.ones(classes, dtype=torch.float64)
     for label in tried:
         paired = differentiate(pair, label, reference)
         share = paired @ single / (single @ single)
@@ -75,7 +77,8 @@ def is_weighted_mean(module: nn.Module, data: Data, pairs: int = 8) -> bool:
     """Return whether the loss of some pairs of test samples is the mean of their own losses, by its `SampleWeights`."""
     module = copy_for_evaluation(module)
     for indices in torch.linspace(0, len(data.test_inputs) - 1, 2 * pairs).long().view(2, -1).T:
-        inputs, targets = data.test_inputs[indices], data.test_targets[indices]
+        inputs = data.test_inputs[indices]
+        targets = data.test_targets[indices]
         factors = SampleWeights.of(data.loss).normalize(targets)
         alone = torch.stack([data.loss(module(inputs[k, None]), targets[k, None]) for k in range(2)])
         together = data.loss(module(inputs), targets)

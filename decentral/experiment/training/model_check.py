@@ -37,8 +37,10 @@ def check_model(module: nn.Module, section: Model, data: Data, experiment: Exper
     Raises:
         ConfigError: the model does not take the samples or returns no prediction for them, or the loss fails.
     """
-    inputs, targets = data.train_inputs[:2], data.train_targets[:2]
-    own_model, own_data = isinstance(section, OwnCode), isinstance(experiment.data, OwnCode)
+    inputs = data.train_inputs[:2]
+    targets = data.train_targets[:2]
+    own_model = isinstance(section, OwnCode)
+    own_data = isinstance(experiment.data, OwnCode)
     try:
         results = list(_run_model(module, inputs, trains=own_model))
     except Exception as error:
@@ -96,7 +98,8 @@ def _run_model(module: nn.Module, inputs: Tensor, *, trains: bool) -> Iterator[A
 
 def _check_prediction(outputs: Any, targets: Tensor, data: Data, section: Model, experiment: Experiment) -> None:
     """Check that the outputs have a prediction; for numbers, only the user's own loss may know which it is."""
-    model, name = f"model {section.name}", f"data {experiment.data.name}"
+    model = f"model {section.name}"
+    name = f"data {experiment.data.name}"
     prediction_format = PredictionFormat.of(data.loss, data.classes)
     prediction = prediction_format.find(outputs, targets)
     if prediction is None and (data.classes is not None or data.loss is half_mean_squared_error):
@@ -117,7 +120,8 @@ def _check_loss(
     results: Sequence[Any], targets: Tensor, data: Data, prediction_format: PredictionFormat, experiment: Experiment
 ) -> bool:
     """Check the loss of each result, and return whether it takes only the prediction among several outputs."""
-    name, path = f"data {experiment.data.name}", experiment.data.path
+    name = f"data {experiment.data.name}"
+    path = experiment.data.path
     alone = AdaptedLoss(data.loss, prediction_format, takes_prediction=True)
     losses, failure = _compute_losses(data.loss, results, targets)
     if takes_prediction := failure is not None:
@@ -160,7 +164,8 @@ def _leave_out_ignored(module: nn.Module, loss: AdaptedLoss, data: Data, experim
         ConfigError: the loss depends on outputs whose targets are ignored.
     """
     chosen = torch.tensor([0, len(data.train_inputs) - 1])
-    inputs, targets = data.train_inputs[chosen], data.train_targets[chosen]
+    inputs = data.train_inputs[chosen]
+    targets = data.train_targets[chosen]
     targets = targets.where(targets != data.ignored, 0)
     targets.view(-1)[0] = data.ignored
     for given in dict.fromkeys((data.ignored, IGNORED)):

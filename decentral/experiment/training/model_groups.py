@@ -36,7 +36,8 @@ def build_model_groups(
     Raises:
         ConfigError: the models cannot be dealt to the nodes, or one does not fit the data or the metric.
     """
-    groups, dtype = [], getattr(torch, experiment.dtype)
+    groups = []
+    dtype = getattr(torch, experiment.dtype)
     for section, nodes in deal_models(experiment):
         module = models.build_model(section, data.sample_shape, data.outputs, seed, dtype, experiment.folder, data)
         if data.input_format is not None:

@@ -101,7 +101,8 @@ def _cnn(section: config.CNN, *, sample_shape: Shape, outputs: int, **_: Any) ->
             section.path,
         )
     planes, height, width = sample_shape
-    first, second = section.channels, 2 * section.channels
+    first = section.channels
+    second = 2 * section.channels
     last = nn.Linear(second * (height // 4) * (width // 4), outputs)
     return nn.Sequential(*_stage(planes, first), *_stage(first, second), nn.Flatten(), last)
 

@@ -24,7 +24,8 @@ from decentral.seeding import GLOBAL_GENERATOR_LOCK
 
 def build_layout(module: nn.Module) -> Layout:
     """Return the positions of the trainable parameters in the flat vector, in the module's order."""
-    blocks, start = [], 0
+    blocks = []
+    start = 0
     for name, parameter in module.named_parameters():
         if parameter.requires_grad:
             blocks.append(Block(name, tuple(parameter.shape), start))
@@ -65,7 +66,10 @@ class Objective:
         unlabeled: Callable[[], UnlabeledSamples] | None = None,
     ) -> None:
         self.layout = build_layout(module)
-        self.module, self.loss, self.batches, self.precision = module, loss, batches, precision
+        self.module = module
+        self.loss = loss
+        self.batches = batches
+        self.precision = precision
         self.penalty: Callable[[], Tensor] | None = None
         self._parameters = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self._forward_seed = batches.integer_seed("forward") >> 1
@@ -85,7 +89,9 @@ class Objective:
 
     def begin_step(self, step: int = 0) -> None:
         """Begin the node's step of this number, and reuse the memory of the last step's gradients."""
-        self.step, self._gradients_taken, self._last_batch = step, 0, None
+        self.step = step
+        self._gradients_taken = 0
+        self._last_batch = None
 
     def gradient(self, at: Tensor, computation: Computation[Any] | None = None) -> Any:
         """Return the loss `()` and gradient `(d,)` of the next minibatch, or the answer to another computation."""

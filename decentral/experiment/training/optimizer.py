@@ -91,7 +91,9 @@ def count_state_vectors(local: TorchOptimizerFactory) -> float:
 
 def find_stepping_class(section: config.Optimizer) -> tuple[str, type[torch.optim.Optimizer]]:
     """Return the import path and the class of the optimizer that uses the learning rate: Lookahead's inner one."""
-    name, options, at = section.name, section.options, section.path
+    name = section.name
+    options = section.options
+    at = section.path
     while issubclass(kind := import_optimizer(name, at), MultilayerLookahead):
         at = (*at, "of")
         name, options = _read_inner(options, at)

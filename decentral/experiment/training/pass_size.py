@@ -43,7 +43,8 @@ def choose_pass_size(module: nn.Module, sample: Tensor, batch_size: int) -> int:
     )
     if largest <= batch_size or is_compiled:
         return batch_size
-    module, counter = copy_for_evaluation(module), _ByteCounter()
+    module = copy_for_evaluation(module)
+    counter = _ByteCounter()
     pair = torch.cat([sample, sample])
     try:
         with torch.no_grad(), counter:

@@ -64,7 +64,8 @@ def _leave_out_cache(model: Any, positional: Any, named: dict[str, Any]) -> tupl
 
 def _add_adapters(section: config.Pretrained, model: Any, kind: str) -> Any:
     assert section.lora is not None
-    peft, lora = _import("peft"), section.lora
+    peft = _import("peft")
+    lora = section.lora
     head = [name for name, part in model.named_children() if part is not model.base_model and [*part.parameters()]]
     options = {"r": lora.rank, "lora_alpha": lora.alpha, "target_modules": lora.modules or "all-linear"}
     options |= {} if kind == "CausalLM" else {"modules_to_save": head}
@@ -107,7 +108,8 @@ def save_pretrained(section: config.Pretrained, model: Any, folder: Path, output
 @contextmanager
 def _load(section: config.Pretrained, folder: Path) -> Iterator[tuple[Any, str]]:
     """Yield transformers and what its loaders call the model; these draw no bars meanwhile."""
-    transformers, path = _import("transformers"), resolve_path(folder, section.name)
+    transformers = _import("transformers")
+    path = resolve_path(folder, section.name)
     if section.name.startswith((".", "/", "~")) and not (path / "config.json").is_file():
         raise ConfigError(f"{path}: found no config.json; required: a folder that save_pretrained wrote", section.path)
     bars = transformers.utils.logging

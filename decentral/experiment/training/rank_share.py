@@ -54,7 +54,8 @@ class RankShare:
     def __init__(self, objective: Objective, local: TorchOptimizerFactory, start: Tensor, ranks: NodeRanks) -> None:
         self.share = Share(ranks, objective.layout)
         self.whole = local.bind(start.clone(), objective.layout)
-        self._objective, self._local = objective, local
+        self._objective = objective
+        self._local = local
         self._own: FlatOptimizer = self.whole  # the same with the method's vector, once that is known
         self._answer: tuple[Tensor, int, Tensor] | None = None  # the latest gradient: share, its version, and all
 
@@ -107,7 +108,8 @@ class RankShare:
 
     def step(self, gradient: Tensor, *, alike: bool = False) -> None:
         """Step the whole model; the ranks gather `gradient: (n,)` unless it is the unchanged one of their minibatch."""
-        answer, self._answer = self._answer, None
+        answer = self._answer
+        self._answer = None
         self.gather(self._own.x)
         is_unchanged = answer is not None and gradient is answer[0] and gradient._version == answer[1]
         self.whole.step(answer[2] if answer and is_unchanged else self.share.assemble(gradient), alike=alike)

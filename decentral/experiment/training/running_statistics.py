@@ -36,7 +36,10 @@ class StatisticsEstimator:
     """
 
     def __init__(self, task: Task, algorithm: Algorithm, objectives: Mapping[int, Objective], hub: int | None) -> None:
-        self._task, self._algorithm, self._objectives, self._hub = task, algorithm, objectives, hub
+        self._task = task
+        self._algorithm = algorithm
+        self._objectives = objectives
+        self._hub = hub
         self._layers = [
             name
             for name, layer in task.initial_model.named_modules()

@@ -47,17 +47,21 @@ def score(module: nn.Module, data: Data, metric: Metric | None = None, pass_size
     Raises:
         ConfigError: the model or the loss fails, or all targets are ignored.
     """
-    total, samples, right = 0.0, 0.0, 0
+    total = 0.0
+    samples = 0.0
+    right = 0
     predicted: list[Tensor] = []
     kept: list[tuple[Tensor, Tensor]] = []  # outputs and targets for the metric
-    progress, done = ProgressLines("scoring a model"), 0
+    progress = ProgressLines("scoring a model")
+    done = 0
     with use_evaluation_mode(module):
         for outputs, targets, loss in _run_test_samples(module, data, pass_size):
             done += len(targets)
             progress.show(done / len(data.test_targets))
             scores, counted = select_counted(outputs, targets, data)
             if weight := float(SampleWeights.of(data.loss)(targets).sum()):
-                total, samples = total + loss * weight, samples + weight
+                total = total + loss * weight
+                samples = samples + weight
             if data.classes is not None:
                 # argmax takes NaN for the largest: a model that has diverged would be right wherever the class is 0.
                 predicted.append(scores.argmax(-1).where(~scores.isnan().any(-1), -1))

@@ -57,5 +57,6 @@ def _add_first_cause(error: DecentralError, first: tuple[int, str] | None) -> De
     if code == LostNeighborError.exit_code:
         return LostNeighborError(f"{error}; before that: {text}")
     cause = DivergedError(text) if code == DivergedError.exit_code else DecentralError(text)
-    cause.exit_code, cause.echo = code, True
+    cause.exit_code = code
+    cause.echo = True
     return cause

@@ -75,7 +75,8 @@ class Snapshot:
     def for_another_node(self) -> "Snapshot":
         """Return the model and the optimizer alone: what else the State holds is of this node's own neighbors."""
         kind, (module, name, fields) = next(iter(self.tree.items()))
-        tree, progress = {kind: [module, name, {field: fields[field] for field in ("x", "local")}]}, self.progress
+        tree = {kind: [module, name, {field: fields[field] for field in ("x", "local")}]}
+        progress = self.progress
         if progress is not None:  # nor has it this node's earlier models, or its links in virtual time
             module, name, fields = progress[kind]
             progress = {kind: [module, name, fields | {"kept": pack({}, "course")[0], "clock": None}]}
@@ -114,7 +115,8 @@ def capture(
     tensors |= progress_tensors
     tensors |= _list_objective_tensors(objective)
     tensors |= {f"statistics.{name}": tensor for name, tensor in objective.estimate_statistics(state.x, round).items()}
-    taken, names = objective.batches.taken, _find_stored_names(objective.module)
+    taken = objective.batches.taken
+    names = _find_stored_names(objective.module)
     return Snapshot(round, seconds, bytes_sent, taken, objective.layout, tree, tensors, progress_tree, names)
 
 

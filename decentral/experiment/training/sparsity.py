@@ -43,7 +43,8 @@ class NodeSparsity:
     """
 
     def __init__(self, rule: Sparsity, x: Tensor, layout: Layout) -> None:
-        self.rule, self._layout = rule, layout
+        self.rule = rule
+        self._layout = layout
         self.state = rule.init_state(split_vector(x, layout))
 
     def substitute(self, x: Tensor, step: int) -> Tensor:

@@ -85,7 +85,8 @@ class Task:
     @cached_property
     def fingerprint(self) -> int:
         """CRC-32 of the samples, or of some if they are not in memory, to check that all processes have the same."""
-        data, checksum = self.data, 0
+        data = self.data
+        checksum = 0
         if data.checksum is not None:
             return data.checksum
         for column in (data.train_inputs, data.train_targets, data.test_inputs, data.test_targets):
@@ -156,11 +157,13 @@ class Task:
         if (order := self.local_training.order) is None or order.name == "default":
             return self._build_indexed_batches(node)
         if isinstance(order, PacedOrder) and node not in self._difficulties:
-            own, batches = self.for_node(node), self._build_indexed_batches(node)
+            own = self.for_node(node)
+            batches = self._build_indexed_batches(node)
             self._difficulties[node] = score_difficulty(
                 order, own.initial_model, own.data.loss, batches, self.device, own.pass_size
             )
-        samples, size = len(self.shards[node]), self.batch_sizes[node]
+        samples = len(self.shards[node])
+        size = self.batch_sizes[node]
         device = CPU if isinstance(self.data.train_inputs, StoredColumn) else self.device
         named = NamedOrder(order, samples, size, self.seed, node, self._difficulties.get(node), device)
         return self._build_indexed_batches(node, named)
@@ -234,7 +237,8 @@ class Task:
             batches = AdaptiveBatches(batches, policy, self.batch_sizes[node], self.count_samples(node), own.data.loss)
         objective = Objective(own.build_module(), own.data.loss, batches, self.precision, samples, unlabeled)
         objective.penalty = regularize(objective.module, own.initial_model, self.local_training.regularizers)
-        objective.pass_size, objective.max_grad_norm = own.pass_size, self.max_grad_norm
+        objective.pass_size = own.pass_size
+        objective.max_grad_norm = self.max_grad_norm
         if self.sparsity is not None:
             objective.sparsity = NodeSparsity(self.sparsity, own.initial_vector(), objective.layout)
         return objective
@@ -303,7 +307,8 @@ def build_task(experiment: Experiment, seed: int, validation: float | None = Non
     metric = load_metric(experiment.metric, experiment.folder)
     sizes = _batch_sizes(experiment)
     groups = build_model_groups(experiment, loaded, seed, metric, sizes)
-    module, loaded = groups[0].initial_model, groups[0].data
+    module = groups[0].initial_model
+    loaded = groups[0].data
     if loaded.classes is not None and experiment.target is not None and not 0 <= experiment.target <= 1:
         other = f"for a perplexity or a loss, write metric: {{name: perplexity, target: {experiment.target:g}}}"
         found = f"found {experiment.target:g}; required: an accuracy from 0 to 1, such as 0.95"
@@ -330,8 +335,12 @@ def build_task(experiment: Experiment, seed: int, validation: float | None = Non
 
 
 def _load_data(experiment: Experiment, seed: int) -> Data:
-    dtype, origin = getattr(torch, experiment.dtype), getattr(experiment.partition, "column", None)
-    section, nodes, folder, model = experiment.data, experiment.nodes, experiment.folder, deal_models(experiment)[0][0]
+    dtype = getattr(torch, experiment.dtype)
+    origin = getattr(experiment.partition, "column", None)
+    section = experiment.data
+    nodes = experiment.nodes
+    folder = experiment.folder
+    model = deal_models(experiment)[0][0]
     if isinstance(section, Paths) and (section.context or isinstance(model, GRU | GPT | Pretrained)):
         with locate_at(section.path):
             if files := list_texts(section, folder):
@@ -364,7 +373,9 @@ def _choose_precision(experiment: Experiment) -> Precision:
 
 def _report_targets(loaded: Data, experiment: Experiment) -> None:
     """Report how the targets of the user's data were interpreted, and what `target` means for them."""
-    name, target, has_classes = experiment.data.name, experiment.target, loaded.classes is not None
+    name = experiment.data.name
+    target = experiment.target
+    has_classes = loaded.classes is not None
     if loaded.read_as is not None:
         loaded.read_as.report(name, target, classes=has_classes)
     elif isinstance(experiment.data, OwnCode) and not has_classes and target is not None and 0.5 <= target <= 1:
@@ -372,7 +383,8 @@ def _report_targets(loaded: Data, experiment: Experiment) -> None:
 
 
 def _batch_sizes(experiment: Experiment) -> tuple[int, ...]:
-    batch_size, nodes = experiment.batch_size, experiment.nodes
+    batch_size = experiment.batch_size
+    nodes = experiment.nodes
     sizes = batch_size if isinstance(batch_size, list) else [batch_size] * nodes
     if len(sizes) != nodes:
         raise ConfigError(f"found {len(sizes)} sizes; required: one for each of {nodes} nodes", ("batch_size",))

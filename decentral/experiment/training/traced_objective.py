@@ -34,7 +34,9 @@ class TracedGradient:
     """Computes one node's gradients and records both passes; the forward pass includes drawing the minibatch."""
 
     def __init__(self, objective: Objective, timeline: Timeline, gradient: GradientFunction | None = None) -> None:
-        self._loss, self._timeline, self._gradient = TimedLoss(objective.loss), timeline, gradient or objective.gradient
+        self._loss = TimedLoss(objective.loss)
+        self._timeline = timeline
+        self._gradient = gradient or objective.gradient
         objective.loss = self._loss
 
     def __call__(self, at: Tensor, computation: Computation[Any] | None = None) -> Any:

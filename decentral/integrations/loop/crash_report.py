@@ -32,7 +32,8 @@ class CrashReport:
     """Prints the errors that nobody catches, in place of Python, until it is closed."""
 
     def __init__(self, world: World, counts: StepCounts) -> None:
-        self._world, self._counts = world, counts
+        self._world = world
+        self._counts = counts
         self._name = name_rank(world.job.rank, world.ranks.size)
         self._roster = Roster(world.shared_store)
         self._is_supervised = SUPERVISED_SCRIPT in os.environ
@@ -40,7 +41,8 @@ class CrashReport:
             self._roster.require_all_ranks()
         elif not self._is_supervised and world.transport.survive and world.speaks_for_job:
             _advise_supervisor()
-        self._hook, self._before = self._report, sys.excepthook
+        self._hook = self._report
+        self._before = sys.excepthook
         sys.excepthook = self._hook
 
     def _report(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
@@ -74,7 +76,8 @@ class CrashReport:
         """Print an error unless another process was first, end the job if it must, and return the exit code."""
         if isinstance(error, KeyboardInterrupt):
             return INTERRUPTED
-        code, summary = error.exit_code if isinstance(error, DecentralError) else 1, summarize_error(error)
+        code = error.exit_code if isinstance(error, DecentralError) else 1
+        summary = summarize_error(error)
         write_error_file(summary)
         if self._goes_on_without_node(error):
             self._print(error, as_line=isinstance(error, DecentralError))

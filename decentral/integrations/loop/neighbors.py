@@ -41,11 +41,16 @@ class Neighbors:
         self, peer: ProgramPeer, driver: RankDriver, explain: Callable[[LostNeighborError], LostNeighborError]
     ) -> None:
         self.peer, self._driver, self._explain = peer, driver, explain  # which adds why a neighbor is gone
-        self.weights, self.generator = peer.weights, peer.generator
-        self._round, self._is_closed = 0, False
+        self.weights = peer.weights
+        self.generator = peer.generator
+        self._round = 0
+        self._is_closed = False
 
-    mix, exchange = _wait_for(ProgramPeer.mix), _wait_for(ProgramPeer.exchange)
-    track, agree, gather = _wait_for(ProgramPeer.track), _wait_for(ProgramPeer.agree), _wait_for(ProgramPeer.gather)
+    mix = _wait_for(ProgramPeer.mix)
+    exchange = _wait_for(ProgramPeer.exchange)
+    track = _wait_for(ProgramPeer.track)
+    agree = _wait_for(ProgramPeer.agree)
+    gather = _wait_for(ProgramPeer.gather)
 
     def start_mix(self, value: V, name: str = "") -> Work[V]:
         """Start `mix` without waiting for any neighbor; the value may change at once."""

@@ -28,7 +28,10 @@ class GossipOptimizer(Optimizer):
     _step_supports_amp_scaling = True
 
     def __init__(self, inner: Optimizer, rounds: RoundProgress, local: UserOptimizer, loop: StepLoop) -> None:
-        self.inner, self._rounds, self._local, self.loop = inner, rounds, local, loop
+        self.inner = inner
+        self._rounds = rounds
+        self._local = local
+        self.loop = loop
         # Set what Optimizer.__init__ sets, except for groups and state, which are the inner optimizer's.
         hooks = {name: value for name, value in vars(find_base_optimizer(inner)).items() if "state_dict" in name}
         self.__setstate__({"defaults": inner.defaults, **hooks})

@@ -74,7 +74,8 @@ class Session:
     """
 
     def __init__(self, world: World, epochs: Iterator[int] | None = None, log: StepLog | None = None) -> None:
-        self.world, self._log = world, log
+        self.world = world
+        self._log = log
         self._run_numbers = count() if epochs is None else epochs
         self._unused_number: int | None = None  # after invalid arguments, which only this rank may have given
         self._has_wrapped = False
@@ -121,7 +122,8 @@ class Session:
         flat = plan.flat
         if (matching := fit_matching(weight_matching, flat)) is not None:
             plan.match_weights(matching)
-        graph, layout = plan.node_plan.topology, [tuple(block) for block in flat.layout]
+        graph = plan.node_plan.topology
+        layout = [tuple(block) for block in flat.layout]
         fingerprint = None if graph is None else graph.fingerprint
         run = _digest(plan.description, fingerprint, layout, flat.dtype, buffers, seed)
         self._unused_number = None
@@ -142,9 +144,11 @@ class Session:
             counts = gather_sample_counts(world, driver, epoch, samples)
             rounds = plan.build_rounds(self.world, driver, self.counts, epoch, counts)
             if world.ranks.size > 1 and not flat.is_sharded and not rounds.has_one_model:
-                group, local.ranks = self.node_groups.ensure_group(world.node_ranks), world.ranks
+                group = self.node_groups.ensure_group(world.node_ranks)
+                local.ranks = world.ranks
                 rounds.gradients = NodeGradients(rounds.node, flat, world, group, epoch, always=local.needs_closure)
-            rounds.log, self._log = self._log, None
+            rounds.log = self._log
+            self._log = None
             if rounds.log is not None:
                 sender = rounds if isinstance(rounds, PlainRounds) else driver
                 rounds.log.describe(plan.description, lambda: sender.transports)
@@ -180,7 +184,8 @@ class Session:
         if self.world.transport.survive:
             raise ConfigError("decentral.neighbors cannot be combined with `survive`, which is for a wrapped model")
         self._close_abandoned()
-        number, graph = next(self._run_numbers), network.topology
+        number = next(self._run_numbers)
+        graph = network.topology
         digest = _digest(graph.fingerprint, network.compression.model_dump(), network.seed)
         if self.world.broadcast_text(f"neighbors/{number}", str(digest)) != str(digest):
             raise ConfigError(
@@ -261,7 +266,8 @@ class Session:
 
     def _end_earlier_stage(self, model: nn.Module, optimizer: Optimizer) -> list[WrappedModel]:
         """Unwrap a model if a new optimizer is to train the same parameters; return its rounds that go on."""
-        earlier, ids = self._search_wrapped(model), {*map(id, model.parameters())}
+        earlier = self._search_wrapped(model)
+        ids = {*map(id, model.parameters())}
         others = [wrapped for wrapped in self._list_wrapped() if wrapped not in earlier]
         if any(id(parameter) in ids for wrapped in others for parameter in wrapped.model.module.parameters()):
             raise ConfigError("a part of this model, or one around it, is wrapped already; wrap the whole of it")
@@ -314,7 +320,8 @@ class Session:
     def should_save(self) -> bool:
         """See `decentral.should_save`."""
         self._has_asked_who_saves = True
-        world, health = self.world, self._health
+        world = self.world
+        health = self._health
         if health is None or not health.survives:
             return world.speaks_for_job and not world.returns
         is_saver = world.ranks.is_first and health.is_first_living
@@ -331,7 +338,8 @@ class Session:
 
     def leave_last_model(self) -> None:
         """After `close`, keep the job's model from being lost if the rank that was to save it is gone."""
-        health, weights = self._health, self._unsaved_weights
+        health = self._health
+        weights = self._unsaved_weights
         if health is None or weights is None or not self.world.ranks.is_first:
             return
         if not health.stands_for_job:

@@ -81,7 +81,8 @@ class WrappedModel:
     _loaded: set[str] = field(default_factory=set)  # "optimizer" and "algorithm", if loaded since the last round
 
     def __post_init__(self) -> None:
-        rounds, inner = self.rounds, find_base_optimizer(self.optimizer.inner)
+        rounds = self.rounds
+        inner = find_base_optimizer(self.optimizer.inner)
         if rounds.works_on_request:  # the trained model is not the node's own
             self.buffers = "average"
         parts = self.world, self.driver, self.model, rounds, self.optimizer
@@ -209,7 +210,9 @@ class WrappedModel:
 
     def read_statistics(self) -> Statistics:
         """See `decentral.stats`."""
-        rounds, graph, rank = self.rounds, self.plan.node_plan.topology, self.world.rank
+        rounds = self.rounds
+        graph = self.plan.node_plan.topology
+        rank = self.world.rank
         of_average = {"averaged_nodes": self.average.node_count}
         if isinstance(rounds, RoundRunner):
             of_steps = read_statistics(rounds.node, () if graph is None else graph.neighbors(rank))
@@ -292,7 +295,8 @@ class WrappedModel:
 
     def _warn_if_alone(self) -> None:
         """Warn if nodes trained without ever exchanging anything, judging by node 0."""
-        rounds, node = self.rounds, self.world.rank
+        rounds = self.rounds
+        node = self.world.rank
         if not self.world.speaks_for_job or self.world.size == 1 or rounds.is_plain or self.world.returns:
             return
         if self.driver.bytes_sent[node]:

@@ -19,7 +19,8 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
     """
 
     def __init__(self, wrapped: WrappedModel, epoch_steps: int) -> None:
-        self._wrapped, self._epoch_steps = wrapped, epoch_steps
+        self._wrapped = wrapped
+        self._epoch_steps = epoch_steps
         self._loop: Generator[int, None, None] | None = None
         self._end = self._step = self._logged_step = self._first_step = 0
         self._own_steps = self._logged_own_steps = 0
@@ -35,7 +36,8 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
     def on_step_begin(self, args: Any, state: Any, control: Any, lr_scheduler: Any, **_: Any) -> None:  # noqa: ARG002
         """Begin the next loop that has a pass for this node; a resumed run makes the calls of one from step 0."""
         while self._loop is None and self._end < state.max_steps:
-            start, self._end = self._end, self._find_end(args, state)
+            start = self._end
+            self._end = self._find_end(args, state)
             loop = self._wrapped.optimizer.steps(self._end - start, scheduler=_select_followed(lr_scheduler))
             if next(loop, None) is not None:
                 self._loop = cast("Generator[int, None, None]", loop)
@@ -56,7 +58,8 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._own_steps += not self.is_idle
-        step, before = None if self._loop is None else next(self._loop, None), self._step
+        step = None if self._loop is None else next(self._loop, None)
+        before = self._step
         self._step = state.global_step = max(self._end if step is None else step, before)
         state.epoch = self._step / self._epoch_steps
         if step is None:
@@ -74,7 +77,8 @@ class JobSteps(DefaultFlowCallback):  # type: ignore[misc]
     def correct_losses(self, logs: dict[str, float]) -> None:
         """Make means of the node's own steps from sums that the Trainer has divided by the job's."""
         if "loss" in logs:
-            total, steps = logs.pop("loss") * (self._step - self._logged_step), self._own_steps - self._logged_own_steps
+            total = logs.pop("loss") * (self._step - self._logged_step)
+            steps = self._own_steps - self._logged_own_steps
             logs.update({"loss": total / steps} if steps else {})
             self._logged_step, self._logged_own_steps = self._step, self._own_steps
         if "train_loss" in logs:

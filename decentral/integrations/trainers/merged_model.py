@@ -29,7 +29,8 @@ def copy_merged_state(model: nn.Module) -> dict[str, Any]:
     Of a model with shards, the first rank of each node gets whole tensors, and the others an empty dict.
     """
     with use_merged(model), use_whole_state(model):
-        state, buffers = model.state_dict(), dict(model.named_buffers(remove_duplicate=False))
+        state = model.state_dict()
+        buffers = dict(model.named_buffers(remove_duplicate=False))
         state.update({name: state[name].clone() for name in buffers.keys() & state.keys()})
         return state
 

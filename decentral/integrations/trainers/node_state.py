@@ -45,7 +45,8 @@ def name_node_file() -> str:
 
 def dump_node_state(model: nn.Module, step: int) -> dict[str, Any]:
     """Return the node's state, which shares memory with the run; all ranks call it together."""
-    found, rounds = api.list_wrapped(model), []
+    found = api.list_wrapped(model)
+    rounds = []
     for wrapped in found:
         algorithm = wrapped.state_dict()  # first, since messages in flight change the weights
         wrapped.model.read_parameters()

@@ -52,7 +52,8 @@ class DDPCommunication:
         self._process_group = process_group
         self.every: int = options.every
         self.has_error_feedback: bool = options.compression == "low-rank"
-        self._options, self._nodes = options, nodes
+        self._options = options
+        self._nodes = nodes
         self._warm_up_bytes = self._step_bytes = sum(prod(block.shape) for block in layout) * dtype.itemsize
         if options.compression in _SENT_DTYPES:
             self._warm_up_bytes = self._step_bytes = self._warm_up_bytes * 2 // dtype.itemsize
@@ -78,7 +79,8 @@ class DDPCommunication:
         self.transport = describe_torch_backend() if averager is None else averager.name
         hook, state = self._choose_hook(averager)
         if self.straggler is not None:
-            hook, state = _delay(hook or allreduce_hook, state, self.straggler), None
+            hook = _delay(hook or allreduce_hook, state, self.straggler)
+            state = None
         if hook is not None:
             model.register_comm_hook(state, hook)
         return model
@@ -113,7 +115,8 @@ class DDPCommunication:
 
     def _count_low_rank(self, shape: tuple[int, ...]) -> int:
         """Return how many numbers PowerSGD sends of a gradient, which it leaves as it is if that is not much more."""
-        rows, columns = shape[0] if shape else 1, prod(shape[1:])
+        rows = shape[0] if shape else 1
+        columns = prod(shape[1:])
         compressed = (rows + columns) * min(rows, columns, self._options.rank)
         return compressed if compressed * MIN_COMPRESSION_RATE < rows * columns else rows * columns
 

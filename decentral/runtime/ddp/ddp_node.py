@@ -69,14 +69,17 @@ class DDPNode(Node):
         self, algorithm: Algorithm, x: Tensor, peer: Peer, driver: Driver, parameters: Sequence[nn.Parameter]
     ) -> None:
         super().__init__(algorithm, x, peer, driver)
-        self.every, self._parameters, self._gradient = 1, parameters, Gradient(x)
+        self.every = 1
+        self._parameters = parameters
+        self._gradient = Gradient(x)
         self._count_bytes: Callable[[int], int] = lambda _: 0
 
     def connect(self, communication: DDPCommunication, module: nn.Module) -> DistributedDataParallel:
         """Put the module with the parameters into DDP, and return that; all ranks call it together."""
         broadcast_initial_model(self.driver, module)  # DDP would also send what all have, such as pretrained weights
         self.model = communication.build(module)
-        self.every, self._count_bytes = communication.every, communication.count_bytes
+        self.every = communication.every
+        self._count_bytes = communication.count_bytes
         return self.model
 
     @property

@@ -23,17 +23,21 @@ class GradientAverager:
     """
 
     def __init__(self, group: ProcessGroup, ranks: int, timeout_s: float) -> None:
-        self.name, self.is_paced = group.name, isinstance(group, PacedGroup)
+        self.name = group.name
+        self.is_paced = isinstance(group, PacedGroup)
         self.failure: BrokenLinkError | None = None
         """Error that ended the averaging; DDP itself raises a RuntimeError without a reason."""
-        self._group, self._ranks, self._timeout_s = group, ranks, timeout_s
+        self._group = group
+        self._ranks = ranks
+        self._timeout_s = timeout_s
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="decentral-gradients")
 
     def build_hook(self, dtype: torch.dtype | None = None) -> Callable[..., torch.futures.Future[Tensor]]:
         """Return a hook that sends gradients in a dtype, by default their own."""
 
         def average(_: Any, bucket: GradBucket) -> torch.futures.Future[Tensor]:
-            gradients, future = bucket.buffer(), torch.futures.Future[Tensor]()
+            gradients = bucket.buffer()
+            future = torch.futures.Future[Tensor]()
             averaged = future.then(lambda done: self._return_or_raise(done.value()))
             self._thread.submit(self._average, gradients, dtype or gradients.dtype, future)
             return averaged

@@ -66,8 +66,11 @@ class TerminationDetector:
     ) -> None:
         self.over = Event()  # set at the end of the run, or if the gather of counts failed
         self._error: BrokenLinkError | None = None
-        self._gather, self._counts, self._wake = gather, counts, wake
-        self._patience_s, self._timeout_s = patience_s, timeout_s
+        self._gather = gather
+        self._counts = counts
+        self._wake = wake
+        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         Thread(target=self._wait, name=f"all-through-{node}", daemon=True).start()
 
     def _wait(self) -> None:
@@ -98,8 +101,11 @@ class MessageReceiver:
     def __init__(
         self, channel: Channel, messages: NodeMessages, pushes: Pushes, responses: Responses, timeout_s: float
     ) -> None:
-        self._channel, self._responses = channel, responses
-        self._messages, self._pushes, self._most_s = messages, pushes, timeout_s
+        self._channel = channel
+        self._responses = responses
+        self._messages = messages
+        self._pushes = pushes
+        self._most_s = timeout_s
         self._timeout_s = timeout_s
         self._serves = True
         self.now_s: Callable[[], float] = lambda: 0.0  # seconds since the run began
@@ -107,8 +113,10 @@ class MessageReceiver:
 
     def begin_run(self, now_s: Callable[[], float], limit_s: float) -> None:
         """Begin a run, whose time limit also ends the node's waits."""
-        self.now_s, self.is_over = now_s, lambda: now_s() >= limit_s
-        self._timeout_s, self._serves = self._most_s, True
+        self.now_s = now_s
+        self.is_over = lambda: now_s() >= limit_s
+        self._timeout_s = self._most_s
+        self._serves = True
 
     def end_run(self) -> None:
         """Discard pushes that were not read. Called before any node sends again."""
@@ -137,7 +145,8 @@ class MessageReceiver:
 
     def wait_until_over(self, detector: TerminationDetector) -> None:
         """Let later waits last until the run is over, without a timeout."""
-        self.is_over, self._timeout_s = detector.over.is_set, inf
+        self.is_over = detector.over.is_set
+        self._timeout_s = inf
 
     def count_messages(self) -> MessageCounts:
         """Count the messages and pushes that the node has sent and read."""

@@ -218,7 +218,8 @@ class Simulator(Driver):
     """
 
     def __init__(self, gradients: Sequence[GradientFunction]) -> None:
-        self.hosted_nodes, self._gradients = tuple(range(len(gradients))), gradients
+        self.hosted_nodes = tuple(range(len(gradients)))
+        self._gradients = gradients
         self.bytes_sent = dict.fromkeys(self.hosted_nodes, 0)
 
     @abstractmethod

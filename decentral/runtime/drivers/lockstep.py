@@ -173,7 +173,8 @@ class LockstepDriver(Simulator):
             check_alike(payload, messages.like, node, receiver)
             self._in_flight[node, receiver, exchange_id] = tuple(tensor.clone() for tensor in payload)
         self.bytes_sent[node] += len(messages.to) * (HEADER_BYTES + payload_bytes(messages.like))
-        ticket, self._has_posted = Ticket(), True
+        ticket = Ticket()
+        self._has_posted = True
         offered = [
             _SentPayload(payload, versions(payload), copy_views(payload)) for payload in messages.frozen_payloads
         ]

@@ -79,11 +79,15 @@ class RankDriver(Driver):
         self.health: NodeHealth | None = None
         self._has_withdrawn = False
         self._others_bytes = 0  # among `bytes_sent`, of the node's other ranks
-        self._run, self._node = run, run.node
-        self.hosted_nodes, self.bytes_sent = (run.node,), {run.node: 0}
-        self.membership, self._neighbors = membership, membership or Neighbors(run, links)
+        self._run = run
+        self._node = run.node
+        self.hosted_nodes = (run.node,)
+        self.bytes_sent = {run.node: 0}
+        self.membership = membership
+        self._neighbors = membership or Neighbors(run, links)
         if membership is not None:
-            self.lost_neighbors, self.bridges = {run.node: membership.lost}, {run.node: membership.bridges}
+            self.lost_neighbors = {run.node: membership.lost}
+            self.bridges = {run.node: membership.bridges}
         self.watch = watch or TransferWatch(run)
         self._exchanges = Exchanges(self._neighbors, self.bytes_sent, self.watch)
         self._channel = Channel(self._neighbors)
@@ -92,10 +96,13 @@ class RankDriver(Driver):
         self._responses = Responses(self._channel, self.bytes_sent, self.now_s)
         self.processors = {run.node: self._responses.processor}
         self._receiver = MessageReceiver(self._channel, self._messages, self._pushes, self._responses, run.timeout_s)
-        self._world_group, build_group = world_group, build_group or (lambda _: world_group)
+        self._world_group = world_group
+        build_group = build_group or (lambda _: world_group)
         self._collectives = RankCollectives(run, world_group, build_group, self.bytes_sent, self.watch)
         self._began_s = perf_counter()
-        self._failed, self._last_round, self._links_at_start = False, -1, 0
+        self._failed = False
+        self._last_round = -1
+        self._links_at_start = 0
 
     def note_error(self, error: BaseException) -> None:
         """Note why a step was given up: after a failure, `close` waits for no neighbor."""
@@ -123,7 +130,8 @@ class RankDriver(Driver):
             self.membership.stop_admitting()
             self._channel.update()
         patience_s = self._run.timeout_s + MAX_SLOWDOWN * self.now_s()
-        gather, receiver = self._world_group.all_gather, self._receiver
+        gather = self._world_group.all_gather
+        receiver = self._receiver
         detector = TerminationDetector(
             self._node, gather, receiver.count_messages, patience_s, self._run.timeout_s, receiver.wake
         )
@@ -241,7 +249,8 @@ class RankDriver(Driver):
         if self.ranks.size > 1:
             own = self.bytes_sent[self._node] - self._others_bytes
             others = int(sum(self.ranks.agree("a step", own)[0])) - own
-            more, self._others_bytes = others - self._others_bytes, others
+            more = others - self._others_bytes
+            self._others_bytes = others
             self.bytes_sent[self._node] += more
 
     def communicate(self, step: Step, round: int) -> Tensor:
@@ -303,7 +312,9 @@ class RankDriver(Driver):
 
     def _check_communication_kind(self, effect: Effect[Any]) -> None:
         kind = type(effect)
-        pushes, messages, exchanges = kind in (Push, Poll), kind in (Send, Receive), kind in (Exchange, Post, Mix)
+        pushes = kind in (Push, Poll)
+        messages = kind in (Send, Receive)
+        exchanges = kind in (Exchange, Post, Mix)
         is_other_used = self._pushes.is_used or self._messages.is_used or self._exchanges.is_used
         if (kind is Respond and is_other_used) or (self._responses.is_used and (pushes or messages or exchanges)):
             raise mixed_communication_error(self._node, "responds, and pushes, sends messages or exchanges,")

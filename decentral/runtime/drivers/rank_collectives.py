@@ -47,9 +47,13 @@ class RankCollectives:
         bytes_sent: dict[int, int],
         watch: TransferWatch,
     ) -> None:
-        self._run, self._node, self._all = run, run.node, tuple(range(run.nodes))
-        self._world_group, self._build_group = world_group, build_group
-        self._bytes_sent, self._watch = bytes_sent, watch
+        self._run = run
+        self._node = run.node
+        self._all = tuple(range(run.nodes))
+        self._world_group = world_group
+        self._build_group = build_group
+        self._bytes_sent = bytes_sent
+        self._watch = watch
         self._gathers = Gathers(run)
         self._groups: dict[tuple[int, ...], ProcessGroup] = {}
         self._sums: dict[int, Tensor] = {}  # by AllReduce of a round
@@ -59,7 +63,8 @@ class RankCollectives:
 
     def begin_round(self, round: int) -> None:
         """Begin a round; the answers of the last one must not be read any more."""
-        self._round, self._reduced = round, 0
+        self._round = round
+        self._reduced = 0
         self._gathers.begin_round(round)
 
     def all_reduce(self, effect: AllReduce) -> Tensor:
@@ -83,7 +88,8 @@ class RankCollectives:
         return self._groups[members]
 
     def _next_sum(self, x: Tensor, group: ProcessGroup) -> Tensor:
-        device, number = torch.device(_memory(x, group)), self._reduced
+        device = torch.device(_memory(x, group))
+        number = self._reduced
         self._reduced += 1
         buffer = self._sums.get(number)
         if buffer is None or (buffer.shape, buffer.dtype, buffer.device) != (x.shape, x.dtype, device):

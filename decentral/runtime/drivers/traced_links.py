@@ -30,9 +30,14 @@ class TracedLink(Link):
     """
 
     def __init__(self, link: Link, neighbor: int, timeline: Timeline) -> None:
-        self.name, self.supports_messages, self.needs_polling = link.name, link.supports_messages, link.needs_polling
-        self._link, self._neighbor, self._timeline = link, neighbor, timeline
-        self._round, self._sequence = -1, -1
+        self.name = link.name
+        self.supports_messages = link.supports_messages
+        self.needs_polling = link.needs_polling
+        self._link = link
+        self._neighbor = neighbor
+        self._timeline = timeline
+        self._round = -1
+        self._sequence = -1
         self._total_bytes = 0
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:

@@ -55,7 +55,10 @@ class StepTracer:
         return lambda: self._trace(serve(), "serve", perf_counter_ns())
 
     async def _trace(self, step: Step, category: Category, opened: int) -> Tensor:
-        timeline, answer, has_received, exchanges = self._timeline, None, False, 0
+        timeline = self._timeline
+        answer = None
+        has_received = False
+        exchanges = 0
         try:
             while True:
                 resumed, first = perf_counter_ns(), len(timeline.current_spans)
@@ -146,7 +149,8 @@ class StepTracer:
 
     def _record_push(self, effect: Push | Poll, arrivals: Mapping[int, Arrival], began: int) -> None:
         """Record pushes to or from each neighbor, which both ends identify by the sender's step."""
-        timeline, ended = self._timeline, perf_counter_ns()
+        timeline = self._timeline
+        ended = perf_counter_ns()
         if isinstance(effect, Push):
             for neighbor in effect.to:
                 sent_bytes = timeline.pushed_bytes.get(neighbor, 0)

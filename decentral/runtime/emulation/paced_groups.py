@@ -23,7 +23,9 @@ class PacedGroup(WorldGroup):
     name = PacedLink.name
 
     def __init__(self, make: Callable[[], Any], members: Sequence[int], pacer: Pacer) -> None:
-        self._group, self._members, self._pacer = GlooGroup(make, len(members)), members, pacer
+        self._group = GlooGroup(make, len(members))
+        self._members = members
+        self._pacer = pacer
 
     def connect(self) -> None:
         self._group.connect()
@@ -41,7 +43,8 @@ class PacedGroup(WorldGroup):
             return self._group.all_gather(own, timeout_s, out)
 
     def broadcast(self, x: Tensor, timeout_s: float) -> None:
-        members, seconds = self._members, 0.0
+        members = self._members
+        seconds = 0.0
         for distance in (1 << power for power in range((len(members) - 1).bit_length())):  # a binomial tree
             pairs = zip(members[:distance], members[distance:], strict=False)
             seconds += max(self._pacer.compute_message_s(i, j, x.nbytes) for i, j in pairs)

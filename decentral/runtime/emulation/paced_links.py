@@ -32,15 +32,19 @@ class Pacer:
     """The line of one node, and its links to the others."""
 
     def __init__(self, node: int, table: LinkTable) -> None:
-        self.node, self.table, self._lock = node, table, Lock()
-        self._outgoing, self._incoming = self._build_line(node, node), self._build_line(node, node)
+        self.node = node
+        self.table = table
+        self._lock = Lock()
+        self._outgoing = self._build_line(node, node)
+        self._incoming = self._build_line(node, node)
         self._free_s: dict[int, float] = defaultdict(float)  # by receiver, when the link is
         self._is_on = True
 
     @contextmanager
     def switch(self, *, is_on: bool) -> Iterator[None]:
         """Pace messages within the context, or let them pass at once."""
-        was_on, self._is_on = self._is_on, is_on
+        was_on = self._is_on
+        self._is_on = is_on
         try:
             yield
         finally:
@@ -64,7 +68,8 @@ class Pacer:
             begin_s = max(now_s, self._free_s[receiver])
             sent_s = self._free_s[receiver] = max(self._outgoing.carry(nbytes, begin_s), begin_s + link_s)
         if nbytes <= _PACKET_BYTES:
-            begin_s, sent_s = now_s, now_s + max(link_s, nbytes / self._outgoing.bytes_s)
+            begin_s = now_s
+            sent_s = now_s + max(link_s, nbytes / self._outgoing.bytes_s)
         return sent_s, max(begin_s, sent_s - line_s) + self.table.latencies[self.node][receiver]
 
     def book_arrival(self, nbytes: int, due_s: float) -> float:
@@ -86,7 +91,10 @@ class PacedLink(Link):
     name = "gloo, emulated"
 
     def __init__(self, link: GlooLink | TcpLink, neighbor: int, pacer: Pacer) -> None:
-        self._link, self._neighbor, self._pacer, self._is_closed = link, neighbor, pacer, Event()
+        self._link = link
+        self._neighbor = neighbor
+        self._pacer = pacer
+        self._is_closed = Event()
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
         finish = self._link.start_exchange(outgoing, incoming, overlapped)
@@ -122,7 +130,8 @@ class PacedLink(Link):
         return find_end_s
 
     def _finish(self, finish: Callable[[float], T], stamps: list[Callable[[float], float]], timeout_s: float) -> T:
-        deadline_s, result = monotonic() + timeout_s, finish(timeout_s)
+        deadline_s = monotonic() + timeout_s
+        result = finish(timeout_s)
         for find_end_s in stamps:
             self._sleep_until(find_end_s(max(deadline_s - monotonic(), 1e-3)), deadline_s)
         return result

@@ -35,7 +35,8 @@ BLOCK, BLOCKS = 16, 4
 """The recent changes are so many whole blocks. The latest ones do not count yet, so a fast growth is a jump too."""
 FIRST_CHANGES = 3
 """Changes of a new start that are measured by an earlier limit, or that of the others; at a job's start by none."""
-MODEL, GRADIENT = "step", "gradient"
+MODEL = "step"
+GRADIENT = "gradient"
 MIXING = "mixing"
 """A change of the model by the method, which is never a jump, and counts among the usual ones."""
 _LOOK_S = 0.02
@@ -190,7 +191,8 @@ class SpikeGuard(NoGuard):
                 self._handle_jump(quantity, size if isfinite(size) else inf)
 
     def _handle_jump(self, quantity: str, size: float) -> None:
-        health, history = self._health, self._histories[quantity]
+        health = self._health
+        history = self._histories[quantity]
         jump = self._report.jumps[quantity] = Jump(size, health.reporter.reports.count_jump())
         health.reporter.send()
         place = (self._report.steps, self._report.effects) if self._has_rounds else None

@@ -31,7 +31,8 @@ class StatusBoard:
             return
         self._nodes = reports.nodes
         for node in range(reports.nodes):
-            report, known = reports.read(node), self._latest.get(node)
+            report = reports.read(node)
+            known = self._latest.get(node)
             if report is not None and (known is None or known[0].number != report.number):
                 self._latest[node] = report, monotonic()
 

@@ -78,7 +78,8 @@ def build_driver(
         world.on_linked(_describe_links(world, links))
     if timeline is not None:
         links = trace_links(links, timeline)
-    transport, membership = world.transport, None
+    transport = world.transport
+    membership = None
     info = RunInfo(run, epoch, world.rank, world.size, transport.timeout_s, transport.survive)
     build_group: BuildGroup
     if transport.survive and topology is not None:
@@ -119,7 +120,8 @@ def _warn_if_open(world: World) -> None:
 
 
 def _connect(world: World, topology: Topology, epoch: int, largest: int, pushed: int = 0) -> Links:
-    connector, neighbors = world.build_connector(epoch, largest, pushed), topology.neighbors(world.rank)
+    connector = world.build_connector(epoch, largest, pushed)
+    neighbors = topology.neighbors(world.rank)
     for vacant in world.transport.vacant:  # as if it had failed at once
         Liveness(world.store).record(Rumor(vacant, 1))
         announce_linked(world.store, vacant)
@@ -144,7 +146,8 @@ def _describe_links(world: World, links: Links) -> str:
 
 def _build_groups(world: World, epoch: int, topology: Topology | None) -> tuple[WorldGroup, BuildGroup]:
     """Return the group of all ranks that measures, and what builds the groups of a method's all-reduces."""
-    groups, connector = world.prepare_groups(epoch), world.build_tcp_connector(epoch)
+    groups = world.prepare_groups(epoch)
+    connector = world.build_tcp_connector(epoch)
     may_use_graph = world.transport.name not in ("mpi", "shared-memory")  # hosts may reach only their neighbors
     along_graph = None
     if topology is not None and may_use_graph and (world.links_by_tcp or not world.connects_all_pairs):

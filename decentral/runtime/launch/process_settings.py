@@ -11,9 +11,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 _SET_PARENT_DEATH_SIGNAL = 1
-_TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
+_TRIM_THRESHOLD = -1
+_MMAP_THRESHOLD = -3
 _FREES_AT_ONCE = threading.Lock()  # held by the outermost context
-_FILES_OF_A_RANK, _FILES_OF_A_LINK = 30, 5
+_FILES_OF_A_RANK = 30
+_FILES_OF_A_LINK = 5
 _FILES_ON_MACOS = 10_240  # OPEN_MAX; its hard limit is infinite, which it may refuse, and its soft one is 256
 _LIBC = ctypes.CDLL(None) if sys.platform == "linux" else None  # loaded here: a fresh child must not load libraries
 

@@ -62,8 +62,10 @@ class StepCounts:
     def __init__(
         self, store: Store, node: int, list_rounds: Callable[[], Mapping[int, Rounds]], timeout_s: float
     ) -> None:
-        self._store, self._node = store, node
-        self._list_rounds, self._timeout_s = list_rounds, timeout_s
+        self._store = store
+        self._node = node
+        self._list_rounds = list_rounds
+        self._timeout_s = timeout_s
         self.is_asked = False
         self._is_over = Event()
         self._thread: Thread | None = None

@@ -132,9 +132,12 @@ class World:
             check_interface(named)
         supervisor = SupervisorClient.find(transport.connect_timeout_s)
         launched, transport = read_place(launched, transport, supervisor, max_nodes, ranks_per_node)
-        size, compute_device, pacer = launched.size, device or CPU, None
+        size = launched.size
+        compute_device = device or CPU
+        pacer = None
         if (table := read_emulated_links(transport, size, folder, compute_device, launched.one_machine)) is not None:
-            transport, pacer = transport.model_copy(update={"name": "gloo"}), Pacer(launched.rank, table)
+            transport = transport.model_copy(update={"name": "gloo"})
+            pacer = Pacer(launched.rank, table)
         backend = choose_backend(transport, device) if device is not None else None
         mpi_context = None if transport.survive else init_mpi(launched, transport)
         arrival = arrive(launched, transport, digest, settings, supervisor, mpi_context)
@@ -165,7 +168,8 @@ class World:
     def single_rank(cls, transport: Transport) -> "World":
         """Build the world of a process that no launcher started: one rank."""
         check_tls()
-        store, device = HashStore(), create_gloo_device(transport.interface, one_machine=True)
+        store = HashStore()
+        device = create_gloo_device(transport.interface, one_machine=True)
         port = OwnPort(Place(LOOPBACK), store)
         return cls(0, 1, store, device, transport, port, close=port.close)
 

@@ -64,7 +64,8 @@ def summarize_blocks(x: Tensor, weight: float, spans: Sequence[Span], nodes: int
     shifts = WORD_BITS - hash_bits * torch.arange(1, _HASHES + 1, device=x.device)
     parts = [x.new_full((1,), weight)]
     for span in spans:
-        rows, length = span.view(x), span.length
+        rows = span.view(x)
+        length = span.length
         patterns = rows.view(getattr(torch, f"int{8 * x.element_size()}"))
         hashes = ((patterns * factors[:length]).sum(1, keepdim=True) >> shifts) % (1 << hash_bits)
         signed = pad(rows * signs[:length], (0, -length % _PROJECTIONS))

@@ -62,13 +62,16 @@ def merge_models(
     """
     # So that the time includes no wait for a node's evaluation.
     nodes = len(driver.gather({node: [0.0] for node in vectors}))
-    began, first = perf_counter(), next(iter(vectors.values()))
-    model, spans = torch.empty_like(first, dtype=dtype), [*split_spans(layout, len(first))]
+    began = perf_counter()
+    first = next(iter(vectors.values()))
+    model = torch.empty_like(first, dtype=dtype)
+    spans = [*split_spans(layout, len(first))]
     merging = _Merging(driver, vectors, weights or dict.fromkeys(vectors, 1.0), spans, nodes, model)
     while merging.living != driver.living_nodes:  # again if a node has failed between two sums
         merging.run()
     synchronize(model.device)
-    seconds, living = perf_counter() - began, driver.living_nodes
+    seconds = perf_counter() - began
+    living = driver.living_nodes
     if driver.time_all_reduce is not None:
         seconds = sum(driver.time_all_reduce(living, nbytes) for nbytes in merging.sums_bytes)
     sizes = (torch.empty(nbytes, dtype=torch.uint8, device="meta") for nbytes in merging.sums_bytes)
@@ -123,7 +126,8 @@ class _Merging:
             node: summarize_blocks(x, self.weights[node], self.spans, self.nodes) for node, x in self.vectors.items()
         }
         total = Summary.read(self._add_up(summaries))
-        self.living, self.weight = self.driver.living_nodes, total.weight
+        self.living = self.driver.living_nodes
+        self.weight = total.weight
         reports = {node: self._report_distances(node, Summary.read(own), total) for node, own in summaries.items()}
         by_node, by_block = self._add_up(reports, is_from_all=True).tensor_split([self.nodes])
         usual = max(fsum(by_block.tolist()), _TINY)  # torch's order of terms may differ between hosts
@@ -159,7 +163,8 @@ class _Merging:
     def _merge_blocks(self, chosen: Tensor, units: Tensor, bits: int) -> dict[int, Tensor]:
         """Write some blocks of the model; return for each hosted node the blocks `(blocks,)` that it has got wrong."""
         wrong = {node: torch.zeros_like(chosen, dtype=torch.int32) for node in self.vectors}
-        progress, all_pieces = ProgressLines("averaging the models"), [*self._split_pieces(chosen, bits)]
+        progress = ProgressLines("averaging the models")
+        all_pieces = [*self._split_pieces(chosen, bits)]
         for done, piece in enumerate(all_pieces):
             progress.show(done / len(all_pieces))
             if self.living != self.driver.living_nodes:
@@ -173,14 +178,17 @@ class _Merging:
 
     def _split_pieces(self, chosen: Tensor, bits: int) -> Iterator[Piece]:
         """Yield the pieces that have the chosen blocks."""
-        on_host, piece, nbytes = chosen.cpu(), [], 0
+        on_host = chosen.cpu()
+        piece = []
+        nbytes = 0
         for span in self.spans:
             if len(rows := on_host[span.blocks].nonzero()[:, 0]):
                 piece.append((span, rows.to(chosen.device)))
                 nbytes += len(rows) * count_words(span.length, bits) * WORD_BITS // 8
             if nbytes >= pieces.PIECE_BYTES or (piece and span is self.spans[-1]):
                 yield piece
-                piece, nbytes = [], 0
+                piece = []
+                nbytes = 0
 
     def _divide(self, node: int, span: Span, rows: Tensor, units: Tensor) -> Tensor:
         """Return a node's numbers in some blocks of a span, `(rows, length)`, as multiples of their units."""

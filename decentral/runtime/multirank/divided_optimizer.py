@@ -43,7 +43,8 @@ class DividedOptimizer:
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Load the parts of all ranks, which call this together; the settings of the groups are the first rank's."""
-        parameters, own = self._list_parameters(), [*state_dict["state"].items()]
+        parameters = self._list_parameters()
+        own = [*state_dict["state"].items()]
         states = {}
         for turn in range(int(self._ranks.max(_PLACE, len(own)))):  # one parameter of each rank, to save main memory
             for part in self._gather(dict(own[turn : turn + 1])):

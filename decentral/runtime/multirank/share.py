@@ -103,7 +103,8 @@ class Share:
 
     def gather_(self, whole: Tensor) -> None:
         """Give `whole: (d,)` what the other ranks have written to their shares; all call this together."""
-        own, self._unsent = np.array(_join_spans(self._unsent), np.int64), set()
+        own = np.array(_join_spans(self._unsent), np.int64)
+        self._unsent = set()
         if self.ranks.any("a step", len(own) > 0):
             by_rank = self.ranks.gather_bytes("a step", own.tobytes())
             self._gather_spans_(whole, [np.frombuffer(each, np.int64).reshape(-1, 2).tolist() for each in by_rank])
@@ -145,7 +146,8 @@ class NormOverParts:
     """
 
     def __init__(self, layout: Layout, copies: Sequence[int], ranks: NodeRanks, device: torch.device) -> None:
-        self._layout, self._ranks = layout, ranks
+        self._layout = layout
+        self._ranks = ranks
         self._shares = torch.tensor([1 / count for count in copies], dtype=find_widest_dtype(device), device=device)
 
     def __call__(self, x: Tensor, dtype: torch.dtype | None = None) -> Tensor:
@@ -176,7 +178,8 @@ def _batch_views(views: Sequence[Tensor], ranks: int) -> Iterator[list[Tensor]]:
         for piece in torch.split(view, most):
             if len(piece) > room:
                 yield batch
-                batch, room = [], most
+                batch = []
+                room = most
             batch.append(piece)
             room -= len(piece)
     if batch:

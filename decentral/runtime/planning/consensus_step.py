@@ -70,8 +70,11 @@ class ConsensusSteps:
         log: Callable[[str], None] | None = None,
         keep: Callable[[Mapping[str, ConsensusStepResult]], None] | None = None,
     ) -> None:
-        self._world, self._report, self._keep = world, log, keep
-        self.known, self._reported = dict(known or {}), set[str]()
+        self._world = world
+        self._report = log
+        self._keep = keep
+        self.known = dict(known or {})
+        self._reported = set[str]()
         self._agreed: dict[str, ConsensusStepResult] = {}
 
     def resolve(self, algorithm: A, graph: Topology | None, space: Space) -> A:

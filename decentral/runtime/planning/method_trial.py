@@ -44,7 +44,8 @@ def try_method(
     used: set[str] = set()
     recording = copy(algorithm)
     object.__setattr__(recording, "local", RecordingOptimizerFactory(algorithm.local, used))
-    trial, name = Trial(peer_of, nodes, start), type(algorithm).__name__
+    trial = Trial(peer_of, nodes, start)
+    name = type(algorithm).__name__
     try:
         first = trial.run(recording)
         again = trial.run(recording, seed=1, overwrites=True)
@@ -122,7 +123,8 @@ class RecordingOptimizerFactory:
     """Records which members of the local optimizers a method uses."""
 
     def __init__(self, local: OptimizerFactory, used: set[str]) -> None:
-        self._local, self._used = local, used
+        self._local = local
+        self._used = used
 
     def bind(self, x: Tensor, layout: Layout) -> NodeOptimizer:
         return RecordingOptimizer(self._local.bind(x, layout), self._used)
@@ -135,7 +137,8 @@ class RecordingOptimizer:
     """One node's optimizer of a `RecordingOptimizerFactory`."""
 
     def __init__(self, optimizer: NodeOptimizer, used: set[str]) -> None:
-        self._steps, self._used = optimizer, used
+        self._steps = optimizer
+        self._used = used
 
     def begin_round(self, round: int) -> None:
         self._steps.begin_round(round)

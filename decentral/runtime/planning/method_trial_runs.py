@@ -225,7 +225,8 @@ class _RecordingPeer(Peer):
 
     def __init__(self, repeated: set[str], **known: Any) -> None:
         super().__init__(**known)
-        self._repeated, self._asked = repeated, dict[str, int]()
+        self._repeated = repeated
+        self._asked = dict[str, int]()
 
     def generator(self, purpose: str) -> torch.Generator:
         if self._asked.setdefault(purpose, self.round) != self.round:

@@ -19,7 +19,8 @@ from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.topology.schedule import weakest_kind
 from decentral.topology.topology import Topology
 
-MOST_TURNS, PROBED_NODES = 100_000, 64
+MOST_TURNS = 100_000
+PROBED_NODES = 64
 
 
 @dataclass(frozen=True, eq=False)
@@ -41,7 +42,8 @@ class Network:
         """Build the mixer of the compression; raise ConfigError if the graph's weights do not suit it."""
         if self.compression.name == "none":
             return Exact()
-        kind, found = PublicCopies if self.has_copies else Rounded, self.topology.schedule.kind
+        kind = PublicCopies if self.has_copies else Rounded
+        found = self.topology.schedule.kind
         if weakest_kind(kind.mixing, found) != kind.mixing:
             raise ConfigError(
                 f"the mixing matrix of {self.topology.name} is {found}, and mixing with {self.compression.name} needs "
@@ -55,9 +57,11 @@ class Network:
     def count_mixings(self, tolerance: float) -> int:
         """Count the turns after which nodes differ by at most `tolerance` times the largest number of any."""
         if tolerance not in self._mixings:
-            nodes, schedule = self.topology.nodes, self.topology.schedule
+            nodes = self.topology.nodes
+            schedule = self.topology.schedule
             stride = ceil(nodes / PROBED_NODES)
-            shares, weights = np.eye(nodes)[:, ::stride], np.ones((nodes, 1))
+            shares = np.eye(nodes)[:, ::stride]
+            weights = np.ones((nodes, 1))
             for turn in range(MOST_TURNS):
                 if weights.all() and stride * np.ptp(shares / weights, axis=0).sum() <= tolerance:
                     return self._mixings.setdefault(tolerance, turn)

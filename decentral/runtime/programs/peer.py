@@ -37,7 +37,8 @@ class Pending(Generic[V]):
     async def wait(self) -> V:
         """Return the result, once the neighbors' messages have come."""
         if self.finish is not None:
-            self._result, self.finish = await self.finish(), None
+            self._result = await self.finish()
+            self.finish = None
         return self._result
 
 
@@ -56,11 +57,14 @@ class ProgramPeer:
     """
 
     def __init__(self, network: Network, node: int) -> None:
-        self.node, self.nodes, self._network = node, network.topology.nodes, network
+        self.node = node
+        self.nodes = network.topology.nodes
+        self._network = network
         rows = lru_cache(CACHED_MATRICES)(partial(network.topology.row, node))
         is_static = network.topology.schedule.period == 1
         self._peer = Peer(node, self.nodes, (lambda _: rows(0)) if is_static else rows, static=is_static)
-        self._turns, self._seeds = Counter[str](), lru_cache(None)(partial(derive_seed, network.seed, -1))
+        self._turns = Counter[str]()
+        self._seeds = lru_cache(None)(partial(derive_seed, network.seed, -1))
         self._states: dict[object, Any] = {}
         self._pending: list[Pending[Any]] = []
         self.records: dict[str, list[Tensor]] = defaultdict(list)
@@ -116,7 +120,8 @@ class ProgramPeer:
 
     async def start_exchange(self, value: V, name: str = "") -> Pending[dict[int, V]]:
         """Start `exchange` without waiting for any neighbor; the value may change at once."""
-        parts, compression = Parts(value), self._network.compression.name
+        parts = Parts(value)
+        compression = self._network.compression.name
         x = None if compression == "none" else parts.flatten(torch.float32)
         peer, call = await self._begin("exchange", parts, name)
         label = await peer.post((write_label(call, parts.device),))
@@ -156,7 +161,8 @@ class ProgramPeer:
         The results of all nodes have the mean of their values; on a column-stochastic graph they only tend to it.
         """
         parts = Parts(value)
-        x, key = parts.flatten(torch.float32), ("track", name, parts.description)
+        x = parts.flatten(torch.float32)
+        key = ("track", name, parts.description)
         offset, weight = self._states.get(key, (0.0, x.new_ones(1)))
         needs_push_sum = self._network.topology.schedule.kind == "column-stochastic"
         summed = Parts([x + offset, weight] if needs_push_sum else [x + offset])

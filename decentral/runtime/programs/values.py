@@ -65,6 +65,7 @@ class Parts(Generic[V]):
 @lru_cache(maxsize=1 << 10)
 def write_label(call: str, device: torch.device) -> Tensor:
     """Return `(LABEL_BYTES,)` uint8: a checksum of the description of a call, and as much of it as fits."""
-    text, room = call.encode(), LABEL_BYTES - 4
+    text = call.encode()
+    room = LABEL_BYTES - 4
     shown = text.ljust(room) if len(text) <= room else text[: room - 3] + b"..."
     return torch.frombuffer(bytearray(crc32(text).to_bytes(4, "little") + shown), dtype=torch.uint8).to(device)

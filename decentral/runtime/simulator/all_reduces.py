@@ -31,17 +31,21 @@ def compute_ring_s(members: Sequence[int], nbytes: int, send_s: TimeFunction) ->
 def compute_halving_s(members: Sequence[int], nbytes: int, send_s: TimeFunction) -> float:
     """Return the seconds of exchanges of halves, quarters and so on of the data, and of the same in reverse."""
     size = 1 << (len(members).bit_length() - 1)
-    total_s, distance, part = 0.0, size // 2, nbytes / 2
+    total_s = 0.0
+    distance = size // 2
+    part = nbytes / 2
     while distance:
         total_s += max(send_s(members[i], members[i ^ distance], part) for i in range(size))
-        distance, part = distance // 2, part / 2
+        distance = distance // 2
+        part = part / 2
     others = [send_s(members[i], members[i - size], nbytes) for i in range(size, len(members))]
     return 2 * (total_s + max(others, default=0.0))
 
 
 def compute_spread_s(members: Sequence[int], nbytes: int, send_s: TimeFunction) -> float:
     """Return the seconds in which each node sends a part to each other one at once, and then the sum of its own."""
-    part, pairs = nbytes / len(members), [*permutations(members, 2)]
+    part = nbytes / len(members)
+    pairs = [*permutations(members, 2)]
     line_s = max(send_s(i, i, part * (len(members) - 1)) - send_s(i, i, 0) for i in members)
     return 2 * max((max(send_s(i, j, part), line_s + send_s(i, j, 0)) for i, j in pairs), default=0.0)
 

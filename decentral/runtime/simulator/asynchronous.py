@@ -45,14 +45,16 @@ class AsynchronousSimulator(Simulator):
         self, gradients: Sequence[GradientFunction], time: VirtualTime, starving: int = 1000, survives: bool = False
     ) -> None:
         super().__init__(gradients)
-        self._time, self._queue = time, EventQueue(len(gradients))
+        self._time = time
+        self._queue = EventQueue(len(gradients))
         self.time_all_reduce = time.all_reduce_s
         self._deliveries = Deliveries(time, self._queue, self.bytes_sent, self._duplicate)
         self._messages = SimulatedMessages(self.hosted_nodes)
         self._pushes = SimulatedPushes(len(gradients), self._deliveries, self._wake)
         self.processors = {node: Processor(real_parameters=time.real_parameters) for node in self.hosted_nodes}
         self._responders = SimulatedResponders(self._deliveries, self._queue, self.processors, time.work_factor)
-        self._starving, self._survives = starving, survives
+        self._starving = starving
+        self._survives = survives
         self._steps: dict[int, Step] = {}
         self._waiting: dict[int, tuple[Effect[Any], float]] = {}  # what for, and since when
         self._serving: set[int] = set()
@@ -70,7 +72,8 @@ class AsynchronousSimulator(Simulator):
         Raises:
             DeadlockError: a node can never go on, or makes no step while the others make many.
         """
-        self._run, self._look_s = run, run.next_snapshot_s()
+        self._run = run
+        self._look_s = run.next_snapshot_s()
         try:
             self._begin_all(run)
             while (next_s := self._queue.next_s) < inf or self._somebody_comes_back():
@@ -191,7 +194,8 @@ class AsynchronousSimulator(Simulator):
         vectors = [request.x for request in awaited if isinstance(request, AllReduce)]
         if len(vectors) < len(members):
             return
-        mean, end_s = mean_of(vectors), at_s + self._time.all_reduce_s(members, effect.x.nbytes)
+        mean = mean_of(vectors)
+        end_s = at_s + self._time.all_reduce_s(members, effect.x.nbytes)
         for member in members:
             del self._waiting[member]
             self.bytes_sent[member] += all_reduce_bytes(mean, len(members))

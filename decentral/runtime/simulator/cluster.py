@@ -58,7 +58,9 @@ class SimulatedEdge(Edge):
 
     def __init__(self, cluster: "Cluster", node: int, neighbor: int) -> None:
         super().__init__(neighbor)
-        self._cluster, self.node, self.unread = cluster, node, deque[Notice]()
+        self._cluster = cluster
+        self.node = node
+        self.unread = deque[Notice]()
 
     def send(self, notice: Notice) -> None:
         self.other.unread.append(notice)
@@ -86,10 +88,16 @@ class Cluster:
     def __init__(
         self, scenario: Scenario, time: VirtualTime, wake: Callable[[int], None], stop: Callable[[int], None]
     ) -> None:
-        nodes, self._graph = range(len(scenario.neighbors)), nx.DiGraph(dict(enumerate(map(list, scenario.neighbors))))
-        self._scenario, self._observer, self._wake, self._stop = scenario, scenario.observer, wake, stop
-        self._outages, self.time = time.outages, replace(time, outages={})
-        self.queue, self._control = EventQueue(len(nodes)), EventQueue(len(nodes))
+        nodes = range(len(scenario.neighbors))
+        self._graph = nx.DiGraph(dict(enumerate(map(list, scenario.neighbors))))
+        self._scenario = scenario
+        self._observer = scenario.observer
+        self._wake = wake
+        self._stop = stop
+        self._outages = time.outages
+        self.time = replace(time, outages={})
+        self.queue = EventQueue(len(nodes))
+        self._control = EventQueue(len(nodes))
         self.down: dict[int, float] = {}
         self.lost: dict[int, set[int]] = {node: set() for node in nodes}
         self.bridges: dict[int, dict[int, float]] = {node: {} for node in nodes}
@@ -109,7 +117,8 @@ class Cluster:
         self._tick(0.0)
 
     def _build_membership(self, node: int) -> Membership[SimulatedEdge]:
-        transport, weights = self._scenario.transport, self._scenario.bridge_weights
+        transport = self._scenario.transport
+        weights = self._scenario.bridge_weights
         membership = Membership[SimulatedEdge](
             node, self._graph, transport, lambda: self._control.now_s, Listener(), 0, weights
         )
@@ -151,7 +160,8 @@ class Cluster:
         self._wake(packet.receiver)
 
     def _handle_close(self, node: int, neighbor: int) -> None:
-        membership, edge = self.memberships[node], self._edges[node, neighbor]
+        membership = self.memberships[node]
+        edge = self._edges[node, neighbor]
         self._observer.on_close(node, neighbor)
         if edge.is_open:  # the neighbor has closed it
             while edge.unread:
@@ -258,7 +268,8 @@ class Cluster:
 
     def ask(self, node: int, neighbor: int, at_s: float, return_round: int | None) -> bool:
         """Let a node ask for a link, with a round if it is left out; return whether it has got one."""
-        asking, edge = self.memberships[node], self._build_edge(node, neighbor)
+        asking = self.memberships[node]
+        edge = self._build_edge(node, neighbor)
         request = asking.request_link(neighbor) if return_round is None else asking.request_return(return_round)
         if request is None:
             return False
@@ -268,7 +279,8 @@ class Cluster:
         return is_linked
 
     def _build_edge(self, node: int, neighbor: int) -> SimulatedEdge:
-        edge, other = SimulatedEdge(self, node, neighbor), SimulatedEdge(self, neighbor, node)
+        edge = SimulatedEdge(self, node, neighbor)
+        other = SimulatedEdge(self, neighbor, node)
         edge.other, other.other = other, edge
         return edge
 

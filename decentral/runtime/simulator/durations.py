@@ -140,7 +140,8 @@ class VirtualTime:
 
     def _transfer(self, edge: tuple[int, int], nbytes: int, at_s: float) -> Transfer:
         sender, receiver = edge
-        link, at_s = self.link(sender, receiver), next_up_s(at_s, self.outages.get(sender, ()))
+        link = self.link(sender, receiver)
+        at_s = next_up_s(at_s, self.outages.get(sender, ()))
         if link.loss:
             return self._until_acknowledged(edge, link, nbytes, at_s)
         sent_s, arrival_s = self._carry(edge, link, nbytes, at_s)
@@ -151,7 +152,8 @@ class VirtualTime:
         if not self.lines:
             sent_s = self._sent_s(edge, link, nbytes, at_s)
             return sent_s, self._came_s(edge, link, nbytes, sent_s)
-        outgoing, incoming = self.lines[edge[0]][0], self.lines[edge[1]][1]
+        outgoing = self.lines[edge[0]][0]
+        incoming = self.lines[edge[1]][1]
         sent_s = max(outgoing.carry(nbytes, at_s), at_s + nbytes / link.bytes_s)
         # The receiver's line is needed as late as it can be, and one that lags holds the sender back, as in TCP.
         arrival_s = incoming.carry(nbytes, max(at_s, sent_s - nbytes / incoming.bytes_s) + link.latency_s)
@@ -176,7 +178,8 @@ class VirtualTime:
     def _until_acknowledged(self, edge: tuple[int, int], link: SimulatedLink, nbytes: int, at_s: float) -> Transfer:
         """Send a message by stop-and-wait: the link is occupied until the acknowledgment arrives."""
         sender_outages, receiver_outages = (self.outages.get(node, ()) for node in edge)
-        arrivals, tries = [], 0
+        arrivals = []
+        tries = 0
         while True:
             tries += 1
             sent_s, arrival_s = self._carry(edge, link, nbytes, at_s)
@@ -226,12 +229,14 @@ class VirtualTime:
                 self._gradients[node] += 1
                 if self.recorded is None and node in self.factors:
                     next(self.factors[node])
-            self._up_s[node], self._down_s[node] = state.up_s, state.down_s
+            self._up_s[node] = state.up_s
+            self._down_s[node] = state.down_s
             if state.lines is not None:
                 self.lines[node] = deepcopy(state.lines)
             for receiver, link in state.links.items():
                 edge = node, receiver
-                self._sent[edge], self._free_s[edge] = link.sent, link.free_s
+                self._sent[edge] = link.sent
+                self._free_s[edge] = link.free_s
                 while self._drawn.get(edge, 0) < link.draws:
                     self._draw(edge)
         if self.log is not None and states:

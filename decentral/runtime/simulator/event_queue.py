@@ -85,7 +85,8 @@ class EventQueue:
 
     def _skip(self) -> bool:
         """Drop the events of nodes that went down; return whether any event is left."""
-        events, incarnations = self._events, self.incarnations
+        events = self._events
+        incarnations = self.incarnations
         while events:
             first = events[0]
             if first.incarnation == -1 or first.incarnation == incarnations[first.node]:

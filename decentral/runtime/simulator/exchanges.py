@@ -29,8 +29,11 @@ class ExchangeSimulator(Simulator):
     """Lockstep simulator of a method that exchanges, with the virtual time of its effects."""
 
     def __init__(self, driver: LockstepDriver, time: VirtualTime) -> None:
-        self.hosted_nodes, self.bytes_sent = driver.hosted_nodes, driver.bytes_sent
-        self._driver, self._time, self.time_all_reduce = driver, time, time.all_reduce_s
+        self.hosted_nodes = driver.hosted_nodes
+        self.bytes_sent = driver.bytes_sent
+        self._driver = driver
+        self._time = time
+        self.time_all_reduce = time.all_reduce_s
         self._began: dict[int, int] = {}  # exchanges by each node, in this round
         self._arrivals: dict[tuple[int, int, tuple[int, int]], float] = {}  # by sender, receiver, (round, exchange)
         self._posted: dict[Ticket, tuple[ExchangeMessages, tuple[int, int]]] = {}
@@ -60,7 +63,8 @@ class ExchangeSimulator(Simulator):
 
     async def _time_effect(self, node: int, effect: Effect[Any], round: int) -> object:
         """Let the lockstep driver answer an effect, and move the node's clock to its end."""
-        now_s, nodes = self._time.now_s, self.hosted_nodes
+        now_s = self._time.now_s
+        nodes = self.hosted_nodes
         answer: Any
         match effect:
             case Computation():

@@ -19,10 +19,12 @@ class SimulatedLine:
         if self.bytes_s == inf or at_s == inf:
             return at_s
         first = last = bisect_left(self.busy, at_s, key=lambda interval: interval[1])
-        from_s, until_s = at_s, at_s + nbytes / self.bytes_s
+        from_s = at_s
+        until_s = at_s + nbytes / self.bytes_s
         while last < len(self.busy) and self.busy[last][0] < until_s:
             begin_s, end_s = self.busy[last]
-            from_s, until_s = min(from_s, begin_s), until_s + end_s - max(begin_s, at_s)
+            from_s = min(from_s, begin_s)
+            until_s = until_s + end_s - max(begin_s, at_s)
             last += 1
         self.busy[first:last] = [(from_s, until_s)]
         del self.busy[:-_KEPT_INTERVALS]

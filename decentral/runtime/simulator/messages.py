@@ -19,7 +19,8 @@ class MessageSimulator(Simulator):
 
     def __init__(self, gradients: Sequence[GradientFunction], time: VirtualTime) -> None:
         super().__init__(gradients)
-        self._time, self._queue = time, EventQueue(len(gradients))
+        self._time = time
+        self._queue = EventQueue(len(gradients))
         self._deliveries = Deliveries(time, self._queue, self.bytes_sent)
         self._messages = SimulatedMessages(self.hosted_nodes)
         self._waiting: dict[int, tuple[Receive, float]] = {}  # since when
@@ -39,7 +40,8 @@ class MessageSimulator(Simulator):
                 step.close()
 
     def _advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
-        self._steps, self._losses = steps, {}
+        self._steps = steps
+        self._losses = {}
         for node in sorted(steps):
             self._schedule(self._time.now_s[node], node, None)
         while len(self._losses) < len(steps):
@@ -63,7 +65,8 @@ class MessageSimulator(Simulator):
     def _resume(self, node: int, answer: object, at_s: float) -> None:
         match effect := advance_step(self._steps[node], answer):
             case FinishedStep():
-                self._losses[node], self._time.now_s[node] = effect.loss, at_s
+                self._losses[node] = effect.loss
+                self._time.now_s[node] = at_s
             case Computation():
                 answer = effect.ask(self._gradients[node])
                 self._schedule(self._time.finite_gradient_end_s(node, at_s, effect), node, answer)

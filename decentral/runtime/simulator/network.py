@@ -86,10 +86,12 @@ class Network:
 
     def send(self, packet: Packet, at_s: float) -> int:
         """Send a message, or drop it if its sender has no link; return the bytes sent."""
-        sender, receiver = packet.sender, packet.receiver
+        sender = packet.sender
+        receiver = packet.receiver
         if (sender, receiver) not in self.ends:
             raise RuntimeError(f"node {sender} sent a message to node {receiver}, which is not its neighbor")
-        own, other = self.ends[sender, receiver], self.ends[receiver, sender]
+        own = self.ends[sender, receiver]
+        other = self.ends[receiver, sender]
         self.observer.on_send(packet)
         if not (own.is_open and own.is_admitted):
             self.observer.on_drop(packet)

@@ -36,7 +36,9 @@ class SimulatedPushes:
     """
 
     def __init__(self, nodes: int, deliveries: Deliveries, on_arrival: Callable[[int], None]) -> None:
-        self._time, self._queue, self._deliveries = deliveries.time, deliveries.queue, deliveries
+        self._time = deliveries.time
+        self._queue = deliveries.queue
+        self._deliveries = deliveries
         self._on_arrival = on_arrival
         self.is_used = False
         self._leaving: dict[tuple[int, int], PushedPayload] = {}  # by sender and receiver
@@ -57,7 +59,8 @@ class SimulatedPushes:
             check_alike(payload, effect.like, sender, receiver)
             # The sender may change its tensors after the push. Receivers of the same payload share one copy.
             if (pushed := copies.get(id(payload))) is None:
-                copy, nbytes = tuple([tensor.clone() for tensor in payload]), HEADER_BYTES + payload_bytes(payload)
+                copy = tuple([tensor.clone() for tensor in payload])
+                nbytes = HEADER_BYTES + payload_bytes(payload)
                 pushed = copies[id(payload)] = PushedPayload(copy, nbytes, effect.step, effect.adds)
             edge = sender, receiver
             if edge in self._leaving:

@@ -50,7 +50,8 @@ class SimulatedResponders:
         own.effect = effect
         self.processors[node].record_load(own.worked_s, at_s - own.settled_s)
         effect.responder.is_held_back = self.processors[node].is_saturated
-        own.settled_s, own.worked_s = at_s, 0.0
+        own.settled_s = at_s
+        own.worked_s = 0.0
         self._end_call(node, effect, effect.responder.settle(at_s), at_s)
         self._pass_kept(node, at_s)
 
@@ -60,10 +61,12 @@ class SimulatedResponders:
 
     def _end_call(self, node: int, effect: Respond, outgoing: Outgoing, at_s: float) -> None:
         """Send what a call of the responder has returned, when its work is done."""
-        own, processor = self._nodes[node], self.processors[node]
+        own = self._nodes[node]
+        processor = self.processors[node]
         if effect.flush is not None:
             effect.flush()
-        work_s, processor.owed_s = processor.owed_s * self.work_factor, 0.0
+        work_s = processor.owed_s * self.work_factor
+        processor.owed_s = 0.0
         if work_s or own.unfinished:
             own.unfinished += 1
             own.worked_s += work_s

@@ -55,8 +55,10 @@ class SurvivingRoundSimulator(Simulator):
         self._steps: dict[int, Step] = {}  # that are running
         self._waiting: dict[int, tuple[Effect[Any], float]] = {}  # what for, and since when
         self.cluster = Cluster(scenario, time, self._wake, self._stop)
-        self.lost_neighbors, self.bridges = self.cluster.lost, self.cluster.bridges
-        self._time, self._queue = self.cluster.time, self.cluster.queue
+        self.lost_neighbors = self.cluster.lost
+        self.bridges = self.cluster.bridges
+        self._time = self.cluster.time
+        self._queue = self.cluster.queue
         self.time_all_reduce = time.all_reduce_s
         self._round = -1
         self._timeout_s = scenario.transport.timeout_s
@@ -84,7 +86,9 @@ class SurvivingRoundSimulator(Simulator):
 
     def bring_back(self, take_snapshot: Callable[[int], bytes]) -> Iterator[tuple[int, bytes]]:
         """Yield each node that comes back before the next round, with the snapshot of a neighbor."""
-        cluster, read_clock, returns = self.cluster, self._time.now_s.__getitem__, []
+        cluster = self.cluster
+        read_clock = self._time.now_s.__getitem__
+        returns = []
         for node, neighbor, at_s in cluster.bring_back(read_clock, self._round + 1):
             cluster.admit(node, self._round, inf)  # so that it is where the others are
             self._time.now_s[node] = at_s
@@ -107,7 +111,9 @@ class SurvivingRoundSimulator(Simulator):
             DeadlockError: a node can never go on.
             LostNeighborError: all nodes are down.
         """
-        self._round, self._exchanges, self._losses = round, Counter(), {}
+        self._round = round
+        self._exchanges = Counter()
+        self._losses = {}
         for node in self.living_nodes:
             self._start_step(node, steps[node], self._starts_s.pop(node, self._time.now_s[node]))
         try:
@@ -235,7 +241,8 @@ class SurvivingRoundSimulator(Simulator):
 
     def _collect(self, node: int, key: Ticket | Effect[Any]) -> dict[int, Payload] | None:
         """End an exchange, or return None if it has to wait. As on ranks, only here does a node lose neighbors."""
-        cluster, (messages, exchange_id, edges) = self.cluster, self._posted[node][key]
+        cluster = self.cluster
+        (messages, exchange_id, edges) = self._posted[node][key]
         replaced = {j for j, edge in cluster.memberships[node].edges.items() if edge is not edges.get(j)}
         arrived = {packet.sender: packet for packet in cluster.inboxes[node] if packet.tag == exchange_id}
         missing = [j for j in messages.sources if j not in arrived and j not in replaced]

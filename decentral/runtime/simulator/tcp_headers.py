@@ -2,7 +2,8 @@
 
 from math import ceil
 
-PACKET_PAYLOAD_BYTES, PACKET_HEADER_BYTES = 1448, 66
+PACKET_PAYLOAD_BYTES = 1448
+PACKET_HEADER_BYTES = 66
 PAYLOAD_SHARE = PACKET_PAYLOAD_BYTES / (PACKET_PAYLOAD_BYTES + PACKET_HEADER_BYTES)
 """Of a link's nominal rate, what full packets leave for messages."""
 

@@ -36,7 +36,8 @@ class StarvationWatchdog:
             DeadlockError: another node starves.
         """
         self._made += 1
-        self._then[node], self._falls[node] = self._made, 0
+        self._then[node] = self._made
+        self._falls[node] = 0
         nodes = len(self._then)
         if self._made % nodes:
             return

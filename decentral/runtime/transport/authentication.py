@@ -58,7 +58,8 @@ def authenticate_group(group: Any, store: Store) -> Any:
     """
     if (secret := read_secret()) is None:
         return group
-    challenge, own = store.compare_set("challenge", "", secrets.token_hex(_BYTES)), group.rank()
+    challenge = store.compare_set("challenge", "", secrets.token_hex(_BYTES))
+    own = group.rank()
     sent = b"".join(_sign(secret, own, b"%d " % other + challenge) for other in range(group.size()))
     required = b"".join(_sign(secret, other, b"%d " % own + challenge) for other in range(group.size()))
     proofs = torch.frombuffer(bytearray(sent), dtype=torch.uint8)

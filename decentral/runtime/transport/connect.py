@@ -32,7 +32,8 @@ from decentral.runtime.transport.tcp.calls import Port
 from decentral.runtime.transport.tcp.pairing import Pairing
 from decentral.runtime.transport.tcp.sealed_stream import StreamEnd
 
-_CONNECTING_AT_ONCE, _GRACE_S = 8, 2.0
+_CONNECTING_AT_ONCE = 8
+_GRACE_S = 2.0
 MAIN_MEMORY = "main memory"
 
 MakeLink = Callable[[int], Link]

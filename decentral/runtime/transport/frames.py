@@ -144,7 +144,8 @@ def payload_bytes(payload: Payload) -> int:
 
 def payload_views(frame: Tensor, like: Payload) -> Payload:
     """Return the payload inside a frame, as views with the shapes and dtypes of `like`."""
-    views, start = [], HEADER_BYTES
+    views = []
+    start = HEADER_BYTES
     for tensor in like:
         views.append(frame[start : start + tensor.nbytes].view(tensor.dtype).view(tensor.shape))
         start += padded_size(tensor.nbytes)

@@ -33,7 +33,9 @@ class Neighbors:
     """
 
     def __init__(self, run: RunInfo, links: Links) -> None:
-        self.run, self.link_groups, self.links = run, links.groups, links.by_neighbor
+        self.run = run
+        self.link_groups = links.groups
+        self.links = links.by_neighbor
         self.lost: set[int] = set()
         self.round = 0
 
@@ -53,7 +55,8 @@ class Neighbors:
     def build_error(self, neighbor: int, reason: str, operation: Operation) -> LostNeighborError:
         """Return the error with which a broken link ends the run."""
         size = "" if operation.nbytes is None else f"{decimal(operation.nbytes)}, "
-        details, waited_s = f"({operation.name}, {size}{self.links[neighbor].name})", monotonic() - operation.began
+        details = f"({operation.name}, {size}{self.links[neighbor].name})"
+        waited_s = monotonic() - operation.began
         where = f"node {neighbor} in round {self.round}"
         if reason == NO_ANSWER:
             return LostNeighborError(f"node {self.run.node} waited {waited_s:.1f} s for {where} {details}")

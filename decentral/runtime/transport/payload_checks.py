@@ -79,7 +79,8 @@ def kind_of(payload: Payload, kinds: tuple[Payload, ...], node: int) -> int:
     Raises:
         RuntimeError: it is of no kind, so no node could receive it.
     """
-    found, known = _kinds(payload), [_kinds(kind) for kind in kinds]
+    found = _kinds(payload)
+    known = [_kinds(kind) for kind in kinds]
     if found not in known:
         raise RuntimeError(f"node {node} sent a message of {found}; required: one of {known}")
     return known.index(found)

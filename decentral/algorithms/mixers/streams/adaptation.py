@@ -20,7 +20,8 @@ LEAST_COMPARED = 3
 LEAST_PASS, MOST_PASS = 1.5, 4.5
 """Steps of a pass: fewer bring nothing, and from more on fewer bits are better."""
 MOST_IN_FLIGHT = 12
-_PERIOD_STEPS, _STEADY_PERIODS = 8, 8
+_PERIOD_STEPS = 8
+_STEADY_PERIODS = 8
 _ROOMY = {2: 0.52, 4: 0.45}  # by bits, the slowness below which they are doubled; 2 lose more than 4
 # Both are by the offers' present bits, since rounding moves the agreement toward 1.
 _AGREEING = {1: 1.3, 2: 3.0, 4: inf}  # the agreement above which they have one bit
@@ -86,7 +87,8 @@ class Adaptation:
             allowed_s: that a pass may take without fewer bits.
             window: on a link without latency.
         """
-        before, self.window = self.window, min(window + int(1.25 * self.exchanges_s * round_trip_s), most_window)
+        before = self.window
+        self.window = min(window + int(1.25 * self.exchanges_s * round_trip_s), most_window)
         allowed_s = max(allowed_s, 3 * round_trip_s * max(owned / most_window, 1))
         self.slowness = owned / self.exchanges_s / allowed_s
         self.steady = max(self.steady - 1, 0)
@@ -113,7 +115,8 @@ class Adaptation:
     def choose_offer_bits(self, *, has_one_group: bool) -> None:
         """Choose the bits of the offers after those of the replies. One bit is for a single group that is too slow."""
         if self.bits > WIDTHS[0] or self.agreement is None:
-            self.offer_bits, self.agreement = self.bits, None
+            self.offer_bits = self.bits
+            self.agreement = None
         elif self.agreement > _AGREEING[self.offer_bits] and self.slowness > 1 and has_one_group:
             self.offer_bits = 1
         else:

@@ -38,9 +38,11 @@ class FixedSchedule:
     def __init__(
         self, streams: tuple[Stream, ...], size: int, fragment: int | None, per_step: float, delay: int
     ) -> None:
-        self._streams, self._colors = streams, color_streams(streams)
+        self._streams = streams
+        self._colors = color_streams(streams)
         rate = Fraction(per_step).limit_denominator(10**6)
-        self._begun, self._turns = rate.numerator, rate.denominator
+        self._begun = rate.numerator
+        self._turns = rate.denominator
         needed = max(len(self._colors) * ceil(rate * (delay + 1)), 1)
         length = fragment or min(max(ceil(size / FRAGMENTS), FEWEST_NUMBERS), max(size // needed, 1))
         self.parts = [slice(start, min(start + length, size)) for start in range(0, size, length)]
@@ -61,7 +63,9 @@ class FixedSchedule:
     def _book(self, n: int, color: int, node: int) -> Booking | None:
         if (stream := self._colors[color].get(node)) is None:
             return None
-        fragments, colors, members = len(self.parts), len(self._colors), self._streams[stream].members
+        fragments = len(self.parts)
+        colors = len(self._colors)
+        members = self._streams[stream].members
         lap, fragment = divmod(n + color * fragments // colors, fragments)
         # The owner changes with each pass: others then average a dead node's fragments, without having to agree.
         owner = members[(fragment + lap) % len(members)]

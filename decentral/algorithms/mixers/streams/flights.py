@@ -52,9 +52,13 @@ class Averaging:
     """The stages of one booking at a node."""
 
     def __init__(self, state: ScheduledState, booking: Booking, options: StreamMixer, peer: Peer) -> None:
-        self._state, self._booking, self._options, self._peer = state, booking, options, peer
+        self._state = state
+        self._booking = booking
+        self._options = options
+        self._peer = peer
         self._levels = LEVELS[options.streams[booking.stream].bits]
-        self._is_owner, self._size = booking.owner == peer.node, booking.part.stop - booking.part.start
+        self._is_owner = booking.owner == peer.node
+        self._size = booking.part.stop - booking.part.start
         reference = state.references.get(booking.stream)
         self._reference = None if reference is None else reference.values[booking.part]
         self._stamps = [] if reference is None else reference.stamps
@@ -62,7 +66,8 @@ class Averaging:
 
     async def offer(self, x: Tensor, members: tuple[int, ...]) -> None:
         """Take the snapshot of `x: (d,)` and the outer step, and send their sum to the owner."""
-        booking, peer = self._booking, self._peer
+        booking = self._booking
+        peer = self._peer
         linked = members if self._is_owner else (booking.owner,)
         partners = [j for j in linked if j != peer.node and j not in peer.lost]
         payload = self._build_payload(x, self._stamps[booking.fragment] if self._stamps else 0)
@@ -121,7 +126,8 @@ class Averaging:
             flight.strayed = [*stamps]
 
     def _average(self, flight: Flight, offers: list[Tensor], mean: Tensor) -> None:
-        total, bits = flight.offer, self._levels.bits
+        total = flight.offer
+        bits = self._levels.bits
         fused = self._begin_pass(total)
         fused.add_decoded_(total, bits, offers)
         fused.scale(total, total, 1 / (1 + len(offers)))
@@ -129,14 +135,18 @@ class Averaging:
         fused.zero_(total)
         fused.add_differences_(total, bits, mean, offers, -1.0)
         fused.run()
-        flight.mean, flight.change = mean, total
+        flight.mean = mean
+        flight.change = total
 
     async def land(self, flight: Flight, x: Tensor) -> Exchange:
         """Add the changes to `x: (d,)`; return the exchange of references that must follow if nodes can fail."""
-        booking, received = self._booking, await self._peer.collect(flight.ticket)
+        booking = self._booking
+        received = await self._peer.collect(flight.ticket)
         reply = received.get(booking.owner) if flight.partners else None
         has_strayed = reply is not None and self._has_stamps and not reply[1]
-        fragment, bits, momentum = x[booking.part], self._levels.bits, self._state.momentum
+        fragment = x[booking.part]
+        bits = self._levels.bits
+        momentum = self._state.momentum
         fused = self._begin_pass(fragment)
         change: Vector | None = flight.change
         if reply is not None and not has_strayed:

@@ -93,9 +93,11 @@ class Streams(PacingOptions, StreamMixer):
     def _rehearse(self, bits: int, dtype: torch.dtype) -> None:
         """Let two tiny models exchange a fragment, which compiles the kernels; later that would hold up the members."""
         mixer = replace(self, streams=(Stream.build((0, 1), bits),), spares=None, fragment=None, window=None)  # type: ignore[arg-type]
-        responders, messages = {}, deque[tuple[int, int, Payload]]()
+        responders = {}
+        messages = deque[tuple[int, int, Payload]]()
         for node in (0, 1):
-            x, peer = torch.zeros(2, dtype=dtype, device="cpu"), Peer(node, 2, _have_no_row)
+            x = torch.zeros(2, dtype=dtype, device="cpu")
+            peer = Peer(node, 2, _have_no_row)
             responders[node] = mixer.build_responder(StreamsState([], {}), x, peer, Moment.STEP)
             messages += [(node, to, payload) for to, payload in responders[node].settle(0.0)]
         while messages:
@@ -146,7 +148,8 @@ class Streams(PacingOptions, StreamMixer):
 
     def _build_plan(self, node: int, size: int) -> _Plan:
         own = {index: stream for index, stream in enumerate(self.streams) if node in stream.members}
-        parts, shared = self.split_model(size), Counter(j for s in own.values() for j in s.members if j != node)
+        parts = self.split_model(size)
+        shared = Counter(j for s in own.values() for j in s.members if j != node)
         window = self.choose_window(len(parts))
         widths = {stream.bits for stream in self.streams}.union(WIDTHS + OFFER_WIDTHS if self.adapts else ())
         spares = {
@@ -164,12 +167,14 @@ class Streams(PacingOptions, StreamMixer):
         return self.window or (2 if fragments >= (16 if self.adapts else 8) * self.largest_group else 1)
 
     def resume(self, state: StreamsState, peer: Peer) -> None:  # noqa: ARG002
-        state.pace.is_done, state.pace.stepped_s = False, -inf
+        state.pace.is_done = False
+        state.pace.stepped_s = -inf
         state.shadow = None  # the model may have been written to; and a run goes on as one that was resumed does
         for stream in state.streams.values():
             stream.tried.clear()
         for neighbor in state.pace.neighbors.values():
-            neighbor.is_done, neighbor.round_trip_s = False, inf
+            neighbor.is_done = False
+            neighbor.round_trip_s = inf
 
     def come_back(self, state: StreamsState) -> None:
         state.drop_exchanges()
@@ -193,7 +198,8 @@ class Streams(PacingOptions, StreamMixer):
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
         if len(payload) == 1:
             return payload
-        parts, decoded = self._plan(peer.node, len(x)).parts, []
+        parts = self._plan(peer.node, len(x)).parts
+        decoded = []
         for head, packed in read_letters(payload)[0]:
             assert packed is not None
             if head.bits not in LEVELS or LEVELS[head.bits].count_bytes(parts[0].stop) != len(packed):

@@ -61,11 +61,13 @@ def build_streams(topology: Topology, groups: str | Sequence[Any], bits: Width) 
 
 def cover_with_cliques(topology: Topology) -> list[tuple[int, ...]]:
     """Return cliques that contain every edge; each grows from the first edge that is left, by those that add most."""
-    left, cliques = set(topology.edges), []
+    left = set(topology.edges)
+    cliques = []
     for edge in topology.edges:
         if edge not in left:
             continue
-        clique, candidates = [*edge], {*topology.neighbors(edge[0])} & {*topology.neighbors(edge[1])}
+        clique = [*edge]
+        candidates = {*topology.neighbors(edge[0])} & {*topology.neighbors(edge[1])}
         gains = {j: sum((min(i, j), max(i, j)) in left for i in clique) for j in sorted(candidates)}
         while gains:
             best = max(gains, key=gains.__getitem__)

@@ -21,7 +21,8 @@ def take_request(node: StreamingNode, owner: int, head: Head) -> None:
 def answer_requests(node: StreamingNode) -> None:
     """Answer the requests that need not wait."""
     state = node.state
-    requests, state.waiting = sorted(state.waiting, key=lambda request: request.rank), []
+    requests = sorted(state.waiting, key=lambda request: request.rank)
+    state.waiting = []
     for request in requests:
         head = request.request
         holder = find_holder(node, head.fragment)
@@ -51,7 +52,8 @@ def find_holder(node: StreamingNode, fragment: int) -> Hold | None:
 
 
 def _offer(node: StreamingNode, request: Hold) -> None:
-    head, state = request.request, node.state
+    head = request.request
+    state = node.state
     fused = node.shadow.begin_pass(head.fragment)
     offer, leap, copies = node.take_snapshot(fused, request)
     numbers = node.encode(fused, offer, head, None if copies else node.get_reference(head))
@@ -69,7 +71,8 @@ def _decline(node: StreamingNode, request: Hold, turn_s: float) -> None:
 
 def take_reply(node: StreamingNode, owner: int, head: Head, packed: Tensor | None) -> None:
     """End an exchange: the model gets the mean minus what the node has offered."""
-    state, fragment = node.state, head.fragment
+    state = node.state
+    fragment = head.fragment
     mean = None if packed is None else Numbers(head.bits, bool(head.is_relative), packed)
     offer = _pop_offer(state, owner, head)
     fused = node.shadow.begin_pass(fragment)
@@ -107,7 +110,8 @@ def end_offer(node: StreamingNode, fused: FusedPass, offer: Offer, mean: Numbers
 
 
 def _move_reference(node: StreamingNode, fused: FusedPass, owner: int, head: Head, mean: Numbers) -> None:
-    stream, holder = node.state.streams[head.stream], node.state.holds.get(head.fragment)
+    stream = node.state.streams[head.stream]
+    holder = node.state.holds.get(head.fragment)
     if stream.reference is None or (holder is not None and holder.request.stream == head.stream):
         return
     if mean.is_relative and stream.tags[head.fragment] != head.tag:

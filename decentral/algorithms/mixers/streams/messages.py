@@ -133,13 +133,15 @@ def bundle_letters(letters: Sequence[Letter], bundles: bool) -> Iterator[Payload
     """
     left = deque(letters)
     while left:
-        first, count = left[0][0], 1
+        first = left[0][0]
+        count = 1
         while bundles and 2 * count <= min(_count_most(first.bits), len(left)):
             if any(_sort(head) != _sort(first) for head, _ in islice(left, count, 2 * count)):
                 break
             count *= 2
         taken = [left.popleft() for _ in range(count)]
-        heads, numbers = [head for head, _ in taken], [packed for _, packed in taken if packed is not None]
+        heads = [head for head, _ in taken]
+        numbers = [packed for _, packed in taken if packed is not None]
         for place, head in enumerate(heads):
             if left and left[0][0].act == Act.REQUEST and left[0][0].stream == head.stream:
                 heads[place] = head.carry(left.popleft()[0])

@@ -46,7 +46,9 @@ def _split_anew(state: StreamsState, parts: Sequence[slice], saved_length: int) 
         # Members get the same tag if they had the same reference for all of the fragment.
         stream.tags = [crc32(repr([stream.tags[saved] for saved in each]).encode()) for each in overlaps]
         stream.turns_s = [min(stream.turns_s[saved] for saved in each) for each in overlaps]
-        stream.present, stream.queue, stream.tried = [], [], {}
+        stream.present = []
+        stream.queue = []
+        stream.tried = {}
     if (momentum := state.momentum) is not None:
         starts = {
             part.start: [saved * saved_length for saved in each] for part, each in zip(parts, overlaps, strict=True)
@@ -69,7 +71,8 @@ def _gather_changes(part: slice, changes: dict[int, Tensor]) -> Tensor:
     """Return the change `(n,)` of a fragment, given changes by their first number's place in the model."""
     gathered = next(iter(changes.values())).new_zeros(part.stop - part.start)
     for start, change in changes.items():
-        low, high = max(start, part.start), min(start + len(change), part.stop)
+        low = max(start, part.start)
+        high = min(start + len(change), part.stop)
         if low < high:
             gathered[low - part.start : high - part.start] = change[low - start : high - start]
     return gathered

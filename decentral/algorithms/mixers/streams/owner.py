@@ -18,8 +18,10 @@ _LOOKAHEAD = 8  # free fragments that an owner considers, so that a message cost
 
 def begin_polls(node: StreamingNode, index: int) -> None:
     """Fill the node's window in a stream, as long as some member steps."""
-    state, me = node.state, node.peer.node
-    stream, pace = state.streams[index], state.pace
+    state = node.state
+    me = node.peer.node
+    stream = state.streams[index]
+    pace = state.pace
     window, bundle = (node.window, 1) if (own := stream.adaptation) is None else (own.window, own.bundle)
     if stream.polls > window - bundle or index in node.closing:
         return
@@ -48,7 +50,8 @@ def begin_polls(node: StreamingNode, index: int) -> None:
 
 def _choose_fragment(node: StreamingNode, index: int) -> int | None:
     """Return the first fragment of the queue that is free, unless the stream has to wait for one before it."""
-    stream, pace = node.state.streams[index], node.state.pace
+    stream = node.state.streams[index]
+    pace = node.state.pace
     pause_s = 0.0 if stream.adaptation is None or pace.step_s == inf else LEAST_PASS * pace.step_s
     for fragment in stream.queue[: len(node.state.holds) + _LOOKAHEAD]:
         news, tried_s = stream.tried.get(fragment, (0, -inf))
@@ -66,7 +69,9 @@ def _choose_fragment(node: StreamingNode, index: int) -> int | None:
 
 
 def _begin(node: StreamingNode, index: int, fragment: int) -> None:
-    state, stream, me = node.state, node.state.streams[index], node.peer.node
+    state = node.state
+    stream = node.state.streams[index]
+    me = node.peer.node
     state.requests = state.requests % ((1 << 32) - 1) + 1
     if state.pace.is_outdated(state.averaged_s[fragment]):  # without a common reference, members offer 16 bits
         stream.tags[fragment] = (stream.tags[fragment] + 1) % (1 << 32)
@@ -87,7 +92,8 @@ def _begin(node: StreamingNode, index: int, fragment: int) -> None:
 
 def take_answer(node: StreamingNode, member: int, head: Head, packed: Tensor | None) -> None:
     """Add a member's answer to its exchange, and end that with the last one."""
-    pace, poll = node.state.pace, node.state.holds.get(head.fragment)
+    pace = node.state.pace
+    poll = node.state.holds.get(head.fragment)
     if not isinstance(poll, OwnerPoll) or poll.request.number != head.number or member not in poll.awaited:
         if (began_s := pace.neighbors[member].overdue.pop(head.number, None)) is not None:
             pace.record_answer(member, began_s, node.now_s)
@@ -111,8 +117,10 @@ def take_answer(node: StreamingNode, member: int, head: Head, packed: Tensor | N
 
 def end_poll(node: StreamingNode, poll: OwnerPoll) -> None:
     """End an exchange with the answers that have come; members that have not answered are late."""
-    state, head = node.state, poll.request
-    stream, acts = state.streams[head.stream], [answer.act for answer in poll.answers.values()]
+    state = node.state
+    head = poll.request
+    stream = state.streams[head.stream]
+    acts = [answer.act for answer in poll.answers.values()]
     del state.holds[head.fragment]
     stream.polls -= 1
     for member in poll.awaited:

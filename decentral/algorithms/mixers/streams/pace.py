@@ -61,7 +61,8 @@ class Pace:
 
     def count_step(self, now_s: float) -> None:
         """Record the end of a step."""
-        spent_s, usual_s = now_s - self.stepped_s, self.own_step_s
+        spent_s = now_s - self.stepped_s
+        usual_s = self.own_step_s
         self.mark_active(now_s)
         if usual_s in (0, inf):
             self.own_step_s = spent_s
@@ -84,13 +85,16 @@ class Pace:
         """Record what each message says of its sender's pace."""
         neighbor = self.neighbors[sender]
         self.news += (head.active_s, head.step_s) != (neighbor.active_s, neighbor.step_s)
-        neighbor.active_s, neighbor.heard_s = head.active_s, now_s
-        neighbor.is_done, neighbor.is_dead = head.is_done, False
+        neighbor.active_s = head.active_s
+        neighbor.heard_s = now_s
+        neighbor.is_done = head.is_done
+        neighbor.is_dead = False
         neighbor.is_held_back = head.is_held_back
         if neighbor.step_s != head.step_s:
             neighbor.step_s = head.step_s
             self._update_step_s()
-        lead_s, stepping_s = head.active_s - self.active_s, min(now_s - self.stepped_s, LATE * self.own_step_s)
+        lead_s = head.active_s - self.active_s
+        stepping_s = min(now_s - self.stepped_s, LATE * self.own_step_s)
         # The step under way is no pause yet, which matters at a slow node.
         if lead_s - neighbor.lead_s > STANDSTILL * head.step_s + (stepping_s if self.steps else 0.0):
             neighbor.lead_s = lead_s
@@ -126,16 +130,19 @@ class Pace:
         A late answer may follow a pause, or come over a link that has become slower. So the next request gets more
         time, and only its answer counts as usual. Otherwise all would wait out the neighbor's next pause.
         """
-        neighbor, spent_s = self.neighbors[node], now_s - began_s
+        neighbor = self.neighbors[node]
+        spent_s = now_s - began_s
         if began_s >= self.pause_end_s and now_s - self.stepped_s <= LATE * self.own_step_s:
             neighbor.lead_s = neighbor.active_s - self.active_s + spent_s
         patience_s = self.compute_patience_s(node)
         if neighbor.answer_s == inf:
             neighbor.answer_s = spent_s
         elif spent_s > patience_s > 0:
-            neighbor.late_s, neighbor.late_until_s = min(spent_s, 2 * patience_s), now_s
+            neighbor.late_s = min(spent_s, 2 * patience_s)
+            neighbor.late_until_s = now_s
         elif began_s >= neighbor.late_until_s:
-            neighbor.answer_s, neighbor.late_s = max(0.9 * neighbor.answer_s, spent_s), 0.0
+            neighbor.answer_s = max(0.9 * neighbor.answer_s, spent_s)
+            neighbor.late_s = 0.0
 
     def begin_probes(self, now_s: float) -> list[int]:
         """Return the neighbors to probe, since they are silent; those that have not echoed in time are late.

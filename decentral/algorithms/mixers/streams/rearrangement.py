@@ -23,13 +23,16 @@ APART_STEPS = 50
 
 def follow_pairs(node: StreamingNode) -> list[int]:
     """Open and close pairs; return the nodes whose bridge has ended."""
-    state, me, planned = node.state, node.peer.node, len(node.options.streams)
+    state = node.state
+    me = node.peer.node
+    planned = len(node.options.streams)
     if not (node.peer.bridges or node.spares or state.partners or len(state.streams) > len(node.streams)):
         return []
     neighbors = state.pace.neighbors
     wanted = {other for other, between in node.spares.items() if any(neighbors[j].is_dead for j in between)}
     wanted |= {j + partner - me for (_, j), partner in state.partners.items() if me in (j, partner)}
-    node.closing, ended = set(), []
+    node.closing = set()
+    ended = []
     for other in (wanted | {*node.peer.bridges}) - {me}:
         if (index := _number_pair(node, other)) not in state.streams:
             pair = build_pair(node, index)
@@ -87,7 +90,8 @@ def judge_members(node: StreamingNode, index: int) -> None:
 
 def take_judgment(node: StreamingNode, owner: int, index: int) -> None:
     """Leave a group. If only the link to that owner is slow, each finds the other so, and the higher number leaves."""
-    state, me = node.state, node.peer.node
+    state = node.state
+    me = node.peer.node
     own = state.streams[index].adaptation
     if own is None or (index, me) in state.partners or (owner in own.slow_periods and me < owner):
         return
@@ -98,9 +102,11 @@ def take_judgment(node: StreamingNode, owner: int, index: int) -> None:
 
 def review_partners(node: StreamingNode) -> None:
     """In each group that the node has left, replace a partner that is gone, or come back."""
-    state, me = node.state, node.peer.node
+    state = node.state
+    me = node.peer.node
     for (index, _), partner in [item for item in state.partners.items() if item[0][1] == me]:
-        stream, pair = state.streams[index], state.streams.get(_number_pair(node, partner))
+        stream = state.streams[index]
+        pair = state.streams.get(_number_pair(node, partner))
         is_due = node.now_s - stream.moved_s > APART_STEPS * 2**stream.moves * state.pace.step_s
         if is_due and pair is not None and pair.adaptation is not None and 0 < pair.adaptation.slowness < 0.5:
             _move(node, index, None)
@@ -110,7 +116,8 @@ def review_partners(node: StreamingNode) -> None:
 
 def _choose_partner(node: StreamingNode, index: int) -> int | None:
     """Return a member that stays, over a quick link; of those the next by number, so that not all take one."""
-    state, me = node.state, node.peer.node
+    state = node.state
+    me = node.peer.node
     staying = [j for j in _list_equals(node, index) if (index, j) not in state.partners and not node.is_absent(j)]
     answers_s = {j: state.pace.neighbors[j].answer_s for j in staying}
     quick = [j for j in staying if answers_s[j] <= 2 * min(answers_s.values())]
@@ -150,4 +157,5 @@ def take_move(node: StreamingNode, member: int, index: int, partner: int) -> Non
             if isinstance(poll, OwnerPoll) and poll.request.stream == index and member in poll.awaited:
                 poll.deadline_s = node.now_s
     if (own := node.state.streams[index].adaptation) is not None:
-        own.began, own.slow_periods = (-inf, 0.0), {}
+        own.began = (-inf, 0.0)
+        own.slow_periods = {}

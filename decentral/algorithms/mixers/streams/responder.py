@@ -54,7 +54,8 @@ class StreamResponder:
     is_held_back: bool = False
 
     def settle(self, now_s: float) -> Outgoing:
-        node, pace = self.node, self.node.state.pace
+        node = self.node
+        pace = self.node.state.pace
         node.now_s = now_s
         pace.is_held_back = self.is_held_back
         follow_model(node, self.x, is_training=self.moment is not Moment.END)
@@ -105,7 +106,9 @@ class StreamResponder:
         return node.take_outgoing()
 
     def _end_step(self) -> None:
-        node, state, pace = self.node, self.node.state, self.node.state.pace
+        node = self.node
+        state = self.node.state
+        pace = self.node.state.pace
         pace.count_step(node.now_s)
         passes = (state.averages - state.averages_at_step) / (len(node.parts) * len(node.streams))
         state.averages_at_step = state.averages
@@ -117,7 +120,8 @@ class StreamResponder:
             self._adapt()
 
     def _handle(self, sender: int, head: Head, packed: Tensor | None = None) -> None:
-        node, pace = self.node, self.node.state.pace
+        node = self.node
+        pace = self.node.state.pace
         pace.hear(sender, head, node.now_s)
         match head.act:
             case Act.REQUEST:
@@ -160,9 +164,11 @@ class StreamResponder:
 
     def _adapt(self) -> None:
         """Let each stream choose anew whose period is over."""
-        node, pace = self.node, self.node.state.pace
+        node = self.node
+        pace = self.node.state.pace
         for index, stream in node.state.streams.items():
-            own, owned = stream.adaptation, len(stream.queue)
+            own = stream.adaptation
+            owned = len(stream.queue)
             if (
                 own is None
                 or not owned
@@ -184,7 +190,8 @@ class StreamResponder:
 
     def _go_on(self) -> None:
         """Do all that can be done now, and find the time of the next deadline."""
-        node, state = self.node, self.node.state
+        node = self.node
+        state = self.node.state
         for poll in [
             hold for hold in state.holds.values() if isinstance(hold, OwnerPoll) and hold.deadline_s <= node.now_s
         ]:

@@ -104,7 +104,8 @@ class ScheduledStreams(StreamMixer):
                 await Averaging(state, booking, self, peer).offer(x, self.streams[booking.stream].members)
 
     async def apply_(self, state: ScheduledState, x: Tensor, pending: None, peer: Peer, turn: int) -> None:  # noqa: ARG002
-        schedule, flights = self._find_schedule(len(x)), state.flights
+        schedule = self._find_schedule(len(x))
+        flights = state.flights
         for booking in schedule.list_bookings(turn - self.delay // 2, peer.node):
             flight = flights.get(booking.number) if booking else None
             await (Averaging(state, booking, self, peer).reply(flight) if booking and flight else NO_MESSAGES)
@@ -124,7 +125,8 @@ class ScheduledStreams(StreamMixer):
     def decode_payload(self, payload: Payload, x: Tensor, peer: Peer) -> Payload:
         if not payload or payload[0].dtype != torch.uint8:
             return payload
-        parts, widths = self.split_model(len(x)), {bits for members, bits, _ in self.streams if peer.node in members}
+        parts = self.split_model(len(x))
+        widths = {bits for members, bits, _ in self.streams if peer.node in members}
         sizes = {part.stop - part.start for part in (parts[0], parts[-1])}
         kinds = [(bits, n) for bits in widths for n in sizes if LEVELS[bits].count_bytes(n) == len(payload[0])]
         if len(kinds) != 1:  # the bytes do not tell

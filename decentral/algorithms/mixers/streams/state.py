@@ -104,7 +104,8 @@ class StreamsState(Arrivals):
 
     def rewind(self, now_s: float) -> None:
         """Move all times back by as much as the clock has gone back: a loaded state may come from an earlier run."""
-        pace, lists = self.pace, [self.averaged_s, *(stream.turns_s for stream in self.streams.values())]
+        pace = self.pace
+        lists = [self.averaged_s, *(stream.turns_s for stream in self.streams.values())]
         heard_s = [neighbor.heard_s for neighbor in pace.neighbors.values()]
         if (back_s := max([*heard_s, *map(max, lists)]) - now_s) > 0:
             for times_s in lists:

@@ -9,7 +9,8 @@ from decentral.algorithms.mixers.streams.streaming_node import StreamingNode
 
 def read_pass_statistics(node: StreamingNode) -> dict[str, int | float]:
     """Return the steps of a pass, and 1 for what limits it, if anything does."""
-    state, pace = node.state, node.state.pace
+    state = node.state
+    pace = node.state.pace
     latency_s = 0.0
     for stream in list(state.streams.values()):
         window = stream.adaptation.window if stream.adaptation else node.window

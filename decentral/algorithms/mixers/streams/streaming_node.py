@@ -92,7 +92,8 @@ class StreamingNode:
 
     def open_stream(self, index: int, stream: Stream, *, has_common_start: bool) -> None:
         """Begin a stream; without a common start, each fragment first travels in 16 bits."""
-        reference, tags = None, [0] * len(self.parts)
+        reference = None
+        tags = [0] * len(self.parts)
         if stream.bits < 16 and len(stream.members) > 1:
             reference = create_zeros(len(self.shadow.base), self.shadow.base.dtype)
             if has_common_start:
@@ -136,7 +137,8 @@ class StreamingNode:
         It waits for a snapshot of its last step, unless its next step is late. Without one it needs room, but each
         owner's first exchange has that, lest others take all.
         """
-        state, shadow = self.state, self.shadow
+        state = self.state
+        shadow = self.shadow
         if state.is_replaced:
             return False
         if shadow.has_snapshot(fragment) or state.pace.is_done:
@@ -174,7 +176,9 @@ class StreamingNode:
 
     def take_snapshot(self, fused: FusedPass, hold: Hold) -> Snapshot:
         """Take the fragment of an exchange from the shadow, and take its outer step."""
-        state, shadow, fragment = self.state, self.shadow, hold.request.fragment
+        state = self.state
+        shadow = self.shadow
+        fragment = hold.request.fragment
         part = self.parts[fragment]
         state.room -= not shadow.has_snapshot(fragment)
         values = shadow.take(fragment, state.pending)
@@ -208,7 +212,8 @@ class StreamingNode:
             change: by averaging, a temporary.
             leap: `(n,)`, the outer step.
         """
-        state, fragment = self.state, hold.request.fragment
+        state = self.state
+        fragment = hold.request.fragment
         state.sources[hold.request.stream, hold.owner] = None
         if change is None and leap is None:
             fused.run()
@@ -224,7 +229,8 @@ class StreamingNode:
 
     def _add_to_shadow(self, fused: FusedPass, request: Head, change: Vector | None, leap: Tensor | None) -> Tensor:
         """Add the change and the outer step to the shadow and the momentum; return the vector that gets their sum."""
-        momentum, part = self.state.momentum, self.parts[request.fragment]
+        momentum = self.state.momentum
+        part = self.parts[request.fragment]
         if change is None:  # only an outer step
             assert leap is not None
             if momentum is not None and momentum.velocity is None:
@@ -267,5 +273,6 @@ class StreamingNode:
 
     def mark_averaged(self, hold: Hold) -> None:
         """Record that a fragment is as new as the exchange's beginning; the node may have been frozen since."""
-        averaged_s, fragment = self.state.averaged_s, hold.request.fragment
+        averaged_s = self.state.averaged_s
+        fragment = hold.request.fragment
         averaged_s[fragment] = max(averaged_s[fragment], hold.began_s)

@@ -52,7 +52,8 @@ def find_difference(saved: str, description: str, method: object) -> Difference 
         description: of `method` and its topology.
         method: an algorithm, the section of `ddp`, or None for training without messages.
     """
-    before, now = _parse(saved), _parse(description)
+    before = _parse(saved)
+    now = _parse(description)
     if before.name != now.name:
         return Difference("algorithm", before.name, now.name)
     if method is not None and (difference := next(_compare_options(before.options, method, "algorithm"), None)):
@@ -78,7 +79,8 @@ def _compare_options(saved: dict[str, str], value: Any, key: str) -> Iterator[Di
 def _compare(saved: str, value: object, key: str) -> Iterator[Difference]:
     if _is_same(saved, value):
         return
-    call, name = _parse(saved), getattr(value, "name", None)
+    call = _parse(saved)
+    name = getattr(value, "name", None)
     if isinstance(value, BaseModel) and saved == repr(name):  # a section that was given by its name alone
         yield from _compare_options({}, value, key)
     elif call.name == type(value).__name__ and _list_defaults(value):
@@ -116,7 +118,9 @@ def _list_defaults(value: object) -> dict[str, object]:
 def _parse(text: str) -> _Call:
     """Split a text at the commas within its first parentheses."""
     name, _, inside = text.partition("(")
-    parts, depth, rest = [""], 0, ""
+    parts = [""]
+    depth = 0
+    rest = ""
     for match in _TOKENS.finditer(inside):
         token = match.group()
         depth += (token in "([{") - (token in ")]}")

@@ -20,7 +20,9 @@ from decentral.integrations.loop.measurement.step_log import Measurement
 from decentral.runtime.launch.world import World
 from decentral.topology import gallery
 
-ALGORITHM, TOPOLOGY, RATE = "DECENTRAL_ALGORITHM", "DECENTRAL_TOPOLOGY", "DECENTRAL_LR"
+ALGORITHM = "DECENTRAL_ALGORITHM"
+TOPOLOGY = "DECENTRAL_TOPOLOGY"
+RATE = "DECENTRAL_LR"
 MEASUREMENT, EMULATE = "DECENTRAL_MEASUREMENT", "DECENTRAL_EMULATE"
 """Set by `decentral compare`."""
 _FACTOR = re.compile(r"x(.+)|(.+)x", re.IGNORECASE)

@@ -91,7 +91,8 @@ class GossipPlan(Plan):
 
     def match_weights(self, matching: WeightMatching) -> None:
         super().match_weights(matching)
-        method, remedy = self.node_plan.algorithm, "give weight_matching to decentral.evaluate_averaged alone"
+        method = self.node_plan.algorithm
+        remedy = "give weight_matching to decentral.evaluate_averaged alone"
         assert method is not None
         matched = add_matching(method, matching, type(method).__name__, remedy)
         self.node_plan = replace(self.node_plan, algorithm=matched)
@@ -99,7 +100,9 @@ class GossipPlan(Plan):
     def build_rounds(
         self, world: World, driver: RankDriver, counts: StepCounts, number: int, samples: Sequence[int]
     ) -> RoundRunner:
-        method, graph, flat = self.node_plan.algorithm, self.node_plan.topology, self.flat
+        method = self.node_plan.algorithm
+        graph = self.node_plan.topology
+        flat = self.flat
         assert method is not None
         assert graph is not None
         if world.speaks_for_job:
@@ -125,7 +128,8 @@ class Planner:
     """Makes plans for the models that this rank wraps."""
 
     def __init__(self, world: World, consensus_steps: ConsensusSteps) -> None:
-        self._world, self._consensus_steps = world, consensus_steps
+        self._world = world
+        self._consensus_steps = consensus_steps
 
     def plan(
         self,
@@ -143,7 +147,8 @@ class Planner:
         Raises:
             ConfigError: they are invalid, or do not fit each other, the model or the optimizer.
         """
-        nodes, transport = self._world.size, self._world.transport
+        nodes = self._world.size
+        transport = self._world.transport
         if (plain := resolve_plain_method(algorithm, compression)) is not None:
             self._check_plain(plain, flat, synchronize)
             with prefix_errors_with_key():
@@ -170,7 +175,8 @@ class Planner:
             plan = replace(plan, algorithm=self._consensus_steps.resolve(plan.algorithm, plan.mixed_graph, space))
             run_trials(plan, flat, local)
         # Saved states describe the method as the user gave it, before it is bound to the graph.
-        method, graph = self._consensus_steps.resolve(method, plan.mixed_graph, space), plan.topology
+        method = self._consensus_steps.resolve(method, plan.mixed_graph, space)
+        graph = plan.topology
         assert graph is not None
         description = f"{describe_algorithm(method)} on {graph.name} of {graph.nodes}, {len(graph.edges)} edges"
         if graph.plan is not None:  # so that a plan fits the states that it has saved, also as a file

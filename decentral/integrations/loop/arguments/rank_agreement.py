@@ -40,8 +40,10 @@ def check_own_device(world: World, epoch: int, device: torch.device) -> None:
     """
     if world.returns:  # it was counted when the job began
         return
-    who, world = name_rank(world.job.rank, world.ranks.size), world.job
-    store, host = world.run_store(epoch, "devices"), f"host {gethostname()}"
+    who = name_rank(world.job.rank, world.ranks.size)
+    world = world.job
+    store = world.run_store(epoch, "devices")
+    host = f"host {gethostname()}"
     count = 1 if device.type == "cpu" else count_devices(device.type)
     name = (gpu_uuid(device) or f"{host} {device}") if count > 1 else ""
     for key in filter(None, (host, name, "ranks")):

@@ -82,7 +82,8 @@ def compare_scripts(world: World, own: Mapping[str, Mapping[str, str]], first: M
         refuse(world, f"node {world.rank} is refused: {listed}; {remedy}")
     # At the start, one line stands for all nodes that differ in the same.
     key = token_hex(8) if world.returns else " ".join(differences)
-    announcements, line = world.open_announcements(), f"node {world.rank} differs: {listed}"
+    announcements = world.open_announcements()
+    line = f"node {world.rank} differs: {listed}"
     announcements.post(key, line)
     announcements.tell(key, line)
 

@@ -99,7 +99,8 @@ def resolve_algorithm(
                 ("algorithm",),
             )
         if isinstance(name, type):
-            name, kind = name.__qualname__, options.pop("name")
+            name = name.__qualname__
+            kind = options.pop("name")
             method: Algorithm | None = build_user_algorithm(kind, options, local, name, ("algorithm",))
         else:
             method = build_algorithm(validate_sections(algorithm=options).algorithm, local, Path())

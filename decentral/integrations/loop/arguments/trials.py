@@ -66,7 +66,8 @@ class _Recorder:
     """A plain optimizer for each node, which records what a method asks of it."""
 
     def __init__(self, gradients: Sequence[Tensor], example: torch.optim.Optimizer) -> None:
-        self._gradients, self.example = gradients, example
+        self._gradients = gradients
+        self.example = example
         self.was_rate_read = self.was_gradient_replaced = False
 
     def bind(self, x: Tensor, layout: Layout) -> "_RecordingOptimizer":  # noqa: ARG002
@@ -82,7 +83,9 @@ class _Recorder:
 
 class _RecordingOptimizer:
     def __init__(self, x: Tensor, recorder: _Recorder) -> None:
-        self._x, self._recorder, self.settings = x, recorder, recorder.example.param_groups[0]
+        self._x = x
+        self._recorder = recorder
+        self.settings = recorder.example.param_groups[0]
         self.groups = [dict(self.settings)]
 
     @property

@@ -76,18 +76,24 @@ class DDPReducer:
         self._has_buffers = next(module.buffers(), None) is not None
         group = groups.build_gradient_group() if groups.size > 1 and self._parameters[0].is_cpu else None
         self._averager = None if group is None else GradientAverager(group, groups.size, groups.transport.timeout_s)
-        self._node, communication.averager = node, self._averager
+        self._node = node
+        communication.averager = self._averager
         self._ddp = build_ddp(_Nothing(module))
         self._keeps_gradients = communication.every > 1  # then the node has zeros in place of no gradient
-        self._always, self._on_begin, self._on_wait = always, on_begin, on_wait
+        self._always = always
+        self._on_begin = on_begin
+        self._on_wait = on_wait
         self.waits_since: float | None = None
         self.has_begun = False
         self._arrived: set[int] = set()  # ids of parameters with a gradient since `_prepare`
         self._is_prepared = self._is_averaged = self._is_in_backward = self._has_seen_forward = False
         self._is_finishing = False
-        self._passes, self._expected_passes = 0, 1
-        self._store, self._nodes = add_prefix(groups.store, "gradients used"), groups.size
-        self._steps, self._watch = 0, GradientWatch(self._average_before_use)
+        self._passes = 0
+        self._expected_passes = 1
+        self._store = add_prefix(groups.store, "gradients used")
+        self._nodes = groups.size
+        self._steps = 0
+        self._watch = GradientWatch(self._average_before_use)
         self._zeroed: set[int] = set()  # ids of parameters that were given zeros in place of no gradient
         self._others_are_done = False  # with the passes of this step
         self.has_edited_average = False
@@ -118,7 +124,8 @@ class DDPReducer:
     def _prepare(self) -> None:
         self._arrived.clear()
         self._average_count += 1
-        self._is_prepared, self._is_averaged = True, False
+        self._is_prepared = True
+        self._is_averaged = False
         if self._has_buffers:  # which DDP copies from node 0 now
             self._begin()
             self.waits_since = monotonic()
@@ -151,7 +158,8 @@ class DDPReducer:
         self._end_wait()
         self._is_in_backward = self._has_seen_forward = False
         if self._is_prepared and len(self._arrived) == len(self._parameters):
-            self._is_prepared, self._is_averaged = False, True
+            self._is_prepared = False
+            self._is_averaged = True
         elif not self._is_prepared:
             self._is_averaged = False
         if self._is_averaged:
@@ -251,7 +259,8 @@ class DDPReducer:
             self.waits_since = monotonic()
             self._ddp.reducer._rebuild_buckets()
             self._end_wait()
-        self._expected_passes, self._passes = max(self._passes, 1), 0
+        self._expected_passes = max(self._passes, 1)
+        self._passes = 0
         self._is_averaged = self.has_begun = self._others_are_done = False
         self._steps += 1
 

@@ -34,7 +34,8 @@ class GradientWatch:
         self.stop()
         self._gradients = [gradient for gradient in gradients if type(gradient) is Tensor]
         for gradient in self._gradients:
-            gradient.__class__, gradient.watch = _WatchedGradient, self
+            gradient.__class__ = _WatchedGradient
+            gradient.watch = self
 
     def stop(self) -> None:
         """Make the gradients plain tensors again."""

@@ -31,7 +31,8 @@ def watch_output(pattern: re.Pattern[str], on_value: Callable[[float], None]) ->
 
 def watch_stream(stream: TextIO, pattern: re.Pattern[str], on_value: Callable[[float], None]) -> None:
     """Call `on_value` for each line with a value that is written to a stream."""
-    write, unfinished = stream.write, ""
+    write = stream.write
+    unfinished = ""
 
     def search_and_write(text: str) -> int:
         nonlocal unfinished

@@ -74,15 +74,18 @@ class StepLog:
     """
 
     def __init__(self, world: World, measurement: Measurement) -> None:
-        self._rank, self._size = world.rank, world.size
-        self._store, self._measurement = world.open_store("compare"), measurement
+        self._rank = world.rank
+        self._size = world.size
+        self._store = world.open_store("compare")
+        self._measurement = measurement
         self._folder = Path(measurement.folder)
         self._path = _locate_log(world, measurement)
         self._file = self._path.open("a", encoding="utf-8")
         self._device = CPU
         self._list_transports: Callable[[], Collection[str]] = tuple
         self._began: float | None = None
-        self._paused_s, self._pauses = 0.0, 0
+        self._paused_s = 0.0
+        self._pauses = 0
         self._pause_began = 0.0
         self._ends, self._waits, self._bytes = array("d"), array("d"), array("d")  # by step, since the start
         self._limit = measurement.steps or inf
@@ -116,7 +119,8 @@ class StepLog:
         """Enter another context, and stop the clock until it ends."""
         if not self._pauses:
             self._catch_up()
-            self._pause_began, began = perf_counter(), time()
+            self._pause_began = perf_counter()
+            began = time()
         self._pauses += 1
         try:
             with within as value:

@@ -39,7 +39,8 @@ class FlatModel:
 
     def __init__(self, module: nn.Module, optimizer: Optimizer) -> None:
         trained = _select_trained(module, optimizer)
-        self.module, self._optimizer = module, optimizer
+        self.module = module
+        self._optimizer = optimizer
         self.parameters = list(trained.values())
         self._ids = {id(parameter) for parameter in self.parameters}
         self._frozen = [
@@ -51,7 +52,8 @@ class FlatModel:
         self.left_out = {
             id(each): (name, each) for name, each in module.named_parameters() if id(each) not in self._ids
         }
-        blocks, start = [], 0
+        blocks = []
+        start = 0
         for name, parameter in trained.items():
             shard = get_shard(parameter)
             blocks.append(Block(name, tuple(shard.shape), start))
@@ -144,7 +146,8 @@ class FlatModel:
 
         Unless FSDP owns their memory, they get other memory for it: a `state_dict()` taken within keeps these values.
         """
-        views, before = self._views, self._views.vector
+        views = self._views
+        before = self._views.vector
         assert before is not None
         memories = [] if self.is_sharded else [parameter.data for parameter in self.parameters]
         with torch.inference_mode(False):

@@ -160,7 +160,8 @@ class ModelAverage:
     def _leave(self) -> None:
         for buffer, own in self._own_buffers.values():
             buffer.copy_(own)
-        self._own_buffers, self.is_held = {}, False
+        self._own_buffers = {}
+        self.is_held = False
         self._exit.close()
         torch.clear_autocast_cache()
 
@@ -198,7 +199,8 @@ class ModelAverage:
         dtype = self.model.x.dtype if self.model.is_sharded else self.model.dtype  # as `use_vector` holds them
         if not self.rounds.node.algorithm.ends_with_merge:
             return self.compute_mean(summand, weight).to(dtype)
-        node, wide = self.world.rank, to_summation_dtype(summand).contiguous()
+        node = self.world.rank
+        wide = to_summation_dtype(summand).contiguous()
         weights = None if weight is None else {node: weight}
         model, seconds, nbytes = merge_models(self.driver, {node: wide}, weights, self.model.layout, dtype)
         self.merges.update(waited_s=seconds)
@@ -217,7 +219,8 @@ class ModelAverage:
         """Wait until all ranks call `use`: otherwise sums of training rounds could be added to the average."""
         self._average_count += 1
         store = self.world.run_store(self.run_number, f"average/{self._average_count}")
-        timeout_s, steps = self.world.transport.timeout_s, self.rounds.round
+        timeout_s = self.world.transport.timeout_s
+        steps = self.rounds.round
         store.add("ranks", 1)
         began = monotonic()
         is_complete = partial(poll, lambda: store.add("ranks", 0) == self.world.size)
@@ -243,5 +246,6 @@ class ModelAverage:
 
     def compute_mean(self, x: Tensor, weight: float | None = None) -> Tensor:
         """Return the mean over all nodes, weighted if weights are given; the sum is computed in float32 at least."""
-        node, wide = self.world.rank, to_summation_dtype(x).contiguous()
+        node = self.world.rank
+        wide = to_summation_dtype(x).contiguous()
         return average_vectors(self.driver, {node: wide}, None if weight is None else {node: weight}).to(x.dtype)

@@ -72,7 +72,8 @@ class NoSync:
 
     @contextmanager
     def __call__(self) -> Iterator[None]:
-        before, self.is_entered = self.is_entered, True
+        before = self.is_entered
+        self.is_entered = True
         try:
             yield
         finally:
@@ -90,7 +91,8 @@ def _reduce_without_hooks(module: nn.Module, protocol: Any) -> Any:
 
 
 def _copy_without_hooks(module: Any, memo: dict[int, Any]) -> Any:
-    attributes, module.__dict__ = module.__dict__, _leave_out_hooks(module.__dict__)
+    attributes = module.__dict__
+    module.__dict__ = _leave_out_hooks(module.__dict__)
     try:
         return module.__deepcopy__(memo)
     finally:

@@ -51,7 +51,8 @@ class RoundedParameters:
     """
 
     def __init__(self, parts: Sequence[tuple[ParameterHolder, Layout]], exact: ParameterHolder | None = None) -> None:
-        self._parts, self._exact = [_build_part(*part) for part in parts], [] if exact is None else [exact]
+        self._parts = [_build_part(*part) for part in parts]
+        self._exact = [] if exact is None else [exact]
         self.vector: Tensor | None = None
         self._version = 0  # of the vector when it was last rounded
         self._loaded: Tensor | None = None  # (d,) in main memory
@@ -59,7 +60,8 @@ class RoundedParameters:
     @classmethod
     def of_several_dtypes(cls, parameters: Sequence[nn.Parameter], layout: Layout, dtype: torch.dtype) -> Self:
         """Return the holder of parameters whose vector has a dtype; their values are lost until `point_at`."""
-        parts, exact = [], None
+        parts = []
+        exact = None
         for own_dtype in dict.fromkeys(parameter.dtype for parameter in parameters):
             own, blocks = zip(
                 *(pair for pair in zip(parameters, layout, strict=True) if pair[0].dtype == own_dtype), strict=True
@@ -82,7 +84,8 @@ class RoundedParameters:
                 for span, rounded in part.spans:
                     rounded.copy_(vector[span])
                 part.holder.point_at(part.rounded)
-            self.vector, self._version = vector, -1 if vector.is_inference() else vector._version
+            self.vector = vector
+            self._version = -1 if vector.is_inference() else vector._version
             self._loaded = None
 
     def load(self, saved: Tensor | None) -> None:
@@ -137,7 +140,8 @@ def use_float32(optimizer: Optimizer, parameters: Sequence[nn.Parameter], blocks
 
     For steps with a mean of several nodes' gradients, which is smaller than they are: 16 bits would lose more of it.
     """
-    memories, dtype = [parameter.data for parameter in parameters], parameters[0].dtype
+    memories = [parameter.data for parameter in parameters]
+    dtype = parameters[0].dtype
     dtypes = {id(tensor): (tensor, tensor.dtype) for tensor in iterate_state_tensors(optimizer)}
     for tensor, before in dtypes.values():
         if before == dtype:

@@ -15,7 +15,8 @@ class RepeatableClosure:
     """A closure, with the state that torch's generators had before its first call; the model is on `device`."""
 
     def __init__(self, closure: Callable[[], Any], device: torch.device) -> None:
-        self._closure, self._device = closure, device
+        self._closure = closure
+        self._device = device
         self._random_state = self._read_generators()
 
     def __call__(self) -> Any:

@@ -77,10 +77,12 @@ class FollowedScheduler:
     """
 
     def __init__(self, scheduler: LRScheduler, step: int, is_followed: bool | None) -> None:
-        self.scheduler, self._is_followed = scheduler, is_followed
+        self.scheduler = scheduler
+        self._is_followed = is_followed
         self._is_certain = is_followed is not None
         if isinstance(scheduler, ReduceLROnPlateau):  # it follows a metric
-            self._is_followed, self._is_certain = False, True
+            self._is_followed = False
+            self._is_certain = True
         self._offset = self._count() - step
         self._remember()
 
@@ -128,7 +130,8 @@ class FollowedScheduler:
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         self.scheduler.load_state_dict(state_dict["scheduler"])
-        self._offset, self._is_followed = state_dict["offset"], state_dict["is_followed"]
+        self._offset = state_dict["offset"]
+        self._is_followed = state_dict["is_followed"]
         self._is_loaded = True  # not remembered yet: the optimizer may get the rates of this state later
 
 

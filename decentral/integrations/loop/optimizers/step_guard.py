@@ -21,7 +21,9 @@ class StepGuard:
     """Checks every optimizer of the process before it steps: only `optimizer` may change the trained parameters."""
 
     def __init__(self, model: FlatModel, optimizer: GossipOptimizer, nodes: int) -> None:
-        self._model, self._optimizer, self._is_one_of_many = model, optimizer, nodes > 1
+        self._model = model
+        self._optimizer = optimizer
+        self._is_one_of_many = nodes > 1
         self._frozen = {key for key, (_, parameter) in model.left_out.items() if not parameter.requires_grad}
         _HOOK.add(self._check)
 
@@ -34,7 +36,8 @@ class StepGuard:
         if optimizer is own or own.is_stepping_locally or getattr(optimizer, "has_ended", False):  # which says so
             return
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-        shared, name = self._model.count_trained(parameters), type(optimizer).__name__
+        shared = self._model.count_trained(parameters)
+        name = type(optimizer).__name__
         if not shared and self._is_one_of_many:
             self._warn_of_unfrozen(parameters, name)
         if not shared or own in list_nested_optimizers(optimizer):

@@ -51,7 +51,9 @@ class UserOptimizer:
     """
 
     def __init__(self, optimizer: Optimizer, model: FlatModel, rate_factor: float = 1.0) -> None:
-        self._optimizer, self.model, self._rate_factor = optimizer, model, rate_factor
+        self._optimizer = optimizer
+        self.model = model
+        self._rate_factor = rate_factor
         self.example = optimizer
         closure = read_signature(type(unwrap_lookahead(optimizer)).step).parameters.get("closure")
         self._takes_closure = closure is not None
@@ -160,7 +162,8 @@ class UserOptimizer:
                 group["lr"] = rate
 
     def _step(self, gradient: Tensor, alike: bool) -> None:
-        answer, model = self.answer, self.model
+        answer = self.answer
+        model = self.model
         model.point_together_at(model.x)
         if not alike and answer is not None and gradient is answer.gradient and gradient._version == answer.version:
             if not answer.has_overflowed:
@@ -174,7 +177,8 @@ class UserOptimizer:
 
     def _list_never_used(self, gradient: Tensor) -> list[bool]:
         """Return for each parameter whether no node has had a gradient of it; all nodes get the same answer."""
-        parameters, layout = self.model.parameters, self.model.layout
+        parameters = self.model.parameters
+        layout = self.model.layout
         if self._never_used is None:
             is_used = [parameter.grad is not None or parameter in self._optimizer.state for parameter in parameters]
             self._never_used = [

@@ -84,7 +84,9 @@ def _plan_all_writes(_: Any, original: Any, planner: Any, plans: list[Any]) -> A
 
 
 def _rename_writes(plan: Any, differing: set[tuple[int, str]]) -> Any:
-    node, paths, items = plan.planner_data.node, dict(plan.planner_data), list(plan.items)
+    node = plan.planner_data.node
+    paths = dict(plan.planner_data)
+    items = list(plan.items)
     for position, item in enumerate(items):
         if (node, name := item.index.fqn) in differing:
             items[position] = replace(item, index=replace(item.index, fqn=_name_for(node, name)))
@@ -157,7 +159,8 @@ def _replace_entries(planner: Any, path: Path, name: str, value: object) -> None
     for part in [part for part in planner.mappings if part.startswith(f"{_join(path)}.")]:
         del planner.state_dict[part], planner.mappings[part]
     if value is not None:
-        planner.state_dict[name], planner.mappings[name] = value, path
+        planner.state_dict[name] = value
+        planner.mappings[name] = path
 
 
 def _compute_checksum(value: Tensor | BytesIO) -> int:

@@ -25,7 +25,8 @@ from decentral.runtime.transport.links import BrokenLinkError
 from decentral.runtime.transport.survival.liveness import Liveness
 from decentral.runtime.transport.survival.state_offer import fetch_state, offer_state
 
-FILE, MINORITY_FILE = Path("decentral-model.safetensors"), Path("decentral-minority.safetensors")
+FILE = Path("decentral-model.safetensors")
+MINORITY_FILE = Path("decentral-minority.safetensors")
 RETURN_S = 300.0
 """Seconds that the two nodes wait for each other."""
 _OFFER = "last model"
@@ -33,7 +34,9 @@ _OFFER = "last model"
 
 def keep_last_model(average: ModelAverage) -> dict[str, Tensor] | None:
     """Return the last weights if this node may be the only one to keep them; all ranks call it when training ends."""
-    world, health, last = average.world, average.driver.health, average.last
+    world = average.world
+    health = average.driver.health
+    last = average.last
     if health is None or not health.survives:
         return None
     vector = None if last is None else last.vector
@@ -78,7 +81,8 @@ def _write(world: World, weights: dict[str, Tensor], file: Path, what: str) -> N
 
 def _serve_first_node(world: World, weights: dict[str, Tensor]) -> bool:
     """Return whether node 0 has run its script to the end."""
-    roster, liveness = Roster(world.shared_store), Liveness(world.store)
+    roster = Roster(world.shared_store)
+    liveness = Liveness(world.store)
 
     def is_decided() -> bool:
         return roster.has_finished(0) or (liveness.is_dead(0) and not roster.is_restarted(0))

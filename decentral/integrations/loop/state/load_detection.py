@@ -53,7 +53,8 @@ class LoadDetector:
 
     def reset(self) -> None:
         """Begin anew after a round."""
-        self._follows_load, self._has_loaded = self._has_loaded, False
+        self._follows_load = self._has_loaded
+        self._has_loaded = False
         self.forget_loads()
 
     def forget_loads(self) -> None:
@@ -75,7 +76,9 @@ class LoadDetector:
 
     def see_state(self, checksums: Collection[int] | None) -> None:
         """Note that the algorithm's state was loaded; it is that of weights with one of these checksums, or of any."""
-        self.saved_checksums, self.has_news, self.has_state = checksums, True, True
+        self.saved_checksums = checksums
+        self.has_news = True
+        self.has_state = True
 
     def see_outdated_state(self) -> None:
         """Note that the algorithm has worked on loaded weights, so that its state fits no weights that follow."""
@@ -128,7 +131,8 @@ class LoadDetector:
         return self.saved_checksums is None or self._read_checksum() in self.saved_checksums
 
     def _compare(self) -> Load:
-        now, after_round = self._read_checksum(), self._compute_checksum(self._after_round)
+        now = self._read_checksum()
+        after_round = self._compute_checksum(self._after_round)
         if {now, *self._before_loads} == {after_round}:
             return Load.SAME
         is_put_back = now == self._before_loads[0] and len(set(self._before_loads)) > 1

@@ -83,11 +83,18 @@ class NewStart(RoundObserver):
             loaded_fields: None if it has all fields.
         """
         self.loads.see_state(checksums)
-        self._is_first, self._fingerprint, self._loaded_fields = self.rounds.round == 0, None, loaded_fields
-        self._load, self._weights, self._is_stale = Load.NOTHING, None, False
+        self._is_first = self.rounds.round == 0
+        self._fingerprint = None
+        self._loaded_fields = loaded_fields
+        self._load = Load.NOTHING
+        self._weights = None
+        self._is_stale = False
 
     def after_return(self) -> None:
-        self._is_first, self._load, self._weights, self._is_stale = False, Load.NOTHING, None, False
+        self._is_first = False
+        self._load = Load.NOTHING
+        self._weights = None
+        self._is_stale = False
         self._loaded_fields = None
         self.loads.reset()
 
@@ -151,7 +158,8 @@ class NewStart(RoundObserver):
         is_changed = self._weights is not None
         weights = self.model.x.clone() if self._weights is None else self._weights
         vote = Vote(self.world.rank, is_changed, self._is_stale, self._can_withdraw, repr(fingerprint(weights)))
-        self._weights, self._is_stale = None, False
+        self._weights = None
+        self._is_stale = False
         with self.rounds.wait_since(monotonic()), self.rounds.commit():
             votes = gather_votes(self.world, self.counts, self.number, self.rounds.step_count, vote)
         if not self.world.ranks.any("a step", votes is None):
@@ -197,7 +205,8 @@ class NewStart(RoundObserver):
 
     def after_round(self) -> None:
         if self._after_round is not None:
-            restart, self._after_round = self._after_round, None
+            restart = self._after_round
+            self._after_round = None
             restart()
         self.loads.reset()
 
@@ -207,7 +216,8 @@ class NewStart(RoundObserver):
             self.model.check_unchanged()  # which copies in the values of `parameter.data = ...`
             self.model.read_parameters()
             if self.world.ranks.any("a step", self.loads.has_news or fingerprint(self.model.x) != self._fingerprint):
-                self._weights, self._is_stale = self.model.held_vector.clone(), True
+                self._weights = self.model.held_vector.clone()
+                self._is_stale = True
         elif self.loads.has_news:
             self._load = self._classify()
             self._is_stale = self._load is Load.OTHER

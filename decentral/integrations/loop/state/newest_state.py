@@ -34,7 +34,9 @@ GRACE_S, LOADED_BYTES_S = 5.0, 5e6
 """While no node is known to have a checkpoint, nodes wait for each other only so long, and as long as reading one at
 this rate would take."""
 _PLACE = "its first loop of optimizer.steps"
-_HAS_LOADS, _VOTES, _RESULT = "has loads", "votes", "result"
+_HAS_LOADS = "has loads"
+_VOTES = "votes"
+_RESULT = "result"
 
 
 @dataclass(eq=False)
@@ -116,7 +118,8 @@ class NewestState:
 
     def _spread(self, steps: Mapping[int, int], schedulers: Sequence[LRScheduler]) -> None:
         """Take the newest state if this node lacks it, pass it on, and wait until all have it."""
-        node, rounds = self.world.rank, self.rounds
+        node = self.world.rank
+        rounds = self.rounds
         sources = self._choose_sources(steps)
         holders: dict[str, Stateful] = {name: each for name, each in rounds.shared.items() if name != "steps"}
         holders |= {UNTRAINED: UntrainedTensors(self.model), OPTIMIZER: divide_optimizer(self.optimizer, self.model)}

@@ -63,7 +63,8 @@ class StateSaver:
                 field that cannot be stored.
         """
         self._end_begun_round("saved")
-        graph, ranks = self.plan.node_plan.topology, self.world.ranks
+        graph = self.plan.node_plan.topology
+        ranks = self.world.ranks
         return {
             "version": VERSION,
             "node": self.world.rank,

@@ -22,7 +22,8 @@ class UntrainedTensors:
     model: FlatModel
 
     def state_dict(self) -> dict[str, Tensor]:
-        module, trained = self.model.module, {block.name for block in self.model.layout}
+        module = self.model.module
+        trained = {block.name for block in self.model.layout}
         tensors = (*module.named_parameters(), *module.named_buffers())
         return {name: get_shard(tensor).detach() for name, tensor in tensors if name not in trained}
 

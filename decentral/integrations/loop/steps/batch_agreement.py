@@ -15,7 +15,9 @@ MAX_SIZE = 2**20  # an all-reduce in float32 returns sizes up to this one exactl
 
 def agree_between_steps(wrapped: WrappedModel, size: int) -> int:
     """Return the largest size of this node and of all that it has a link to; see `decentral.agree_on_batch_size`."""
-    rounds, driver, node = wrapped.rounds, wrapped.driver, wrapped.world.rank
+    rounds = wrapped.rounds
+    driver = wrapped.driver
+    node = wrapped.world.rank
     if not isinstance(size, int) or not 1 <= size <= MAX_SIZE:
         raise ConfigError(f"found {size!r}; required: a batch size from 1 to {MAX_SIZE}, such as sizes.wanted")
     algorithm = rounds.algorithm if isinstance(rounds, RoundRunner) else None

@@ -57,7 +57,8 @@ def join(models: Sequence[WrappedModel], counts: StepCounts) -> None:
 
 def _wait(model: WrappedModel, meetings: Sequence["_Meeting"], counts: StepCounts) -> None:
     """Wait a little for the others; raise LostNeighborError if that is in vain."""
-    world, since = model.world, max(meeting.active_at for meeting in meetings)
+    world = model.world
+    since = max(meeting.active_at for meeting in meetings)
     waited_s = monotonic() - since
     if waited_s > world.transport.timeout_s:
         raise LostNeighborError(
@@ -77,11 +78,15 @@ class _Meeting:
     """One model's part in a call of `finish_steps`."""
 
     def __init__(self, model: WrappedModel) -> None:
-        self._model, self._rounds, self._size = model, model.rounds, model.world.size
+        self._model = model
+        self._rounds = model.rounds
+        self._size = model.world.size
         model.join_count += 1
         self._store = model.world.run_store(model.run_number, f"join/{model.join_count}")
         self.number = model.run_number
-        self._is_complete, self._target, self._own = False, 0, 0
+        self._is_complete = False
+        self._target = 0
+        self._own = 0
         self.active_at = monotonic()
 
     def enter(self) -> None:
@@ -137,7 +142,8 @@ class Joined:
     """What `decentral.finish_steps` returns; as a context around a training loop, it joins again at its end."""
 
     def __init__(self, models: Sequence[WrappedModel], counts: StepCounts) -> None:
-        self._models, self._counts = models, counts
+        self._models = models
+        self._counts = counts
 
     def __enter__(self) -> nn.Module:
         return self._models[0].model.module

@@ -107,10 +107,14 @@ class RoundProgress(ABC):
     needs_equal_models = is_asynchronous = works_on_request = False  # see `Algorithm`
 
     def __init__(self, node: Node, model: FlatModel, local: UserOptimizer) -> None:
-        self.node, self.shared, self._model, self._local = node, node.shared, model, local
+        self.node = node
+        self.shared = node.shared
+        self._model = model
+        self._local = local
         self.step_count = self.answer_total = 0
         self.is_suspended = self.is_in_loop = self.has_just_returned = False
-        self.observer, self._is_committed = RoundObserver(), False
+        self.observer = RoundObserver()
+        self._is_committed = False
         self.ranks = node.ranks
         self.gradients = GradientHooks()
         self.log: StepLog | None = None

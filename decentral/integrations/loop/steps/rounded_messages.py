@@ -27,7 +27,9 @@ class RoundedMessages:
     """
 
     def __init__(self, perform: Callable[[Effect[Any]], Any], x: Tensor, dtype: torch.dtype) -> None:
-        self._perform, self._x, self._dtype = perform, x, dtype
+        self._perform = perform
+        self._x = x
+        self._dtype = dtype
         self._posted: dict[Ticket, tuple[Payload, Payload]] = {}  # the algorithm's payload, and what was sent
 
     def answer(self, effect: Effect[Any]) -> object:
@@ -49,7 +51,9 @@ class RoundedMessages:
         return self._perform(effect)
 
     def _mix(self, effect: Mix) -> None:
-        x, row, sent = self._x, effect.row, self._x.to(self._dtype)
+        x = self._x
+        row = effect.row
+        sent = self._x.to(self._dtype)
         received = self._perform(Exchange(ExchangeMessages.broadcast((sent,), row.to, row.sources)))
         if (scale := sum_weights(list(row.weights.values()))) != 1:
             x.mul_(scale)

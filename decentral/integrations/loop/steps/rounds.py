@@ -48,19 +48,24 @@ class RoundRunner(RoundProgress):
         explain_loss: Callable[[LostNeighborError], LostNeighborError],
     ) -> None:
         super().__init__(node, model, local)
-        self._first_gradient, self._explain_loss = first_gradient, explain_loss
-        algorithm, driver, number = node.algorithm, node.driver, node.peer.node
+        self._first_gradient = first_gradient
+        self._explain_loss = explain_loss
+        algorithm = node.algorithm
+        driver = node.driver
+        number = node.peer.node
         self.replaces_optimizer = algorithm.stepping_method.replaces_optimizer
         if model.dtype != model.x.dtype and not algorithm.stepping_method.amplifies_rounding:
             node.perform = RoundedMessages(node.perform, model.x, model.dtype).answer
         measure_distances(node)
         node.before_wait = lambda: counts.publish() if counts.is_asked else None
         local.gather = lambda numbers: driver.gather({number: numbers})
-        self.is_asynchronous, self.works_on_request = algorithm.is_asynchronous, algorithm.works_on_request
+        self.is_asynchronous = algorithm.is_asynchronous
+        self.works_on_request = algorithm.works_on_request
         self.needs_equal_models = algorithm.needs_equal_models
         self.needs_one_start = algorithm.needs_common_init or algorithm.needs_equal_models
         self._gradients: list[Tensor] = []  # by Gradient effect of a step
-        self._answer_count, self._reads_gradient = 0, algorithm.reads_gradient
+        self._answer_count = 0
+        self._reads_gradient = algorithm.reads_gradient
         self.sends_gradients = algorithm.reads_gradient
         self._before: list[object] = []  # what `observe_state` returned when the step began
         self._has_any_rank_acted: bool | None = None  # before this round's gradient; None if all ranks act alike
@@ -118,7 +123,8 @@ class RoundRunner(RoundProgress):
     @contextmanager
     def _keep_loaded_weights(self) -> Iterator[None]:
         """Undo what the method does within the context to weights that were loaded or written since the last round."""
-        observer, model = self.observer, self._model
+        observer = self.observer
+        model = self._model
         is_at_stake = self.node.is_in_segment or model.held_vector is not model.x
         has_loaded = is_at_stake and observer.has_loaded_weights()
         is_as_left = self.node.is_in_segment and not self.works_on_request and model.x._version == self._left_version
@@ -240,7 +246,8 @@ class RoundRunner(RoundProgress):
         )
 
     def _start_once(self) -> None:
-        self._before, self._answer_count = observe_state(self.state), 0
+        self._before = observe_state(self.state)
+        self._answer_count = 0
         self.step_count += self.works_on_request
         self.has_just_returned = False  # the others count on it from the beginning of its first round
         self._advance(self.node.begin)

@@ -61,8 +61,13 @@ class StepLoop:
         self._take_last_model = take_last_model
         self.is_over = False
         self._skipped_passes = SkippedPasses(world, rounds, list_rounds)
-        self._world, self._driver, self._rounds, self._run_index = world, driver, rounds, run_index
-        self._budget, self._calls, self._began = Budget(), 0, monotonic()
+        self._world = world
+        self._driver = driver
+        self._rounds = rounds
+        self._run_index = run_index
+        self._budget = Budget()
+        self._calls = 0
+        self._began = monotonic()
         self._step_count = 0  # the rounds' at the end of the last call
         self._finished_steps = 0  # the job's at that time, for an asynchronous method
         self._total: StepTotal | None = None
@@ -197,7 +202,8 @@ class StepLoop:
     def _open(
         self, steps: int | None, seconds: float | None, scheduler: LRScheduler | None, optimizers: list[Optimizer]
     ) -> None:
-        rounds, step = self._rounds, self.job_step
+        rounds = self._rounds
+        step = self.job_step
         if self._calls > self._budget.call:
             start = self._budget.end + rounds.step_count - self._step_count if steps is not None else step
             self._budget = Budget(self._calls, start, start + (1 if steps is None else steps), step, seconds)
@@ -212,7 +218,8 @@ class StepLoop:
         began = self._began
         for name, state in self._kept.items():  # such as a scheduler that the script has stepped meanwhile
             rounds.shared[name].load_state_dict(state)
-        self._kept, self._began = {}, began
+        self._kept = {}
+        self._began = began
         if not self._driver.leave_together():
             rounds.observer.before_loop()
 
@@ -260,7 +267,8 @@ class StepLoop:
         self._kept = {name: deepcopy(holder.state_dict()) for name, holder in shared.items()}
 
     def _has_round(self) -> bool:
-        budget, round = self._budget, self._rounds.round
+        budget = self._budget
+        round = self._rounds.round
         if budget.seconds is None:
             return round < budget.end
         rows = [[self._agree_on_spent_s()]]
@@ -290,7 +298,8 @@ class StepLoop:
         self._agree_on_total(self._total)
         if self.job_step < budget.end if budget.seconds is None else self._agree_on_spent_s() < budget.seconds:
             return True
-        total, self._total = self._total, None
+        total = self._total
+        self._total = None
         total.close(self._world.transport.patience_s)
         self._agree_on_total(total)
         if self._announce_end(self.job_step, has_spent_budget=True) or self._rounds.works_on_request:
@@ -320,7 +329,8 @@ class StepLoop:
 
     def _pass(self) -> Iterator[int]:
         rounds = self._rounds
-        answered, round = rounds.answer_total, rounds.round
+        answered = rounds.answer_total
+        round = rounds.round
         yield self._follow(is_pass=True)
         if rounds.answer_total == answered:
             self._skipped_passes.take_step()
@@ -356,7 +366,9 @@ class StepLoop:
                 self.finish_left_loop()
 
     def _close(self, *, is_complete: bool) -> None:
-        rounds, budget, step = self._rounds, self._budget, self.job_step
+        rounds = self._rounds
+        budget = self._budget
+        step = self.job_step
         if self._total is not None:
             self._total.close(self._world.transport.patience_s)
         if is_complete:
@@ -365,7 +377,9 @@ class StepLoop:
             rounds.withdraw()
         if self._calls == budget.call and (budget.seconds is not None or not is_complete):
             budget.end = step
-        self._total, self._finished_steps, self._step_count = None, step, rounds.step_count
+        self._total = None
+        self._finished_steps = step
+        self._step_count = rounds.step_count
         self._has_left_loop = not is_complete
         rounds.is_in_loop = False
         rounds.admit_until(NO_END)
@@ -388,7 +402,8 @@ class StepLoop:
             log_event(logging.WARNING, "own_step_count", line, node=self._world.rank)
         if budget.call < self._calls:
             return
-        self._budget, self._began = budget, monotonic() - state_dict["spent_s"]
+        self._budget = budget
+        self._began = monotonic() - state_dict["spent_s"]
         self._end = None
         is_timed = budget.seconds is not None and not self._rounds.is_asynchronous
         self._rounds.admit_until(budget.end if is_timed else NO_END)

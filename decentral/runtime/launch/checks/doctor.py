@@ -121,7 +121,8 @@ def mpi_findings(mpi: ProbeResult) -> Iterator[Finding]:
 
 def hidden_mpi_findings() -> Iterator[Finding]:
     """Yield a finding if the mpirun of Python's environment, such as the extra's, hides another one on the PATH."""
-    programs, others = list_mpi_launchers(), _list_site_launchers()
+    programs = list_mpi_launchers()
+    others = _list_site_launchers()
     if others and is_in_python_environment(programs[0].parent):
         text = (
             f"{programs[0]} hides {others[0]}; to use that MPI, call it by its path, load its module after you "
@@ -196,7 +197,8 @@ def secret_finding() -> Finding:
 
 
 def tls_finding(answer: ProbeResult) -> Finding:
-    facts, setting = answer.facts, "GLOO_DEVICE_TRANSPORT=TCP_TLS"
+    facts = answer.facts
+    setting = "GLOO_DEVICE_TRANSPORT=TCP_TLS"
     if not facts or facts["available"]:
         return finding("TLS", answer, lambda f: f"in gloo; {setting} {'is set' if f['requested'] else 'turns it on'}")
     if facts["requested"]:

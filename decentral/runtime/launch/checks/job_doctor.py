@@ -31,8 +31,11 @@ from decentral.topology.edge_coloring import split_into_matchings
 
 MAX_CLOCK_DIFFERENCE_S = 1.0
 FEW_FILES = 4096
-ANSWER_S, _CONNECT_S = 20.0, 3.0
-_MAX_BYTES, _MEASURED_S, _POLL_S = 1 << 26, 0.5, 0.02
+ANSWER_S = 20.0
+_CONNECT_S = 3.0
+_MAX_BYTES = 1 << 26
+_MEASURED_S = 0.5
+_POLL_S = 0.02
 
 
 def examine_job(launched: LaunchedRank) -> list[Finding]:

@@ -37,7 +37,8 @@ def gloo_probe() -> Facts:
 
     from decentral.runtime.transport.media.gloo import create_gloo_device, create_gloo_group
 
-    store, device = HashStore(), create_gloo_device(None, one_machine=True)
+    store = HashStore()
+    device = create_gloo_device(None, one_machine=True)
 
     def rank(number: int) -> float:
         x = torch.full((1000,), float(number + 1))

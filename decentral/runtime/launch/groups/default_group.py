@@ -30,7 +30,8 @@ from decentral.runtime.launch.world import World
 
 UNCONNECTED = "unconnected"
 """Backend of the default group in a process that was started again."""
-_INIT, _NEW_GROUP = dist.init_process_group, dist.new_group
+_INIT = dist.init_process_group
+_NEW_GROUP = dist.new_group
 LOCAL_ADDRESSES = ("localhost", "127.0.0.1", "::1")
 _KEPT_STORES: list[Any] = []  # a script's own group may outlast the job's, and torch keeps no store of Python alive
 
@@ -45,7 +46,8 @@ def adopt_ranks() -> None:
     """
     if not dist.is_initialized() or dist.get_world_size() == 1 or detect_launcher() is not None:
         return
-    rank, size = str(dist.get_rank()), str(dist.get_world_size())
+    rank = str(dist.get_rank())
+    size = str(dist.get_world_size())
     if missing := [name for name in ADDRESS if name not in os.environ]:
         raise ConfigError(
             f"found a process group of {size} ranks, but not {' and '.join(missing)}, where ranks meet; set them, or "
@@ -137,7 +139,9 @@ class DefaultGroup:
             return
         self._destroy_own()
         if store is None and init_method in (None, "env://"):
-            init_method, rank, world_size = None, self._world.rank, self._world.size
+            init_method = None
+            rank = self._world.rank
+            world_size = self._world.size
             store = self._open_new_store()
         with self._world.gloo_interface():
             self._original(
@@ -157,7 +161,8 @@ class DefaultGroup:
 
     def _init_guarded(self, guard: CollectiveGuard) -> None:
         """Keep this class's group, or make one: over gloo for all devices, since NCCL's waits cannot be ended."""
-        world, call = self._world, "init_process_group"
+        world = self._world
+        call = "init_process_group"
         if self._own is not None and dist.group.WORLD is self._own:
             self._own = None  # the script's from now on
         elif world.returns:

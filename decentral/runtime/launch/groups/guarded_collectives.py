@@ -70,7 +70,8 @@ class CollectiveGuard:
     def __init__(self, world: World, node_ranks: Sequence[int]) -> None:
         self._node_ranks = node_ranks
         self._world, self._store = world, world.store.clone()  # type: ignore[attr-defined]
-        self._liveness, self._is_closed = Liveness(self._store), Event()
+        self._liveness = Liveness(self._store)
+        self._is_closed = Event()
         self._originals = {name: vars(dist.ProcessGroup)[name] for name in list_operations()}
         for name in self._originals:
             setattr(dist.ProcessGroup, name, self._guard_method(name, getattr(dist.ProcessGroup, name)))
@@ -189,7 +190,8 @@ class _GuardedWork:
     """An operation of a process group under way, with another `wait`."""
 
     def __init__(self, work: Any, finish: Callable[..., bool]) -> None:
-        self._work, self._finish = work, finish
+        self._work = work
+        self._finish = finish
 
     def wait(self, timeout: Any = None) -> bool:
         return self._finish() if timeout is None else self._finish(timeout)

@@ -21,7 +21,8 @@ def link_tree(
         connector: with a port.
         graph: whose edges the tree has, if it is connected; otherwise it has any pairs.
     """
-    ranks, own = range(size), connector.node
+    ranks = range(size)
+    own = connector.node
     uses_graph = graph is not None and nx.is_connected(graph)
     parents = choose_parents(0, {rank: sorted(graph[rank]) if graph and uses_graph else ranks for rank in ranks})
     neighbors = [rank for rank in ranks if parents[rank] == own or rank == parents[own]]

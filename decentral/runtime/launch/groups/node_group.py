@@ -35,7 +35,8 @@ class NodeProcessGroups:
         return self._groups[members]
 
     def _build_group(self, ranks: tuple[int, ...]) -> Any:
-        world, backend = self._world, choose_backends()
+        world = self._world
+        backend = choose_backends()
         timeout = timedelta(seconds=world.transport.timeout_s)
         loopback = loopback_interface() if world.node_groups is None or world.node_groups.one_machine else None
         with use_environment({INTERFACE_VARIABLE: loopback}) if loopback else world.gloo_interface():

@@ -46,7 +46,8 @@ class GroupBuilder:
     def build_group(self, world_group: WorldGroup, among: tuple[int, ...]) -> ProcessGroup:
         """Build the process group of some nodes, for their collectives."""
         store = self._select_store("circle", among)
-        patience_s, own = self.transport.connect_timeout_s, among.index(self.rank)
+        patience_s = self.transport.connect_timeout_s
+        own = among.index(self.rank)
         if (backend := self._get_common_backend(among)) is not None:
             return StreamGroup(backend, lambda: backend.make_group(store, own, len(among), patience_s))
         if len(among) == self.size:
@@ -97,7 +98,8 @@ class GroupBuilder:
 
         All of these ranks call this function, those on the CPU too.
         """
-        store, backend = PrefixStore("memory", self.store), self.backend
+        store = PrefixStore("memory", self.store)
+        backend = self.backend
         store.set(str(self.rank), describe_memory(backend, self.rank))
         if backend is None:
             return None
@@ -112,7 +114,8 @@ class GroupBuilder:
 
     def _build_host_group(self, store: Store, among: tuple[int, ...]) -> WorldGroup:
         """Build the process group of some nodes: over shared memory if they are on one host, else over gloo."""
-        own, patience_s = among.index(self.rank), self.transport.connect_timeout_s
+        own = among.index(self.rank)
+        patience_s = self.transport.connect_timeout_s
 
         def connect() -> Any:
             return authenticate_group(create_gloo_group(store, own, len(among), self.device, patience_s), store)

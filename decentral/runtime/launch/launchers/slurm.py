@@ -69,7 +69,8 @@ def hosts(environment: Mapping[str, str]) -> list[str]:
 
 def port(environment: Mapping[str, str]) -> int:
     """Derive a port from 20000 to 29999 that all tasks of a step share and that neighboring jobs and steps do not."""
-    job, step = environment.get("SLURM_JOB_ID", "0"), environment["SLURM_STEP_ID"]
+    job = environment.get("SLURM_JOB_ID", "0")
+    step = environment["SLURM_STEP_ID"]
     if not job.isdecimal():
         raise MissingEnvironmentError(f"SLURM_JOB_ID={job!r} must be an integer")
     return FIRST_PORT + (int(job) + 997 * int(step)) % PORTS

@@ -38,7 +38,9 @@ NOTICE_S = 2.0
 """Seconds in which a rank notices that another one of its node has died."""
 _RETRY_S = 0.1
 _MOST_BYTES = 16
-_GOODBYE, _HEARTBEAT, _SILENCE = b"goodbye", b"heartbeat", b"silence"
+_GOODBYE = b"goodbye"
+_HEARTBEAT = b"heartbeat"
+_SILENCE = b"silence"
 _BEATS = 10  # in the time for which a rank may be silent
 
 
@@ -124,7 +126,8 @@ def meet_node(job_store: Store, port: Port, rank: int, count: int, transport: Tr
                 stream.send(str(store.port).encode())
         else:
             stream, store_port = _call_first(job_store, key, port, index, deadline)
-            store, streams = connect_to_store(LOOPBACK, store_port, timeout_s), [stream]
+            store = connect_to_store(LOOPBACK, store_port, timeout_s)
+            streams = [stream]
     except (Empty, TimeoutError) as error:
         raise LostNeighborError(
             f"rank {index} of node {node} waited {timeout_s:g} s for the node's other ranks; with `survive`, all "

@@ -51,7 +51,8 @@ def meet_endpoints(launched: LaunchedRank, transport: Transport, has_own_store: 
 
 
 def _choose_place(launched: LaunchedRank, transport: Transport, is_direct: bool) -> Place:
-    master, interface = launched.master or "", get_named_interface(transport)
+    master = launched.master or ""
+    interface = get_named_interface(transport)
     known_as = master if launched.rank == 0 else ""
     if not is_direct:
         return Place.read(LOOPBACK if launched.one_machine else "", interface, launched.local_rank, known_as=known_as)
@@ -101,7 +102,8 @@ def _meet_by_mpi(job: JobStore, launched: LaunchedRank, transport: Transport) ->
 
 def _meet_by_store(job: JobStore, launched: LaunchedRank, transport: Transport) -> None:
     """torchrun keeps its store when it starts all ranks again; so the address in it may be of the attempt before."""
-    meeting, key = open_meeting(launched, transport, None), f"decentral/first endpoint/{next(_MEETINGS)}"
+    meeting = open_meeting(launched, transport, None)
+    key = f"decentral/first endpoint/{next(_MEETINGS)}"
     if launched.rank == 0:
         job.follows_another = meeting.store.check([key])
         meeting.store.set(key, _begin(job))

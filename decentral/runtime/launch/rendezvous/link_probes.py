@@ -27,8 +27,11 @@ ALL_PAIRS = 12
 """Up to so many hosts, each pair is measured; of more, each host with those 1, 2, 4, ... further."""
 DIALING_S = 6.0
 """Seconds after which two ranks count as unable to reach each other."""
-_FIRST_BYTES, _GROWTH, _PINGS = 1 << 14, 16, 5
-_PING_BYTES, _MOST_BYTES = 8, 1 << 22
+_FIRST_BYTES = 1 << 14
+_GROWTH = 16
+_PINGS = 5
+_PING_BYTES = 8
+_MOST_BYTES = 1 << 22
 
 
 def choose_pairs(hosts: int) -> list[tuple[int, int]]:
@@ -126,7 +129,8 @@ def probe_links(world: World, key: str, graph: nx.Graph | None) -> Links | None:
         raise LostNeighborError(f"node {world.rank} could not probe its links: {describe_error(error)}") from error
     # If some pairs cannot connect and no graph says which, those that were not tried may fail as well.
     may_fail = graph is None and any(not rate for *_, rate, _ in found)
-    rates, latencies = np.full((world.size,) * 2, 0.0 if may_fail else nan), np.zeros((world.size,) * 2)
+    rates = np.full((world.size,) * 2, 0.0 if may_fail else nan)
+    latencies = np.zeros((world.size,) * 2)
     # A vacant place counts as a host on the slowest link, so that it gets groups with the others, not a pair with one.
     vacant = world.transport.vacant
     rates[vacant] = rates[:, vacant] = min((rate for *_, rate, _ in found if rate), default=inf)
@@ -150,7 +154,8 @@ def _select_pairs(ranks: Sequence[int], graph: nx.Graph | None) -> nx.Graph:
 
 def _probe_own_links(world: World, key: str, pairs: nx.Graph) -> list[tuple[int, int, float, float]]:
     """Connect all links at once, and then measure one at a time; return those to later ranks."""
-    rank, timeout_s = world.rank, world.transport.connect_timeout_s
+    rank = world.rank
+    timeout_s = world.transport.connect_timeout_s
     others = [sum(edge) - rank for matching in split_into_matchings(pairs) for edge in matching if rank in edge]
     pairing = Pairing(rank, world.port, world.open_store(f"{key}/pairs"), timeout_s, DIALING_S)
     found = []

@@ -100,7 +100,8 @@ def uses_launcher_store() -> bool:
 
 
 def _meet_at_address(launched: LaunchedRank, transport: Transport, is_apart: bool) -> tuple[Store, StoreKeeper | None]:
-    timeout_s, url = transport.connect_timeout_s, launched.rendezvous_url
+    timeout_s = transport.connect_timeout_s
+    url = launched.rendezvous_url
     if uses_launcher_store():
         store, _, _ = next(rendezvous(url, launched.rank, launched.size, timeout=timedelta(seconds=timeout_s)))
         return store, None
@@ -108,7 +109,8 @@ def _meet_at_address(launched: LaunchedRank, transport: Transport, is_apart: boo
     is_alone = launched.local_size == launched.size or (
         launched.one_machine and not list_interface_addresses(get_named_interface(transport))
     )
-    address, port = locate_store(str(launched.master), is_alone), launched.port or 0
+    address = locate_store(str(launched.master), is_alone)
+    port = launched.port or 0
     if launched.rank != 0:
         return connect_to_store(address.host, port, timeout_s, launched.size), None
     store, keeper = _start_store(address, timeout_s, port, is_apart)
@@ -126,7 +128,8 @@ def _start_store(
 
 def _meet_by_mpi(launched: LaunchedRank, transport: Transport, mpi_context: MPIContext, is_apart: bool) -> Meeting:
     """Meet at a free port of rank 0, whose addresses MPI broadcasts."""
-    hosts, timeout_s = _list_meeting_addresses(launched, transport), transport.connect_timeout_s
+    hosts = _list_meeting_addresses(launched, transport)
+    timeout_s = transport.connect_timeout_s
     if launched.rank == 0:
         only = select_only_address(hosts)
         hosts = [only] if only else hosts[:_MAX_ADDRESSES]

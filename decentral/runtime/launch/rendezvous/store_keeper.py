@@ -34,7 +34,8 @@ class StoreKeeper:
             process = subprocess.Popen(
                 command, stdin=subprocess.PIPE, pass_fds=[listener.fileno()], start_new_session=True
             )
-        self.end, self._by_port[self.port] = finalize(self, _end, process), self
+        self.end = finalize(self, _end, process)
+        self._by_port[self.port] = self
         self.end.atexit = False  # the rank may still need the store then
 
     @classmethod

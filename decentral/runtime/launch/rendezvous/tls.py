@@ -7,7 +7,8 @@ import torch
 from decentral.errors import MissingEnvironmentError
 from decentral.runtime.transport.media.gloo import create_gloo_device
 
-VARIABLE, TLS = "GLOO_DEVICE_TRANSPORT", "TCP_TLS"
+VARIABLE = "GLOO_DEVICE_TRANSPORT"
+TLS = "TCP_TLS"
 _UNSUPPORTED = "unsupported gloo device"
 
 

@@ -32,7 +32,8 @@ class OwnFiles(NamedTuple):
 
 def collect_own_files(experiment: Experiment) -> OwnFiles:
     """Pack the modules, graphs and data that an experiment names, with what its modules import and open."""
-    folder, is_local = experiment.folder, isinstance(experiment.data, TableFile) and experiment.data.is_local
+    folder = experiment.folder
+    is_local = isinstance(experiment.data, TableFile) and experiment.data.is_local
     settings = experiment.model_dump(mode="json", exclude={"data"} if is_local else None)  # which must not travel
     found = list(dict.fromkeys(_list_files(settings, folder)))
     for path in found:  # grows meanwhile

@@ -87,20 +87,31 @@ class Supervisor:
         advice: str = "",
         on_end: Callable[[JobOutcome], None] = lambda _: None,
     ) -> None:
-        self._job, self._store, self._declared, self._notify = job, job.store, size, notify
+        self._job = job
+        self._store = job.store
+        self._declared = size
+        self._notify = notify
         self._claims = Claims(job)
         self._ends_job = job.is_first  # until its host has trouble
-        self._max_restarts, self._disturb, self._stays, self._advice = restarts, disturb, stays, advice
-        self._liveness, self._roster, self._on_end = Liveness(job.store), Roster(job.store), on_end
+        self._max_restarts = restarts
+        self._disturb = disturb
+        self._stays = stays
+        self._advice = advice
+        self._liveness = Liveness(job.store)
+        self._roster = Roster(job.store)
+        self._on_end = on_end
         self._restarts: dict[int, int] = {}  # left, for each own rank
         self._variables: dict[int, Mapping[str, str]] = {}
         self._replaced: dict[int, int] = {}  # by rank that comes to the running job, its version before that
         self._running: dict[int, PContext] = {}
         self._lost: dict[int, str] = {}  # by lost rank, what ended it and when
         self._causes: dict[int, ProcessFailure] = {}  # of lost ranks that have said why
-        self._are_linked, self._refusals, self.finished_host = False, 0, ""
+        self._are_linked = False
+        self._refusals = 0
+        self.finished_host = ""
         self.on_linked: Callable[[list[Address]], None] = lambda _: None
-        self._followed_at, self._over_at = -inf, inf
+        self._followed_at = -inf
+        self._over_at = inf
         self._refusals_due_at = -inf
 
     @property
@@ -140,7 +151,9 @@ class Supervisor:
     @contextmanager
     def run_ranks(self, command: Sequence[str], logs: Path) -> Iterator[None]:
         """Run a command on all ranks; at the end of the block, stop the rest with the signal that ended it, if any."""
-        self._began, self._command, self._logs = monotonic(), command, logs
+        self._began = monotonic()
+        self._command = command
+        self._logs = logs
         number = signal.SIGTERM
         leaving: list[int] = []
         try:

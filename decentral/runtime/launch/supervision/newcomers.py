@@ -61,7 +61,8 @@ def claim_missing(
     Raises:
         ConfigError: there is none.
     """
-    liveness, count = Liveness(job.store), read_ranks_per_node(job.store)
+    liveness = Liveness(job.store)
+    count = read_ranks_per_node(job.store)
     missing = [first for first in range(0, places, count) if node in (None, first // count) and liveness.is_dead(first)]
     if (first := supervisor.claim(sorted(missing, key=supervisor.was_claimed), local_rank)) is not None:
         if any(supervisor.claim([rank], local_rank) is None for rank in range(first + 1, first + count)):

@@ -19,7 +19,8 @@ from decentral.runtime.transport.tcp import endpoint
 NEWS_S = 2.0
 """Seconds in which all have heard of a supervisor that has just joined."""
 _LOOK_S = 0.05
-_STARTING, _MOST = "places/starting", "places/most"
+_STARTING = "places/starting"
+_MOST = "places/most"
 
 
 def announce_start(store: Store, ranks: int) -> None:

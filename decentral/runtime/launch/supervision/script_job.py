@@ -149,7 +149,8 @@ def join_script(
             raise ConfigError(f"the job at {address} is over; start a new one")
         job.open_script_store()
         supervisor = Supervisor(job, starting, notify, restarts, on_end=partial(_report_end, job, notify))
-        places, count = count_places(job.store, starting), read_ranks_per_node(job.store)
+        places = count_places(job.store, starting)
+        count = read_ranks_per_node(job.store)
         if (nproc := nproc or count) % count:
             raise ConfigError(f"found `--nproc {nproc}`, but the job's nodes have {count} ranks each; give a multiple")
         for first in range(0, nproc, count):
@@ -211,7 +212,8 @@ def _build_variables(local_size: int | None, transport: Transport) -> dict[str, 
 
 def _report_end(job: JobStore, notify: Notify, outcome: JobOutcome) -> None:
     """Say why the job has failed, unless a rank or another supervisor has."""
-    roster, has_failed = Roster(job.store), outcome.code != 0
+    roster = Roster(job.store)
+    has_failed = outcome.code != 0
     outcome = roster.read_outcome() or outcome  # a launcher signals all supervisors once the first has ended
     if has_failed and outcome.code != 0 and roster.claim_report(outcome.code):
         notify(outcome.reason)

@@ -55,11 +55,14 @@ class Survival:
             links: to the neighbors that take part from the start.
             returns: whether this process comes to a run that has begun.
         """
-        store, transport, lock = self.store, self.transport, Lock()
+        store = self.store
+        transport = self.transport
+        lock = Lock()
         control = connect_again(replace(self.connector, is_bulk=False), "control", [*links.by_neighbor])
         kinds = [links, control, connect_again(self.connector, "sums", [*links.by_neighbor])]
         faults = partial(read_first_fault, store, run.epoch), partial(write_first_fault, store, run.epoch)
-        recorder, liveness = Recorder(run.node, store, self.announcements, self.notify, *faults), Liveness(store)
+        recorder = Recorder(run.node, store, self.announcements, self.notify, *faults)
+        liveness = Liveness(store)
         weights = compute_bridge_weights(topology) if transport.heal else ()
         membership = Membership[RankEdge](
             run.node, topology.directed_graph, transport, monotonic, recorder, bridge_weights=weights
@@ -72,7 +75,8 @@ class Survival:
         else:
             membership.start(RankEdge(j, *(kind.by_neighbor[j] for kind in kinds)) for j in links.by_neighbor)
         graph = nx.restricted_view(topology.graph, [], [*topology.graph.edges(transport.vacant)])
-        group, timeout_s = SurvivingGroup(graph, membership, lock), max(transport.patience_s, RESPONSE_S)
+        group = SurvivingGroup(graph, membership, lock)
+        timeout_s = max(transport.patience_s, RESPONSE_S)
         pools = [kind.groups[0].frame_pool for kind in kinds]
         relinker = Relinker(self.connector, store, pools, timeout_s)
         readmission = Readmission(run, membership, lock, store, relinker, group.receive, self.notify, self.ranks)

@@ -80,7 +80,9 @@ class TransferWatch:
     """
 
     def __init__(self, run: RunInfo, stream: CommStream | None = None, end_process: EndProcess | None = None) -> None:
-        self._run, self._stream, self._end_process = run, stream, end_process
+        self._run = run
+        self._stream = stream
+        self._end_process = end_process
         self.waits_since: float | None = None
         self.explain: Explain = lambda error: error
         self._watched: deque[_Watched] = deque()
@@ -117,7 +119,8 @@ class TransferWatch:
         if not self._watched:
             self.waits_since = None
             return None
-        oldest, now = self._watched[0], monotonic()
+        oldest = self._watched[0]
+        now = monotonic()
         self.waits_since = since = max(oldest.began, self._last_done)
         handled_until = max(watched.transfer.handled_until for watched in self._watched.copy())
         if now < max(since + self._run.allowed_s(oldest.nbytes) + GRACE_S, handled_until):

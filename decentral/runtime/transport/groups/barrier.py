@@ -35,8 +35,12 @@ class Barrier:
 
     def __init__(self, rank: int, connections: Mapping[int, socket.socket], memory: Tensor) -> None:
         rows = memory.numpy().view(np.int64).reshape(len(connections) + 1, -1)
-        self._arrived, self._asleep, self._sizes = rows[:, 0], rows[:, 1], (rows[:, 2], rows[:, 3])
-        self._rank, self._number, self._fence = rank, 0, Lock()
+        self._arrived = rows[:, 0]
+        self._asleep = rows[:, 1]
+        self._sizes = (rows[:, 2], rows[:, 3])
+        self._rank = rank
+        self._number = 0
+        self._fence = Lock()
         self._connections = connections
         self._by_file = {connection.fileno(): connection for connection in connections.values()}
         self._poll = select.poll()

@@ -18,7 +18,8 @@ from torch.nn.functional import pad
 from decentral.runtime.transport.gpu.transfer_watch import Transfer
 from decentral.runtime.transport.media.gloo import LinkErrors
 
-_TERM_TAG, _SUM_TAG = 1, 2
+_TERM_TAG = 1
+_SUM_TAG = 2
 
 
 class ProcessGroup(ABC):
@@ -89,7 +90,8 @@ class GlooGroup(WorldGroup):
     name = "gloo"
 
     def __init__(self, make: Callable[[], Any], size: int) -> None:
-        self._make, self._size = make, size
+        self._make = make
+        self._size = size
         self._group: Any = None
 
     def all_reduce(self, x: Tensor, timeout_s: float) -> None:
@@ -98,9 +100,11 @@ class GlooGroup(WorldGroup):
     def sum_over_all_links(self, x: Tensor, timeout_s: float) -> None:
         """Each rank gets one part from all, and returns its sum to all; a ring would send all over the slowest link."""
         parts = pad(x.view(-1), (0, -x.numel() % self._size)).view(self._size, -(-x.numel() // self._size))
-        received, deadline = torch.empty_like(parts), monotonic() + timeout_s
+        received = torch.empty_like(parts)
+        deadline = monotonic() + timeout_s
         self.connect()
-        group, rank = self._group, self._group.rank()
+        group = self._group
+        rank = self._group.rank()
         others = [(rank + distance) % self._size for distance in range(1, self._size)]
 
         def wait(transfers: list[Any]) -> None:

@@ -32,7 +32,9 @@ class Gathers:
     """All gathers of one node."""
 
     def __init__(self, run: RunInfo) -> None:
-        self._node, self._nodes, self._run = run.node, run.nodes, run
+        self._node = run.node
+        self._nodes = run.nodes
+        self._run = run
         self._round = 0
         self._sequence = 0  # gathers begun in this round
         self._memory: dict[int, Tensor] = {}  # by gather of a round, (1 + nodes, bytes): the own frame, then all
@@ -40,7 +42,8 @@ class Gathers:
 
     def begin_round(self, round: int) -> None:
         """Number the gathers of a round from 0, and reuse the memory of the last round's."""
-        self._round, self._sequence = round, 0
+        self._round = round
+        self._sequence = 0
 
     def perform(self, payload: Payload, all_gather: AllGatherFrames, stream: CommStream | None) -> dict[int, Payload]:
         """Return all nodes' payloads, by node; they are valid until the next round begins.
@@ -69,7 +72,8 @@ class Gathers:
     def _get_frames(self, size: int, payload: Payload, stream: CommStream | None) -> Tensor:
         frames = self._memory.get(self._sequence)
         if frames is None or frames.shape[1] != size:
-            total, is_on_gpu = (1 + self._nodes) * size, any(tensor.is_cuda for tensor in payload)
+            total = (1 + self._nodes) * size
+            is_on_gpu = any(tensor.is_cuda for tensor in payload)
             memory = allocate_frame(total, pinned=is_on_gpu) if stream is None else stream.allocate(total)
             self._memory[self._sequence] = frames = memory.view(-1, size)
         return frames

@@ -65,7 +65,8 @@ class GraphGroup(WorldGroup):
     name = "along the graph"
 
     def __init__(self, node: int, graph: Mapping[int, Collection[int]], links: Links) -> None:
-        self._node, self._links = node, links
+        self._node = node
+        self._links = links
         self._accounts = {one: Adjacency(0, tuple(sorted({*others} - {one}))) for one, others in graph.items()}
         self._tree = find_tree(node, self._accounts)
         self._inbox: SimpleQueue[tuple[Courier, list[Any], Tensor]] = SimpleQueue()
@@ -162,7 +163,8 @@ class GraphGroup(WorldGroup):
             raise SkippedOperationError(f"node {min(skipping)} has gone on without it")
         if (now := monotonic()) < self._reminded + REMIND_S:
             return
-        is_for_all, late = self._reminders % _RARELY == 0, []
+        is_for_all = self._reminders % _RARELY == 0
+        late = []
         self._reminded, self._reminders = now, self._reminders + 1
         for neighbor, courier in self._couriers.items():
             key, kind = self.arrivals.get(courier, (None, ""))
@@ -177,7 +179,8 @@ class GraphGroup(WorldGroup):
 
     def _pass_on(self, attempt: TreeSum, timeout_s: float) -> None:
         """Stay until all neighbors have the result."""
-        mail, self._progressed = self._mail[self._key], monotonic()
+        mail = self._mail[self._key]
+        self._progressed = monotonic()
         self._tell(["done", *self._key, attempt.tree.name, attempt.tree.members])
         while monotonic() < self._progressed + timeout_s:
             awaited = [each for j, each in self._couriers.items() if j not in mail.done and j not in mail.skipping]

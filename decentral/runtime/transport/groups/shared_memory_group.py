@@ -64,7 +64,8 @@ class SharedMemoryGroup(WorldGroup):
     name = "shared memory"
 
     def __init__(self, rank: int, connections: Mapping[int, socket.socket], timeout_s: float) -> None:
-        self._rank, self._size = rank, len(connections) + 1
+        self._rank = rank
+        self._size = len(connections) + 1
         half_bytes = PIECE_BYTES + PIECE_BYTES // self._size // ROW_BYTES * ROW_BYTES + _ROOM_BYTES
         segments = _exchange_segments(rank, connections, 2 * half_bytes + self._size * ROW_BYTES, timeout_s)
         self._barrier = Barrier(rank, connections, segments[0][2 * half_bytes :])
@@ -111,7 +112,8 @@ class SharedMemoryGroup(WorldGroup):
 
     def all_gather(self, own: Tensor, timeout_s: float, out: Tensor | None = None) -> Tensor:
         rows = own.new_empty((self._size, *own.shape)) if out is None else out
-        deadline, targets = monotonic() + timeout_s, zip(*map(_split, rows), strict=True)
+        deadline = monotonic() + timeout_s
+        targets = zip(*map(_split, rows), strict=True)
         for piece, parts in zip(_split(own), targets, strict=True):
             for part, written in zip(parts, self._exchange(piece, own.nbytes, deadline), strict=True):
                 part.copy_(written)
@@ -135,7 +137,8 @@ class SharedMemoryGroup(WorldGroup):
 
     def close(self) -> None:
         self._barrier.close()
-        self._written, self._next = [], []
+        self._written = []
+        self._next = []
 
 
 def _exchange_segments(
@@ -203,7 +206,8 @@ def connect_host_group(store: Store, rank: int, size: int, timeout_s: float) -> 
         SeparateHostsError: not all ranks can share memory; every rank finds this.
         BrokenLinkError: a rank did not take part in time.
     """
-    deadline, domain = monotonic() + timeout_s, memory_domain()
+    deadline = monotonic() + timeout_s
+    domain = memory_domain()
     if domain is None:
         store.set(f"host/{rank}", NO_DOMAIN)
         raise SeparateHostsError(rank, (rank + 1) % size)

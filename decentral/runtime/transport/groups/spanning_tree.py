@@ -49,7 +49,8 @@ def find_tree(node: int, accounts: Mapping[int, Adjacency]) -> Tree | None:
 def choose_parents(root: int, graph: Mapping[int, Sequence[int]]) -> dict[int, int | None]:
     """Search by breadth. A node gets more than two children, each of which costs it a model, only if it must."""
     parents: dict[int, int | None] = {root: None}
-    fresh, used = deque([root]), deque[int]()
+    fresh = deque([root])
+    used = deque[int]()
     while fresh or used:
         parent = (fresh or used).popleft()
         if children := [other for other in graph[parent] if other not in parents][:_CHILDREN]:
@@ -79,15 +80,19 @@ class TreeSum:
     """
 
     def __init__(self, tree: Tree, own: Tensor, send: Callable[[int, Tensor], None], is_broadcast: bool) -> None:
-        self.tree, self.total, self._send = tree, own.clone(), send
+        self.tree = tree
+        self.total = own.clone()
+        self._send = send
         pieces = split_into_pieces(self.total)
-        self._rising, self._falling = deque([NO_DATA] if is_broadcast else pieces), deque(pieces)
+        self._rising = deque([NO_DATA] if is_broadcast else pieces)
+        self._falling = deque(pieces)
         # If all of a short vector queued on a slow line, TCP's acknowledgments of the way back would wait behind it.
         self._window = inf if is_broadcast or own.nbytes > TREE_PIECES * PIECE_BYTES else 2 * tree.depth + 1
 
     def advance(self, received: Mapping[int, deque[Tensor]]) -> bool:
         """Use up what has come from parent and children; return whether the result is complete."""
-        parent, children = self.tree.parent, self.tree.children
+        parent = self.tree.parent
+        children = self.tree.children
         while self._rising and all(received[child] for child in children) and self._may_rise(received):
             piece = self._rising.popleft()
             for summand in [received[child].popleft() for child in children]:

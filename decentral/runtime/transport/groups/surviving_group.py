@@ -41,7 +41,8 @@ class SurvivingGroup(GraphGroup):
 
     def __init__(self, graph: nx.Graph, membership: Membership[RankEdge], lock: Lock) -> None:
         super().__init__(membership.node, graph.adj, Links())
-        self._membership, self._lock = membership, lock
+        self._membership = membership
+        self._lock = lock
         self._edges: dict[Courier, RankEdge] = {}
         self.summands: dict[Courier, deque[tuple[int, Tensor]]] = {}
         self.has_summand = Condition()
@@ -109,7 +110,8 @@ class SurvivingGroup(GraphGroup):
         return super()._is_usable(courier) and edge.is_open and edge.departure is None
 
     def _update_links(self, done: Collection[int]) -> None:
-        known, self._couriers = {*self._couriers.values()}, self.list_couriers(done)
+        known = {*self._couriers.values()}
+        self._couriers = self.list_couriers(done)
         for courier in {*self._couriers.values()} - known:
             for node, account in self._accounts.items():
                 if account.version:
@@ -148,7 +150,9 @@ class SteppingGroup(ProcessGroup):
     name = "links of the group"
 
     def __init__(self, world: SurvivingGroup, node: int, members: tuple[int, ...]) -> None:
-        self._world, self._node, self._members = world, node, members
+        self._world = world
+        self._node = node
+        self._members = members
 
     def all_reduce(self, x: Tensor, timeout_s: float) -> None:
         x.copy_(torch.stack(self._gather(x, timeout_s)).sum(0))
@@ -159,7 +163,8 @@ class SteppingGroup(ProcessGroup):
         torch.mean(torch.stack(self._gather(out, timeout_s)), 0, out=out)
 
     def _gather(self, x: Tensor, timeout_s: float) -> list[Tensor]:
-        vectors, pieces = {self._node: x}, split_into_pieces(x.clone())
+        vectors = {self._node: x}
+        pieces = split_into_pieces(x.clone())
         couriers = [courier for neighbor, courier in self._world.list_couriers().items() if neighbor in self._members]
         for courier in filter(self._steps, couriers):
             for piece in pieces:
@@ -173,7 +178,8 @@ class SteppingGroup(ProcessGroup):
         return self._world.arrivals.get(courier, ((-1, 0), ""))[0][0] < self._world.round
 
     def _receive(self, courier: Courier, count: int, timeout_s: float) -> list[Tensor]:
-        world, began = self._world, monotonic()
+        world = self._world
+        began = monotonic()
         while True:
             is_coming = self._steps(courier) and courier in world.list_couriers().values()
             with world.has_summand:

@@ -28,8 +28,12 @@ class TreeMessages:
     """
 
     def __init__(self, node: int, parents: Mapping[int, int | None], links: Links) -> None:
-        self.node, self.nodes, self._parent, self._links = node, len(parents), parents[node], links
-        self.is_root, self.children = parents[node] is None, [child for child in parents if parents[child] == node]
+        self.node = node
+        self.nodes = len(parents)
+        self._parent = parents[node]
+        self._links = links
+        self.is_root = parents[node] is None
+        self.children = [child for child in parents if parents[child] == node]
         self._inbox: SimpleQueue[list[Any]] = SimpleQueue()
         self._pieces: defaultdict[int, list[Tensor]] = defaultdict(list)  # of each neighbor's next message
         self._couriers = {neighbor: Courier(neighbor, link) for neighbor, link in links.by_neighbor.items()}

@@ -37,7 +37,8 @@ from decentral.runtime.transport.links import (
 from decentral.runtime.transport.media.gloo_waits import INSTANT, ConnectionWatch
 from decentral.runtime.transport.media.interfaces import check_interface
 
-_UNUSED_TAG, _ASIDE_TAG = 2**31 - 1, 2**31 - 2
+_UNUSED_TAG = 2**31 - 1
+_ASIDE_TAG = 2**31 - 2
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
 GLOO_AT_ADDRESS = "gloo_at_address"
 """Backend of torch's own groups where gloo must listen at another address than its interface's first."""
@@ -66,7 +67,9 @@ class GlooLink(Link):
         self._watch = ConnectionWatch(partial(_receive_nothing, self._group, self._other))
         # Also at exit: a thread that wakes in gloo while Python ends would abort the process.
         self._stop_watching = weakref.finalize(self, self._watch.stop)
-        self._incoming, self._outgoing, self._posts_ahead = FrameBound(largest), FrameBound(largest), largest > 0
+        self._incoming = FrameBound(largest)
+        self._outgoing = FrameBound(largest)
+        self._posts_ahead = largest > 0
         self._ahead: deque[tuple[Tensor, Any]] = deque()  # receives posted before their exchange
         self._outgrown: list[tuple[Tensor, Any]] = []  # posted for smaller frames; gloo cannot cancel them
         self._buffers = FramePool(pinned)
@@ -78,7 +81,8 @@ class GlooLink(Link):
         if self._incoming.fit(incoming):
             self._outgrown += self._ahead
             self._ahead.clear()
-        transfers, buffer = [], None
+        transfers = []
+        buffer = None
         with LinkErrors():
             if incoming:
                 buffer, receive = (
@@ -98,7 +102,8 @@ class GlooLink(Link):
 
     def deepen(self, size: int, depth: int) -> None:
         # A send never waits for its receive, so the receives need only cover the usual traffic of a round trip.
-        self._depth, self._message_bound = count_posted(size, depth - depth // 3), size
+        self._depth = count_posted(size, depth - depth // 3)
+        self._message_bound = size
 
     def send(self, frame: Tensor) -> Wait:
         group = self._get_group()

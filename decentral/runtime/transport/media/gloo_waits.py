@@ -71,7 +71,8 @@ class ConnectionWatch:
     def stop(self) -> None:
         """End the thread; if the connection has ended, that ends all waits first. Call it once."""
         if self._watching is not None:
-            (thread, sentinel), self._watching = self._watching, None
+            (thread, sentinel) = self._watching
+            self._watching = None
             _abort(sentinel)
             if thread is not current_thread():  # the garbage collector runs in any thread
                 thread.join()
@@ -101,10 +102,12 @@ def _load_abort_methods() -> dict[int, Callable[[int], object]]:
     methods: dict[int, Callable[[int], object]] = {}
     for name in _CLASSES:
         try:
-            vtable, abort = ctypes.c_char.in_dll(library, f"_ZTV{name}E"), library[f"_Z{name}5abortEv"]
+            vtable = ctypes.c_char.in_dll(library, f"_ZTV{name}E")
+            abort = library[f"_Z{name}5abortEv"]
         except (AttributeError, ValueError):
             return {}
-        abort.argtypes, abort.restype = [ctypes.c_void_p], None
+        abort.argtypes = [ctypes.c_void_p]
+        abort.restype = None
         methods[ctypes.addressof(vtable) + _VTABLE_HEADER_BYTES] = abort
     return methods
 

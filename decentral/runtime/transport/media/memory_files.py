@@ -12,9 +12,12 @@ import socket
 import sys
 from uuid import uuid4
 
-_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
-_F_ADD_SEALS, _F_GET_SEALS = 1033, 1034
-_F_SEAL_SHRINK, _F_SEAL_GROW = 2, 4
+_MFD_CLOEXEC = 1
+_MFD_ALLOW_SEALING = 2
+_F_ADD_SEALS = 1033
+_F_GET_SEALS = 1034
+_F_SEAL_SHRINK = 2
+_F_SEAL_GROW = 4
 _SEALS = _F_SEAL_SHRINK | _F_SEAL_GROW
 _LIBC = ctypes.CDLL(None, use_errno=True)
 

@@ -48,7 +48,8 @@ class _CloseNotices:
     def close(self, last_finished: int) -> None:
         """Send this end's notice, once."""
         if not self._is_closed:
-            self._is_closed, self._own[0] = True, last_finished
+            self._is_closed = True
+            self._own[0] = last_finished
             for request in filter(None, (self._send(), self._arrival)):
                 request.Free()  # MPI completes it all the same
 
@@ -70,8 +71,11 @@ class MPILink(Link):
         self, mpi_context: MPIContext, neighbor: int, tag: int, largest: int = 0, window: Window | None = None
     ) -> None:
         self._window = window
-        self._context, self._neighbor, self._tag = mpi_context, neighbor, tag
-        self._incoming, self._outgoing = FrameBound(largest), FrameBound(largest)
+        self._context = mpi_context
+        self._neighbor = neighbor
+        self._tag = tag
+        self._incoming = FrameBound(largest)
+        self._outgoing = FrameBound(largest)
         self._is_bounded = largest > 0
         self._size_tags = (mpi_context.largest_tag // _TAG_STRIDE - 2) | 1  # odd, since frames are aligned
         self._sends: dict[tuple[int, int], Any] = {}  # by the frame's address and tag
@@ -86,7 +90,8 @@ class MPILink(Link):
         self._notices = _CloseNotices(mpi_context.close_comm, neighbor, tag)
 
     def start_exchange(self, outgoing: Tensor | None, incoming: int, overlapped: bool) -> Finish:
-        requests, address = [], None
+        requests = []
+        address = None
         if self._incoming.fit(incoming):
             self._ahead.clear()  # they stay active until the link is closed
         with self._context.translate_errors():

@@ -135,7 +135,8 @@ class MPIContext:
         Raises:
             BrokenLinkError: another rank is gone, or the time is over.
         """
-        deadline, polls = monotonic() + timeout_s, 0
+        deadline = monotonic() + timeout_s
+        polls = 0
         statuses = [self._mpi.Status() for _ in requests]
         with self.translate_errors(statuses):
             while not self._mpi.Request.Testall(requests, statuses):
@@ -198,4 +199,5 @@ class MPIContext:
                 self._overlapping = -sys.maxsize
                 self._changed.notify()
             self._thread.join()
-            self._thread, self._overlapping = None, 0
+            self._thread = None
+            self._overlapping = 0

@@ -59,7 +59,9 @@ class Window:
 
     def __init__(self, mpi: Any, pair: Any, largest: int) -> None:
         self.largest = largest
-        self._mpi, self._pair, self._rank = mpi, pair, pair.rank
+        self._mpi = mpi
+        self._pair = pair
+        self._rank = pair.rank
         self._slot_bytes = _slot_bytes(largest)
         self._window = mpi.Win.Allocate_shared(_PAGE_BYTES + 3 * self._slot_bytes, 1, comm=pair)
         self._window.Lock_all(mpi.MODE_NOCHECK)
@@ -74,7 +76,8 @@ class Window:
     def reset(self) -> None:
         """Discard the pushes of an earlier run. Both ranks call this together, before the first push."""
         self._ends[self._rank].word[0] = 0
-        self._writes, self._reads = 1, 2
+        self._writes = 1
+        self._reads = 2
         self.sent_bytes = 0
         self.on_sent: Callable[[int], None] = lambda _: None
         self._window.Sync()
@@ -127,7 +130,8 @@ class Window:
 
     def _compare_and_swap(self, rank: int, old: int, new: int) -> bool:
         """Replace a word if it equals `old`; return True if it did."""
-        self._old[0], self._new[0] = old, new
+        self._old[0] = old
+        self._new[0] = new
         self._window.Compare_and_swap(self._new, self._old, self._was, rank, 0)
         self._window.Flush(rank)
         return int(self._was[0]) == old
@@ -152,7 +156,9 @@ class HostGroup:
             len(self._ranks) * (len(self._ranks) - 1) // 2, 1
         )
         host_comm.Free()
-        self._mpi, self._rank, self._among = mpi, comm.rank, create_communicator
+        self._mpi = mpi
+        self._rank = comm.rank
+        self._among = create_communicator
         self._windows: dict[int, Window] = {}
 
     def open_window(self, neighbor: int, largest: int) -> Window | None:

@@ -89,7 +89,9 @@ class ProcessGroupLink(Link):
 
     def __init__(self, backend: Backend, store: Store, end: int, connect_s: float, timeout_s: float) -> None:
         self.name = backend.name
-        self._stream, self._other, self._timeout_s = backend.stream, 1 - end, timeout_s
+        self._stream = backend.stream
+        self._other = 1 - end
+        self._timeout_s = timeout_s
         self._group = backend.make_group(store, end, 2, connect_s)
         self._buffers = StreamFramePool(backend.stream)
         self._headers: dict[int, tuple[Transfer, Tensor]] = {}  # of received frames, by address
@@ -177,8 +179,10 @@ class StreamGroup(ProcessGroup):
     """Process group that sums and gathers on the backend's stream; created by its first operation."""
 
     def __init__(self, backend: Backend, make: Callable[[], Any]) -> None:
-        self.name, self.device_type = backend.name, backend.stream.device_type
-        self.stream, self._make = backend.stream, make
+        self.name = backend.name
+        self.device_type = backend.stream.device_type
+        self.stream = backend.stream
+        self._make = make
         self._group: Any = None
         self._broken = False
 

@@ -205,7 +205,8 @@ class SharedLink(Link):
             raise BrokenLinkError(describe_socket_error(error)) from error
 
     def deepen(self, size: int, depth: int) -> None:  # noqa: ARG002
-        option, needed = (socket.SOL_SOCKET, socket.SO_SNDBUF), (depth + 1) * _NOTIFICATION_SPACE
+        option = (socket.SOL_SOCKET, socket.SO_SNDBUF)
+        needed = (depth + 1) * _NOTIFICATION_SPACE
         with suppress(OSError):  # the link is closed
             self._connection.setsockopt(*option, max(needed, self._connection.getsockopt(*option)))
             if (space := self._connection.getsockopt(*option)) < needed:

@@ -42,10 +42,12 @@ class MappedSlot:
 
     def __init__(self, memory: Tensor) -> None:
         start = memory.numpy().data
-        self.flags, self._header = start[:FLAGS_BYTES], start[FLAGS_BYTES : FLAGS_BYTES + HEADER_BYTES]
+        self.flags = start[:FLAGS_BYTES]
+        self._header = start[FLAGS_BYTES : FLAGS_BYTES + HEADER_BYTES]
         self._payload = start[FLAGS_BYTES + HEADER_BYTES :]
         self.frame = memory[FLAGS_BYTES:]
-        self.size, self.address = self.frame.numel(), self.frame.data_ptr()
+        self.size = self.frame.numel()
+        self.address = self.frame.data_ptr()
         self._payloads: dict[int, Payload] = {}  # by signature
 
     @staticmethod
@@ -61,7 +63,8 @@ class MappedSlot:
 
     def write(self, header: Header, payload: memoryview) -> None:
         """Write a frame whose payload is these bytes."""
-        self._header[:], self._payload[: len(payload)] = header.pack(), payload
+        self._header[:] = header.pack()
+        self._payload[: len(payload)] = payload
 
     def view_payload(self, header: Header, like: Payload) -> Payload:
         """Return the frame's payload as views like those of `like`, which the header describes."""

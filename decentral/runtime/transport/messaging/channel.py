@@ -95,7 +95,8 @@ class Channel:
     def __init__(self, neighbors: Neighbors) -> None:
         self.neighbors = neighbors
         self.connections: dict[int, Connection] = {}
-        self.size, self.is_asynchronous = 0, False
+        self.size = 0
+        self.is_asynchronous = False
         self._receiver: Receiver | None = None
         self._threads: list[Thread] = []
         self._is_closing = Event()
@@ -119,7 +120,8 @@ class Channel:
 
     def open(self, receiver: Receiver) -> None:
         """Begin to read."""
-        self._receiver, self.size = receiver, HEADER_BYTES + max(map(payload_bytes, receiver.kinds.values()))
+        self._receiver = receiver
+        self.size = HEADER_BYTES + max(map(payload_bytes, receiver.kinds.values()))
         for connection in self.connections.values():
             self._start_reader(connection)
 
@@ -166,7 +168,8 @@ class Channel:
     def check_frame(self, connection: Connection, frame: Tensor) -> Delivery | None:
         """Check a frame that has arrived; return None if it is wrong, or the close frame."""
         assert self._receiver is not None
-        kinds, sequence = self._receiver.kinds, connection.next_sequence
+        kinds = self._receiver.kinds
+        sequence = connection.next_sequence
         try:
             header = read_header(read_header_bytes(frame))
             kind = header.signature if header.signature in (CLOSE_SIGNATURE, *kinds) else next(iter(kinds))

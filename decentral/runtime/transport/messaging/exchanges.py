@@ -57,9 +57,13 @@ class Exchanges:
     """
 
     def __init__(self, neighbors: Neighbors, bytes_sent: dict[int, int], watch: TransferWatch) -> None:
-        self._neighbors, self.links, self._lost = neighbors, neighbors.links, neighbors.lost
-        self._node, self._run = neighbors.run.node, neighbors.run
-        self._bytes_sent, self._watch = bytes_sent, watch
+        self._neighbors = neighbors
+        self.links = neighbors.links
+        self._lost = neighbors.lost
+        self._node = neighbors.run.node
+        self._run = neighbors.run
+        self._bytes_sent = bytes_sent
+        self._watch = watch
         self._pinned_memory = PinnedMemory()
         self._sequence = 0  # exchanges begun in this round
         self._posted: dict[Ticket, _Posted] = {}
@@ -96,7 +100,8 @@ class Exchanges:
             LostNeighborError: a neighbor is gone.
             RuntimeError: the payloads differ in shape or dtype, or the node has no link to another one.
         """
-        ticket, self.is_used = Ticket(), True
+        ticket = Ticket()
+        self.is_used = True
         for receiver, payload in messages.to.items():
             check_alike(payload, messages.like, self._node, receiver)
         is_in_main_memory = all([tensor.is_cpu for tensor in messages.like])  # noqa: C419  faster than a generator
@@ -117,7 +122,9 @@ class Exchanges:
 
     def _begin(self, link_group: LinkGroup, posted: _Posted, overlapped: bool) -> None:
         """Begin an exchange on a group of links, in their order, on which some of them depend."""
-        to, sources, size = posted.messages.to, {*posted.messages.sources}, posted.stamp.frame_bytes
+        to = posted.messages.to
+        sources = {*posted.messages.sources}
+        size = posted.stamp.frame_bytes
         frames: dict[int, Tensor] = {}  # by payload
         for neighbor, link in link_group.links.items():
             payload = to.get(neighbor)
@@ -125,7 +132,8 @@ class Exchanges:
                 continue
             if payload is not None and id(payload) not in frames:
                 frames[id(payload)] = self._write_frame(payload, link_group.frame_pool, posted)
-            frame, began = None if payload is None else frames[id(payload)], monotonic()
+            frame = None if payload is None else frames[id(payload)]
+            began = monotonic()
             try:
                 posted.links[neighbor] = link
                 posted.finishers[neighbor] = link.start_exchange(frame, size if neighbor in sources else 0, overlapped)
@@ -158,9 +166,11 @@ class Exchanges:
         if ticket.received is not None:
             return ticket.received
         posted = self._posted[ticket]  # kept if a neighbor is lost: other frames may still be in flight
-        like, began = posted.messages.like, monotonic()
+        like = posted.messages.like
+        began = monotonic()
         deadline = began + self._run.allowed_s(posted.stamp.frame_bytes * len(posted.finishers))
-        received, refused = {}, {}
+        received = {}
+        refused = {}
         for neighbor in sorted(j for j in posted.finishers.keys() - self._lost if posted.links[j] is self.links[j]):
             try:
                 if (payload := self._wait_for_payload(neighbor, posted, (began, deadline))) is not None:
@@ -193,7 +203,8 @@ class Exchanges:
 
     def mix(self, effect: Mix) -> None:
         """Exchange a vector and replace it by the weighted sum; raises what `post` and `collect` raise."""
-        x, row = effect.x, effect.row
+        x = effect.x
+        row = effect.row
         if x.nbytes > pieces.LARGE_BYTES and x.dim() == 1:
             self._mix_pieces(x, row)
             return
@@ -204,12 +215,14 @@ class Exchanges:
             return
         messages = ExchangeMessages.broadcast((x,), row.to, row.sources)
         ticket = self.post(messages, overlapped=False, sends_in_place=True)
-        is_sent, stamp = bool(self._posted[ticket].outgoing), self._posted[ticket].stamp
+        is_sent = bool(self._posted[ticket].outgoing)
+        stamp = self._posted[ticket].stamp
         received = self.collect(ticket, "Mix")
         row = row.without(self._lost) if self._lost else row
         if not is_sent and not received and row.weights[self._node] == 1:
             return
-        vectors, weights = first_tensors(self._node, x, received), row.weights
+        vectors = first_tensors(self._node, x, received)
+        weights = row.weights
         # Neighbors may still read x in its shared frame, so the sum goes to another frame, which becomes x's memory.
         out = self._allocate_shared(x, stamp) if is_sent else None
         if out is None:
@@ -219,7 +232,8 @@ class Exchanges:
 
     def _mix_pieces(self, x: Tensor, row: Row) -> None:
         """Mix a few pieces at a time, and release their frames at once."""
-        left, posted = deque(x[piece].data for piece in pieces.split_large(x)), deque[tuple[Tensor, Ticket]]()
+        left = deque(x[piece].data for piece in pieces.split_large(x))
+        posted = deque[tuple[Tensor, Ticket]]()
         kept = len(self._received_frames), len(self._sent)
         while left or posted:
             while left and len(posted) < pieces.PIECES_IN_FLIGHT:
@@ -253,7 +267,9 @@ class Exchanges:
 
     def _wait_for_payload(self, neighbor: int, posted: _Posted, period: tuple[float, float]) -> Payload | None:
         """Wait until a neighbor's part of an exchange is complete; return what it has sent, if anything."""
-        link, stamp, like = self.links[neighbor], posted.stamp, posted.messages.like
+        link = self.links[neighbor]
+        stamp = posted.stamp
+        like = posted.messages.like
         frame = self._neighbors.wait(neighbor, posted.finishers[neighbor], (stamp.round, stamp.sequence), period)
         if frame is None:
             return None

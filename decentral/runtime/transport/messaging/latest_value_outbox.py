@@ -23,9 +23,12 @@ class RefCountedFrame:
     """Outgoing frame of a number of links, returned to its frame pool once all of them have released it."""
 
     def __init__(self, frame_pool: FramePool, header: Header, payload: Payload, links: int = 1) -> None:
-        self.memory, self.is_last = frame_pool.acquire(header.frame_bytes), header.signature == CLOSE_SIGNATURE
+        self.memory = frame_pool.acquire(header.frame_bytes)
+        self.is_last = header.signature == CLOSE_SIGNATURE
         frame_pool.write_frame(self.memory, header, payload)
-        self._frame_pool, self._links, self._lock = frame_pool, links, Lock()
+        self._frame_pool = frame_pool
+        self._links = links
+        self._lock = Lock()
 
     def release(self) -> None:
         """Release the frame for one link."""
@@ -44,12 +47,14 @@ class LatestValueOutbox:
     """
 
     def __init__(self, channel: Channel, connection: Connection) -> None:
-        self._channel, self.connection = channel, connection
+        self._channel = channel
+        self.connection = connection
         self._slot: Slot[RefCountedFrame] = Slot()
         self._close_frame: Slot[RefCountedFrame] = Slot()  # sent after the newest
         self._wakeups: SimpleQueue[None] = SimpleQueue()
         self._in_flight: RefCountedFrame | None = None  # over a polled link
-        self.sent_bytes, self.is_done = 0, False
+        self.sent_bytes = 0
+        self.is_done = False
         if not connection.link.needs_polling:
             channel.start_thread(f"to-{connection.neighbor}", self._send_all)
 
@@ -102,7 +107,8 @@ class LatestValueOutbox:
                 self._finish(frame)
 
     def _send(self, frame: RefCountedFrame) -> None:
-        link, deadline = self.connection.link, monotonic() + self._channel.neighbors.run.timeout_s
+        link = self.connection.link
+        deadline = monotonic() + self._channel.neighbors.run.timeout_s
         while not link.has_room():
             if monotonic() > deadline:
                 raise BrokenLinkError(NO_ANSWER)
@@ -147,13 +153,16 @@ class PollingThread:
     """
 
     def __init__(self, channel: Channel, outboxes: Iterable[LatestValueOutbox], max_pause_s: float) -> None:
-        self._channel, self._outboxes, self._max_pause_s = channel, list(outboxes), max_pause_s
+        self._channel = channel
+        self._outboxes = list(outboxes)
+        self._max_pause_s = max_pause_s
         self._is_over = Event()
         self._thread = Thread(target=self._move, name=f"pushes-{channel.neighbors.run.node}", daemon=True)
         self._thread.start()
 
     def _move(self) -> None:
-        pause_s, sending = POLL_INTERVALS_S[0], self._outboxes
+        pause_s = POLL_INTERVALS_S[0]
+        sending = self._outboxes
         while (sending or self._channel.polled) and not self._is_over.is_set():
             moved = [self._channel.poll(), *(outbox.advance() for outbox in sending)]
             sending = [outbox for outbox in sending if not outbox.is_done]

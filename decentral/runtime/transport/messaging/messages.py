@@ -52,8 +52,11 @@ class NodeMessages:
     """
 
     def __init__(self, channel: Channel, bytes_sent: dict[int, int]) -> None:
-        self._channel, self._neighbors, self._bytes_sent = channel, channel.neighbors, bytes_sent
-        self._node, self._timeout_s = channel.neighbors.run.node, channel.neighbors.run.timeout_s
+        self._channel = channel
+        self._neighbors = channel.neighbors
+        self._bytes_sent = bytes_sent
+        self._node = channel.neighbors.run.node
+        self._timeout_s = channel.neighbors.run.timeout_s
         # Deliveries, ended connections and wake-ups. A SimpleQueue may wait forever if a short timeout passes in `get`.
         self._arrived: Queue[Delivery | Connection | None] = Queue()
         self._kept: deque[_PendingMessage] = deque()
@@ -113,7 +116,8 @@ class NodeMessages:
 
     def _send_frame(self, connection: Connection, header: Header, payload: Payload, timeout_s: float) -> None:
         self._wait_until_sent(connection, MAX_IN_FLIGHT - 1, timeout_s)
-        frame, wait = connection.frame_pool.acquire(header.frame_bytes), None
+        frame = connection.frame_pool.acquire(header.frame_bytes)
+        wait = None
         connection.frame_pool.write_frame(frame, header, payload)
         connection.sent_count += 1
         try:
@@ -237,7 +241,8 @@ class NodeMessages:
                     f"nodes {self._node} and {neighbor} are linked by {link.name}, which supports no messages of "
                     "a token method; use transport: gloo, or a method that needs none: route: seeded in `algorithm:`"
                 )
-        self._kinds, self._signatures = kinds, [signature(kind) for kind in kinds]
+        self._kinds = kinds
+        self._signatures = [signature(kind) for kind in kinds]
         by_signature = dict(zip(self._signatures, kinds, strict=True))
         self._channel.open(Receiver("messages", by_signature, False, self._arrived.put, self._arrived.put))
 

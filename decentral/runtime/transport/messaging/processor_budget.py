@@ -100,7 +100,8 @@ class ProcessorBudget:
             self.paused_until_s = self._paid_s
 
     def _end_period(self, elapsed_s: float) -> None:
-        before, now = self._training, read_training_times()
+        before = self._training
+        now = read_training_times()
         if before is not None and now is not None and self._used_s > 0:
             waited_s = sum(total_s - before.waiting_s.get(thread, total_s) for thread, total_s in now.waiting_s.items())
             self._contention = (self._contention + min(waited_s / self._used_s, 1.0)) / 2

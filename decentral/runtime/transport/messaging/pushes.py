@@ -43,9 +43,13 @@ class Pushes:
     """
 
     def __init__(self, channel: Channel, bytes_sent: dict[int, int], clock: Callable[[], float]) -> None:
-        self._channel, self._neighbors = channel, channel.neighbors
-        self._node, self._timeout_s = channel.neighbors.run.node, channel.neighbors.run.timeout_s
-        self._bytes_sent, self._counted, self._clock = bytes_sent, 0, clock
+        self._channel = channel
+        self._neighbors = channel.neighbors
+        self._node = channel.neighbors.run.node
+        self._timeout_s = channel.neighbors.run.timeout_s
+        self._bytes_sent = bytes_sent
+        self._counted = 0
+        self._clock = clock
         self._inbox = LatestValueInbox(channel.is_current)
         self._outboxes: dict[int, LatestValueOutbox] = {}
         self._polling_thread: PollingThread | None = None
@@ -122,7 +126,8 @@ class Pushes:
         self._ensure_open(effect.like)
         # A push through a window does not wake the node, which therefore polls windows often.
         pause_s, max_pause_s = POLL_INTERVALS_S if self.windows else (RECHECK_INTERVAL_S, RECHECK_INTERVAL_S)
-        began, lost = monotonic(), len(self._neighbors.lost)
+        began = monotonic()
+        lost = len(self._neighbors.lost)
         max_wait_s = self._timeout_s if timeout_s is None else timeout_s
         while True:
             # Before reading, so that their last pushes are read.
@@ -206,14 +211,16 @@ class Pushes:
         """Start the threads, at the first push or poll."""
         if self.is_used:
             return
-        channel, links = self._channel, self._neighbors.links
+        channel = self._channel
+        links = self._neighbors.links
         for neighbor, link in links.items():
             if not link.supports_pushes:
                 raise MissingEnvironmentError(
                     f"nodes {self._node} and {neighbor} are linked by {link.name}, which does not support "
                     "pushes; use transport: gloo"
                 )
-        self.is_used, self._signature = True, signature(like)
+        self.is_used = True
+        self._signature = signature(like)
         kinds = {self._signature: like, self._signature ^ _ADDS: like}
         channel.open(Receiver("pushes", kinds, True, self._deliver, lambda _: self._inbox.wake()))
         self.windows = {j: window for j, link in links.items() if (window := link.window(channel.size)) is not None}

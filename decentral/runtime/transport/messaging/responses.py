@@ -41,8 +41,11 @@ class Responses:
     """
 
     def __init__(self, channel: Channel, bytes_sent: dict[int, int], clock: Callable[[], float]) -> None:
-        self._channel, self._neighbors, self._run = channel, channel.neighbors, channel.neighbors.run
-        self._bytes_sent, self._clock = bytes_sent, clock
+        self._channel = channel
+        self._neighbors = channel.neighbors
+        self._run = channel.neighbors.run
+        self._bytes_sent = bytes_sent
+        self._clock = clock
         self._turn = Lock()  # held while the node waits for the lock, which readers would take in turns for a burst
         self._changed, self._is_closing = Condition(), Event()  # the first is the lock of all that follows
         self._responder: Responder | None = None
@@ -63,7 +66,9 @@ class Responses:
         with self._turn, self._changed, compile_in_background():
             began_s = thread_time()
             self.check()
-            self._responder, self._flush, self._is_answering = responder, effect.flush, True
+            self._responder = responder
+            self._flush = effect.flush
+            self._is_answering = True
             responder.is_held_back = self._budget.is_limit
             self._follow_links()
             self._send(responder.settle(self._clock()))
@@ -143,7 +148,8 @@ class Responses:
         self._signatures = [*map(signature, responder.kinds)]
         kinds = dict(zip(self._signatures, responder.kinds, strict=True))
         self._channel.open(Receiver("responses", kinds, False, self._deliver, self._end, responder.depth))
-        self._timer, self.is_used = self._channel.start_thread("timer", self._keep_time), True
+        self._timer = self._channel.start_thread("timer", self._keep_time)
+        self.is_used = True
 
     def _read_link_s(self) -> float:
         return sum(connection.link.background_s for connection in self._channel.connections.values())

@@ -20,5 +20,6 @@ class Slot(Generic[T]):
     def swap(self, new: T | None) -> T | None:
         """Put a value, or None, into the slot; return the previous one."""
         with self._lock:
-            old, self._held = self._held, new
+            old = self._held
+            self._held = new
         return old

@@ -26,12 +26,17 @@ class SmallVectorMix:
     """The gossip step of one vector `x: (d,)` with one row, in a run that ends with the first failure."""
 
     def __init__(self, x: Tensor, row: Row, neighbors: Neighbors, links: Mapping[int, SharedLink]) -> None:
-        self._neighbors, self._run, self._pool = neighbors, neighbors.run, next(iter(links.values())).frame_pool
-        self._payload, self._kind = x.numpy().data.cast("B"), (signature((x,)), payload_bytes((x,)))
+        self._neighbors = neighbors
+        self._run = neighbors.run
+        self._pool = next(iter(links.values())).frame_pool
+        self._payload = x.numpy().data.cast("B")
+        self._kind = (signature((x,)), payload_bytes((x,)))
         self._size = HEADER_BYTES + self._kind[1]
-        self.bytes_sent, self._allowed_s = len(row.to) * self._size, self._run.allowed_s(len(links) * self._size)
+        self.bytes_sent = len(row.to) * self._size
+        self._allowed_s = self._run.allowed_s(len(links) * self._size)
         nodes, weights = order_terms(*row.weights.items())
-        self._sum, self._addresses = prepare_sum(x, weights), np.zeros(len(nodes), np.uintp)
+        self._sum = prepare_sum(x, weights)
+        self._addresses = np.zeros(len(nodes), np.uintp)
         self._own_term = nodes.index(row.node)
         # By neighbor: its link, whether the node sends to it, and the place of its term in the sum, if it has one.
         self._edges = [(j, links[j], j in row.to, nodes.index(j) if j in nodes else None) for j in sorted(links)]
@@ -52,9 +57,13 @@ class SmallVectorMix:
         Raises:
             LostNeighborError: a neighbor is gone, did not answer in time, or sent another message.
         """
-        run, size, addresses, began = self._run, self._size, self._addresses, monotonic()
+        run = self._run
+        size = self._size
+        addresses = self._addresses
+        began = monotonic()
         fields = self._neighbors.round, sequence, *self._kind
-        own, received = self._pool.take_slot(size), []
+        own = self._pool.take_slot(size)
+        received = []
         own.write(Header(run.digest, run.epoch, run.node, *fields), self._payload)
         addresses[self._own_term] = own.address + HEADER_BYTES
         try:

@@ -53,17 +53,21 @@ class CheckpointCoordinator:
         complete_checkpoint: Callable[[int, Sequence[str]], str],
         on_complete: Callable[[int, str], None],
     ) -> None:
-        self._tree, self._timeout_s = tree, timeout_s
-        self._complete_checkpoint, self._on_complete = complete_checkpoint, on_complete
+        self._tree = tree
+        self._timeout_s = timeout_s
+        self._complete_checkpoint = complete_checkpoint
+        self._on_complete = on_complete
         self._listener = Thread(target=self._listen, name="agreement", daemon=True)
         self._changed = Condition()
         self._round = self._whole = -1  # the last that this node has begun, and that of the last complete checkpoint
-        self._held, self._refused = False, 0
+        self._held = False
+        self._refused = 0
         self._agreed: dict[int, CheckpointRequest] = {}
         self._failure: Exception | None = None
         # The rest is the listener's alone.
         self._wanted = CheckpointRequest.NOTHING  # by this node or one below it, since the last decision
-        self._question, self._deadline_s = 0, inf
+        self._question = 0
+        self._deadline_s = inf
         self._answers: list[int] = []
         self._reports: defaultdict[int, list[list[str]]] = defaultdict(list)  # by round, of this node and each child
 
@@ -173,7 +177,8 @@ class CheckpointCoordinator:
             self._hold(self._question + 1)
 
     def _hold(self, question: int) -> None:
-        self._question, self._answers = question, []
+        self._question = question
+        self._answers = []
         with self._changed:
             self._held = self._failure is None
         self._tree.tell_children(["where", question])
@@ -190,7 +195,8 @@ class CheckpointCoordinator:
 
     def _release(self, round: int | None, request: CheckpointRequest) -> None:
         self._tree.tell_children(["decided", round, request])
-        self._wanted, self._deadline_s = CheckpointRequest.NOTHING, inf
+        self._wanted = CheckpointRequest.NOTHING
+        self._deadline_s = inf
         with self._changed:
             self._held = False
             if round is None:
@@ -221,5 +227,7 @@ class CheckpointCoordinator:
             self._tree.tell_parent(["lost", node])
             self._tree.tell_children(["lost", node])
         with self._changed:
-            self._failure, self._held, self._deadline_s = self._failure or error, False, inf
+            self._failure = self._failure or error
+            self._held = False
+            self._deadline_s = inf
             self._changed.notify_all()

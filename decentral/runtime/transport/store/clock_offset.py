@@ -50,6 +50,7 @@ def _ping(store: Store, rank: int, ping: int, read_clock: Callable[[], int]) -> 
 def offset_of(pings: list[tuple[int, int, int]]) -> ClockOffset:
     """Compute the offset from pings: time of the question, rank 0's time, and time of the answer."""
     sent_ns, rank0_ns, received_ns = min(pings, key=lambda ping: ping[2] - ping[0])
-    ahead, round_trip = (sent_ns + received_ns) // 2 - rank0_ns, received_ns - sent_ns
+    ahead = (sent_ns + received_ns) // 2 - rank0_ns
+    round_trip = received_ns - sent_ns
     # Ranks of one host share a clock, so an offset within the error of the ping is taken for 0.
     return ClockOffset(ahead if 2 * abs(ahead) > round_trip else 0, round_trip)

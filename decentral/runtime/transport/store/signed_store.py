@@ -36,8 +36,11 @@ class SignedStore(Store):
 
     def __init__(self, store: Store, secret: bytes) -> None:
         super().__init__()
-        self._store, self._secret, self._own = store, secret, local()
-        self._prefix, self._known = self._sign(b"prefix").hex()[:16], dict[str, _Entry]()
+        self._store = store
+        self._secret = secret
+        self._own = local()
+        self._prefix = self._sign(b"prefix").hex()[:16]
+        self._known = dict[str, _Entry]()
 
     def select(self, name: str) -> "SignedStore":
         """Return a part whose values count in no other."""
@@ -58,7 +61,8 @@ class SignedStore(Store):
 
     def _verify(self, key: str, stored: bytes, known: _Entry | None) -> _Entry:
         """Return the entry that counts, given the store's answer and what this process knew before it asked."""
-        found, body = _Entry(0, None, b"" if stored == _MISSING else stored), stored[_SIGNATURE:]
+        found = _Entry(0, None, b"" if stored == _MISSING else stored)
+        body = stored[_SIGNATURE:]
         if hmac.compare_digest(stored, self._seal(key, body)):
             found = _Entry(int.from_bytes(body[:_VERSION]), body[_VERSION + _NONCE :], stored)
         if known is not None and known.version > found.version:

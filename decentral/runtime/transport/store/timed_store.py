@@ -19,7 +19,8 @@ SILENCE_S = 10.0
 """Seconds without an answer after which the store of another host counts as lost."""
 OPTIONAL = "?"
 """Ending of a key for which `multi_get` of a signed store returns b"" if it is missing, where torch's would wait."""
-_SLICES, _IDLE_S = 8, 0.1
+_SLICES = 8
+_IDLE_S = 0.1
 _POLL_INTERVALS_S = 1e-3, 5e-2  # first and longest pause between two queries of the store
 
 
@@ -35,7 +36,8 @@ class StoreCalls:
     """
 
     def __init__(self, timeout_s: float) -> None:
-        self._timeout_s, self._lock = timeout_s, Condition()
+        self._timeout_s = timeout_s
+        self._lock = Condition()
         self._is_silent = self._has_thread = False
         self._queue: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
 
@@ -107,7 +109,9 @@ class TimedStore(Store):
 
     def __init__(self, connect: Callable[[], Store], wait_s: float, silence_s: float = SILENCE_S) -> None:
         super().__init__()
-        self._connect, self._wait_s, self._calls = cache(connect), wait_s, StoreCalls(silence_s)
+        self._connect = cache(connect)
+        self._wait_s = wait_s
+        self._calls = StoreCalls(silence_s)
         self._closed: str | None = None  # torch's client never connects again, and prints a trace for each try
 
     def _call(self, name: str, *arguments: object) -> Any:
@@ -160,7 +164,8 @@ def are_optional(keys: list[str]) -> bool:
 
 def wait_for_keys(store: Store, keys: list[str], timeout_s: float, is_over: Callable[[], bool] = lambda: False) -> bool:
     """Wait until all keys are set; return False if they are not within `timeout_s` seconds, or before `is_over`."""
-    deadline, pause_s = monotonic() + timeout_s, _POLL_INTERVALS_S[0]
+    deadline = monotonic() + timeout_s
+    pause_s = _POLL_INTERVALS_S[0]
     while keys and not store.check(keys):
         if is_over() or monotonic() > deadline:
             return False

@@ -41,26 +41,33 @@ class Activity:
     """
 
     def __init__(self, transport: Transport, clock: Callable[[], float]) -> None:
-        self._transport, self._clock, self._longest_gap_s = transport, clock, compute_silence_s(transport) / 4
-        self._read_s, self._frozen_s = clock(), 0.0
-        self._is_stepping, self._progressed_s = False, self._read_s
+        self._transport = transport
+        self._clock = clock
+        self._longest_gap_s = compute_silence_s(transport) / 4
+        self._read_s = clock()
+        self._frozen_s = 0.0
+        self._is_stepping = False
+        self._progressed_s = self._read_s
         self._waited_s = 0.0  # since the last exchange began
         self.begun = NO_EXCHANGE
         self.wait: _Wait | None = None
 
     def read_clock(self) -> float:
         """Return the time without that in which this process stood still, which is no neighbor's fault."""
-        last_s, self._read_s = self._read_s, self._clock()
+        last_s = self._read_s
+        self._read_s = self._clock()
         self._frozen_s += max(self._read_s - last_s - self._longest_gap_s, 0.0)
         return self._read_s - self._frozen_s
 
     def set_stepping(self, is_stepping: bool) -> None:
         """Record the beginning or end of a step; evaluations and checkpoints between steps may take long."""
-        self._progressed_s, self._is_stepping = self.read_clock(), is_stepping
+        self._progressed_s = self.read_clock()
+        self._is_stepping = is_stepping
 
     def begin_exchange(self, exchange: ExchangeId) -> None:
         """Record that the node sends its part of an exchange."""
-        self.begun, self._waited_s = exchange, 0.0
+        self.begun = exchange
+        self._waited_s = 0.0
 
     def begin_wait(self, neighbor: int, exchange: ExchangeId, allowed_s: float) -> None:
         """Record that the node waits for a neighbor, whose transfer may take `allowed_s`."""

@@ -36,7 +36,10 @@ class Bridges:
     """
 
     def __init__(self, node: int, graph: nx.DiGraph, limits: Sequence[float], clock: Callable[[], float]) -> None:
-        self._node, self._graph, self._limits, self._clock = node, graph, limits, clock
+        self._node = node
+        self._graph = graph
+        self._limits = limits
+        self._clock = clock
         self.weights: dict[int, float] = {}
         self._silent_s: dict[int, float] = {}
 
@@ -59,11 +62,13 @@ class Bridges:
         """Return the nodes to which there should be bridges, if some are known to be gone."""
         if not (room := self.count_room(lost)):
             return set()
-        node, neighbors = self._node, self._graph[self._node].keys()
+        node = self._node
+        neighbors = self._graph[self._node].keys()
         silent = {other for other, at_s in self._silent_s.copy().items() if at_s > self._clock() - FORGET_S}
         gone, silent = (each - (neighbors - lost) - self.weights.keys() - {node} for each in (gone, silent))
         is_alone = room == 2 * len(neighbors) and not self.weights  # so nobody can tell it who is gone
-        missing, wanted = gone | silent if is_alone else gone, set[int]()
+        missing = gone | silent if is_alone else gone
+        wanted = set[int]()
         for neighbor in missing & neighbors:
             rim = nx.node_boundary(self._graph, nx.descendants(self._graph.subgraph(missing), neighbor) | {neighbor})
             place = (cycle := sorted(rim - silent)).index(node)

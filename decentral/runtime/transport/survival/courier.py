@@ -107,7 +107,8 @@ def get_frame_pool(link: Link) -> FramePool:
 def _encode(words: Sequence[Any], data: Tensor, frame_pool: FramePool) -> tuple[Tensor, int]:
     """Return a frame with a message, and how many of its bytes to send."""
     text = json.dumps([data.nbytes, *words]).encode()
-    head, size = bytearray(len(text).to_bytes(4, "little") + text), _SMALLEST_FRAME_BYTES
+    head = bytearray(len(text).to_bytes(4, "little") + text)
+    size = _SMALLEST_FRAME_BYTES
     while size < len(head) + data.nbytes:
         size *= 4
     frame = frame_pool.acquire(size)

@@ -21,8 +21,14 @@ class Edge(ABC):
     """
 
     def __init__(self, neighbor: int) -> None:
-        self.neighbor, self.incarnation, self.first_round, self.exchanges = neighbor, 0, 0, 0
-        self.is_open, self.has_failed, self.heard_s, self.heartbeat = True, False, 0.0, Heartbeat()
+        self.neighbor = neighbor
+        self.incarnation = 0
+        self.first_round = 0
+        self.exchanges = 0
+        self.is_open = True
+        self.has_failed = False
+        self.heard_s = 0.0
+        self.heartbeat = Heartbeat()
         self.departure: Departure | None = None
 
     @abstractmethod

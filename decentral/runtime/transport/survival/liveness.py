@@ -117,7 +117,9 @@ class Recorder(Listener):
         self._announcements = announcements
         self._liveness = Liveness(store)
         self._calls = StoreCalls(RESPONSE_S)
-        self.notify, self._read_fault, self._write_fault = notify, read_fault, write_fault
+        self.notify = notify
+        self._read_fault = read_fault
+        self._write_fault = write_fault
         self.log_link: Callable[[LinkRecord], None] = lambda _: None
         self._telling: list[Thread] = []
         self._partition: int | None = None

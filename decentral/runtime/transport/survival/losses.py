@@ -56,16 +56,25 @@ class Losses(Generic[E]):
         listener: Listener,
         bridges: Bridges,
     ) -> None:
-        self.node, self.neighbors = node, sorted({*nx.all_neighbors(graph, node)} - {node})
-        self._transport, self._listener, self._nodes = transport, listener, len(graph)
-        self.activity, self._census, self.bridges = Activity(transport, clock), Census(graph, transport), bridges
+        self.node = node
+        self.neighbors = sorted({*nx.all_neighbors(graph, node)} - {node})
+        self._transport = transport
+        self._listener = listener
+        self._nodes = len(graph)
+        self.activity = Activity(transport, clock)
+        self._census = Census(graph, transport)
+        self.bridges = bridges
         self._silence_s = compute_silence_s(transport)
         self.tick_s = self._silence_s / 10
-        self.incarnation, self.round, self.is_left_out, self.keeps_state = 0, 0, True, False
+        self.incarnation = 0
+        self.round = 0
+        self.is_left_out = True
+        self.keeps_state = False
         self.departure = ""
         self.edges: dict[int, E] = {}
         self._new_edges: dict[int, E] = {}  # whose first round has not come
-        self.lost, self.quarantined = {*self.neighbors}, set[int]()
+        self.lost = {*self.neighbors}
+        self.quarantined = set[int]()
         self._unforgotten: list[int] = []
         self._refusals: Counter[int] = Counter()
         self._is_admitting = False
@@ -194,7 +203,8 @@ class Losses(Generic[E]):
             self.lost.add(neighbor)
             self.bridges.weights.pop(neighbor, None)
             self._unforgotten.append(neighbor)
-            edge, keeps_state = self.edges[neighbor], self.keeps_state or not self.is_left_out
+            edge = self.edges[neighbor]
+            keeps_state = self.keeps_state or not self.is_left_out
             record = LinkRecord(self.node, self.incarnation, neighbor, edge.incarnation, edge.exchanges, keeps_state)
             self._listener.on_link_closed(record)
             self._close(edge)
@@ -209,7 +219,8 @@ class Losses(Generic[E]):
 
     def pop_lost_neighbors(self) -> list[int]:
         """Return the neighbors lost since the last call, which the method is to forget before its next step."""
-        neighbors, self._unforgotten = self._unforgotten, []
+        neighbors = self._unforgotten
+        self._unforgotten = []
         return neighbors
 
     def leave(self, reason: str, keeps_state: bool = False) -> None:
@@ -231,7 +242,9 @@ class Losses(Generic[E]):
     def _depart(self, line: str, keeps_state: bool) -> None:
         self.keeps_state = keeps_state
         if not self.is_left_out:
-            self.is_left_out, self._is_admitting, self.departure = True, False, line
+            self.is_left_out = True
+            self._is_admitting = False
+            self.departure = line
             self._listener.on_left_out(self.node, self.incarnation, line)
             self.note(self._census.build_rumor(self.node, is_gone=True))
             for edge in self.open_edges:

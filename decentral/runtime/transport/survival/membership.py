@@ -61,7 +61,8 @@ class Membership(Losses[E]):
         bridge_weights: Sequence[float] = (),
     ) -> None:
         super().__init__(node, graph, transport, clock, listener, Bridges(node, graph, bridge_weights, clock))
-        self._spare_rounds, self._next_round = spare_rounds, 0
+        self._spare_rounds = spare_rounds
+        self._next_round = 0
         self._wanted, self._wanted_s = set[int](), -inf  # ends of bridges, and when they were found
         self._rounds: float | None = 0
         self._asked: set[int] = set()  # for a link, without an answer so far
@@ -76,11 +77,14 @@ class Membership(Losses[E]):
             round: of that step; in an asynchronous run, the number of the segment.
             rounds: number of rounds of the run; None in an asynchronous run.
         """
-        self._next_round, self._rounds = round + (rounds is not None), rounds
+        self._next_round = round + (rounds is not None)
+        self._rounds = rounds
         self._is_admitting = not self.is_left_out
-        now_s, (paced_round, paced_s) = self.activity.read_clock(), self._paced_at
+        now_s = self.activity.read_clock()
+        (paced_round, paced_s) = self._paced_at
         if not 0 <= now_s - paced_s < CATCH_UP_S:
-            self._pace, self._paced_at = max((round - paced_round) / (now_s - paced_s), 0.0), (round, now_s)
+            self._pace = max((round - paced_round) / (now_s - paced_s), 0.0)
+            self._paced_at = (round, now_s)
         if now_s >= self._census_due_s:
             self._check_connected()
         edges = self._take_new_edges(round)
@@ -113,7 +117,8 @@ class Membership(Losses[E]):
     def list_neighbors_to_ask(self) -> list[int]:
         """Return the nodes with which to try a link now: lost neighbors, and the ends of missing bridges."""
         if (now_s := self.activity.read_clock()) >= self._wanted_s + RETRY_INTERVAL_S / 2:
-            self._wanted, self._wanted_s = self._find_wanted(), now_s
+            self._wanted = self._find_wanted()
+            self._wanted_s = now_s
         missing = filter(self._lacks_link, sorted({*self.neighbors, *self._wanted} - self.quarantined))
         due = [neighbor for neighbor in missing if self._retry_s.get(neighbor, -inf) <= now_s]
         self._retry_s |= dict.fromkeys(due, now_s + RETRY_INTERVAL_S)
@@ -169,8 +174,10 @@ class Membership(Losses[E]):
         return LinkAnswer(self.incarnation, first_round, granted)
 
     def _choose_first_round(self, neighbor: int, request: LinkRequest) -> int:
-        earliest_round, rounds = request.earliest_round, inf if self._rounds is None else self._rounds
-        lead, most = earliest_round - self._next_round, self._pace * CATCH_UP_S + self._nodes
+        earliest_round = request.earliest_round
+        rounds = inf if self._rounds is None else self._rounds
+        lead = earliest_round - self._next_round
+        most = self._pace * CATCH_UP_S + self._nodes
         is_of_another_part = self._census.read_version(neighbor) % 2 or neighbor not in self.neighbors
         if is_of_another_part and not request.is_return and abs(lead) > (0 if self._rounds is None else most):
             if lead > 0 and earliest_round + self._spare_rounds < rounds:
@@ -191,7 +198,9 @@ class Membership(Losses[E]):
         if answer is None or answer.first_round < 0 or self.is_left_out != request.is_return:
             return False
         if request.is_return:
-            self.incarnation, self.is_left_out, self.keeps_state = answer.granted_incarnation, False, False
+            self.incarnation = answer.granted_incarnation
+            self.is_left_out = False
+            self.keeps_state = False
             self.activity.begin_exchange(NO_EXCHANGE)
             self._retry_s.clear()
             self.guide, self._paced_at = None, (answer.first_round, self.activity.read_clock())
@@ -202,7 +211,9 @@ class Membership(Losses[E]):
     def _keep(self, edge: E, incarnation: int, first_round: int) -> None:
         if (replaced := self._new_edges.get(edge.neighbor)) is not None:
             self._close(replaced)
-        edge.incarnation, edge.first_round, edge.heard_s = incarnation, first_round, self.activity.read_clock()
+        edge.incarnation = incarnation
+        edge.first_round = first_round
+        edge.heard_s = self.activity.read_clock()
         self._new_edges[edge.neighbor] = edge
         for rumor in self._census.rumors:
             edge.send(rumor)

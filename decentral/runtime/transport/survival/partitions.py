@@ -21,7 +21,8 @@ class Census:
     """
 
     def __init__(self, graph: nx.DiGraph, transport: Transport) -> None:
-        self._graph, self._transport = graph, transport
+        self._graph = graph
+        self._transport = transport
         self._rumors = {node: Rumor(node, 1) for node in transport.vacant}
         self._cohorts: dict[int, tuple[int, ...]] = {}
 

@@ -35,7 +35,8 @@ MOST_HELPERS = 3
 """Further neighbors from which a node gets pieces of its state."""
 NOTICE_S = 60.0
 """Seconds of attempts after which a line says so; the job may have ended meanwhile."""
-_REQUEST, _ANSWER = Struct("<qq?"), Struct("<qqq")
+_REQUEST = Struct("<qq?")
+_ANSWER = Struct("<qqq")
 _RETURN = "its return to the job"
 _FAILURES = BrokenLinkError, LostNeighborError, OSError, RuntimeError  # the other end has failed again
 
@@ -62,10 +63,17 @@ class Readmission:
         notify: Callable[[str], None],
         ranks: NodeRanks,
     ) -> None:
-        self.membership, self.lock, self.ranks = membership, lock, ranks
+        self.membership = membership
+        self.lock = lock
+        self.ranks = ranks
         self._lead = 0  # rounds by which the ranks of this node ask for a later one, so that all get the same
-        self._run, self._node, self._store, self._relinker = run, run.node, store, relinker
-        self._liveness, self._receive_collective, self._notify = Liveness(store), receive_collective, notify
+        self._run = run
+        self._node = run.node
+        self._store = store
+        self._relinker = relinker
+        self._liveness = Liveness(store)
+        self._receive_collective = receive_collective
+        self._notify = notify
         self._asking = Lock()  # keeps the node from beginning a round that it has offered for a link
         self._copy_requests: list[tuple[Copy[Any], Future[Any]]] = []  # that wait for the end of a step
         self._serving: set[SealedStream] = set()
@@ -163,11 +171,13 @@ class Readmission:
         Raises:
             ExcludedNodeError: the run is over, or no neighbor takes this node back.
         """
-        began, self._lead = monotonic(), 0
+        began = monotonic()
+        self._lead = 0
         fetch = StateFetch(self._node, own, self._call_for_state, self._notify)
         has_told = False
         while True:
-            since_s, timeout_s = max(began, fetch.progressed_at), self._relinker.connect_timeout_s
+            since_s = max(began, fetch.progressed_at)
+            timeout_s = self._relinker.connect_timeout_s
             if not has_told and monotonic() > since_s + NOTICE_S:
                 has_told = True
                 self._notify(f"node {self._node} finds no neighbor to come back to, and tries for {timeout_s:g} s")
@@ -182,7 +192,8 @@ class Readmission:
 
     def _list_ways(self) -> tuple[list[int], list[int]]:
         """Return the neighbors to ask for a link, the best first, and those that may send pieces of the state."""
-        membership, is_dead = self.membership, self._liveness.is_dead
+        membership = self.membership
+        is_dead = self._liveness.is_dead
         with self.lock:
             ways = membership.list_ways_back()
         living = [neighbor for neighbor in ways if not is_dead(neighbor) and membership.guide is None]
@@ -200,7 +211,8 @@ class Readmission:
     def _come_back_through(self, neighbor: int, fetch: StateFetch, helpers: list[int]) -> Return:
         keeps_state = not self.ranks.any(_RETURN, not self.membership.keeps_state)
         keeps_model = self.ranks.any(_RETURN, self.membership.guide is not None)
-        earliest, snapshot = self.membership.round + 1, None
+        earliest = self.membership.round + 1
+        snapshot = None
         if not keeps_state:
             earliest, snapshot = self._fetch_state(neighbor, fetch, helpers)
             if self.ranks.size > 1:  # again what is small, which has aged while the slowest rank got its pieces

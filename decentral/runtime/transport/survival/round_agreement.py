@@ -41,8 +41,11 @@ class RoundAgreement:
     """
 
     def __init__(self, nodes: int, member: Member, lock: Lock) -> None:
-        self._nodes, self._member, self._lock = nodes, member, lock
-        self._own, self._next_round = _NONE, 0
+        self._nodes = nodes
+        self._member = member
+        self._lock = lock
+        self._own = _NONE
+        self._next_round = 0
         self._parent: Edge | None = None  # from which the wave came; None where it began
         self._waved = set[Edge]()  # the links of that time
         self._heard: dict[Edge, Proposal] = {}
@@ -86,10 +89,12 @@ class RoundAgreement:
         return {edge for edge in self._member.open_edges if edge.heard_s < inf}
 
     def _tell_neighbors(self, leads: bool = False) -> None:
-        own, edges = self._own, self._list_edges()
+        own = self._own
+        edges = self._list_edges()
         if not own.is_agreed and (edges != self._waved if own.wave else leads or self._member.is_first()):
             own = own._replace(wave=(own.wave // self._nodes + 1) * self._nodes + self._member.node)
-            self._parent, self._waved = None, edges
+            self._parent = None
+            self._waved = edges
         self._heard = {edge: self._heard.get(edge, _NONE) for edge in edges}
         is_back = all(heard == own for heard in self._heard.values())
         if own.wave and is_back and self._parent is None:

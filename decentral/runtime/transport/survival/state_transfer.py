@@ -38,8 +38,10 @@ FIRST_REQUEST_BYTES, LARGEST_REQUEST_BYTES = 1 << 24, 1 << 28
 PROGRESS_EVERY_S = 5.0
 LONGEST_WAIT_S = 30.0
 """For the end of a neighbor's step, after which the node tries another."""
-_ALIVE_EVERY_S, _RETRY_S = 1.0, 0.5
-_MOST_TEXT_BYTES, _MOST_HEAD_BYTES = 1 << 26, 1 << 40
+_ALIVE_EVERY_S = 1.0
+_RETRY_S = 0.5
+_MOST_TEXT_BYTES = 1 << 26
+_MOST_HEAD_BYTES = 1 << 40
 
 
 class TurnedAwayError(BrokenLinkError):

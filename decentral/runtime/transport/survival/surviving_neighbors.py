@@ -44,14 +44,18 @@ class SurvivingNeighbors(Neighbors):
         readmission: Readmission,
         recorder: Recorder,
     ) -> None:
-        self._membership, self._lock, self._readmission = readmission.membership, readmission.lock, readmission
+        self._membership = readmission.membership
+        self._lock = readmission.lock
+        self._readmission = readmission
         super().__init__(run, links)
-        self.lost, self.recorder = self._membership.lost, recorder
+        self.lost = self._membership.lost
+        self.recorder = recorder
         self.bridges = self._membership.bridges.weights
         self.decode: Callable[[Payload, int], Payload] = lambda payload, _: payload
         self.agreement = RoundAgreement(run.nodes, self._membership, self._lock)
         self._membership.on_proposal = self.agreement.receive
-        self._max_magnitude, self._is_closing = transport.max_magnitude, Event()
+        self._max_magnitude = transport.max_magnitude
+        self._is_closing = Event()
         self._ticking = Thread(target=self._tick, name="heartbeat", daemon=True)
         self._ticking.start()
 
@@ -138,9 +142,12 @@ class SurvivingNeighbors(Neighbors):
 
     def leave_together(self) -> bool:
         """Leave if another rank of this node is left out, and return whether the node is; all its ranks call this."""
-        ranks, membership = self._readmission.ranks, self._membership
+        ranks = self._readmission.ranks
+        membership = self._membership
         with self._lock:
-            is_left_out, line, guide = membership.is_left_out, membership.departure, membership.guide
+            is_left_out = membership.is_left_out
+            line = membership.departure
+            guide = membership.guide
         if ranks.size == 1:
             return is_left_out
         are_left_out, guides = ranks.agree("a step", is_left_out, -1 if guide is None else guide)

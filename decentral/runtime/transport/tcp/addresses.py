@@ -33,7 +33,8 @@ class Address(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> "Address | None":
         """Read `HOST:PORT`, `[IPV6]:PORT` or a host alone, whose port is then 0; return None for anything else."""
-        host, port = text.strip(), ""
+        host = text.strip()
+        port = ""
         if host.count(":") == 1 or "]:" in host:
             host, _, port = host.rpartition(":")
             if _parse_port(port) is None:
