@@ -37,8 +37,9 @@ from decentral.experiment.setup.preparation import PreparedRun, check_transport_
 from decentral.experiment.setup.private_setup import omit_withheld_loss
 from decentral.experiment.setup.same_inputs import check_same_inputs
 from decentral.experiment.setup.separate_models import has_averaged_model
-from decentral.experiment.setup.simulator_setup import build_virtual_time, open_event_log
-from decentral.experiment.setup.stragglers import add_stragglers, find_cpu_share
+from decentral.experiment.setup.simulated_driver import build_simulated_driver
+from decentral.experiment.setup.simulator_setup import open_event_log
+from decentral.experiment.setup.stragglers import find_cpu_share
 from decentral.experiment.tracing.recording import TraceSettings, record_timeline
 from decentral.experiment.training.asynchronous_loop import train_asynchronously
 from decentral.experiment.training.ddp import HostedDDP, ddp_group
@@ -56,7 +57,6 @@ from decentral.runtime.averaged_model import TrainedModules, load_buffers
 from decentral.runtime.cpu_share import limit_cpu
 from decentral.runtime.ddp.ddp_node import PlainStep
 from decentral.runtime.drivers.driver import Driver
-from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.drivers.traced_steps import StepTracer
 from decentral.runtime.events import log_event
@@ -67,17 +67,8 @@ from decentral.runtime.launch.process_settings import free_at_once
 from decentral.runtime.launch.supervision.excuses import excuse_minority
 from decentral.runtime.launch.world import World
 from decentral.runtime.multirank.share import Share
-from decentral.runtime.simulator import (
-    AsynchronousSimulator,
-    EventLog,
-    ExchangeSimulator,
-    MessageSimulator,
-    Scenario,
-    SurvivingRoundSimulator,
-)
 from decentral.runtime.timeline import Timeline
 from decentral.runtime.transport.groups.tree_messages import TreeMessages
-from decentral.runtime.transport.survival.bridges import compute_bridge_weights
 
 
 def simulate(
@@ -103,7 +94,7 @@ def simulate(
     saved = policy.snapshots if policy and prepared.is_asynchronous else None
     resumed = saved is not None and read_progress(saved[0]).clock is not None
     with open_event_log(prepared.experiment.clock, folder, prepared.nodes, resumed=resumed) as log:
-        driver = _build_simulator(prepared, objectives, log)
+        driver = build_simulated_driver(prepared, objectives, log)
         with wrap_user_errors(prepared):
             peers = {node: prepared.build_peer(node) for node in objectives}
             hosted = HostedNodes(prepared.algorithm, driver, peers, objectives)
@@ -128,25 +119,6 @@ def check_simulatable(prepared: PreparedRun) -> None:
             f"found a gradient that takes 0 s; {section.name} would make endless steps at one time; give a longer one",
             (*clock.path, "gradient_s"),
         )
-
-
-def _build_simulator(prepared: PreparedRun, objectives: Mapping[int, Objective], log: EventLog | None) -> Driver:
-    """Build the driver of a simulated run; if it survives failures, gossip in rounds goes on without crashed nodes."""
-    gradients = [each.gradient for each in objectives.values()]
-    topology = prepared.topology
-    if (clock := add_stragglers(prepared.experiment)) is None:
-        return LockstepDriver(gradients)
-    time = build_virtual_time(clock, prepared.nodes, prepared.task.seed, prepared.experiment.folder, log)
-    time.work = {n: own.adaptive_batches.count_work for n, own in objectives.items() if own.adaptive_batches}
-    if prepared.is_asynchronous:
-        return AsynchronousSimulator(gradients, time, clock.starving, prepared.survives)
-    if prepared.algorithm and prepared.algorithm.sends_messages:
-        return MessageSimulator(gradients, time)
-    if prepared.survives and topology is not None and time.outages:
-        neighbors = [topology.neighbors(node) for node in range(topology.nodes)]
-        weights = compute_bridge_weights(topology) if prepared.experiment.transport.heal else ()
-        return SurvivingRoundSimulator(gradients, time, Scenario(neighbors, bridge_weights=weights))
-    return ExchangeSimulator(LockstepDriver(gradients), time)
 
 
 def run_rank(
