@@ -85,4 +85,9 @@ for epoch in range(EPOCHS):
         )
         if decentral.should_save() and epoch == EPOCHS - 1:
             torch.save(model.state_dict(), "model.pt")
+if "SAVES_LATE" in os.environ:
+    decentral.unwrap(model)
+    log("unwrapped.jsonl")
+    if decentral.should_save():
+        time.sleep(3600)
 decentral.shutdown()

@@ -85,6 +85,15 @@ def test_a_host_that_wakes_after_the_end_does_not_pass_for_the_job(create_hosts:
     assert (hosts.get_disk(0) / "decentral-minority.safetensors").exists()
 
 
+def test_no_host_reports_success_if_the_one_that_is_left_to_save_loses_power(create_hosts: CreateHosts) -> None:
+    job = Job(hosts := create_hosts(3), EPOCHS=1, SAVES_LATE=1).start_all()
+    wait_until(lambda: all(job.read(host, "unwrapped") for host in range(3)))
+    hosts.power_off(0)
+    for node in (1, 2):
+        assert job.commands[node].wait(PATIENCE_S) == 4
+        assert "node 0 was lost, when it alone was left to save the model" in job.commands[node].output
+
+
 def test_the_last_host_is_the_job_if_the_others_have_left(create_hosts: CreateHosts) -> None:
     job = Job(create_hosts(3), EPOCHS=2).start_all()
     job.harm(0, "Ctrl-C")

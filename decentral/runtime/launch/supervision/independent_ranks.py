@@ -246,7 +246,7 @@ class Supervisor:
     def _conclude(self) -> JobOutcome | None:
         """Return the outcome when no own rank runs; None while there are ranks of others to wait for."""
         if not self._ends_job and not self._lost:
-            return JobOutcome(0)
+            return self._await_saver()
         if not self._ends_job and not self._stays:
             return self._explain_loss("the job goes on without it, if it is not over")
         if self._claims.list_held(self._size):
@@ -255,8 +255,15 @@ class Supervisor:
             return outcome
         if not self._roster.has_finished():
             return self._explain_loss("no node is left")
-        if (saver := self._roster.find_lost_saver()) is None:
+        return self._await_saver()
+
+    def _await_saver(self) -> JobOutcome | None:
+        """Return success, unless one rank alone is left to save the model: None while it runs, and then its outcome."""
+        held = self._claims.list_held(self._size)  # first: a supervisor reports a rank's end before it releases it
+        if (saver := self._roster.find_unfinished_saver()) is None:
             return JobOutcome(0)
+        if saver in held:
+            return None
         reason = f"{self._name(saver)} {self._lost.get(saver, 'was lost')}, when it alone was left to save the model"
         return JobOutcome(LostNeighborError.exit_code, reason, is_reported=False)
 

@@ -72,7 +72,7 @@ class Roster:
         """Report that the other ranks end, and leave it to this one to save the model."""
         self._store.set("saver", str(rank))
 
-    def find_lost_saver(self) -> int | None:
+    def find_unfinished_saver(self) -> int | None:
         """Return the rank that `name_saver` has named, unless it has finished."""
         saver = int(self._store.get("saver")) if self._store.check(["saver"]) else None
         return None if saver is None or self.has_finished(saver) else saver
