@@ -228,12 +228,15 @@ def test_distilgpt2_learns_resumes_and_loads(loop: str, distilgpt2: str, create_
     losses = [compute_held_out_loss(distilgpt2, "distilbert/distilgpt2")]  # which also fetches the other files
     hosts, is_own = create_hosts(2, "--rate", "1gbit"), "guide" in loop
     guide = next(text for text in blocks(ROOT / "docs" / "guides" / "clusters.md", "python") if "# large.py" in text)
+    guide = guide.replace("    optimizer.step()\n", '    optimizer.step()\n    print(f"took step {step}")\n')
     hosts.write("large.py", guide if is_own else TRAINER)
     for steps, resumes in ((8, ()), (16, () if is_own else ("resume",))):
         commands = start_torchrun(hosts, [2, 2], *SUPERVISED * is_own, "large.py", distilgpt2, steps, *resumes)
         for host, command in enumerate(commands):
             assert command.wait(3 * PATIENCE_S) == 0, command.output
             assert "all nodes start from the merged model" not in command.output
+            if is_own:  # a job that trained all steps anew would end as well
+                assert steps - 8 <= int(command.wait_for(r"took step (\d+)")[1]) <= steps - 6
             if is_own and host:  # the guide saves once
                 continue
             loss, own_steps = command.wait_for(r"held-out loss (\S+) after (\d+) steps").groups()
