@@ -31,28 +31,33 @@ def status(
     """
     with import_without_collection():
         from decentral.experiment.jobs.status import NoJobError, read_status
-    found = read_status(job)
-    if not watch:
-        print_json(found) if json else _print_nodes(found["nodes"])
-        return
-    with suppress(KeyboardInterrupt):
-        while True:
-            _print_update(found, as_json=json)
-            sleep(WATCH_EVERY_S)
-            try:
-                found = read_status(job)
-            except NoJobError:
-                print_stderr(f"the job is over, or does not answer at {job} any more")
-                return
+    job_status = read_status(job)
+    if not watch and json:
+        print_json(job_status)
+    elif not watch:
+        _print_nodes(job_status["nodes"])
+    else:
+        with suppress(KeyboardInterrupt):
+            while True:
+                _print_update(job_status, as_json=json)
+                sleep(WATCH_EVERY_S)
+                try:
+                    job_status = read_status(job)
+                except NoJobError:
+                    print_stderr(f"the job is over, or does not answer at {job} any more")
+                    return
 
 
-def _print_update(found: dict[str, Any], *, as_json: bool) -> None:
+def _print_update(job_status: dict[str, Any], *, as_json: bool) -> None:
     stream = JsonOutput.stream or sys.stdout
     if as_json:
-        stream.write(json_module.dumps(found) + "\n")
+        stream.write(json_module.dumps(job_status) + "\n")
     else:
-        stdout().clear() if stream.isatty() else stdout().print()
-        _print_nodes(found["nodes"])
+        if stream.isatty():
+            stdout().clear()
+        else:
+            stdout().print()
+        _print_nodes(job_status["nodes"])
     stream.flush()
 
 

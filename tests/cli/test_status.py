@@ -16,7 +16,7 @@ from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.launch.supervision.status_service import ask_status
 from decentral.runtime.launch.world import World
 from tests.cli.conftest import Command
-from tests.transport.tcp.endpoints import wait_until
+from tests.hosts.jobs import wait_until
 from tests.wrapping.test_supervised_script import start
 
 TRAINING = Report("here", 1, Activity.TRAINING, 0.1, 90, 0, 100, 20.0, 0.0, [1], [2], 5.0, "link")

@@ -1,5 +1,6 @@
 """What a job that survives failures leaves in its run folder while it runs, for `decentral join`."""
 
+import os
 import shlex
 import socket
 from collections.abc import Iterator, Sequence
@@ -13,9 +14,10 @@ from pydantic import BaseModel, Field, ValidationError
 from decentral.config import Experiment
 from decentral.errors import ConfigError
 from decentral.experiment.results.run_folder import read_start, write_json
-from decentral.runtime.launch.rendezvous.job_secret import keep_secret
+from decentral.runtime.launch.rendezvous.job_secret import keep_secret, read_kept_secret
 from decentral.runtime.launch.supervision.job_store import JobStore
 from decentral.runtime.planning.method_loading import can_return
+from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.tcp.addresses import Address
 
 JOB_FILE = "job.json"
@@ -42,6 +44,10 @@ class RunningJob(BaseModel):
     def write(self) -> None:
         """Write this to the run folder."""
         write_json(self.folder / JOB_FILE, self.model_dump(mode="json"))
+
+    def read_secret(self) -> str:
+        """Return the secret for this job: the user's, or else the one that the job has made and kept in a file."""
+        return os.environ.get(SECRET_VARIABLE) or read_kept_secret(self.secret_file)
 
     def list_addresses(self) -> list[Address]:
         """Return those at which the job may answer."""
@@ -91,6 +97,12 @@ def add_addresses(folder: Path, addresses: list[Address]) -> None:
 def advise_join(experiment: Experiment, folder: Path) -> str:
     """Return how to bring back a lost node; an empty text if the method does not allow that."""
     return f"`decentral join {shlex.quote(str(folder))}` brings it back" if can_return(experiment) else ""
+
+
+def parse_job_address(job: str) -> Address | None:
+    """Return the address in a command's argument `HOST:PORT`; None if the argument names a folder instead."""
+    address = Address.parse(job)
+    return address if address is not None and address.port and not Path(job).exists() else None
 
 
 def read_running_job(folder: Path) -> RunningJob:

@@ -1,7 +1,6 @@
 """The status of a running job, by the address of a member or by its run folder."""
 
 import json
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -9,12 +8,11 @@ from threading import Event, Thread
 from time import time
 
 from decentral.errors import ConfigError
-from decentral.experiment.jobs.running_job import JOB_FILE, read_running_job
+from decentral.experiment.jobs.running_job import JOB_FILE, parse_job_address, read_running_job
 from decentral.experiment.results.run_folder import write_json
 from decentral.runtime.health.reporter import CLOSING_S, REPORT_EVERY_S
 from decentral.runtime.health.status import Status, StatusBoard
 from decentral.runtime.launch.process_settings import use_environment
-from decentral.runtime.launch.rendezvous.job_secret import read_kept_secret
 from decentral.runtime.launch.supervision.status_service import ask_status
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
@@ -63,13 +61,11 @@ def read_status(job: str) -> Status:
         ConfigError: the argument is neither, or the job has another secret.
     """
     folder = Path(job)
-    address = Address.parse(job)
-    if address is not None and address.port and not folder.exists():
+    if address := parse_job_address(job):
         return _ask_any([address])
     if (folder / JOB_FILE).exists():
         running = read_running_job(folder)
-        secret = os.environ.get(SECRET_VARIABLE) or read_kept_secret(running.secret_file)
-        with use_environment({SECRET_VARIABLE: secret}):
+        with use_environment({SECRET_VARIABLE: running.read_secret()}):
             return _ask_any(running.list_addresses())
     with suppress(FileNotFoundError, NotADirectoryError):
         if time() - (folder / STATUS_FILE).stat().st_mtime < OUTDATED_S:

@@ -22,6 +22,7 @@ from decentral.experiment.jobs.running_job import (
     add_addresses,
     advise_join,
     announce_job,
+    parse_job_address,
     read_running_job,
 )
 from decentral.experiment.main_method import write_missing_comparison
@@ -48,7 +49,7 @@ from decentral.runtime.launch.nodes.counting import list_ranks
 from decentral.runtime.launch.process_settings import end_with_parent, raise_file_limit, use_environment
 from decentral.runtime.launch.rendezvous.admission import admit, check_experiment, runs_experiment
 from decentral.runtime.launch.rendezvous.endpoint_meeting import meet_endpoints
-from decentral.runtime.launch.rendezvous.job_secret import MADE_VARIABLE, read_kept_secret
+from decentral.runtime.launch.rendezvous.job_secret import MADE_VARIABLE
 from decentral.runtime.launch.rendezvous.meeting import get_named_interface
 from decentral.runtime.launch.rendezvous.tls import check_tls
 from decentral.runtime.launch.supervision.first_fault import read_first_fault
@@ -60,7 +61,7 @@ from decentral.runtime.launch.supervision.script_job import SCRIPT_DIGEST
 from decentral.runtime.planning.method_loading import can_return
 from decentral.runtime.transport.authentication import SECRET_VARIABLE
 from decentral.runtime.transport.survival.liveness import read_ranks_per_node, was_linked
-from decentral.runtime.transport.tcp.addresses import Address, is_loopback
+from decentral.runtime.transport.tcp.addresses import is_loopback
 
 
 def supervise_launched_rank(
@@ -190,12 +191,11 @@ def join_job(run: str, node: int | None) -> tuple[int, Path]:
         ConfigError: the job is over or has another secret, or the node is not missing or cannot come back.
         JobFailedError: the node or the job failed.
     """
-    address = Address.parse(run)
-    if address is not None and address.port and not Path(run).exists():
+    if parse_job_address(run):
         return _join_by_address(run, node)
     running = read_running_job(Path(run))
     folder = Path(run).resolve()
-    secret = os.environ.get(SECRET_VARIABLE) or read_kept_secret(running.secret_file)
+    secret = running.read_secret()
     here = running.working_folder if running.working_folder.is_dir() else Path.cwd()
     with use_environment({SECRET_VARIABLE: secret}), chdir(here):
         experiment = load_experiment(running.file, running.overrides).experiment

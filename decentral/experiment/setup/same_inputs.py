@@ -6,7 +6,6 @@ may be another version on another host.
 
 import json
 from collections.abc import Iterator
-from secrets import token_hex
 from zlib import crc32
 
 from decentral.config import Experiment
@@ -42,7 +41,7 @@ def check_same_inputs(world: World, prepared: PreparedRun, epoch: int) -> None:
         found = next(iter(differences.values()))
         fault = f"node {world.rank} is refused: {found}; copy the same code to all hosts, or set {ALLOW_VARIABLE}=1"
     if fault and world.returns:
-        world.open_announcements().post(token_hex(8), fault)
+        world.open_announcements().post_event(fault)
     if first_fault := world.broadcast_first_text(f"inputs/{epoch}/faults", fault):
         error = ConfigError(first_fault)
         error.echo = first_fault != fault

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from decentral.config.user_code import describe_error
 from decentral.errors import DecentralError, DivergedError, LostNeighborError, PreemptedError
 from decentral.runtime.drivers.rank import RankDriver
-from decentral.runtime.launch.supervision.excuses import excuse_trouble
+from decentral.runtime.launch.supervision.excuses import leave_on_trouble
 from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.world import World
 
@@ -22,8 +22,7 @@ def share_faults(world: World, epoch: int, driver: RankDriver) -> Iterator[None]
     except PreemptedError:
         raise
     except (Exception, KeyboardInterrupt) as error:
-        if trouble := excuse_trouble(world, error):
-            driver.leave(f"it {trouble}")
+        leave_on_trouble(world, error, [driver])
         if driver.is_left_out or not isinstance(error, Exception):
             raise
         if not isinstance(error, DecentralError):

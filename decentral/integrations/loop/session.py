@@ -37,7 +37,7 @@ from decentral.integrations.loop.neighbors import Neighbors
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.optimizers.inner_optimizers import JointOptimizer, list_nested_optimizers
 from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
-from decentral.integrations.loop.state.last_model import leave_last_model, leave_minority_model, take_last_model
+from decentral.integrations.loop.state.last_model import LastModel, take_last_model
 from decentral.integrations.loop.state.newest_state import NewestState
 from decentral.integrations.loop.state.shared_state import UntrainedTensors, check_shareable, divide_optimizer
 from decentral.integrations.loop.steps.first_gradient import fingerprint
@@ -51,13 +51,12 @@ from decentral.nn.weight_matching import WeightMatching
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_consensus_step
 from decentral.runtime.handover import OPTIMIZER, UNTRAINED
-from decentral.runtime.health.node_health import NodeHealth
 from decentral.runtime.initial_model import broadcast_initial_model, broadcast_within_node
 from decentral.runtime.launch.driver_building import build_driver
 from decentral.runtime.launch.groups.node_group import NodeProcessGroups
 from decentral.runtime.launch.process_settings import return_freed_memory
 from decentral.runtime.launch.step_counts import StepCounts
-from decentral.runtime.launch.supervision.excuses import excuse_trouble
+from decentral.runtime.launch.supervision.excuses import leave_on_trouble
 from decentral.runtime.launch.world import World
 from decentral.runtime.planning.consensus_step import ConsensusSteps
 from decentral.runtime.programs.network import Network
@@ -79,10 +78,7 @@ class Session:
         self._run_numbers = count() if epochs is None else epochs
         self._unused_number: int | None = None  # after invalid arguments, which only this rank may have given
         self._has_wrapped = False
-        self._health: NodeHealth | None = None  # of the model that was wrapped last
-        self._has_asked_who_saves = False
-        self._saved_steps: int | None = None  # of this node, when `should_save` has last been true
-        self._unsaved_weights: dict[str, torch.Tensor] | None = None
+        self._last_model = LastModel(world)
         self._wrapped: list[ref[WrappedModel]] = []
         self._neighbors = WeakSet[Neighbors]()
         self._abandoned: list[RankDriver] = []  # of models that exist no more; see `_close_abandoned`
@@ -172,7 +168,7 @@ class Session:
             }
         self._wrapped.append(ref(wrapped))
         self._has_wrapped = True
-        self._health = driver.health
+        self._last_model.health = driver.health
         return_freed_memory()  # that of the parameters, which have moved to one vector, and of the compiler
         finalize(wrapped, self._abandoned.append, driver).atexit = False
         if self.world.size > 1:
@@ -287,7 +283,7 @@ class Session:
         for wrapped in found:
             self._wrapped = [reference for reference in self._wrapped if reference() is not wrapped]
             why = "the model was unwrapped, or wrapped with another optimizer; step what `wrap` returned last"
-            self._unsaved_weights = wrapped.close(why)
+            self._last_model.weights = wrapped.close(why)
 
     def find_wrapped(self, model_or_optimizer: object) -> WrappedModel:
         """Return the first of `find_all_wrapped`."""
@@ -319,39 +315,22 @@ class Session:
 
     def should_save(self) -> bool:
         """See `decentral.should_save`."""
-        self._has_asked_who_saves = True
-        world = self.world
-        health = self._health
-        if health is None or not health.survives:
-            return world.speaks_for_job and not world.returns
-        is_saver = world.ranks.is_first and health.is_first_living
-        if is_saver:
-            self._saved_steps = health.reporter.report.steps
-        return is_saver
+        return self._last_model.should_save()
 
     def leave_after(self, error: BaseException) -> None:
         """Prepare for `close` after an error of the script; under `survive` the others outlive a host's own trouble."""
-        if trouble := excuse_trouble(self.world, error):
-            for wrapped in self._list_wrapped():
-                wrapped.driver.leave(f"it {trouble}")
+        leave_on_trouble(self.world, error, [wrapped.driver for wrapped in self._list_wrapped()])
         self.world.leave_node(graceful=False)  # now, or the node's other ranks would fail in their groups
 
     def leave_last_model(self) -> None:
         """After `close`, keep the job's model from being lost if the rank that was to save it is gone."""
-        health = self._health
-        weights = self._unsaved_weights
-        if health is None or weights is None or not self.world.ranks.is_first:
-            return
-        if not health.stands_for_job:
-            leave_minority_model(self.world, weights)
-        elif self._saved_steps != health.reporter.report.steps:
-            leave_last_model(self.world, weights, is_saved_by_rank_0=not self._has_asked_who_saves)
+        self._last_model.rescue()
 
     def close(self) -> None:
         """End all runs of this process and close their links."""
         self.counts.stop()
         for wrapped in self._list_wrapped():
-            self._unsaved_weights = wrapped.close("decentral.shutdown() was called")
+            self._last_model.weights = wrapped.close("decentral.shutdown() was called")
         self._wrapped.clear()
         for neighbors in self._neighbors:
             neighbors.close()

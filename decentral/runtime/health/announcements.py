@@ -3,6 +3,7 @@
 import json
 import os
 from collections.abc import Callable
+from secrets import token_hex
 from socket import gethostname
 
 from torch.distributed import Store  # type: ignore[attr-defined]
@@ -50,6 +51,10 @@ class Announcements:
     def post(self, key: str, line: str) -> None:
         """Have all hosts print a line at their next `tell_news`."""
         self._store.append(_POSTS, json.dumps([key, line]) + "\n")  # type: ignore[attr-defined]
+
+    def post_event(self, line: str) -> None:
+        """Have all hosts print a line, even if they have printed the same before."""
+        self.post(token_hex(8), line)
 
     def tell_news(self) -> None:
         """Print the lines that were posted since the last call."""

@@ -131,10 +131,7 @@ def describe_optimizer(optimizer: Optimizer) -> dict[str, str]:
 
 def _find_difference(own: dict[str, str], first: dict[str, str]) -> str:
     """Describe the first setting that differs, as `lr=0.2, where node 0 has 0.1`; empty if all are equal."""
-    for name in {**first, **own}:
-        if own.get(name) != first.get(name):
-            return f"{name}={own.get(name)}, where node 0 has {first.get(name)}"
-    return ""
+    return next(iter(find_differences(own, first, "=").values()), "")
 
 
 def gather_sample_counts(world: World, driver: RankDriver, epoch: int, samples: int | None) -> list[int]:

@@ -91,5 +91,5 @@ def compare_scripts(world: World, own: Mapping[str, Mapping[str, str]], first: M
 def refuse(world: World, line: str) -> NoReturn:
     """Raise ConfigError; a running job, which goes on without this rank, is told why."""
     if world.returns:
-        world.open_announcements().post(token_hex(8), line)
+        world.open_announcements().post_event(line)
     raise ConfigError(line)

@@ -18,6 +18,7 @@ from decentral.integrations.loop.model.model_average import ModelAverage
 from decentral.runtime.atomic_write import replace_atomically
 from decentral.runtime.events import log_event
 from decentral.runtime.handover import Handover
+from decentral.runtime.health.node_health import NodeHealth
 from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.supervision.roster import Roster
 from decentral.runtime.launch.world import World
@@ -42,8 +43,8 @@ def keep_last_model(average: ModelAverage) -> dict[str, Tensor] | None:
     vector = None if last is None else last.vector
     first = health.companions[0] if health.companions else None
     is_first = first == world.rank and (world.rank > 0 or not health.stands_for_job)
-    if last is None and first in health.list_others() and health.stands_for_job:  # it may save after all have ended
-        with suppress(RuntimeError):
+    if last is None and first is not None and first != world.rank and health.stands_for_job:
+        with suppress(RuntimeError):  # the first node may save after all others have ended
             Roster(world.shared_store).name_saver(first * world.ranks.size)
     are_in_charge, have_vectors = world.ranks.agree("its end", is_first or vector is not None, vector is not None)
     return _copy_weights(average.model, vector if all(have_vectors) else None) if all(are_in_charge) else None
@@ -59,17 +60,46 @@ def _copy_weights(model: FlatModel, vector: Tensor | None) -> dict[str, Tensor]:
         }
 
 
-def leave_last_model(world: World, weights: dict[str, Tensor], *, is_saved_by_rank_0: bool) -> None:
-    """Write the job's weights to `FILE`, unless node 0 is on its way back, takes them, and gets to its end."""
-    with suppress(RuntimeError):  # the store is gone
-        if is_saved_by_rank_0 and world.ranks.size == 1 and _serve_first_node(world, weights):
+class LastModel:
+    """Decides whether this rank saves the job's model, and writes the model itself if nobody else does.
+
+    Attributes:
+        health: of the run that was wrapped last; None before the first.
+        weights: what `keep_last_model` has returned at the end of that run.
+    """
+
+    def __init__(self, world: World) -> None:
+        self.health: NodeHealth | None = None
+        self.weights: dict[str, Tensor] | None = None
+        self._world = world
+        self._script_has_asked = False  # a script that never calls `should_save` is taken to save on rank 0
+        self._saved_steps: int | None = None  # of this node, when `should_save` was last true
+
+    def should_save(self) -> bool:
+        """See `decentral.should_save`."""
+        self._script_has_asked = True
+        world = self._world
+        if self.health is None or not self.health.survives:
+            return world.speaks_for_job and not world.returns
+        is_saver = world.ranks.is_first and self.health.is_first_living
+        if is_saver:
+            self._saved_steps = self.health.reporter.report.steps
+        return is_saver
+
+    def rescue(self) -> None:
+        """Write the kept weights to a file, unless the script has saved them or node 0 comes back and does."""
+        world = self._world
+        if self.health is None or self.weights is None or not world.ranks.is_first:
             return
-    _write(world, weights, FILE, "the job's model, since the node that was to save it is missing,")
-
-
-def leave_minority_model(world: World, weights: dict[str, Tensor]) -> None:
-    """Write the weights of a minority to `MINORITY_FILE`; all other hosts may have lost power."""
-    _write(world, weights, MINORITY_FILE, "its model, in case that no other host is left,")
+        if not self.health.stands_for_job:  # all other hosts may have lost power
+            _write(world, self.weights, MINORITY_FILE, "its model, in case that no other host is left,")
+            return
+        if self._saved_steps == self.health.reporter.report.steps:
+            return
+        with suppress(RuntimeError):  # the store is gone
+            if not self._script_has_asked and world.ranks.size == 1 and _serve_first_node(world, self.weights):
+                return
+        _write(world, self.weights, FILE, "the job's model, since the node that was to save it is missing,")
 
 
 def _write(world: World, weights: dict[str, Tensor], file: Path, what: str) -> None:

@@ -85,7 +85,7 @@ def runs_experiment(store: Store, who: str, digest: int) -> bool:
 def check_experiment(store: Store, who: str, digest: int, settings: Settings | None = None) -> None:
     """Raise ConfigError if the job runs another experiment or release; if it has begun, its hosts are told."""
     if fault := _find_fault(store, who, digest, settings):
-        Announcements(store, None).post(token_hex(8), fault)
+        Announcements(store, None).post_event(fault)
         raise ConfigError(fault)
 
 

@@ -12,10 +12,10 @@ def allows_changes() -> bool:
     return os.environ.get(ALLOW_VARIABLE, "") not in ("", "0")
 
 
-def find_differences(own: Mapping[str, str], first: Mapping[str, str]) -> dict[str, str]:
+def find_differences(own: Mapping[str, str], first: Mapping[str, str], separator: str = " is ") -> dict[str, str]:
     """Describe each fact that differs, as `layer '1' is Tanh(), where node 0 has ReLU()`, by its name."""
     return {
-        name: f"{name} is {own.get(name, 'missing')}, where node 0 has {first.get(name, 'none')}"
+        name: f"{name}{separator}{own.get(name, 'missing')}, where node 0 has {first.get(name, 'none')}"
         for name in {**first, **own}
         if own.get(name) != first.get(name)
     }

@@ -1,8 +1,10 @@
 """How a rank of a job with `survive` tells its supervisor that its end is neither the job's failure nor its success."""
 
 import logging
+from collections.abc import Iterable
 from contextlib import suppress
 
+from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
 from decentral.runtime.health.node_health import NodeHealth
 from decentral.runtime.health.own_trouble import INTERRUPTION, describe_own_trouble
@@ -21,6 +23,13 @@ def excuse_trouble(world: World, error: BaseException | None) -> str | None:
     with suppress(RuntimeError):
         Roster(world.shared_store).excuse(world.job.rank, trouble)
     return trouble
+
+
+def leave_on_trouble(world: World, error: BaseException, drivers: Iterable[RankDriver]) -> None:
+    """Take this rank out of its runs if an error is its host's own trouble, so that the other nodes go on at once."""
+    if trouble := excuse_trouble(world, error):
+        for driver in drivers:
+            driver.leave(f"it {trouble}")
 
 
 def excuse_minority(world: World, health: NodeHealth | None) -> None:
