@@ -9,10 +9,9 @@ from typing import Any, cast
 from torch import Tensor
 
 from decentral.interface.peer import Effect
-from decentral.runtime.drivers.driver import FinishedStep, GradientFunction, Step, advance_step
+from decentral.runtime.drivers.driver import PENDING, FinishedStep, GradientFunction, Step, advance_step
 from decentral.runtime.simulator import Scenario, SimulatedLink, VirtualTime
 from decentral.runtime.simulator.event_queue import Phase
-from decentral.runtime.simulator.surviving_rounds import PENDING
 from decentral.topology.topology import Topology
 from tests.fault_schedules.simulators import SurvivingMessageSimulator
 

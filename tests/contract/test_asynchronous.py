@@ -16,7 +16,6 @@ from scipy.sparse import csr_array
 from decentral.algorithms import ALGORITHMS, ASYNCHRONOUS_METHODS
 from decentral.algorithms.asynchronous.asynchronous_method import AsynchronousMethod
 from decentral.errors import ConfigError
-from decentral.runtime.drivers.lockstep import LockstepDriver
 from decentral.runtime.simulator import (
     AsynchronousSimulator,
     ExchangeSimulator,
@@ -284,7 +283,7 @@ def test_a_slow_node_does_not_hold_up_the_others(name: str) -> None:
     assert run.made[0] == 3
     assert min(run.made[1:]) >= 0.9 * duration_s
     rounds = 3
-    driver = ExchangeSimulator(LockstepDriver(problem.answers()), times())
+    driver = ExchangeSimulator(problem.answers(), times())
     play(ALGORITHMS["dsgd"](local=sgd(0.05)), driver, topology, torch.from_numpy(start), rounds)
     assert driver.read_clock() >= 10 * rounds, "its nodes make 3 rounds in the time in which those made 30 steps"
 

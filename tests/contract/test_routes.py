@@ -103,7 +103,7 @@ def test_real_ranks_give_the_same_bits_whatever_their_timing(
 def test_a_token_takes_a_gradient_and_a_hop_at_each_visit_and_no_more() -> None:
     time, problem = VirtualTime([1.0, 3.0], lambda i, j: SimulatedLink(0.125)), Quadratics.draw(2, noisy_rounds=9)
     algorithm = method("mcgd", "path-2", kernel="simple", visits=6, route="seeded")
-    driver = ExchangeSimulator(LockstepDriver(problem.answers()), time)
+    driver = ExchangeSimulator(problem.answers(), time)
     found = play(algorithm, driver, graph("path-2"), torch.from_numpy(start(problem)), 1)
     assert time.elapsed_s == 3 * 1.0 + 3 * 3.0 + 6 * 0.125
     assert bits(tokens_of(found)) == bits(tokens_of(run_on("mcgd", "path-2", 1, kernel="simple", visits=6)))

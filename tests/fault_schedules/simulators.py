@@ -10,10 +10,9 @@ from typing import Any
 from torch import Tensor
 
 from decentral.interface.peer import SENDER_DIED, Arrival, Effect, Message, Now, Poll, Push, Receive, Send
-from decentral.runtime.drivers.driver import AsynchronousRun, Simulator, Step
+from decentral.runtime.drivers.driver import PENDING, AsynchronousRun, Simulator, Step
 from decentral.runtime.simulator import SurvivingRoundSimulator
 from decentral.runtime.simulator.packets import Packet
-from decentral.runtime.simulator.surviving_rounds import PENDING
 from decentral.runtime.transport.payload_checks import kind_of
 
 

@@ -12,7 +12,7 @@ from decentral.algorithms import ALGORITHMS, TOKEN_METHODS
 from decentral.interface.algorithm import Algorithm
 from decentral.interface.peer import Gradient, LossAndGradient, Message, Payload, Peer, Receive, Send
 from decentral.runtime.drivers.driver import Driver
-from decentral.runtime.drivers.lockstep import DeadlockError, LockstepDriver
+from decentral.runtime.drivers.lockstep import DeadlockError
 from decentral.runtime.simulator import (
     ExchangeSimulator,
     Intervals,
@@ -150,11 +150,7 @@ def run(algorithm: Algorithm, on: str, rounds: int, time: VirtualTime) -> tuple[
     problem = Quadratics.draw(graph(on).nodes, noisy_rounds=rounds)
     start = torch.from_numpy(problem.starts()[:1]).repeat(problem.nodes, 1)
     walks = type(algorithm) in TOKEN_METHODS.values()
-    timed: Driver = (
-        MessageSimulator(problem.answers(), time)
-        if walks
-        else ExchangeSimulator(LockstepDriver(problem.answers()), time)
-    )
+    timed: Driver = MessageSimulator(problem.answers(), time) if walks else ExchangeSimulator(problem.answers(), time)
     found = play(algorithm, timed, graph(on), start, rounds)
     assert timed.read_clock() == time.elapsed_s
     return simulate(algorithm, graph(on), problem.answers(), start, rounds), found

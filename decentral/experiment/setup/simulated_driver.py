@@ -1,4 +1,4 @@
-"""The choice of the driver that simulates a run."""
+"""The choice of the driver that simulates a run. `decentral.runtime.simulator` explains how the drivers differ."""
 
 from collections.abc import Mapping
 
@@ -20,19 +20,29 @@ from decentral.runtime.transport.survival.bridges import compute_bridge_weights
 
 
 def build_simulated_driver(prepared: PreparedRun, objectives: Mapping[int, Objective], log: EventLog | None) -> Driver:
-    """Build the driver of a simulated run; if it survives failures, gossip in rounds goes on without crashed nodes."""
-    gradients = [each.gradient for each in objectives.values()]
-    topology = prepared.topology
-    if (clock := add_stragglers(prepared.experiment)) is None:
+    """Build the driver of a simulated run, according to the experiment's clock and to how its method communicates.
+
+    Args:
+        objectives: of all nodes, in ascending order; they compute the gradients.
+        log: where to write the events of virtual time, if anywhere.
+    """
+    gradients = [objective.gradient for objective in objectives.values()]
+    clock = add_stragglers(prepared.experiment)
+    if clock is None:
         return LockstepDriver(gradients)
     time = build_virtual_time(clock, prepared.nodes, prepared.task.seed, prepared.experiment.folder, log)
-    time.work = {n: own.adaptive_batches.count_work for n, own in objectives.items() if own.adaptive_batches}
+    time.work = {
+        node: objective.adaptive_batches.count_work
+        for node, objective in objectives.items()
+        if objective.adaptive_batches
+    }
     if prepared.is_asynchronous:
         return AsynchronousSimulator(gradients, time, clock.starving, prepared.survives)
     if prepared.algorithm and prepared.algorithm.sends_messages:
         return MessageSimulator(gradients, time)
+    topology = prepared.topology
     if prepared.survives and topology is not None and time.outages:
         neighbors = [topology.neighbors(node) for node in range(topology.nodes)]
         weights = compute_bridge_weights(topology) if prepared.experiment.transport.heal else ()
         return SurvivingRoundSimulator(gradients, time, Scenario(neighbors, bridge_weights=weights))
-    return ExchangeSimulator(LockstepDriver(gradients), time)
+    return ExchangeSimulator(gradients, time)

@@ -25,9 +25,14 @@ GradientFunction = Callable[..., Any]
 Any other `Computation` is passed after its point, and the function returns the answer to that.
 """
 
+PENDING = object()
+"""What a simulator returns in place of the answer to an effect that cannot be answered yet."""
+
 
 @dataclass(frozen=True, slots=True)
 class FinishedStep:
+    """What `advance_step` returns in place of an effect when the step has ended, with the minibatch loss `()`."""
+
     loss: Tensor
 
 

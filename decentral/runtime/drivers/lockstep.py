@@ -1,15 +1,14 @@
 """The lockstep simulator runs all nodes in one process, round by round. It is the reference for every other driver.
 
-Each node is advanced until it awaits an effect; then all effects that can be answered are, in ascending order of nodes.
-Messages between two nodes match if they belong to the same exchange: the n-th that each end began in the same round, as
-in the header of a real frame.
+Each node is advanced until it awaits an effect. Then every effect that can be answered is answered, in ascending order
+of nodes, and so on until all steps have ended. A message is received by the exchange with the same id as the exchange
+that sent it, as with the header of a real frame.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
 
 from decentral.errors import DecentralError
@@ -32,6 +31,7 @@ from decentral.interface.peer import (
     weighted_sum,
 )
 from decentral.runtime.drivers.driver import (
+    PENDING,
     FinishedStep,
     GradientFunction,
     Simulator,
@@ -43,11 +43,15 @@ from decentral.runtime.drivers.driver import (
     mixed_communication_error,
     resolve_members,
 )
-from decentral.runtime.drivers.simulated_messages import SimulatedMessages, changed_payload_error
+from decentral.runtime.drivers.simulated_messages import ReceivedPayload, SimulatedMessages, poison_
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 from decentral.runtime.transport.payload_checks import check_alike, check_untouched, copy_views, versions
 
-_PENDING = object()
+MAX_NAMED_NODES = 5
+"""Maximum number of nodes that a `DeadlockError` names."""
+
+ExchangeId = tuple[int, int]
+"""The round in which an exchange began, and how many exchanges its node had begun before in that round."""
 
 
 class DeadlockError(DecentralError):
@@ -55,42 +59,48 @@ class DeadlockError(DecentralError):
 
 
 class _SentPayload(NamedTuple):
+    """A posted payload, with what `check_untouched` needs to see whether its sender has changed it since."""
+
     payload: Payload
-    versions: tuple[int, ...]
-    copy: Payload  # with copies of its views
+    versions: tuple[int, ...]  # when it was posted
+    copy: Payload  # the same tensors, but copies of those that are views
 
 
 @dataclass(slots=True)
-class _Posted:
+class _PostedExchange:
+    """An exchange that a node has begun and not yet collected."""
+
     node: int
     messages: ExchangeMessages
-    offered: list[_SentPayload]
-    exchange_id: tuple[int, int]  # round, and number of the exchange in it
+    sent: list[_SentPayload]  # the payloads that the node must not change before it collects
+    exchange_id: ExchangeId
 
 
 class LockstepDriver(Simulator):
-    """Simulator that advances all nodes round by round.
+    """Simulator that advances all nodes round by round, without virtual time.
 
     Args:
-        poison: overwrite every answer with NaN once its step has ended, to catch a method that keeps an alias.
+        gradients: for each node, the function that answers its computations.
+        poison: whether to overwrite every answer with NaN once its step has ended, to catch a method that keeps an
+            alias of an answer.
     """
 
     def __init__(self, gradients: Sequence[GradientFunction], poison: bool = False) -> None:
         super().__init__(gradients)
         self._poison = poison
-        self._answered: list[Tensor] = []
-        self._given: list[tuple[int | None, Payload, tuple[int, ...]]] = []  # of this round, by receiver; None: all
-        self._in_flight: dict[tuple[int, int, tuple[int, int]], Payload] = {}  # (sender, receiver, exchange_id)
+        self._to_poison: list[Tensor] = []
+        self._received: list[ReceivedPayload] = []  # in this round, by exchanges and gathers
+        self._in_flight: dict[tuple[int, int, ExchangeId], Payload] = {}  # by sender, receiver and exchange
         self._round = 0
-        self._exchanges: dict[int, int] = {}  # begun by each node in this round
-        self._posted: dict[Ticket, _Posted] = {}
-        self._has_posted = False
-        self._mixing: dict[int, Ticket] = {}  # by node, the exchange of its Mix
+        self._exchange_counts: dict[int, int] = {}  # exchanges that each node has begun in this round
+        self._posted: dict[Ticket, _PostedExchange] = {}
+        self._has_posted = False  # whether any node has ever begun an exchange
+        self._mix_tickets: dict[int, Ticket] = {}  # by node, the exchange of its last `Mix`
         self._messages = SimulatedMessages(self.hosted_nodes, poison)
 
     def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
         try:
-            losses = self._advance(steps, round)
+            losses = self._run_round(steps, round)
         except BaseException:
             self.close()  # a later round would take this round's messages for its own
             raise
@@ -101,11 +111,12 @@ class LockstepDriver(Simulator):
         self._poison_answers()
         return losses
 
-    def _advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
-        self._round, self._exchanges = round, dict.fromkeys(self.hosted_nodes, 0)
+    def _run_round(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
+        self._round = round
+        self._exchange_counts = dict.fromkeys(self.hosted_nodes, 0)
         losses: dict[int, Tensor] = {}
         waiting: dict[int, Effect[Any]] = {}
-        answers: dict[int, object] = dict.fromkeys(sorted(steps))
+        answers: dict[int, object] = dict.fromkeys(sorted(steps))  # None starts a coroutine
         while answers:
             for node, answer in answers.items():
                 effect = advance_step(steps[node], answer)
@@ -113,7 +124,7 @@ class LockstepDriver(Simulator):
                     losses[node] = effect.loss
                 else:
                     waiting[node] = self._begin(node, effect)
-            answers = self._answers(waiting)
+            answers = self._answer_all(waiting)
             if waiting and not answers:
                 raise DeadlockError(f"round {round}: {self._describe_waiting(waiting)}")
             for node in answers:
@@ -126,22 +137,24 @@ class LockstepDriver(Simulator):
         if isinstance(effect, Exchange):
             return Collect(self._post(node, effect.messages))
         if isinstance(effect, Mix):
-            self._mixing[node] = self._post(node, effect.messages)
+            self._mix_tickets[node] = self._post(node, effect.messages)
         return effect
 
-    def _answers(self, waiting: Mapping[int, Effect[Any]]) -> dict[int, object]:
+    def _answer_all(self, waiting: Mapping[int, Effect[Any]]) -> dict[int, object]:
+        """Return the answers, by node, to all awaited effects that can be answered now."""
         answers = {node: self._answer(node, waiting[node]) for node in sorted(waiting)}
-        answered = {node: answer for node, answer in answers.items() if answer is not _PENDING}
+        answered = {node: answer for node, answer in answers.items() if answer is not PENDING}
         return answered | self._answer_all_reduces(waiting) | self._answer_gathers(waiting)
 
     def _answer(self, node: int, effect: Effect[Any]) -> object:
+        """Return the answer to an effect of one node, or PENDING."""
         match effect:
             case Receive(wait=True):  # first, since most nodes of a token method wait most of the time
-                return self._messages.take(node, effect) or _PENDING
+                return self._messages.take(node, effect) or PENDING
             case Computation():
                 answer = effect.ask(self._gradients[node])
                 if isinstance(answer, LossAndGradient):
-                    self._track_answers(answer.gradient)
+                    self._mark_for_poison(answer.gradient)
                 return answer
             case Post(messages=messages):
                 return self._post(node, messages)
@@ -149,8 +162,8 @@ class LockstepDriver(Simulator):
                 return self._collect(node, ticket)
             case Mix():
                 return self._mix(node, effect)
-            case AllReduce() | Gather():
-                return _PENDING
+            case AllReduce() | Gather():  # answered for all members at once
+                return PENDING
             case Send():
                 self._send(node, effect)
                 return None
@@ -165,49 +178,49 @@ class LockstepDriver(Simulator):
         self.bytes_sent[node] += nbytes
 
     def _post(self, node: int, messages: ExchangeMessages) -> Ticket:
+        """Begin an exchange: put copies of a node's payloads in flight."""
         if self._messages.is_used:
             raise mixed_communication_error(node)
-        exchange_id = self._round, self._exchanges[node]
-        self._exchanges[node] += 1
+        exchange_id = self._round, self._exchange_counts[node]
+        self._exchange_counts[node] += 1
         for receiver, payload in messages.to.items():
             check_alike(payload, messages.like, node, receiver)
             self._in_flight[node, receiver, exchange_id] = tuple(tensor.clone() for tensor in payload)
         self.bytes_sent[node] += len(messages.to) * (HEADER_BYTES + payload_bytes(messages.like))
         ticket = Ticket()
         self._has_posted = True
-        offered = [
-            _SentPayload(payload, versions(payload), copy_views(payload)) for payload in messages.frozen_payloads
-        ]
-        self._posted[ticket] = _Posted(node, messages, offered, exchange_id)
+        sent = [_SentPayload(payload, versions(payload), copy_views(payload)) for payload in messages.frozen_payloads]
+        self._posted[ticket] = _PostedExchange(node, messages, sent, exchange_id)
         return ticket
 
     def _collect(self, node: int, ticket: Ticket) -> Any:
+        """End an exchange and return its payloads by sender; return PENDING if a sender has not posted yet."""
         if ticket not in self._posted and ticket.received is not None:  # from a checkpoint
             return ticket.received
         posted = self._posted[ticket]
-        if self._missing(node, posted):
-            return _PENDING
-        for offered in posted.offered:
-            check_untouched(offered.payload, offered.versions, node, offered.copy)
+        if self._list_missing_senders(node, posted):
+            return PENDING
+        for sent in posted.sent:
+            check_untouched(sent.payload, sent.versions, node, sent.copy)
         del self._posted[ticket]
         sources = sorted({*posted.messages.sources})
         received = {sender: self._in_flight.pop((sender, node, posted.exchange_id)) for sender in sources}
         for sender, payload in received.items():
             check_alike(payload, posted.messages.like, sender, node)
-        self._track_answers(*(tensor for payload in received.values() for tensor in payload))
-        self._given += [(node, payload, versions(payload)) for payload in received.values()]
+        self._mark_for_poison(*(tensor for payload in received.values() for tensor in payload))
+        self._received += [ReceivedPayload(node, payload, versions(payload)) for payload in received.values()]
         return received
 
     def finish_exchanges(self) -> None:
         for ticket, posted in self._posted.items():
-            if not self._missing(posted.node, posted):
+            if not self._list_missing_senders(posted.node, posted):
                 sources = sorted(posted.messages.sources)
                 ticket.received = {j: self._in_flight[j, posted.node, posted.exchange_id] for j in sources}
 
     def _mix(self, node: int, effect: Mix) -> object:
-        received = self._collect(node, self._mixing[node])
-        if received is _PENDING:
-            return _PENDING
+        received = self._collect(node, self._mix_tickets[node])
+        if received is PENDING:
+            return PENDING
         weighted_sum(effect.row.weights, first_tensors(node, effect.x, received), out=effect.x)
         return None
 
@@ -224,13 +237,13 @@ class LockstepDriver(Simulator):
                 f"{round}); a row lists whom its node sends to in `to`, and whom the node receives from in `sources`"
             )
 
-    def _missing(self, node: int, posted: _Posted) -> list[int]:
+    def _list_missing_senders(self, node: int, posted: _PostedExchange) -> list[int]:
         return [
             sender for sender in posted.messages.sources if (sender, node, posted.exchange_id) not in self._in_flight
         ]
 
     def _answer_all_reduces(self, waiting: Mapping[int, Effect[Any]]) -> dict[int, object]:
-        """Return the means for which all members of a group have asked."""
+        """Return the mean, by node, for each group whose members all wait in an all-reduce."""
         vectors_by_group: dict[tuple[int, ...], dict[int, Tensor]] = {}
         for node, effect in sorted(waiting.items()):
             if isinstance(effect, AllReduce):
@@ -238,15 +251,15 @@ class LockstepDriver(Simulator):
         answers: dict[int, object] = {}
         for members, vectors in vectors_by_group.items():
             if len(vectors) == len(members):
-                answers |= self._mean_among(vectors)
+                answers |= self._average_among(vectors)
         return answers
 
-    def _mean_among(self, vectors: Mapping[int, Tensor]) -> dict[int, Tensor]:
+    def _average_among(self, vectors: Mapping[int, Tensor]) -> dict[int, Tensor]:
         mean = mean_of([*vectors.values()])
         for node in vectors:
             self.bytes_sent[node] += all_reduce_bytes(mean, len(vectors))
         copies = {node: mean.clone() for node in vectors}
-        self._track_answers(*copies.values())
+        self._mark_for_poison(*copies.values())
         return copies
 
     def _answer_gathers(self, waiting: Mapping[int, Effect[Any]]) -> dict[int, object]:
@@ -258,41 +271,40 @@ class LockstepDriver(Simulator):
             check_alike(payload, payloads[0], node, 0)
             self.bytes_sent[node] += gather_bytes(payload, len(payloads))
         copies = {node: tuple(tensor.clone() for tensor in payload) for node, payload in payloads.items()}
-        self._track_answers(*(tensor for payload in copies.values() for tensor in payload))
-        self._given += [(None, payload, versions(payload)) for payload in copies.values()]
+        self._mark_for_poison(*(tensor for payload in copies.values() for tensor in payload))
+        self._received += [ReceivedPayload(None, payload, versions(payload)) for payload in copies.values()]
         return {node: dict(copies) for node in payloads}
 
-    def _track_answers(self, *answered: Tensor) -> None:
+    def _mark_for_poison(self, *answered: Tensor) -> None:
         if self._poison:
-            self._answered += answered
+            self._to_poison += answered
 
     def _check_unchanged(self) -> None:
         """Raise if a node wrote into a received payload: on one host, that is the sender's own memory."""
-        for node, payload, before in self._given:
-            if versions(payload) != before:
-                raise changed_payload_error(node)
-        self._given.clear()
+        for received in self._received:
+            received.check_unchanged()
+        self._received.clear()
         self._messages.end_round()
 
     def _poison_answers(self) -> None:
-        for tensor in self._answered:
-            tensor.fill_(torch.nan if tensor.is_floating_point() else 1)
-        self._answered.clear()
+        poison_(self._to_poison)
+        self._to_poison.clear()
 
     def _describe_waiting(self, waiting: Mapping[int, Effect[Any]]) -> str:
-        def reason(node: int, effect: Effect[Any]) -> str:
+        def describe(node: int, effect: Effect[Any]) -> str:
             if isinstance(effect, Receive):
                 return f"node {node} waits for a message"
             if not isinstance(effect, Collect | Mix):
                 return f"node {node} waits in {type(effect).__name__}"
-            ticket = effect.ticket if isinstance(effect, Collect) else self._mixing[node]
-            return f"node {node} waits for node {self._missing(node, self._posted[ticket])[0]}"
+            ticket = effect.ticket if isinstance(effect, Collect) else self._mix_tickets[node]
+            return f"node {node} waits for node {self._list_missing_senders(node, self._posted[ticket])[0]}"
 
-        return "no node can go on: " + ", ".join(reason(node, effect) for node, effect in sorted(waiting.items())[:5])
+        nodes = sorted(waiting)[:MAX_NAMED_NODES]
+        return "no node can go on: " + ", ".join(describe(node, waiting[node]) for node in nodes)
 
     def close(self) -> None:
         self._in_flight.clear()
         self._posted.clear()
-        self._answered.clear()
-        self._given.clear()
+        self._to_poison.clear()
+        self._received.clear()
         self._messages.clear()

@@ -1,31 +1,60 @@
-"""Messages of simulated nodes, from their arrival until they are read."""
+"""The inboxes of simulated nodes, and the check that no node writes into a payload that it has received.
+
+A real rank may receive a payload in its sender's own memory, or in a buffer that is used again. The simulators hand out
+copies, so they have to look for the mistakes that would corrupt a real run.
+"""
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
 import torch
+from torch import Tensor
 
 from decentral.interface.peer import Message, Payload, Receive, Send
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 from decentral.runtime.transport.payload_checks import kind_of, versions
 
 
-def changed_payload_error(node: int | None) -> RuntimeError:
-    """Return the error for a node that wrote into a received payload; None if it may be any of several nodes."""
-    who = "a node" if node is None else f"node {node}"
-    return RuntimeError(f"{who} changed a payload that it had received; clone it, and change the clone")
+@dataclass(slots=True)
+class ReceivedPayload:
+    """A payload that was handed to a node for reading only.
+
+    Attributes:
+        receiver: the node that has received the payload; None if several nodes share it.
+        versions: the tensors' counts of in-place writes when the payload was handed over.
+    """
+
+    receiver: int | None
+    payload: Payload
+    versions: tuple[int, ...]
+
+    def check_unchanged(self) -> None:
+        """Raise RuntimeError if a tensor of the payload has been written to."""
+        if versions(self.payload) != self.versions:
+            culprit = "a node" if self.receiver is None else f"node {self.receiver}"
+            raise RuntimeError(f"{culprit} changed a payload that it had received; clone it, and change the clone")
+
+
+def poison_(tensors: Iterable[Tensor]) -> None:
+    """Overwrite tensors with NaN, or with 1 if they are not floating point, so that any later use shows in results."""
+    for tensor in tensors:
+        tensor.fill_(torch.nan if tensor.is_floating_point() else 1)
 
 
 class SimulatedMessages:
-    """All messages of a simulation.
+    """The inboxes of all simulated nodes. A node may read a message until it takes the next one, or the round ends.
 
     Args:
-        poison: overwrite a message with NaN once its node may no longer read it.
+        poison: whether to overwrite a message with NaN once its node may no longer read it.
+
+    Attributes:
+        is_used: whether any node has sent a message.
     """
 
     def __init__(self, nodes: Sequence[int], poison: bool = False) -> None:
-        self._boxes: dict[int, deque[Message]] = {node: deque() for node in nodes}
-        self._open: dict[int, tuple[Payload, tuple[int, ...]]] = {}  # by node, the last message and its versions
+        self._inboxes: dict[int, deque[Message]] = {node: deque() for node in nodes}
+        self._last_taken: dict[int, ReceivedPayload] = {}  # by node
         self._poison = poison
         self.is_used = False
 
@@ -37,35 +66,36 @@ class SimulatedMessages:
         return Message(node, kind, copy), HEADER_BYTES + payload_bytes(copy)
 
     def deliver(self, to: int, message: Message) -> None:
-        """Deliver a message; raises RuntimeError if the receiver does not exist."""
-        if to not in self._boxes:
+        """Put a message into the inbox of node `to`; raises RuntimeError if that node does not exist."""
+        if to not in self._inboxes:
             raise RuntimeError(f"node {message.sender} sent a message to node {to}, which does not exist")
-        self._boxes[to].append(message)
+        self._inboxes[to].append(message)
 
     def take(self, node: int, effect: Receive) -> Message | None:
-        """Return a node's next message, or None if none has arrived; the previous one must not be read any more."""
-        if not self._boxes[node]:
+        """Remove and return the oldest message in a node's inbox; None if the inbox is empty."""
+        if not self._inboxes[node]:
             return None
-        self._close(node)
-        message = self._boxes[node].popleft()
+        self._release_last(node)
+        message = self._inboxes[node].popleft()
         message = message._replace(kind=kind_of(message.payload, effect.kinds, message.sender))
-        self._open[node] = message.payload, versions(message.payload)
+        self._last_taken[node] = ReceivedPayload(node, message.payload, versions(message.payload))
         return message
 
     def end_round(self) -> None:
-        """End the round, after which no node reads its messages; raises RuntimeError if a node wrote into one."""
-        for node in [*self._open]:
-            self._close(node)
+        """End the round, after which no node reads its last message; raises RuntimeError if a node wrote into one."""
+        for node in [*self._last_taken]:
+            self._release_last(node)
 
-    def _close(self, node: int) -> None:
-        payload, before = self._open.pop(node, ((), ()))
-        if versions(payload) != before:
-            raise changed_payload_error(node)
-        for tensor in payload if self._poison else ():
-            tensor.fill_(torch.nan if tensor.is_floating_point() else 1)
+    def _release_last(self, node: int) -> None:
+        received = self._last_taken.pop(node, None)
+        if received is None:
+            return
+        received.check_unchanged()
+        if self._poison:
+            poison_(received.payload)
 
     def clear(self) -> None:
         """Drop all messages."""
-        self._open.clear()
-        for box in self._boxes.values():
-            box.clear()
+        self._last_taken.clear()
+        for inbox in self._inboxes.values():
+            inbox.clear()

@@ -1,15 +1,29 @@
-"""Discrete-event simulator: all nodes in one process, in virtual time, which is computed and not measured.
+"""Simulation in virtual time: all nodes run in one process, and durations are computed, not measured.
 
 A gradient occupies its node for some time; sending does not. A message of S bytes occupies its direction of a link for
-S over the link's rate, after those that the same node sent there before, and arrives a latency later; if messages can
-be lost, each occupies the link until it is acknowledged. Nothing else takes time. Random numbers are drawn from the
-run's seed, so the same experiment gives the same times on any machine.
+S divided by the link's rate, after the messages sent there before, and arrives one latency later. If messages can be
+lost, each occupies the link until it is acknowledged. Nothing else takes time. Random numbers are drawn from the run's
+seed, so an experiment gives the same times on any machine. `VirtualTime` in `durations.py` computes all durations.
 
-The payloads of an exchange do not depend on time, so the times of exchanges and all-reduces are computed beside the
-lockstep simulator. Messages reach a node in the order of virtual time, so time decides which one is handled first. In
-an asynchronous run, whose nodes have no rounds in common, everything depends on time.
+There are two engines, and `experiment/setup/simulated_driver.py` chooses between them.
 
-The `surviving` simulator goes on without nodes that fail, over a `network` whose links break.
+The **lockstep** engine (`drivers/lockstep.py`) has no queue of events. It suffices when time cannot change what a node
+receives: every exchange has fixed partners, and waits for all of them.
+
+- `LockstepDriver` runs methods in rounds if the experiment has no `clock:`.
+- `ExchangeSimulator` is that driver with a clock for each node, for exchanges and collectives.
+
+The **event** engine (`engine.py`; begin there) resumes nodes in the order of virtual time. It is needed when time
+decides what a node receives. Its subclasses differ in what can happen to a node and in the order of simultaneous
+events, on which results depend:
+
+- `MessageSimulator` runs rounds in which a node handles whichever message arrives first, as token methods do.
+- `AsynchronousSimulator` runs methods without rounds. Nodes that poll at the same time see the same messages.
+- `SurvivingRoundSimulator` runs gossip in rounds with `transport.survive` and crashes. Only here do neighbors go on
+  without a crashed node; elsewhere, messages wait until it is back. So only here do links break (`network.py`), and
+  does each node have the `Membership` of a real rank (`cluster.py`).
+
+The first two send through `deliveries.py`, on which `messages.py`, `pushes.py` and `responders.py` build.
 """
 
 from decentral.runtime.simulator.asynchronous import AsynchronousSimulator

@@ -244,7 +244,7 @@ class Cluster:
                 if self._can_meet(node, neighbor, at_s) and self.ask(node, neighbor, at_s, round):
                     del self.down[node]
                     self._observer.on_fault("rejoin", node)
-                    self._log("up", node, at_s)
+                    self.time.log_event("up", node, at_s, rejoin="neighbor")
                     self._schedule_crashes(node, at_s)
                     yield node, neighbor, at_s
                     break
@@ -290,7 +290,7 @@ class Cluster:
 
     def _schedule_crashes(self, node: int, at_s: float) -> None:
         for outages in self._outages.get(node, ()):
-            crash_s = at_s if outages.intervals.contains(at_s) else outages.intervals.next_boundary_s(at_s)
+            crash_s = outages.intervals.next_inside_s(at_s)
             self.queue.schedule(crash_s, Phase.ARRIVE, node, partial(self.crash, node))
 
     def crash(self, node: int, at_s: float) -> None:
@@ -303,16 +303,12 @@ class Cluster:
             return
         self._observer.on_fault(cause, node)
         self._observer.on_down(node)
-        self._log("down", node, at_s)
+        self.time.log_event("down", node, at_s, rejoin="neighbor")
         self.down[node] = at_s
-        self.queue.incarnations[node] += 1
+        self.queue.cancel_events(node)
         self._stop(node)
         self.memberships[node].drop_all()
         self.memberships[node].pop_lost_neighbors()
         for neighbor in self.memberships[node].edges:
             self.drop_unread(node, neighbor)
         self.inboxes[node].clear()
-
-    def _log(self, event: str, node: int, at_s: float) -> None:
-        if self.time.log is not None:
-            self.time.log.write_event(event, node=node, at_s=at_s, rejoin="neighbor")

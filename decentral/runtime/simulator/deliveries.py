@@ -44,7 +44,7 @@ class Deliveries:
         self.bytes_sent[sender] += nbytes * found.tries
         arrive = partial(self._arrive, sender, receiver, self.numbers.next(sender, receiver), deliver)
         for arrival_s in found.arrivals_s:
-            self.queue.schedule(arrival_s, Phase.ARRIVE, receiver, arrive, for_ever=True)
+            self.queue.schedule(arrival_s, Phase.ARRIVE, receiver, arrive, cancellable=False)
 
     def _arrive(self, sender: int, receiver: int, number: int, deliver: Callable[[float], None], at_s: float) -> None:
         if self.numbers.is_new(sender, receiver, number):

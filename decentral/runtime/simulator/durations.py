@@ -91,6 +91,11 @@ class VirtualTime:
         """Time of the node that is furthest ahead."""
         return max(self.now_s)
 
+    def log_event(self, event: str, node: int, at_s: float, **fields: Any) -> None:
+        """Write an event at a node to the event log, if the run has a log."""
+        if self.log is not None:
+            self.log.write_event(event, node=node, at_s=at_s, **fields)
+
     def gradient_end_s(self, node: int, at_s: float, effect: Computation[Any] | None = None) -> float:
         """Return when a gradient that begins at `at_s` is finished; infinite for never."""
         number = self._gradients[node]

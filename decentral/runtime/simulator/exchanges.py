@@ -1,6 +1,11 @@
-"""Exchanges and collectives in virtual time, computed beside the lockstep simulator, which computes the models."""
+"""The lockstep driver with virtual time, for methods that communicate by exchanges and collectives.
 
-from collections.abc import Mapping
+Time does not change what such a method receives. So the lockstep driver computes the models as it does without time,
+and each effect moves its node's clock on the side.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from math import inf
 from typing import Any
@@ -17,105 +22,97 @@ from decentral.interface.peer import (
     Gather,
     Mix,
     Post,
-    Ticket,
 )
-from decentral.runtime.drivers.driver import FinishedStep, Simulator, Step, advance_step, resolve_members
-from decentral.runtime.drivers.lockstep import DeadlockError, LockstepDriver
+from decentral.runtime.drivers.driver import FinishedStep, GradientFunction, Step, advance_step, resolve_members
+from decentral.runtime.drivers.lockstep import DeadlockError, ExchangeId, LockstepDriver
 from decentral.runtime.simulator.durations import VirtualTime
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
 
 
-class ExchangeSimulator(Simulator):
-    """Lockstep simulator of a method that exchanges, with the virtual time of its effects."""
+class ExchangeSimulator(LockstepDriver):
+    """Lockstep driver that also computes when, in virtual time, each computation, exchange and collective ends."""
 
-    def __init__(self, driver: LockstepDriver, time: VirtualTime) -> None:
-        self.hosted_nodes = driver.hosted_nodes
-        self.bytes_sent = driver.bytes_sent
-        self._driver = driver
+    def __init__(self, gradients: Sequence[GradientFunction] | LockstepDriver, time: VirtualTime) -> None:
+        super().__init__(gradients._gradients if isinstance(gradients, LockstepDriver) else gradients)
         self._time = time
         self.time_all_reduce = time.all_reduce_s
-        self._began: dict[int, int] = {}  # exchanges by each node, in this round
-        self._arrivals: dict[tuple[int, int, tuple[int, int]], float] = {}  # by sender, receiver, (round, exchange)
-        self._posted: dict[Ticket, tuple[ExchangeMessages, tuple[int, int]]] = {}
-        self._sums: dict[tuple[tuple[int, ...], int], list[float]] = {}  # when each node began, by members and number
-        self._reduced: dict[int, int] = {}  # collectives by each node, in this round
+        self._arrivals_s: dict[tuple[int, int, ExchangeId], float] = {}  # by sender, receiver and exchange
+        self._collective_counts: Counter[int] = Counter()  # collectives that each node has begun in this round
+        # By the members of a collective and its number in the round: when each member so far has joined it.
+        self._joined_s: dict[tuple[tuple[int, ...], int], list[float]] = {}
 
     def read_clock(self) -> float:
         return self._time.elapsed_s
 
-    def finish_exchanges(self) -> None:
-        self._driver.finish_exchanges()
-
-    def close(self) -> None:
-        self._driver.close()
-
     def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
-        self._began, self._reduced = dict.fromkeys(self.hosted_nodes, 0), dict.fromkeys(self.hosted_nodes, 0)
-        self._sums.clear()
-        return self._driver.advance({node: self._time_step(step, node, round) for node, step in steps.items()}, round)
+        self._collective_counts.clear()
+        self._joined_s.clear()
+        timed_steps = {node: self._time_step(step, node) for node, step in steps.items()}
+        return super().advance(timed_steps, round)
 
-    async def _time_step(self, step: Step, node: int, round: int) -> Tensor:
+    async def _time_step(self, step: Step, node: int) -> Tensor:
+        """Run a step unchanged, and move its node's clock with each effect."""
         answer: object = None
         with closing(step):
             while not isinstance(effect := advance_step(step, answer), FinishedStep):
-                answer = await self._time_effect(node, effect, round)
+                answer = await self._time_effect(node, effect)
         return effect.loss
 
-    async def _time_effect(self, node: int, effect: Effect[Any], round: int) -> object:
-        """Let the lockstep driver answer an effect, and move the node's clock to its end."""
+    async def _time_effect(self, node: int, effect: Effect[Any]) -> object:
+        """Await the lockstep driver's answer to an effect, and move the node's clock to the effect's end."""
         now_s = self._time.now_s
-        nodes = self.hosted_nodes
-        answer: Any
+        answer: object
         match effect:
             case Computation():
                 answer = await effect
                 now_s[node] = self._time.finite_gradient_end_s(node, now_s[node], effect)
             case Exchange() | Mix():
-                exchange = self._send(node, effect.messages, round)
+                exchange_id = self._time_departures(node, effect.messages)
                 answer = await effect
-                self._wait(node, effect.messages, exchange)
+                self._wait_for_arrivals(node, effect.messages, exchange_id)
             case Post():
-                exchange = self._send(node, effect.messages, round)
+                self._time_departures(node, effect.messages)
                 answer = await effect
-                self._posted[answer] = effect.messages, exchange
             case Collect() if effect.ticket in self._posted:  # else it is from a checkpoint, and has arrived
+                posted = self._posted[effect.ticket]
                 answer = await effect
-                self._wait(node, *self._posted.pop(effect.ticket))
+                self._wait_for_arrivals(node, posted.messages, posted.exchange_id)
             case AllReduce():
-                members = resolve_members(effect, node, len(nodes))
-                began_s = self._join(node, members)
+                members = resolve_members(effect, node, len(self.hosted_nodes))
+                joined_s = self._join_collective(node, members)
                 answer = await effect
-                now_s[node] = max(began_s) + self._time.all_reduce_s(members, effect.x.nbytes)
-            case Gather():  # as the second half of an all-reduce, which spreads one part of each node
-                began_s = self._join(node, nodes)
+                now_s[node] = max(joined_s) + self._time.all_reduce_s(members, effect.x.nbytes)
+            case Gather():  # takes as long as the second half of an all-reduce, which spreads one part of each node
+                members = self.hosted_nodes
+                joined_s = self._join_collective(node, members)
                 answer = await effect
-                nbytes = len(nodes) * (HEADER_BYTES + payload_bytes(effect.payload))
-                now_s[node] = max(began_s) + self._time.all_reduce_s(nodes, nbytes) / 2
+                nbytes = len(members) * (HEADER_BYTES + payload_bytes(effect.payload))
+                now_s[node] = max(joined_s) + self._time.all_reduce_s(members, nbytes) / 2
             case _:
                 answer = await effect
         return answer
 
-    def _join(self, node: int, members: tuple[int, ...]) -> list[float]:
-        """Begin a collective; return the times at which its members began, to which the later ones add theirs."""
-        began_s = self._sums.setdefault((members, self._reduced[node]), [])
-        began_s.append(self._time.now_s[node])
-        self._reduced[node] += 1
-        return began_s
+    def _join_collective(self, node: int, members: tuple[int, ...]) -> list[float]:
+        """Return the list of times at which members have joined a collective; it grows until the last one has."""
+        joined_s = self._joined_s.setdefault((members, self._collective_counts[node]), [])
+        joined_s.append(self._time.now_s[node])
+        self._collective_counts[node] += 1
+        return joined_s
 
-    def _send(self, node: int, messages: ExchangeMessages, round: int) -> tuple[int, int]:
-        """Record when a node's messages arrive; return the round and the number of their exchange."""
-        exchange = round, self._began[node]
-        self._began[node] += 1
+    def _time_departures(self, node: int, messages: ExchangeMessages) -> ExchangeId:
+        """Compute when the messages of the exchange that a node is about to post arrive; return the exchange's id."""
+        exchange_id = self._round, self._exchange_counts[node]
         nbytes = HEADER_BYTES + payload_bytes(messages.like)
-        # Each node begins with the receiver after itself. In one order, all would queue at one line after another.
+        # Each node begins with the receiver after itself. In a common order, all would queue at the same receiver.
         for receiver in sorted(messages.to, key=lambda receiver: (receiver < node, receiver)):
-            found = self._time.transfer(node, receiver, nbytes, self._time.now_s[node])
-            self._arrivals[node, receiver, exchange] = found.arrivals_s[0]
-            self.bytes_sent[node] += (found.tries - 1) * nbytes  # the lockstep driver counts the first try
-        return exchange
+            transfer = self._time.transfer(node, receiver, nbytes, self._time.now_s[node])
+            self._arrivals_s[node, receiver, exchange_id] = transfer.arrivals_s[0]
+            self.bytes_sent[node] += (transfer.tries - 1) * nbytes  # the base class counts the first try
+        return exchange_id
 
-    def _wait(self, node: int, messages: ExchangeMessages, exchange: tuple[int, int]) -> None:
-        arrivals_s = [self._arrivals.pop((sender, node, exchange)) for sender in messages.sources]
+    def _wait_for_arrivals(self, node: int, messages: ExchangeMessages, exchange_id: ExchangeId) -> None:
+        """Move a node's clock to the arrival of the last message of an exchange, unless the node is later."""
+        arrivals_s = [self._arrivals_s.pop((sender, node, exchange_id)) for sender in messages.sources]
         if inf in arrivals_s:
             sender = messages.sources[arrivals_s.index(inf)]
             raise DeadlockError(f"node {node} waits for ever for node {sender}: one of the two is down")

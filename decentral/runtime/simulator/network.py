@@ -147,4 +147,4 @@ class Network:
         self.on_close(end.node, end.neighbor)
 
     def _schedule(self, at_s: float, node: int, action: Callable[[float], None]) -> None:
-        self.queue.schedule(at_s, Phase.ARRIVE, node, action, for_ever=True)
+        self.queue.schedule(at_s, Phase.ARRIVE, node, action, cancellable=False)

@@ -59,6 +59,10 @@ class Intervals:
         index = self._count_boundaries(at_s)
         return self._known[index] if index < len(self._known) else inf
 
+    def next_inside_s(self, at_s: float) -> float:
+        """Return the first time from `at_s` on that lies in an interval; infinite for never."""
+        return at_s if self.contains(at_s) else self.next_boundary_s(at_s)
+
 
 @dataclass(frozen=True)
 class Slowdowns:

@@ -5,7 +5,7 @@ from functools import partial
 from typing import NamedTuple
 
 from decentral.interface.peer import Arrival, Payload, Push
-from decentral.runtime.drivers.simulated_messages import changed_payload_error
+from decentral.runtime.drivers.simulated_messages import ReceivedPayload
 from decentral.runtime.simulator.deliveries import Deliveries
 from decentral.runtime.simulator.event_queue import Phase
 from decentral.runtime.transport.frames import HEADER_BYTES, payload_bytes
@@ -43,7 +43,7 @@ class SimulatedPushes:
         self.is_used = False
         self._leaving: dict[tuple[int, int], PushedPayload] = {}  # by sender and receiver
         self._boxes: list[dict[int, tuple[PushedPayload, float]]] = [{} for _ in range(nodes)]  # by receiver and sender
-        self._in_use: dict[tuple[int, int], tuple[Payload, tuple[int, ...]]] = {}  # by receiver and sender
+        self._in_use: dict[tuple[int, int], ReceivedPayload] = {}  # by receiver and sender
 
     def push(self, sender: int, effect: Push, at_s: float) -> None:
         """Put payloads into the slots for some neighbors, and send those whose links are free.
@@ -69,7 +69,7 @@ class SimulatedPushes:
                 self._leave(edge, pushed, at_s)
             else:
                 self._leaving[edge] = pushed
-                self._queue.schedule(free_s, Phase.ARRIVE, sender, partial(self._leave_later, edge), for_ever=True)
+                self._queue.schedule(free_s, Phase.ARRIVE, sender, partial(self._leave_later, edge), cancellable=False)
 
     def _leave_later(self, edge: tuple[int, int], at_s: float) -> None:
         self._leave(edge, self._leaving.pop(edge), at_s)
@@ -90,10 +90,9 @@ class SimulatedPushes:
         """
         taken = {}
         for sender, (pushed, at_s) in sorted(self._boxes[node].items()):
-            payload, before = self._in_use.get((node, sender), ((), ()))
-            if versions(payload) != before:
-                raise changed_payload_error(None)
-            self._in_use[node, sender] = pushed.payload, versions(pushed.payload)
+            if (previous := self._in_use.get((node, sender))) is not None:
+                previous.check_unchanged()
+            self._in_use[node, sender] = ReceivedPayload(None, pushed.payload, versions(pushed.payload))
             taken[sender] = Arrival(pushed.payload, pushed.step, at_s)
         self._boxes[node].clear()
         return taken

@@ -72,7 +72,7 @@ class SimulatedResponders:
             own.worked_s += work_s
             own.free_s = max(own.free_s, at_s) + work_s
             finish = partial(self._finish_work, node, effect, outgoing)
-            self.queue.schedule(own.free_s, Phase.ARRIVE, node, finish, for_ever=True)
+            self.queue.schedule(own.free_s, Phase.ARRIVE, node, finish, cancellable=False)
         else:
             self._send(node, effect, outgoing, at_s)
         if effect.responder.wake_s < own.alarm_s:

@@ -1,7 +1,8 @@
-"""Rounds in virtual time that go on without nodes that fail: exchanges of gossip.
+"""The simulator of gossip in rounds that goes on without nodes that crash, and takes them back later.
 
-Rounds are simulated one after the other, but nodes do not wait for that: each begins a round at the time at which it
-ended the last, and events at a node that has ended its round are put off until then.
+Rounds are simulated one after the other, but no node waits for the others to end a round: each node begins a round at
+the virtual time at which it ended the last. Events at a node that has ended its round are put off until the next round.
+The `Cluster` simulates crashes and links; this file answers the effects of the steps.
 """
 
 from collections import Counter
@@ -26,49 +27,46 @@ from decentral.interface.peer import (
     first_tensors,
     weighted_sum,
 )
-from decentral.runtime.drivers.driver import FinishedStep, GradientFunction, Simulator, Step, advance_step
-from decentral.runtime.drivers.lockstep import DeadlockError
+from decentral.runtime.drivers.driver import PENDING, GradientFunction, Step
+from decentral.runtime.drivers.lockstep import DeadlockError, ExchangeId
 from decentral.runtime.simulator.cluster import Cluster, Scenario
 from decentral.runtime.simulator.durations import VirtualTime
+from decentral.runtime.simulator.engine import EventSimulator
 from decentral.runtime.simulator.event_queue import Event, Phase
 from decentral.runtime.simulator.packets import Packet
-from decentral.runtime.simulator.watchdog import describe_waiting
+from decentral.runtime.simulator.watchdog import Waiting, describe_waiting
 from decentral.runtime.transport.payload_checks import check_alike
 from decentral.runtime.transport.survival.edges import Edge
 
-PENDING = object()
-"""In place of the answer to an effect that has to wait for a neighbor."""
 
+class _PostedExchange(NamedTuple):
+    """An exchange that a node has begun and not yet collected."""
 
-class _Posted(NamedTuple):
     messages: ExchangeMessages
-    exchange_id: tuple[int, int]  # round, and number of the exchange in it
-    edges: Mapping[int, Edge]  # over which it began; an exchange does not outlive its link
+    exchange_id: ExchangeId
+    edges: Mapping[int, Edge]  # by neighbor, the link when the exchange began; it does not go on over a new link
 
 
-class SurvivingRoundSimulator(Simulator):
-    """Simulator of a method of rounds whose nodes crash at the outages of `time` and return; it measures the living."""
+class SurvivingRoundSimulator(EventSimulator):
+    """Simulator of gossip in rounds, whose nodes crash and come back at the outages of `time`.
+
+    Nodes that are down are left out of all measurements.
+    """
 
     def __init__(self, gradients: Sequence[GradientFunction], time: VirtualTime, scenario: Scenario) -> None:
-        super().__init__(gradients)
+        self.cluster = Cluster(scenario, time, self._wake, self._stop_step)
+        super().__init__(gradients, self.cluster.time, self.cluster.queue)
         self._observer = scenario.observer
-        self._steps: dict[int, Step] = {}  # that are running
-        self._waiting: dict[int, tuple[Effect[Any], float]] = {}  # what for, and since when
-        self.cluster = Cluster(scenario, time, self._wake, self._stop)
         self.lost_neighbors = self.cluster.lost
         self.bridges = self.cluster.bridges
-        self._time = self.cluster.time
-        self._queue = self.cluster.queue
         self.time_all_reduce = time.all_reduce_s
         self._round = -1
         self._timeout_s = scenario.transport.timeout_s
-        self._exchanges: Counter[int] = Counter()  # begun by each node in this round
-        self._posted: list[dict[Ticket | Effect[Any], _Posted]] = [{} for _ in gradients]
-        self._losses: dict[int, Tensor] = {}
-        self._starts_s: dict[int, float] = {}  # when nodes that come back have their snapshots
-
-    def read_clock(self) -> float:
-        return self._time.elapsed_s
+        self._exchange_counts: Counter[int] = Counter()  # exchanges that each node has begun in this round
+        # By node. The key of an exchange is the ticket of its `Post`, or else its `Exchange` or `Mix` itself.
+        self._posted: list[dict[Ticket | Effect[Any], _PostedExchange]] = [{} for _ in gradients]
+        self._losses: dict[int, Tensor] = {}  # of the nodes that have ended this round
+        self._snapshot_arrivals_s: dict[int, float] = {}  # of the nodes that come back before this round
 
     def take_losses(self, node: int) -> list[int]:
         return self.cluster.memberships[node].pop_lost_neighbors()
@@ -85,12 +83,18 @@ class SurvivingRoundSimulator(Simulator):
         return [missing if node in self.cluster.down else values[node] for node in self.hosted_nodes]
 
     def bring_back(self, take_snapshot: Callable[[int], bytes]) -> Iterator[tuple[int, bytes]]:
-        """Yield each node that comes back before the next round, with the snapshot of a neighbor."""
+        """Yield each node that comes back before the next round, with the neighbor's snapshot to continue from.
+
+        Call this before every round: it also lets all living nodes replace their lost links.
+
+        Args:
+            take_snapshot: returns the serialized state of a living node.
+        """
         cluster = self.cluster
         read_clock = self._time.now_s.__getitem__
         returns = []
         for node, neighbor, at_s in cluster.bring_back(read_clock, self._round + 1):
-            cluster.admit(node, self._round, inf)  # so that it is where the others are
+            cluster.admit(node, self._round, inf)  # so that its membership is in the same round as the others'
             self._time.now_s[node] = at_s
             returns.append((node, neighbor, at_s))
         for node in self.living_nodes:
@@ -99,23 +103,24 @@ class SurvivingRoundSimulator(Simulator):
             cluster.admit(node, self._round + 1, inf)
         for node, neighbor, at_s in returns:
             snapshot = take_snapshot(neighbor)
-            found = self._time.transfer(neighbor, node, len(snapshot), at_s)
-            self.bytes_sent[neighbor] += len(snapshot) * found.tries
-            self._starts_s[node] = found.arrivals_s[0]
+            transfer = self._time.transfer(neighbor, node, len(snapshot), at_s)
+            self.bytes_sent[neighbor] += len(snapshot) * transfer.tries
+            self._snapshot_arrivals_s[node] = transfer.arrivals_s[0]
             yield node, snapshot
 
     def advance(self, steps: Mapping[int, Step], round: int) -> dict[int, Tensor]:
-        """Run one step of each living node; return the losses of those that live to its end.
+        """Run one step of each living node; return the losses of the nodes that do not crash meanwhile.
 
         Raises:
             DeadlockError: a node can never go on.
             LostNeighborError: all nodes are down.
         """
         self._round = round
-        self._exchanges = Counter()
+        self._exchange_counts = Counter()
         self._losses = {}
         for node in self.living_nodes:
-            self._start_step(node, steps[node], self._starts_s.pop(node, self._time.now_s[node]))
+            start_s = self._snapshot_arrivals_s.pop(node, self._time.now_s[node])
+            self._start_step(node, steps[node], start_s)
         try:
             self._process_round()
         finally:
@@ -129,21 +134,23 @@ class SurvivingRoundSimulator(Simulator):
         return self._losses
 
     def _process_round(self) -> None:
-        later = []
+        postponed = []
         while self._steps:
-            if (event := self.cluster.pop_event()) is None:
+            event = self.cluster.pop_event()
+            if event is None:
                 raise self._deadlock_error(sorted(self._steps))
             if event.node in self._losses:
-                later.append(event)
+                postponed.append(event)
             else:
                 self._process(event)
-        self._queue.put_back(later)
+        self._queue.put_back(postponed)
 
     def _process(self, event: Event) -> None:
         event.action(event.at_s)
         self._observer.on_event(event.at_s)
 
     def _start_step(self, node: int, step: Step, at_s: float) -> None:
+        """Schedule the beginning of a node's step."""
         self._steps[node] = step
         self._queue.schedule(at_s, Phase.RESUME, node, partial(self._begin_step, node))
 
@@ -151,43 +158,46 @@ class SurvivingRoundSimulator(Simulator):
         self.cluster.memberships[node].activity.set_stepping(True)
         self._resume(node, None, at_s)
 
-    def _resume(self, node: int, answer: object, at_s: float) -> None:
-        while not isinstance(effect := advance_step(self._steps[node], answer), FinishedStep):
-            if isinstance(effect, Computation):
-                if (until_s := self._time.gradient_end_s(node, at_s, effect)) == inf:
-                    self._waiting[node] = effect, at_s
-                self._queue.schedule(until_s, Phase.RESUME, node, partial(self._end_gradient, node, effect))
-                return
-            if (answer := self._answer(node, effect, at_s)) is PENDING:
-                self._waiting[node] = effect, at_s
-                return
-        del self._steps[node]
-        self.cluster.memberships[node].activity.set_stepping(False)
-        self._time.now_s[node] = at_s
-        self._observer.on_step(node)
-        self._end_step(node, effect.loss, at_s)
+    def _perform(self, node: int, effect: Effect[Any], at_s: float) -> object:
+        if isinstance(effect, Computation):
+            end_s = self._begin_computation(node, effect, at_s)
+            self._queue.schedule(end_s, Phase.RESUME, node, partial(self._end_computation, node, effect))
+            return PENDING
+        answer = self._answer(node, effect, at_s)
+        if answer is PENDING:
+            self._waiting[node] = Waiting(effect, at_s)
+        return answer
 
-    def _end_gradient(self, node: int, effect: Computation[Any], at_s: float) -> None:
+    def _end_computation(self, node: int, effect: Computation[Any], at_s: float) -> None:
+        """Compute only when the computation's time is over, so that a node that crashes before draws no minibatch."""
         self._resume(node, effect.ask(self._gradients[node]), at_s)
 
+    def _finish_step(self, node: int, loss: Tensor, at_s: float) -> None:
+        del self._steps[node]
+        self.cluster.memberships[node].activity.set_stepping(False)
+        self._observer.on_step(node)
+        self._end_step(node, loss, at_s)
+
     def _end_step(self, node: int, loss: Tensor, at_s: float) -> None:  # noqa: ARG002
+        """Keep the loss of a finished step. A subclass without rounds begins the node's next step instead."""
         self._losses[node] = loss
 
     def _wake(self, node: int) -> None:
-        if node in self._waiting and not isinstance(self._waiting[node][0], Computation):
-            ask = partial(self._ask_again, node, *self._waiting.pop(node))
-            self._queue.schedule(self._queue.now_s, Phase.POLL, node, ask)
+        if node in self._waiting and not isinstance(self._waiting[node].effect, Computation):
+            wait = self._waiting.pop(node)
+            self._queue.schedule(self._queue.now_s, Phase.POLL, node, partial(self._retry, node, wait))
 
-    def _ask_again(self, node: int, effect: Effect[Any], since_s: float, at_s: float) -> None:
-        if (answer := self._answer(node, effect, at_s)) is PENDING:
-            self._waiting[node] = effect, since_s
+    def _retry(self, node: int, wait: Waiting, at_s: float) -> None:
+        """Try again to answer the effect in which a node waits."""
+        answer = self._answer(node, wait.effect, at_s)
+        if answer is PENDING:
+            self._waiting[node] = wait
         else:
             self._resume(node, answer, at_s)
 
-    def _stop(self, node: int) -> None:
-        self._waiting.pop(node, None)
-        if node in self._steps:
-            self._steps.pop(node).close()
+    def _stop_step(self, node: int) -> None:
+        """Abandon a node's running step, and end the exchanges that it has begun with nothing received."""
+        super()._stop_step(node)
         for key in self._posted[node]:
             if isinstance(key, Ticket):
                 key.received = {}
@@ -196,43 +206,48 @@ class SurvivingRoundSimulator(Simulator):
     def finish_exchanges(self) -> None:
         ends = self.cluster.network.ends
         for node, exchanges in enumerate(self._posted):
-            for key, (messages, exchange_id, _) in exchanges.items():
-                travelling = (packet for j in messages.sources for packet in ends[node, j].expected.values())
-                packets = (*self.cluster.inboxes[node], *travelling)
-                if isinstance(key, Ticket):
-                    key.received = {packet.sender: packet.payload for packet in packets if packet.tag == exchange_id}
+            for key, posted in exchanges.items():
+                if not isinstance(key, Ticket):
+                    continue
+                in_flight = [packet for j in posted.messages.sources for packet in ends[node, j].expected.values()]
+                packets = [*self.cluster.inboxes[node], *in_flight]
+                key.received = {packet.sender: packet.payload for packet in packets if packet.tag == posted.exchange_id}
 
     def _answer(self, node: int, effect: Effect[Any], at_s: float) -> object:
-        """Answer an effect, or return PENDING: then this is called again when something has happened at the node."""
+        """Answer an effect that communicates, or return PENDING; then it is called again when the node is woken."""
         match effect:
-            case Post(messages=messages):
-                self._post(node, ticket := Ticket(), messages, at_s)
+            case Post():
+                ticket = Ticket()
+                self._post(node, ticket, effect.messages, at_s)
                 return ticket
-            case Collect(ticket=key) if key not in self._posted[node] and key.received is not None:  # of a checkpoint
-                return key.received
-            case Collect(ticket=key):
-                received = self._collect(node, key)
-            case Exchange(messages=messages):
-                self._post(node, effect, messages, at_s)
-                received = self._collect(node, effect)
-            case Mix(x=x, row=row):
+            case Collect(ticket=ticket):
+                if ticket not in self._posted[node] and ticket.received is not None:  # from a checkpoint
+                    return ticket.received
+                received = self._collect(node, ticket)
+            case Exchange() | Mix():
                 self._post(node, effect, effect.messages, at_s)
-                if (received := self._collect(node, effect)) is not None:
-                    row = row.without(lost) if (lost := self.lost_neighbors[node]) else row
-                    weighted_sum(row.weights, first_tensors(node, x, received), out=x)
-                    return None
+                received = self._collect(node, effect)
             case _:
                 raise TypeError(f"{type(self).__name__} does not answer this {type(effect).__name__}")
-        return PENDING if received is None else received
+        if received is None:
+            return PENDING
+        if isinstance(effect, Mix):
+            lost = self.lost_neighbors[node]
+            row = effect.row.without(lost) if lost else effect.row
+            weighted_sum(row.weights, first_tensors(node, effect.x, received), out=effect.x)
+            return None
+        return received
 
     def _post(self, node: int, key: Ticket | Effect[Any], messages: ExchangeMessages, at_s: float) -> None:
-        """Begin an exchange, unless it has begun."""
-        if key not in self._posted[node]:
-            edges = dict(self.cluster.memberships[node].edges)
-            posted = self._posted[node][key] = _Posted(messages, (self._round, self._exchanges[node]), edges)
-            self._exchanges[node] += 1
-            self.cluster.memberships[node].begin_exchange(posted.exchange_id)
-            self._send(node, messages.to, posted.exchange_id, at_s)
+        """Begin an exchange, unless an earlier try to answer the same effect has begun it."""
+        if key in self._posted[node]:
+            return
+        membership = self.cluster.memberships[node]
+        exchange_id = self._round, self._exchange_counts[node]
+        self._exchange_counts[node] += 1
+        self._posted[node][key] = _PostedExchange(messages, exchange_id, dict(membership.edges))
+        membership.begin_exchange(exchange_id)
+        self._send(node, messages.to, exchange_id, at_s)
 
     def _send(self, node: int, payloads: Mapping[int, Payload], tag: tuple[int, ...], at_s: float) -> None:
         for receiver, payload in payloads.items():
@@ -240,39 +255,41 @@ class SurvivingRoundSimulator(Simulator):
             self.bytes_sent[node] += self.cluster.network.send(packet, at_s)
 
     def _collect(self, node: int, key: Ticket | Effect[Any]) -> dict[int, Payload] | None:
-        """End an exchange, or return None if it has to wait. As on ranks, only here does a node lose neighbors."""
+        """End an exchange and return its payloads by sender; return None if the node has to wait for a neighbor.
+
+        As on real ranks, this is the only place in which a node loses neighbors.
+        """
         cluster = self.cluster
-        (messages, exchange_id, edges) = self._posted[node][key]
-        replaced = {j for j, edge in cluster.memberships[node].edges.items() if edge is not edges.get(j)}
+        messages, exchange_id, edges = self._posted[node][key]
+        relinked = {j for j, edge in cluster.memberships[node].edges.items() if edge is not edges.get(j)}
         arrived = {packet.sender: packet for packet in cluster.inboxes[node] if packet.tag == exchange_id}
-        missing = [j for j in messages.sources if j not in arrived and j not in replaced]
-        if not self._has_all_arrived(node, missing, exchange_id):
+        missing = [j for j in messages.sources if j not in arrived and j not in relinked]
+        awaited = next((j for j in missing if not cluster.notice(node, j)), None)  # the first that is not lost
+        self._report_wait(node, awaited, exchange_id)
+        if awaited is not None:
             return None
         del self._posted[node][key]
         received = {}
-        for j in sorted({*messages.sources, *messages.to} - cluster.lost[node] - replaced):
+        partners = {*messages.sources, *messages.to} - cluster.lost[node] - relinked
+        for j in sorted(partners):
             if j in messages.sources:
                 check_alike(arrived[j].payload, messages.like, j, node)
-            if j in messages.sources and cluster.take(arrived[j], messages.to.get(j, messages.like)):
-                received[j] = arrived[j].payload
-            elif cluster.notice(node, j):
+                if cluster.take(arrived[j], messages.to.get(j, messages.like)):
+                    received[j] = arrived[j].payload
+                    continue
+            # The neighbor only receives, or its message was refused.
+            if cluster.notice(node, j):
                 cluster.drop_unread(node, j)
         return received
 
-    def _has_all_arrived(self, node: int, missing: Sequence[int], exchange_id: tuple[int, int]) -> bool:
-        """Tell a node's membership for whom it waits; return True if all that are missing are lost."""
+    def _report_wait(self, node: int, neighbor: int | None, exchange_id: ExchangeId) -> None:
+        """Tell a node's membership for which neighbor the node now waits, if for any, so that the wait can time out."""
         membership = self.cluster.memberships[node]
-        awaited = next((j for j in missing if not self.cluster.notice(node, j)), None)
-        if membership.activity.wait is None or membership.activity.wait.neighbor != awaited:
+        wait = membership.activity.wait
+        if wait is None or wait.neighbor != neighbor:
             membership.end_wait(is_complete=False)
-            if awaited is not None:
-                membership.begin_wait(awaited, exchange_id, self._timeout_s)
-        return awaited is None
+            if neighbor is not None:
+                membership.begin_wait(neighbor, exchange_id, self._timeout_s)
 
     def _deadlock_error(self, nodes: Sequence[int]) -> DeadlockError:
         return DeadlockError(f"no node can go on: {describe_waiting(nodes, self._waiting, ())}")
-
-    def close(self) -> None:
-        for node in self.hosted_nodes:
-            self._stop(node)
-        self._queue.clear()
