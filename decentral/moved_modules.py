@@ -15,6 +15,8 @@ MOVED = {
     "topology.listed_edges topology.matrix_graph topology.pasted_edges topology.text_matrices",
     "topology.walks": "topology.markov_chain topology.random_walk topology.token_population topology.walk_steps",
     "interface": "algorithms.algorithm double_precision fused fused_loops peer",
+    "patches": "integrations.loop.ddp.gradient_watch integrations.loop.model.module_hooks "
+    "integrations.trainers.accelerate_state runtime.transport.media.gloo_waits",
     "optim": "training.muon",
     "data": "algorithms.federated.pacing",
     "data.readers": "data.array_archives data.arrow_tables data.cifar data.earlier_tables data.idx_files data.mnist "
@@ -75,6 +77,7 @@ MOVED_DOWN: dict[str, str] = {
 RENAMED = {
     "own_script": "experiment.scripts",
     "wrapping": "integrations.loop",
+    "integrations.loop.model.recomputation": "patches.backward_pass",
     "training.data": "data.dataset",
     "simulator.surviving": "runtime.simulator.surviving_rounds",
 }
@@ -82,6 +85,10 @@ RENAMED = {
 OLD_NAMES = {
     "peer": {"GONE": "SENDER_DIED", "LAST": "FINAL_PUSH", "Letter": "Message", "Messages": "ExchangeMessages"},
     "training.data": {"load": "decentral.data.loading:load_data"},
+    "integrations.trainers.accelerate_state": {
+        "read_own_batches": "decentral.integrations.trainers.shuffles:read_own_batches",
+        "run_within": "decentral.patches.trainer_methods:run_within",
+    },
 }
 """Names that only an old path has, and those of today."""
 

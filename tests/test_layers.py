@@ -23,16 +23,17 @@ TOP = "top"
 """Stands for the few modules beside the packages, which all may import."""
 ALLOWED_IMPORTS = {
     TOP: "",
+    "patches": "",
     "config": "",
     "topology": "config",
-    "interface": "config topology",
-    "optim": "config interface",
-    "nn": "config interface optim",
+    "interface": "patches config topology",
+    "optim": "patches config interface",
+    "nn": "patches config interface optim",
     "compression": "config topology interface",
     "data": "config interface",
     "algorithms": "config topology interface optim nn compression data",
-    "runtime": "config topology interface optim nn compression algorithms",
-    "integrations": "config topology interface optim nn compression algorithms runtime",
+    "runtime": "patches config topology interface optim nn compression algorithms",
+    "integrations": "patches config topology interface optim nn compression algorithms runtime",
     "experiment": "config topology interface optim nn compression data algorithms runtime integrations",
     "cli": "config topology optim data runtime experiment",
 }
@@ -41,11 +42,11 @@ TORCH_FREE = (TOP, "config", "topology")
 RUNS_ALGORITHMS = tuple(f"decentral.runtime.{name}" for name in ("transport", "drivers", "simulator", "launch"))
 MAY_IMPORT_DISTRIBUTED = (
     *RUNS_ALGORITHMS,
+    "decentral.patches",
     "decentral.runtime.ddp",
     "decentral.runtime.shards",
     "decentral.runtime.health",  # for the store
     "decentral.integrations.loop.job",  # for an annotation
-    "decentral.integrations.loop.state.checkpoint_planners",
     "decentral.integrations.trainers.sharding",
     "decentral.experiment.benchmarks.baselines",
     "decentral.experiment.training.ddp",
@@ -262,6 +263,96 @@ def test_no_foreign_byte_becomes_code() -> None:
 )
 def test_the_reader_of_syntax_trees_sees(text: str) -> None:
     assert list(offenses(ast.walk(ast.parse(text))))
+
+
+FOREIGN_PACKAGES = ("torch", "accelerate", "transformers", "lightning", "pytorch_lightning")
+FOREIGN_NAMES = (*FOREIGN_PACKAGES, "dist", "nn", "distributed_c10d")
+"""The names under which our modules have those packages and their parts."""
+INTROSPECTION = {
+    *("_getframe", "_current_frames", "currentframe", "walk_stack", "f_back", "f_locals", "f_globals"),  # frames
+    *("get_referrers", "get_referents", "get_objects"),  # the garbage collector
+    *("in_dll", "pythonapi"),  # ctypes on the insides of a library or of Python
+}
+PATCHES_ELSEWHERE = {
+    "decentral.errors": "finds the user's line for a warning; the patches import this module",
+    "decentral.config.user_errors": "reads the names in a traceback of the user's code, to suggest one",
+    "decentral.moved_modules": "changes the class of a module of ours",
+    "decentral.runtime.health.own_trouble": "knows the texts of a full disk in any library",
+    "decentral.runtime.planning.method_trial_runs": "reads Python's warning of a coroutine that nobody awaits",
+}
+NOT_YET_GATHERED = ("._pytree", "._NormBase", "._BatchNorm", "'EADDR'", "'no running event", "_UNUSED_PARAMETERS")
+
+
+def is_private(dotted: str) -> bool:
+    """Whether a name leads through a private part of a foreign package; torch documents `_foreach_*`."""
+    first, *parts = dotted.split(".")
+    private = [part for part in parts if part.startswith("_") and not part.startswith(("__", "_foreach_"))]
+    return first in FOREIGN_NAMES and bool(private)
+
+
+def find_root(node: ast.expr) -> str:
+    """The first name of an expression such as `torch.optim.SGD`; empty for any other."""
+    while isinstance(node, ast.Attribute):
+        node = node.value
+    return node.id if isinstance(node, ast.Name) else ""
+
+
+def find_patches(nodes: Iterable[ast.AST]) -> Iterator[tuple[int, str]]:
+    """Uses of frames, the garbage collector, private parts of other packages, and the texts of errors."""
+    for node in nodes:
+        match node:
+            case ast.Import(names=names):
+                yield from ((node.lineno, alias.name) for alias in names if is_private(alias.name))
+            case ast.ImportFrom(module=str(module), names=names):
+                for alias in names:
+                    if is_private(f"{module}.{alias.name}") or alias.name in INTROSPECTION:
+                        yield node.lineno, f"{module}.{alias.name}"
+            case ast.Attribute(attr=name, ctx=context):
+                is_foreign = find_root(node) in FOREIGN_NAMES
+                changes_class = name == "__class__" and isinstance(context, ast.Store)
+                if name in INTROSPECTION or changes_class or (is_foreign and is_private(f"torch.{name}")):
+                    yield node.lineno, ast.unparse(node)
+            case ast.Call(func=ast.Name(id="setattr"), args=[owner, *_]) if find_root(owner) in FOREIGN_NAMES:
+                yield node.lineno, ast.unparse(node)
+            case ast.Compare(ops=[ast.In() | ast.NotIn()], comparators=[ast.Call(func=ast.Name(id="str")) as text]):
+                if "error" in ast.unparse(text) or "message" in ast.unparse(text):
+                    yield node.lineno, ast.unparse(node)
+
+
+def test_patches_of_other_packages_are_in_one_package() -> None:
+    """There each has its reason, and a test that fails when the other package changes."""
+    outside = [name for name in MODULES if package_of(name) != "patches" and name not in PATCHES_ELSEWHERE]
+    found = [f"{name}:{line}: {what}" for name in outside for line, what in find_patches(MODULES[name].nodes)]
+    found = [place for place in found if not any(part in place for part in NOT_YET_GATHERED)]
+    assert not found
+    assert all(list(find_patches(MODULES[name].nodes)) for name in PATCHES_ELSEWHERE), "an exception is not needed"
+
+
+def test_each_patch_is_listed_and_has_a_test() -> None:
+    names = [path.stem for path in (PACKAGE / "patches").glob("[a-z]*.py")]
+    table = (PACKAGE / "patches" / "__init__.py").read_text(encoding="utf-8")
+    assert not [name for name in names if name not in table]
+    assert not [name for name in names if not (Path(__file__).parent / "patches" / f"test_{name}.py").exists()]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "sys._getframe(1)",
+        "from inspect import currentframe",
+        "gc.get_referrers(kind)",
+        "ctypes.CDLL(torch._C.__file__)",
+        "import torch._dynamo",
+        "from torch.utils._pytree import tree_map",
+        "from torch.nn.modules.conv import _ConvNd",
+        "dist.distributed_c10d._world",
+        "setattr(dist.ProcessGroup, name, method)",
+        "gradient.__class__ = Watched",
+        "'Broken pipe' in str(error)",
+    ],
+)
+def test_the_search_for_patches_sees(text: str) -> None:
+    assert list(find_patches(ast.walk(ast.parse(text))))
 
 
 def loaded_by(program: str) -> set[str]:

@@ -13,12 +13,13 @@ from torch.optim import Optimizer
 
 from decentral.errors import ConfigError, Notice, find_stack_level
 from decentral.integrations.loop import api, job
-from decentral.integrations.trainers.accelerate_state import read_own_batches, run_within
 from decentral.integrations.trainers.merged_model import copy_merged_state, read_metrics, use_merged
 from decentral.integrations.trainers.node_state import load_node_state, read_node_state, write_node_state
 from decentral.integrations.trainers.sharding import shard_within_node, take_over_fsdp
-from decentral.integrations.trainers.shuffles import share_generator
+from decentral.integrations.trainers.shuffles import read_own_batches, share_generator
 from decentral.integrations.trainers.whole_states import accept_whole_state, has_shards, use_whole_state
+from decentral.patches.accelerate_state import list_prepared_loaders, list_prepared_models
+from decentral.patches.trainer_methods import run_within, wrap_method
 from decentral.runtime.launch.nodes.counting import RanksPerNode
 
 
@@ -70,21 +71,21 @@ class _Gossip:
         self._arguments = arguments
         self._folder = Path()
         self._saving = ExitStack()  # the contexts of a `save_state`
-        accelerator.prepare = partial(self._prepare, accelerator.prepare)
+        wrap_method(accelerator, "prepare", self._prepare)
         accelerator.prepare_model = partial(accelerator.prepare_model, evaluation_mode=True)  # which makes no DDP
-        accelerator.prepare_data_loader = partial(self._prepare_loader, accelerator.prepare_data_loader)
-        for loader in accelerator._dataloaders:
+        wrap_method(accelerator, "prepare_data_loader", self._prepare_loader)
+        for loader in list_prepared_loaders(accelerator):
             share_generator(loader)
         accelerator.get_state_dict = lambda model, unwrap=True: copy_merged_state(model)  # noqa: ARG005
-        accelerator.log = partial(self._log, accelerator.log)
+        wrap_method(accelerator, "log", self._log)
         accelerator.register_save_state_pre_hook(self._write_nodes)
         accelerator.register_load_state_pre_hook(self._see_load)
         run_within(accelerator, "save_state", self._merge)
         run_within(accelerator, "load_state", self._load_nodes)
-        accelerator.load_state = partial(self._load_state, accelerator.load_state)
+        wrap_method(accelerator, "load_state", self._load_state)
 
     def _prepare(self, prepare: Any, *given: Any, **options: Any) -> Any:
-        models = [*(each for each in given if isinstance(each, nn.Module)), *self._accelerator._models]
+        models = [*(each for each in given if isinstance(each, nn.Module)), *list_prepared_models(self._accelerator)]
         return prepare(
             *(self._wrap(each, models) if isinstance(each, Optimizer) else each for each in given), **options
         )
@@ -112,7 +113,7 @@ class _Gossip:
 
     def _list_models(self) -> list[tuple[nn.Module, str]]:
         """Return the wrapped models, and the folders of their nodes' files within a checkpoint."""
-        models = [model for model in self._accelerator._models if api.list_wrapped(model)]
+        models = [model for model in list_prepared_models(self._accelerator) if api.list_wrapped(model)]
         return [(model, f"decentral_{number}" if number else "") for number, model in enumerate(models)]
 
     def _log(self, log: Any, values: Mapping[str, Any], *positional: Any, **named: Any) -> None:
@@ -133,7 +134,7 @@ class _Gossip:
                 self._saving.enter_context(use_whole_state(model, wrapped.optimizer))
 
     def _load_state(self, load: Any, *positional: Any, **named: Any) -> Any:
-        if any(map(has_shards, self._accelerator._models)):  # the whole optimizer would not fit on a GPU
+        if any(map(has_shards, list_prepared_models(self._accelerator))):  # the whole optimizer would not fit on a GPU
             named.setdefault("map_location", "cpu")
         return load(*positional, **named)
 

@@ -6,7 +6,6 @@ DDP, and none of its collectives, nor those of a subclass.
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,6 @@ from transformers import DefaultFlowCallback, TrainerCallback
 from decentral.errors import ConfigError
 from decentral.integrations.loop import api, job
 from decentral.integrations.loop.wrapped_model import WrappedModel
-from decentral.integrations.trainers.accelerate_state import read_own_batches, run_within, use_state
 from decentral.integrations.trainers.job_steps import JobSteps
 from decentral.integrations.trainers.merged_model import hold_merged, read_metrics, use_merged
 from decentral.integrations.trainers.node_state import (
@@ -30,9 +28,11 @@ from decentral.integrations.trainers.node_state import (
     write_node_state,
 )
 from decentral.integrations.trainers.sharding import shard_within_node, take_over_fsdp
-from decentral.integrations.trainers.shuffles import seed_sampler
+from decentral.integrations.trainers.shuffles import read_own_batches, seed_sampler
 from decentral.integrations.trainers.trl_trainers import check_independent_steps
 from decentral.integrations.trainers.whole_states import accept_whole_state, has_shards, use_whole_state
+from decentral.patches.accelerate_state import use_state
+from decentral.patches.trainer_methods import get_method, run_within, wrap_method
 from decentral.runtime.launch.nodes.counting import RanksPerNode
 
 _MOST_PASSES = 10**6
@@ -105,10 +105,10 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         }
         for name, context in contexts.items():
             run_within(trainer, name, context)
-        trainer.train = partial(self._train, trainer.train)
-        trainer._get_train_sampler = partial(self._build_sampler, trainer._get_train_sampler)
-        trainer.training_step = partial(self._compute_gradients, trainer.training_step)
-        trainer.set_initial_training_values = partial(self._count_epochs, trainer.set_initial_training_values)
+        wrap_method(trainer, "train", self._train)
+        wrap_method(trainer, "_get_train_sampler", self._build_sampler)
+        wrap_method(trainer, "training_step", self._compute_gradients)
+        wrap_method(trainer, "set_initial_training_values", self._count_epochs)
 
     @property
     def _wrapped(self) -> WrappedModel | None:
@@ -147,7 +147,7 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
         if self._job_steps is not None and self._job_steps.is_idle:
-            self._trainer.accelerator.gradient_state._set_sync_gradients(False)  # so the optimizer takes no step
+            self._trainer.accelerator.sync_gradients = False  # so the optimizer takes no step
 
     def _count_epochs(self, count: Any, *positional: Any, **named: Any) -> tuple[Any, ...]:
         """Allow for a rank that has many passes in a step of the job; the Trainer still stops at the last step."""
@@ -185,7 +185,8 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         is_loaded = load_node_state(self._trainer.model, self._saved, checkpoint)
         world = job.get_session().world
         if not is_loaded and checkpoint is not None and world.rank > 0 and not world.returns:
-            self._trainer._load_from_checkpoint(checkpoint)  # `wrap` has put node 0's weights there, which may be older
+            # `wrap` has given the model node 0's weights, which may be older than those of this node's checkpoint.
+            get_method(self._trainer, "_load_from_checkpoint")(checkpoint)
         self._saved = None
         self._has_loaded_node_state = True
 
@@ -270,7 +271,8 @@ class _Gossip(TrainerCallback):  # type: ignore[misc]
         try:
             with self._save():
                 if not trainer.args.save_only_model:
-                    write_node_state(trainer.model, step, Path(trainer._get_output_dir(trial), f"checkpoint-{step}"))
+                    output_folder = get_method(trainer, "_get_output_dir")(trial)
+                    write_node_state(trainer.model, step, Path(output_folder, f"checkpoint-{step}"))
                 yield
         finally:
             self._is_checkpointing = False

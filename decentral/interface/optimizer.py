@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 
 from decentral.errors import ConfigError
-from decentral.interface.lazy_dynamo import take_step
 from decentral.interface.moved_views import MovedViews
 from decentral.interface.peer import Block, Layout
+from decentral.patches.lazy_dynamo import take_step
 
 
 @runtime_checkable

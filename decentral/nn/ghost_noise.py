@@ -15,10 +15,10 @@ from functools import partial
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
-from torch.nn.modules.conv import _ConvNd
 
-_NORMS = (_NormBase, nn.GroupNorm, nn.LayerNorm, nn.RMSNorm)
+from decentral.patches.torch_names import ConvBase, NormBase
+
+_NORMS = (NormBase, nn.GroupNorm, nn.LayerNorm, nn.RMSNorm)
 _CHANNELS_LAST = (nn.Linear, nn.LayerNorm, nn.RMSNorm)
 
 
@@ -106,7 +106,7 @@ def _apply_noise(noise: GhostNoise, layer: nn.Module, _inputs: object, output: T
 def _select_layers(model: nn.Module, patterns: Sequence[str] | None) -> list[str]:
     # Attention uses the weight of its output layer, and never calls that layer.
     uncalled = {layer.out_proj for layer in model.modules() if isinstance(layer, nn.MultiheadAttention)}
-    kinds = (*_NORMS, nn.Linear, _ConvNd)
+    kinds = (*_NORMS, nn.Linear, ConvBase)
     layers = {name: each for name, each in model.named_modules() if isinstance(each, kinds) and each not in uncalled}
     for pattern in patterns or ():
         if not any(fnmatchcase(name, pattern) for name in layers):

@@ -20,9 +20,9 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decentral.interface.lazy_dynamo import take_step
 from decentral.optim.base import Group
 from decentral.optim.options import PERIOD, OptionError, Range, allow, check_options
+from decentral.patches.lazy_dynamo import take_step
 
 InnerMomentum = Literal["keep", "reset", "pullback"]
 

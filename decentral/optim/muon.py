@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import ParamsT
 
-from decentral.interface.lazy_dynamo import take_step
 from decentral.optim.base import DenseOptimizer, Group
+from decentral.patches.lazy_dynamo import take_step
 
 
 class Muon(DenseOptimizer):

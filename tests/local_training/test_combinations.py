@@ -13,7 +13,7 @@ from decentral.experiment.exporting.matched_export import load_model
 from decentral.experiment.local_training.pilot import run_pilot
 from decentral.experiment.results.run_folder import method_folder_name
 from decentral.experiment.setup.preparation import prepare_main_method
-from decentral.integrations.loop.model.module_hooks import ModuleHooks
+from decentral.patches.module_hooks import ModuleHooks
 from tests.experiment.checkpoint.test_resume import Place, assert_same, metrics, models
 from tests.experiment.notices import BATCH_NORM, LONG_CURRICULUM, SCALED_RATE, ignore
 from tests.local_training.cases import REGULARIZERS, SECTIONS, build_place

@@ -10,7 +10,7 @@ from decentral.config import Transport
 from decentral.integrations.loop.optimizers.step_guard import _HOOK
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.state import start_agreement
-from decentral.integrations.loop.state.distributed_checkpoint import CHECKPOINTED
+from decentral.integrations.loop.state.checkpoint_planners import CHECKPOINTED
 from decentral.runtime.launch import step_counts
 from decentral.runtime.launch.world import World
 from decentral.runtime.transport.messaging import processor_budget, small_vectors

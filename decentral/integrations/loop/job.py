@@ -4,7 +4,6 @@ import atexit
 import os
 import warnings
 from itertools import count
-from multiprocessing import current_process
 from typing import TYPE_CHECKING
 
 from decentral.errors import ConfigError, find_stack_level
@@ -14,6 +13,7 @@ from decentral.integrations.loop.crash_report import CrashReport
 from decentral.integrations.loop.measurement.step_log import StepLog
 from decentral.integrations.loop.session import Session
 from decentral.integrations.loop.wrapped_model import find_ending_error
+from decentral.patches.spawned_process import is_worker_importing_script
 from decentral.runtime.launch.groups.default_group import DefaultGroup, adopt_ranks
 from decentral.runtime.launch.launchers.detection import detect_launcher
 from decentral.runtime.launch.launchers.rank_count import describe_separate_jobs
@@ -67,7 +67,7 @@ def init(
     global _world, _session, _default_group, _crash_report, _overrides, _log
     if _session is not None:
         raise ConfigError("decentral.init() was called before; call it once, or decentral.shutdown() in between")
-    if getattr(current_process(), "_inheriting", False):
+    if is_worker_importing_script():
         raise ConfigError(
             "found decentral.init() in a worker process that imports this script, as those of a DataLoader do; put the "
             'program under `if __name__ == "__main__":`'

@@ -12,11 +12,11 @@ from decentral.errors import ConfigError
 from decentral.integrations.loop.optimizers.closures import RepeatableClosure
 from decentral.integrations.loop.optimizers.inner_optimizers import find_base_optimizer
 from decentral.integrations.loop.optimizers.user_optimizer import UserOptimizer
-from decentral.integrations.loop.state.distributed_checkpoint import is_creating_optimizer_state
 from decentral.integrations.loop.state.shared_state import check_shareable
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.step_loop import StepLoop
 from decentral.interface.double_precision import find_widest_dtype
+from decentral.patches.checkpoint_callers import is_creating_optimizer_state
 from decentral.runtime.handover import Stateful
 from decentral.runtime.transport.gpu.devices import is_capturing_graph
 

@@ -19,18 +19,11 @@ from decentral.integrations.loop.arguments.data_parallel import check_not_privat
 from decentral.integrations.loop.arguments.plans import Plan
 from decentral.integrations.loop.model.flat_model import FlatModel
 from decentral.integrations.loop.model.model_average import Buffers, ModelAverage
-from decentral.integrations.loop.model.module_hooks import ModuleHooks, NoSync
-from decentral.integrations.loop.model.recomputation import is_in_backward, will_be_recomputed
 from decentral.integrations.loop.optimizer import GossipOptimizer
 from decentral.integrations.loop.optimizers.inner_optimizers import find_base_optimizer
 from decentral.integrations.loop.optimizers.step_guard import StepGuard
-from decentral.integrations.loop.state.distributed_checkpoint import (
-    CHECKPOINTED,
-    PACKAGE,
-    add_algorithm_state,
-    extend_planners,
-    load_algorithm_state,
-)
+from decentral.integrations.loop.state.checkpoint_planners import CHECKPOINTED, extend_planners
+from decentral.integrations.loop.state.distributed_checkpoint import add_algorithm_state, load_algorithm_state
 from decentral.integrations.loop.state.last_model import keep_last_model
 from decentral.integrations.loop.state.load_detection import LoadDetector
 from decentral.integrations.loop.state.load_within_round import LoadWithinRound
@@ -41,6 +34,9 @@ from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.integrations.loop.steps.rounds import RoundRunner
 from decentral.nn.weight_matching import WeightMatching
 from decentral.optim.state import iterate_state_tensors
+from decentral.patches.backward_pass import is_in_backward, will_be_recomputed
+from decentral.patches.checkpoint_callers import is_checkpoint_package_imported
+from decentral.patches.module_hooks import ModuleHooks, NoSync
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
 from decentral.runtime.launch.step_counts import StepCounts
@@ -109,7 +105,7 @@ class WrappedModel:
             inner.register_load_state_dict_post_hook(self._on_optimizer_loaded),
         ]
         CHECKPOINTED.add(self)
-        if PACKAGE in sys.modules:
+        if is_checkpoint_package_imported():
             extend_planners()
         self._guard = StepGuard(self.model, self.optimizer, self.world.size)
         found = None if self.rounds.is_plain else next(_running_statistics(self.model.module), None)

@@ -1,4 +1,7 @@
-"""Gives all ranks the same shuffle in each epoch, of which each takes its share, without a meeting between epochs."""
+"""Lets each rank read its own batches, without meeting the other ranks in a step or between epochs.
+
+All ranks get the same shuffle in each epoch, and each rank takes its share of that shuffle.
+"""
 
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -7,8 +10,16 @@ from typing import Any
 import torch
 from accelerate.utils import synchronize_rng_states
 
-from decentral.integrations.trainers.accelerate_state import run_within
+from decentral.errors import ConfigError
+from decentral.patches.trainer_methods import run_within
 from decentral.seeding import derive_seed
+
+
+def read_own_batches(accelerator: Any) -> None:
+    """Let each rank read its share of an iterable data set; by default rank 0 sends all their batches in every step."""
+    if accelerator.dataloader_config.dispatch_batches:
+        raise ConfigError("found dispatch_batches=True, with which all ranks meet in every step; leave it out")
+    accelerator.dataloader_config.dispatch_batches = False
 
 
 def share_generator(loader: Any) -> Any:

@@ -15,15 +15,15 @@ from torch.autograd.graph import get_gradient_edge
 from torch.nn.parallel import DistributedDataParallel
 
 from decentral.errors import ConfigError
-from decentral.integrations.loop.ddp.gradient_watch import GradientWatch
+from decentral.patches.backward_pass import call_after_backward
+from decentral.patches.ddp_internals import rebuild_buckets
+from decentral.patches.gradient_watch import GradientWatch
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import fill_gradients
 from decentral.runtime.ddp.ddp_shared_memory import GradientAverager
 from decentral.runtime.launch.groups.process_groups import GroupBuilder
 from decentral.runtime.node import Node
 from decentral.runtime.transport.store.operations import add_prefix
-
-_queue_callback = torch.autograd.Variable._execution_engine.queue_callback  # called at the end of the backward pass
 
 
 class _Nothing(nn.Module):
@@ -147,12 +147,12 @@ class DDPReducer:
             self._zeroed.discard(id(parameter))
         if not self._is_in_backward:
             self._is_in_backward = True
-            _queue_callback(self._await_end)
+            call_after_backward(self._await_end)
             if self._is_prepared:
                 self._begin()
 
     def _await_end(self) -> None:
-        _queue_callback(self._end_backward)  # so that it runs after DDP's, which waits for the other nodes
+        call_after_backward(self._end_backward)  # so that it runs after DDP's, which waits for the other nodes
 
     def _end_backward(self) -> None:
         self._end_wait()
@@ -257,7 +257,7 @@ class DDPReducer:
         if self._steps == 0 and not self._is_prepared:
             # Ranks agree on new buckets once. In the next forward pass, where DDP would do it, one may have joined.
             self.waits_since = monotonic()
-            self._ddp.reducer._rebuild_buckets()
+            rebuild_buckets(self._ddp)
             self._end_wait()
         self._expected_passes = max(self._passes, 1)
         self._passes = 0

@@ -8,9 +8,9 @@ from decentral.errors import find_stack_level
 from decentral.integrations.loop.arguments.settings import resolve_plain_method
 from decentral.integrations.loop.ddp.ddp_reducer import DDPReducer
 from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.model.recomputation import is_in_backward
 from decentral.integrations.loop.steps.first_gradient import fingerprint
 from decentral.integrations.loop.steps.round_progress import GradientHooks
+from decentral.patches.backward_pass import is_in_backward
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.launch.world import World
 from decentral.runtime.node import Node

@@ -11,12 +11,12 @@ from torch import Tensor
 from decentral.errors import ConfigError, find_stack_level
 from decentral.integrations.loop.ddp.ddp_reducer import DDPReducer
 from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.model.recomputation import is_in_backward
 from decentral.integrations.loop.optimizers.user_optimizer import Closure, UserOptimizer
 from decentral.integrations.loop.state.start_agreement import have_all_come
 from decentral.integrations.loop.steps.first_gradient import NO_GRADIENT
 from decentral.integrations.loop.steps.round_progress import RoundProgress
 from decentral.interface.absence import NO_LOSS
+from decentral.patches.backward_pass import is_in_backward
 from decentral.runtime.ddp.ddp_communication import DDPCommunication
 from decentral.runtime.ddp.ddp_node import BackwardPass, DDPNode
 from decentral.runtime.launch.step_counts import StepCounts

@@ -8,6 +8,8 @@ import sys
 from collections.abc import Callable
 from typing import TextIO
 
+from decentral.patches.stream_writes import observe_writes
+
 _LINE_END = re.compile(r"[\r\n]")
 
 
@@ -31,17 +33,13 @@ def watch_output(pattern: re.Pattern[str], on_value: Callable[[float], None]) ->
 
 def watch_stream(stream: TextIO, pattern: re.Pattern[str], on_value: Callable[[float], None]) -> None:
     """Call `on_value` for each line with a value that is written to a stream."""
-    write = stream.write
-    unfinished = ""
+    unfinished = ""  # the text after the last end of a line
 
-    def search_and_write(text: str) -> int:
+    def search(text: str) -> None:
         nonlocal unfinished
-        if isinstance(text, str):  # click tries bytes, and expects the stream's own error
-            *lines, unfinished = _LINE_END.split(unfinished + text)
-            for line in lines:
-                if (value := find_value(pattern, line)) is not None:
-                    on_value(value)
-        return write(text)
+        *lines, unfinished = _LINE_END.split(unfinished + text)
+        for line in lines:
+            if (value := find_value(pattern, line)) is not None:
+                on_value(value)
 
-    # The stream stays the same object, since handlers of `logging` may hold it already.
-    stream.write = search_and_write  # type: ignore[method-assign]
+    observe_writes(stream, search)

@@ -1,6 +1,5 @@
 """Keeps learning-rate schedulers at the job's step, where a node takes more or fewer steps than that."""
 
-import gc
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from typing import Any, TypeVar
@@ -8,35 +7,9 @@ from typing import Any, TypeVar
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from decentral.patches.schedulers import count_steps, find_schedulers, mark_as_stepped
+
 T = TypeVar("T")
-
-
-def find_schedulers(optimizers: Sequence[Optimizer]) -> list[LRScheduler]:
-    """Return the schedulers of any of these optimizers that are not part of another one, by name of their class."""
-    if "initial_lr" not in optimizers[0].param_groups[0]:
-        return []
-    # An optimizer has no reference to its schedulers, but each refers to its class. A list of all objects would also
-    # hold the tuples that other threads are building, which makes CPython raise SystemError there.
-    schedulers = [
-        candidate
-        for candidate in gc.get_referrers(*_list_subclasses(LRScheduler))
-        if issubclass(type(candidate), LRScheduler) and getattr(candidate, "optimizer", None) in optimizers
-    ]
-    parts = [part for scheduler in schedulers for part in getattr(scheduler, "_schedulers", ())]
-    return sorted((each for each in schedulers if each not in parts), key=lambda each: type(each).__name__)
-
-
-def _list_subclasses(base: type) -> list[type]:
-    """Return a class and all that derive from it."""
-    children: list[type] = base.__subclasses__()
-    return [base, *(each for child in children for each in _list_subclasses(child))]
-
-
-def count_steps(scheduler: Any) -> int:
-    """Return how often a scheduler has been stepped."""
-    while not hasattr(scheduler, "last_epoch"):  # a ChainedScheduler
-        scheduler = scheduler._schedulers[0]
-    return int(scheduler.last_epoch)
 
 
 class CatchingUpScheduler:
@@ -119,7 +92,7 @@ class FollowedScheduler:
             self.scheduler.load_state_dict(state)
             for group, settings in zip(self._groups, groups, strict=True):
                 group.update(settings)
-        self.scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]  # or torch warns at an idle node
+        mark_as_stepped(self.scheduler.optimizer)
         for _ in range(step + self._offset - self._count()):
             self.scheduler.step()
         if self._count() != self._left_at:

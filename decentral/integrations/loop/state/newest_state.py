@@ -18,9 +18,9 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from decentral.errors import ConfigError, LostNeighborError
 from decentral.integrations.loop.model.flat_model import FlatModel
-from decentral.integrations.loop.optimizers.schedulers import find_schedulers
 from decentral.integrations.loop.state.shared_state import UntrainedTensors, divide_optimizer
 from decentral.integrations.loop.steps.round_progress import RoundProgress
+from decentral.patches.schedulers import find_schedulers
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.events import log_event
 from decentral.runtime.handover import OPTIMIZER, UNTRAINED, Handover, Stateful

@@ -8,22 +8,16 @@ knows its rank and size, and is connected to nobody. Its store is that of the no
 """
 
 import os
-import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import torch.distributed as dist
-from torch.distributed import distributed_c10d
 
 from decentral.errors import ConfigError
+from decentral.patches.distributed_calls import list_operations, name_running_call, replace_function
 from decentral.runtime.launch.groups.address_backend import bind_backend, choose_backends
-from decentral.runtime.launch.groups.guarded_collectives import (
-    BrokenCollectiveError,
-    CollectiveGuard,
-    list_operations,
-    name_call,
-)
+from decentral.runtime.launch.groups.guarded_collectives import BrokenCollectiveError, CollectiveGuard
 from decentral.runtime.launch.launchers.detection import ADDRESS, detect_launcher
 from decentral.runtime.launch.process_settings import use_environment
 from decentral.runtime.launch.world import World
@@ -64,7 +58,7 @@ def prepare_return() -> None:
     def init(*_: Any, **__: Any) -> None:
         _init_unconnected(int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
 
-    _replace_everywhere("init_process_group", dist.init_process_group, init)
+    replace_function("init_process_group", dist.init_process_group, init)
 
 
 def _init_unconnected(rank: int, size: int, store: Any = None) -> None:
@@ -84,7 +78,7 @@ class _UnconnectedGroup(dist.ProcessGroup):
             setattr(self, name, partial(self._refuse, name))
 
     def _refuse(self, name: str, *_: Any, **__: Any) -> None:
-        raise BrokenCollectiveError.of_call(name_call(name), f"node {self.rank()} was started again")
+        raise BrokenCollectiveError.of_call(name_running_call(name), f"node {self.rank()} was started again")
 
 
 class DefaultGroup:
@@ -109,9 +103,9 @@ class DefaultGroup:
             with use_environment({} if world.connects_all_pairs else {"TORCH_GLOO_LAZY_INIT": "1"}):
                 self.init(choose_backends())
             self._own = dist.group.WORLD
-        _replace_everywhere("init_process_group", self._original, self.init)
+        replace_function("init_process_group", self._original, self.init)
         if self._guard is not None:
-            _replace_everywhere("new_group", _NEW_GROUP, self._new_group)
+            replace_function("new_group", _NEW_GROUP, self._new_group)
 
     def init(
         self,
@@ -185,9 +179,9 @@ class DefaultGroup:
 
     def close(self) -> None:
         """Destroy the group, unless the script has done so, and give torch its function back."""
-        _replace_everywhere("init_process_group", self.init, self._original)
+        replace_function("init_process_group", self.init, self._original)
         if self._guard is not None:
-            _replace_everywhere("new_group", self._new_group, _NEW_GROUP)
+            replace_function("new_group", self._new_group, _NEW_GROUP)
             self._guard.close()
         self._destroy_own()
         if self._world.keeper is not None and not dist.is_initialized():  # so that the port is free for a new group
@@ -197,11 +191,3 @@ class DefaultGroup:
         if self._own is not None and dist.group.WORLD is self._own:
             dist.destroy_process_group()
         self._own = None
-
-
-def _replace_everywhere(name: str, function: Callable[..., Any], replacement: Callable[..., Any]) -> None:
-    """Replace a function of torch.distributed, also in modules that have imported it by name."""
-    for module in [distributed_c10d, *sys.modules.values()]:
-        # Not getattr of the name, which lazy modules answer by imports; and None stands for a blocked import.
-        if getattr(module, "__dict__", {}).get(name) == function:
-            setattr(module, name, replacement)

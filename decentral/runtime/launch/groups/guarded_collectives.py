@@ -6,7 +6,6 @@ and one that is frozen no longer counts up its heartbeat in the store. Groups wi
 a node's ranks end and return together.
 """
 
-import traceback
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
@@ -14,15 +13,15 @@ from functools import partial
 from threading import Event, Thread
 from typing import Any, TypeVar
 
-import torch
 import torch.distributed as dist
-from torch.distributed import distributed_c10d
 
 from decentral.errors import LostNeighborError
+from decentral.patches.distributed_calls import TRANSFERS, name_running_call, replace_operations
+from decentral.patches.gloo_groups import abort_cpu_backend
 from decentral.runtime.launch.nodes.counting import name_rank
 from decentral.runtime.launch.step_counts import poll
 from decentral.runtime.launch.world import World
-from decentral.runtime.transport.media.gloo import abort_gloo_group, describe_connection_error
+from decentral.runtime.transport.media.gloo import describe_connection_error
 from decentral.runtime.transport.store.timed_store import resolve_future
 from decentral.runtime.transport.survival.liveness import Liveness
 
@@ -30,9 +29,6 @@ Result = TypeVar("Result")
 BEAT_S = 0.25
 NAMING_S = 2.0
 """Seconds in which the others or the supervisor find out which rank has closed its connections."""
-_TRANSFERS = ("send", "recv", "recv_anysource")
-_OPERATIONS = ("all", "_allgather", "reduce", "_reduce", "barrier", "broadcast", "gather", "scatter", *_TRANSFERS)
-"""How the names of a process group's methods begin that communicate; versions of torch differ in the rest."""
 
 
 class BrokenCollectiveError(LostNeighborError):
@@ -48,17 +44,6 @@ class BrokenCollectiveError(LostNeighborError):
         )
 
 
-def list_operations() -> list[str]:
-    """Return the names of a process group's methods that communicate."""
-    return [name for name in vars(dist.ProcessGroup) if name.startswith(_OPERATIONS)]
-
-
-def name_call(default: str) -> str:
-    """Return the outermost function of torch.distributed on this thread's stack."""
-    codes = [frame.f_code for frame, _ in traceback.walk_stack(None)]
-    return next((code.co_name for code in reversed(codes) if code.co_filename == distributed_c10d.__file__), default)
-
-
 class CollectiveGuard:
     """Guards all process groups of torch.distributed in this process, until it is closed.
 
@@ -72,9 +57,7 @@ class CollectiveGuard:
         self._world, self._store = world, world.store.clone()  # type: ignore[attr-defined]
         self._liveness = Liveness(self._store)
         self._is_closed = Event()
-        self._originals = {name: vars(dist.ProcessGroup)[name] for name in list_operations()}
-        for name in self._originals:
-            setattr(dist.ProcessGroup, name, self._guard_method(name, getattr(dist.ProcessGroup, name)))
+        self._restore_methods = replace_operations(self._guard_method)
         self._store.add(f"heartbeat/{world.rank}", 1)
         self._heart = Thread(target=self._beat, name="decentral heartbeat", daemon=True)
         self._heart.start()
@@ -88,7 +71,7 @@ class CollectiveGuard:
         def guarded(group: Any, *arguments: Any, **options: Any) -> Any:
             if self.is_within_node(members := self._list_members(group)):
                 return method(group, *arguments, **options)
-            call = name_call(name)
+            call = name_running_call(name)
             if name in ("send", "recv"):
                 members = [members[arguments[1]]]
             self.check(call, members)
@@ -96,13 +79,17 @@ class CollectiveGuard:
                 work = method(group, *arguments, **options)
             except RuntimeError as error:
                 raise self._explain(error, call, members) from None
-            finish = partial(self._finish, work, group, call, members, is_transfer=name in _TRANSFERS)
+            finish = partial(self._finish, work, group, call, members, is_transfer=name in TRANSFERS)
             return None if work is None else _GuardedWork(work, finish)
 
         return guarded
 
     def _list_members(self, group: Any) -> list[int]:
-        return [*distributed_c10d._world.pg_group_ranks.get(group, range(self._world.size))]
+        """Return the ranks of a process group; all ranks of the job, if torch.distributed does not know the group."""
+        try:
+            return dist.get_process_group_ranks(group)
+        except KeyError:
+            return list(range(self._world.size))
 
     def is_within_node(self, members: Sequence[int]) -> bool:
         """Whether some ranks are all of this node."""
@@ -170,8 +157,7 @@ class CollectiveGuard:
         try:
             is_done = bool(self.watch(call, members, partial(work.wait, *timeout)))
         except BrokenCollectiveError:
-            with suppress(RuntimeError):  # a group without gloo; gloo's would wait for this operation at its end
-                abort_gloo_group(group._get_backend(torch.device("cpu")))
+            abort_cpu_backend(group)  # or gloo would wait for this operation when the group is destroyed
             raise
         # Again in this thread, whose stream on a GPU has to wait. gloo's transfers can be waited for only once.
         return is_done if is_transfer else bool(work.wait())
@@ -182,8 +168,7 @@ class CollectiveGuard:
         self._heart.join(timeout=1.0)  # it may ask a store whose host is gone
         with suppress(RuntimeError):
             self._store.set(f"heartbeat/ended/{self._world.rank}", "1")
-        for name, method in self._originals.items():
-            setattr(dist.ProcessGroup, name, method)
+        self._restore_methods()
 
 
 class _GuardedWork:

@@ -13,15 +13,16 @@ import weakref
 from collections import deque
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, suppress
-from datetime import timedelta
 from functools import partial
 from time import monotonic
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.distributed import ProcessGroupGloo, Store  # type: ignore[attr-defined]
 
+from decentral.patches.error_texts import ConnectionFailure, find_connection_failure
+from decentral.patches.gloo_groups import UNUSED_TAG, build_gloo_options, receive_nothing
+from decentral.patches.gloo_waits import ConnectionWatch
 from decentral.runtime.transport.frame_bound import FrameBound
 from decentral.runtime.transport.links import (
     CLOSED,
@@ -34,14 +35,17 @@ from decentral.runtime.transport.links import (
     Wait,
     count_posted,
 )
-from decentral.runtime.transport.media.gloo_waits import INSTANT, ConnectionWatch
 from decentral.runtime.transport.media.interfaces import check_interface
 
-_UNUSED_TAG = 2**31 - 1
-_ASIDE_TAG = 2**31 - 2
+_ASIDE_TAG = UNUSED_TAG - 1  # of `send_aside`; the tags of frames are lower
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
 GLOO_AT_ADDRESS = "gloo_at_address"
 """Backend of torch's own groups where gloo must listen at another address than its interface's first."""
+_FAILURE_WORDS = {
+    ConnectionFailure.TIMEOUT: NO_ANSWER,
+    ConnectionFailure.CLOSED: CLOSED,
+    ConnectionFailure.REFUSED: "connection refused",
+}
 
 
 class GlooLink(Link):
@@ -64,7 +68,7 @@ class GlooLink(Link):
     ) -> None:
         self._other = 1 - end
         self._group: Any = create_gloo_group(store, end, 2, device, timeout_s)
-        self._watch = ConnectionWatch(partial(_receive_nothing, self._group, self._other))
+        self._watch = ConnectionWatch(partial(receive_nothing, self._group, self._other))
         # Also at exit: a thread that wakes in gloo while Python ends would abort the process.
         self._stop_watching = weakref.finalize(self, self._watch.stop)
         self._incoming = FrameBound(largest)
@@ -171,26 +175,13 @@ def _choose_tag(size: int) -> int:
     return 1 + size % (_ASIDE_TAG - 1) if size else 0
 
 
-def abort_gloo_group(group: Any) -> None:
-    """Close the connections of a group, which gloo does only after a timeout."""
-    for rank in {*range(group.size())} - {group.rank()}:
-        with suppress(RuntimeError):
-            _receive_nothing(group, rank).wait(INSTANT)
-
-
-def _receive_nothing(group: Any, rank: int) -> Any:
-    return group.recv([torch.zeros(1, device="cpu")], rank, _UNUSED_TAG)
-
-
 def create_gloo_group(store: Store, rank: int, size: int, device: Any, timeout_s: float) -> Any:
     """Create a gloo process group outside torch's global registry.
 
     Args:
         device: or a function that returns it; a device listens at a port, which a job may never need.
     """
-    options = ProcessGroupGloo._Options()  # type: ignore[attr-defined]
-    options._timeout = timedelta(seconds=timeout_s)
-    options._devices = [device() if callable(device) else device]
+    options = build_gloo_options(device() if callable(device) else device, timeout_s)
     return ProcessGroupGloo(store, rank, size, options)
 
 
@@ -236,18 +227,5 @@ def describe_connection_error(error: Exception) -> str | None:
     """Describe in a few words how a connection failed; return None for other errors."""
     if wrapped := re.search(f"{BrokenLinkError.__name__}: (.+)", str(error)):  # torch keeps the text of a hook's error
         return wrapped[1]
-    return next((description for pattern, description in _SIGNS.items() if pattern in str(error)), None)
-
-
-_SIGNS = {
-    "Timed out waiting": NO_ANSWER,
-    "Application timeout": NO_ANSWER,
-    "timed out": NO_ANSWER,
-    "Timeout": NO_ANSWER,
-    "Wait timeout": NO_ANSWER,
-    "wait timeout": NO_ANSWER,
-    "Connection closed by peer": CLOSED,
-    "Connection reset by peer": CLOSED,
-    "Connection refused": "connection refused",
-    "Broken pipe": CLOSED,
-}
+    failure = find_connection_failure(error)
+    return None if failure is None else _FAILURE_WORDS[failure]

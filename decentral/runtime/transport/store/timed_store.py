@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from torch.distributed import DistNetworkError, Store  # type: ignore[attr-defined]
 
 from decentral.errors import LostNeighborError
+from decentral.patches.error_texts import is_broken_pipe
 
 T = TypeVar("T")
 
@@ -120,7 +121,7 @@ class TimedStore(Store):
         try:
             return self._calls.call(lambda: getattr(self._connect(), name)(*arguments))
         except DistNetworkError as error:
-            if "Broken pipe" in str(error):
+            if is_broken_pipe(error):
                 self._closed = str(error)
             raise
 

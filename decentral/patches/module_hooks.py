@@ -1,4 +1,8 @@
-"""Hooks that report what is done with a module, and that copies and pickles of the module do not have."""
+"""Hooks that report what is done with a module, and that copies and pickles of the module do not have.
+
+torch copies and pickles a module's hooks with the module, and has no way to register a hook that stays behind. Ours
+lead to the open connections of a job. So this module takes them out of the private dicts in which torch keeps hooks.
+"""
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
@@ -9,7 +13,10 @@ from typing import Any
 import torch
 from torch import nn
 
+from decentral.patches.foreign_changes import require_attribute
+
 _COPY_METHODS = ("__reduce_ex__", "__deepcopy__")
+_HOOK_DICTS = ("_forward_pre_hooks", "_state_dict_pre_hooks", "_load_state_dict_pre_hooks")
 
 
 class _Hook:
@@ -24,10 +31,11 @@ class _Hook:
 
 
 class ModuleHooks:
-    """Calls back before each forward pass, `state_dict` and `load_state_dict` of a module, until it is removed.
+    """Calls back before each forward pass, `state_dict` and `load_state_dict` of a module, until `remove` is called.
 
-    `copy.deepcopy` and `torch.save` call the module's `__reduce_ex__`. It is set on this one module, to leave the hooks
-    out: a saved model can then be loaded without this package. So is `__deepcopy__`, if the module's class has one.
+    `copy.deepcopy` and `torch.save` call the module's `__reduce_ex__`. That method is replaced on this one module by a
+    version that leaves the hooks out, so a saved model can be loaded without this package. The same is done for
+    `__deepcopy__`, if the module's class has that method.
     """
 
     def __init__(
@@ -37,6 +45,8 @@ class ModuleHooks:
         on_save: Callable[[], None],
         on_load: Callable[[nn.Module], None],
     ) -> None:
+        for name in _HOOK_DICTS:
+            require_attribute(module, name, "keep its hooks out of a model's copies")
         self._module = module
         register_save: Any = module.register_state_dict_pre_hook
         register_load: Any = module.register_load_state_dict_pre_hook
@@ -51,11 +61,14 @@ class ModuleHooks:
             module.__dict__["__deepcopy__"] = partial(_copy_without_hooks, module)
 
     def remove(self) -> None:
+        """Remove these hooks, and with the module's last hooks of this kind also the attributes that were added."""
         for handle in self._handles:
             handle.remove()
-        if not any(map(_is_hook, self._module._forward_pre_hooks.values())):  # of another optimizer's rounds
-            for name in [name for name, value in self._module.__dict__.items() if _is_added(name, value)]:
-                del self._module.__dict__[name]
+        if any(map(_is_hook, self._module._forward_pre_hooks.values())):  # the module has another wrapped optimizer
+            return
+        added = [name for name, value in self._module.__dict__.items() if _is_added(name, value)]
+        for name in added:
+            del self._module.__dict__[name]
 
 
 class NoSync:
@@ -65,19 +78,22 @@ class NoSync:
 
     @classmethod
     def give_to(cls, module: nn.Module) -> "NoSync":
-        """Return that of a module, which has it until its last hooks are removed, unless it has one of its own."""
+        """Give a module the attribute `no_sync` until its last `ModuleHooks` are removed, and return the attribute.
+
+        A module whose class defines `no_sync` keeps that method; the returned object is then never entered.
+        """
         if not hasattr(module, "no_sync"):
             module.__dict__["no_sync"] = cls()
         return module.no_sync if isinstance(module.no_sync, cls) else cls()
 
     @contextmanager
     def __call__(self) -> Iterator[None]:
-        before = self.is_entered
+        was_entered = self.is_entered
         self.is_entered = True
         try:
             yield
         finally:
-            self.is_entered = before
+            self.is_entered = was_entered
 
 
 def _reduce_without_hooks(module: nn.Module, protocol: Any) -> Any:
@@ -100,8 +116,9 @@ def _copy_without_hooks(module: Any, memo: dict[int, Any]) -> Any:
 
 
 def _leave_out_hooks(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of a module's attributes without our hooks, and without the attributes that were added."""
     kept = {name: value for name, value in attributes.items() if not _is_added(name, value)}
-    for kind in ("_forward_pre_hooks", "_state_dict_pre_hooks", "_load_state_dict_pre_hooks"):
+    for kind in _HOOK_DICTS:
         kept[kind] = OrderedDict((number, hook) for number, hook in kept[kind].items() if not _is_hook(hook))
     return kept
 
@@ -111,4 +128,4 @@ def _is_added(name: str, value: object) -> bool:
 
 
 def _is_hook(hook: object) -> bool:
-    return isinstance(getattr(hook, "hook", hook), _Hook)  # torch puts those of loads into an object of its own
+    return isinstance(getattr(hook, "hook", hook), _Hook)  # torch wraps the hooks of loads in another object

@@ -1,9 +1,9 @@
-"""Waits for the sends and receives of a gloo connection, which end when the connection does.
+"""Waits for the sends and receives of a gloo connection, and ends these waits when the connection ends.
 
-gloo itself then wakes only those who wait for a message that has not begun. The wait for one that is under way lasts
-until its timeout, and cannot be cut into slices, since a timeout closes the connection. So a thread waits for a message
-that is never sent, and aborts the other waits once that fails. `Work::abort` of torch's C++ API has no binding in
-Python, and is called by its symbol.
+When a connection ends, gloo wakes only the waits for messages that have not begun. The wait for a message that is under
+way lasts until its timeout, and cannot be cut into slices, since a timeout closes the connection. So a thread waits for
+a sentinel, a message that is never sent, and aborts the other waits once the sentinel fails. `Work::abort` of torch's
+C++ API has no binding in Python, and is called by its symbol.
 """
 
 import ctypes
@@ -16,14 +16,15 @@ from threading import Thread, current_thread
 import torch
 from torch.distributed import Work
 
-INSTANT = timedelta(milliseconds=1)
+from decentral.patches.gloo_groups import INSTANT
+
 _LIFETIME = timedelta(days=36_500)  # gloo counts nanoseconds in 63 bits
 _CLASSES = ("N4c10d16ProcessGroupGloo8SendWork", "N4c10d16ProcessGroupGloo8RecvWork")  # as the compiler spells them
 _VTABLE_HEADER_BYTES = 2 * ctypes.sizeof(ctypes.c_void_p)
 
 
 class ConnectionWatch:
-    """The waits for one connection, from any thread. It holds the connection open until it is stopped.
+    """Waits for the transfers of one connection, from any thread. The connection stays open until `stop` is called.
 
     Args:
         receive_nothing: posts a receive of a message that is never sent.
@@ -32,7 +33,7 @@ class ConnectionWatch:
     def __init__(self, receive_nothing: Callable[[], Work]) -> None:
         self._awaited: set[Work] = set()
         self._failure: str | None = None  # gloo's words for the end of the connection
-        self._watching: tuple[Thread, Work] | None = None
+        self._watching: tuple[Thread, Work] | None = None  # the thread and its sentinel
         try:
             sentinel = receive_nothing()
         except RuntimeError:  # the connection has ended already, so no transfer can begin
@@ -44,8 +45,9 @@ class ConnectionWatch:
                 stacklevel=1,
             )
             return
-        self._watching = Thread(target=self._watch, args=(sentinel,), name="gloo watch", daemon=True), sentinel
-        self._watching[0].start()
+        thread = Thread(target=self._watch, args=(sentinel,), name="gloo watch", daemon=True)
+        self._watching = thread, sentinel
+        thread.start()
 
     def _watch(self, sentinel: Work) -> None:
         try:
@@ -56,7 +58,7 @@ class ConnectionWatch:
                 _abort(transfer)
 
     def wait(self, transfer: Work, timeout_s: float) -> None:
-        """Wait until a transfer is complete; raises RuntimeError if the connection ends first, or the time."""
+        """Wait until a transfer is complete; raises RuntimeError if the connection ends or the time is up."""
         self._awaited.add(transfer)
         timeout = timedelta(seconds=timeout_s)
         try:
@@ -69,9 +71,9 @@ class ConnectionWatch:
             self._awaited.discard(transfer)
 
     def stop(self) -> None:
-        """End the thread; if the connection has ended, that ends all waits first. Call it once."""
+        """End the watching thread, which first aborts all waits if the connection has ended. Call it once."""
         if self._watching is not None:
-            (thread, sentinel) = self._watching
+            thread, sentinel = self._watching
             self._watching = None
             _abort(sentinel)
             if thread is not current_thread():  # the garbage collector runs in any thread
@@ -95,7 +97,7 @@ def _find_abort(transfer: Work) -> Callable[[], object] | None:
 
 @cache
 def _load_abort_methods() -> dict[int, Callable[[int], object]]:
-    """Return `abort` of each class, by the pointer with which the objects of that class begin."""
+    """Return `abort` of gloo's sends and receives, by the vtable pointer with which their C++ objects begin."""
     if type(Work).__name__ != "pybind11_type":
         return {}
     library = ctypes.CDLL(torch._C.__file__)

@@ -5,11 +5,12 @@ from concurrent.futures import ThreadPoolExecutor
 from threading import Event
 from typing import Any
 
+import pytest
 import torch
 from torch.optim import SGD
-from torch.optim.lr_scheduler import StepLR
+from torch.optim.lr_scheduler import ChainedScheduler, SequentialLR, StepLR
 
-from decentral.integrations.loop.optimizers.schedulers import find_schedulers
+from decentral.patches.schedulers import count_steps, find_schedulers, mark_as_stepped
 
 
 def create_optimizer() -> SGD:
@@ -52,3 +53,14 @@ def test_another_thread_can_finish_a_tuple_during_the_search() -> None:
         assert has_begun.wait(20)
         assert find_schedulers([optimizer]) == [scheduler]
     assert built.result() == (1, 2)
+
+
+@pytest.mark.parametrize("combine", [ChainedScheduler, lambda parts: SequentialLR(parts[0].optimizer, parts, [1])])
+def test_a_combined_scheduler_is_found_without_its_parts_and_steps_without_a_warning(combine: Any) -> None:
+    optimizer = create_optimizer()
+    scheduler = combine([StepLR(optimizer, 1), StepLR(optimizer, 2)])
+    assert find_schedulers([optimizer]) == [scheduler]
+    mark_as_stepped(optimizer)
+    for _ in range(3):
+        scheduler.step()
+    assert count_steps(scheduler) == 3

@@ -1,16 +1,26 @@
-"""Tells when a loop first uses the values of gradients, as clipping does; a backward pass is no such use."""
+"""Tells when a loop first uses the values of gradients, as clipping does; a backward pass is no such use.
+
+DDP has to average the gradients before that use. A tensor has no hook for being read, and a `TorchFunctionMode` would
+slow down all operations of the thread. So the class of each gradient is changed to a subclass with a
+`__torch_function__`, until the first use.
+"""
 
 from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 
-from decentral.integrations.loop.model.recomputation import is_in_backward
+from decentral.patches.backward_pass import is_in_backward
+from decentral.patches.foreign_changes import require_attribute
+from decentral.patches.torch_names import tree_leaves
+
+_as_plain_tensors = require_attribute(torch._C, "DisableTorchFunctionSubclass", "notice the first use of a gradient")
 
 
 class _WatchedGradient(Tensor):
+    """The class of a gradient while it is watched; any operation on the gradient tells its `watch`."""
+
     watch: "GradientWatch"
 
     @classmethod
@@ -18,12 +28,12 @@ class _WatchedGradient(Tensor):
         for argument in tree_leaves((arguments, keywords)):
             if isinstance(argument, cls) and not is_in_backward():
                 argument.watch.report()
-        with torch._C.DisableTorchFunctionSubclass():
+        with _as_plain_tensors():
             return function(*arguments, **(keywords or {}))
 
 
 class GradientWatch:
-    """Calls `before_use` before the first operation on one of the watched gradients, which may change them in place."""
+    """Calls `before_use` before the first operation on any watched gradient. The callback may change them in place."""
 
     def __init__(self, before_use: Callable[[], None]) -> None:
         self._before_use = before_use
@@ -45,6 +55,6 @@ class GradientWatch:
         self._gradients = []
 
     def report(self) -> None:
-        """Stop, and report the use."""
+        """Stop watching, and call `before_use`."""
         self.stop()
         self._before_use()

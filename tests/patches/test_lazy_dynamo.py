@@ -2,14 +2,24 @@
 
 import subprocess
 import sys
+from unittest.mock import patch
 
 import pytest
+import torch
+from torch.optim.optimizer import (
+    _global_optimizer_post_hooks,
+    _global_optimizer_pre_hooks,
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from decentral.patches import lazy_dynamo
 
 PROGRAM = """
 import sys
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
-from decentral.interface.lazy_dynamo import defer_exclusion, take_step
+from decentral.patches.lazy_dynamo import defer_exclusion, take_step
 
 defer_exclusion()
 def steps(kind, step, **options):
@@ -68,3 +78,25 @@ def test_a_program_of_the_user_keeps_torch_as_it_is() -> None:
     """Importing the package once patched torch.optim in every program; only the command line may do that."""
     done = subprocess.run([sys.executable, "-c", USER_PROGRAM], capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr
+
+
+def test_torch_keeps_the_excluded_version_of_a_method_where_the_patch_puts_its_own() -> None:
+    optimizer = torch.optim.SGD([torch.zeros(1)])
+    function = torch.optim.Optimizer.zero_grad.__wrapped__
+    with patch.object(function, lazy_dynamo._CACHE, create=True) as excluded:
+        optimizer.zero_grad()
+    excluded.assert_called_once_with(optimizer)
+
+
+def test_all_four_kinds_of_hooks_are_seen() -> None:
+    optimizer = torch.optim.SGD([torch.zeros(1)])
+    with patch.dict(_global_optimizer_pre_hooks, clear=True), patch.dict(_global_optimizer_post_hooks, clear=True):
+        for register in (
+            optimizer.register_step_pre_hook,
+            optimizer.register_step_post_hook,
+            register_optimizer_step_pre_hook,
+            register_optimizer_step_post_hook,
+        ):
+            assert not lazy_dynamo._has_hooks(optimizer)
+            with register(print):
+                assert lazy_dynamo._has_hooks(optimizer)

@@ -11,9 +11,10 @@ import pytest
 import torch
 from torch.distributed import HashStore
 
+from decentral.patches import gloo_waits
+from decentral.patches.gloo_groups import abort_gloo_group
 from decentral.runtime.transport.links import CLOSED, FOR_EVER_S, BrokenLinkError
-from decentral.runtime.transport.media import gloo_waits
-from decentral.runtime.transport.media.gloo import GlooLink, abort_gloo_group, create_gloo_device
+from decentral.runtime.transport.media.gloo import GlooLink, create_gloo_device
 from decentral.runtime.transport.store.timed_store import resolve_future
 
 LARGE = 1 << 27

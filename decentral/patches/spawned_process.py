@@ -1,0 +1,12 @@
+"""Tells whether a worker of `multiprocessing` is importing the main script, as the workers of a DataLoader may.
+
+`parent_process()` is still None during that import, and only a private flag is set. If Python drops the flag, a script
+without a guard for `__main__` fails with Python's own error in place of ours.
+"""
+
+from multiprocessing import current_process
+
+
+def is_worker_importing_script() -> bool:
+    """Return whether this process was started by `spawn` or `forkserver`, and now imports its parent's script."""
+    return bool(getattr(current_process(), "_inheriting", False))

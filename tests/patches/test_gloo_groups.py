@@ -1,0 +1,59 @@
+"""gloo still takes its device and timeout from the options, closes after a timeout, and names its threads."""
+
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed import HashStore, ProcessGroupGloo
+
+from decentral.patches import gloo_groups
+from decentral.patches.gloo_groups import abort_cpu_backend, abort_gloo_group, build_gloo_options, is_gloo_thread
+
+
+def connect_pair() -> list[Any]:
+    """Return both ends of a gloo group."""
+    store = HashStore()
+
+    def connect(rank: int) -> Any:
+        options = build_gloo_options(ProcessGroupGloo.create_device(hostname="127.0.0.1"), 30.0)
+        return ProcessGroupGloo(store, rank, 2, options)
+
+    with ThreadPoolExecutor(2) as pool:
+        return list(pool.map(connect, range(2)))
+
+
+def test_the_group_has_its_options() -> None:
+    options = connect_pair()[0].options
+    assert (options._timeout, len(options._devices)) == (timedelta(seconds=30), 1)
+
+
+def test_aborting_one_end_fails_the_collective_of_the_other() -> None:
+    first, second = connect_pair()
+    work = second.allreduce([torch.ones(1)])
+    abort_gloo_group(first)
+    with pytest.raises(RuntimeError, match="by peer"):
+        work.wait()
+
+
+@pytest.mark.usefixtures("_default_group")
+def test_the_gloo_group_within_a_group_of_torch_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    aborted = []
+    monkeypatch.setattr(gloo_groups, "abort_gloo_group", aborted.append)
+    abort_cpu_backend(dist.group.WORLD)
+    assert [type(group) for group in aborted] == [ProcessGroupGloo]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="threads are listed in /proc")
+def test_the_threads_of_a_group_are_recognized() -> None:
+    threads = Path("/proc/self/task")
+    before = set(threads.iterdir())
+    groups = connect_pair()
+    for work in [group.barrier() for group in groups]:
+        work.wait()
+    names = [(thread / "comm").read_bytes() for thread in set(threads.iterdir()) - before]
+    assert sum(map(is_gloo_thread, names)) >= 4, names  # at each end, one for the device and one for collectives

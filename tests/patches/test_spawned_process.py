@@ -1,0 +1,30 @@
+"""multiprocessing still sets its flag while a worker imports the main script."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+SCRIPT = """
+from multiprocessing import get_context
+from decentral.patches.spawned_process import is_worker_importing_script
+
+def report():
+    print(is_worker_importing_script(), flush=True)
+
+report()
+if __name__ == "__main__":
+    worker = get_context("spawn").Process(target=report)
+    worker.start()
+    worker.join()
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.unforked
+def test_only_the_import_in_the_worker_counts(tmp_path: Path) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(SCRIPT)
+    done = subprocess.run([sys.executable, str(script)], capture_output=True, text=True, timeout=100)
+    assert done.stdout.split() == ["False", "True", "False"], done.stderr
