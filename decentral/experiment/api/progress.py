@@ -9,7 +9,7 @@ from time import monotonic
 from typing import Any
 
 from decentral.experiment.report import progress as terminal
-from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.results.evaluation import Evaluation
 
 REDRAWN_EVERY_S = 1.0
 

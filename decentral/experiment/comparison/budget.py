@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from math import ceil
 
 from decentral.errors import DivergedError
-from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.scoring.evaluation import EvaluationCallback
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.loop import TrainingSchedule

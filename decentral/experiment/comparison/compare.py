@@ -17,17 +17,11 @@ from decentral.errors import DivergedError
 from decentral.experiment.comparison.budget import Budget
 from decentral.experiment.comparison.finished_runs import FinishedRuns
 from decentral.experiment.comparison.tuning import Progress, TunedMethods, list_untuned_methods, tune
-from decentral.experiment.results.comparison import (
-    COMPARISON_FILE,
-    ClockKind,
-    Comparison,
-    Evaluation,
-    MethodResult,
-    Network,
-    ScoreName,
-    SeedResult,
-)
+from decentral.experiment.results.comparison import COMPARISON_FILE, ClockKind, Comparison, ScoreName
+from decentral.experiment.results.conditions import Network
+from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.event_files import EventWriter
+from decentral.experiment.results.method_result import MethodResult, SeedResult
 from decentral.experiment.results.recorded_encoding import save_encoding
 from decentral.experiment.results.run_folder import (
     MetricsWriter,

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
 
-from decentral.experiment.results.comparison import SeedResult
+from decentral.experiment.results.method_result import SeedResult
 from decentral.experiment.results.run_folder import write_json
 from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.setup.simulator_setup import fingerprint_link_matrices

@@ -9,7 +9,8 @@ from decentral.config.options import method_section
 from decentral.experiment.comparison.compare import compare_simulated
 from decentral.experiment.comparison.tuning import Progress
 from decentral.experiment.prediction.machine_probe import measure_step_seconds
-from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, MethodResult
+from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
+from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.reading import read_comparison
 from decentral.experiment.results.run_folder import write_json
 from decentral.experiment.results.speedups import add_efficiencies, add_times_to_same_loss

@@ -16,7 +16,8 @@ from decentral.errors import ConfigError, DivergedError, suggest_name
 from decentral.experiment.comparison.budget import Budget
 from decentral.experiment.comparison.finished_runs import FinishedRuns
 from decentral.experiment.comparison.search import SEARCHED, Settings, list_options, search, try_grid
-from decentral.experiment.results.comparison import Evaluation, SeedResult
+from decentral.experiment.results.evaluation import Evaluation
+from decentral.experiment.results.method_result import SeedResult
 from decentral.experiment.results.reading import read_evaluations
 from decentral.experiment.results.run_folder import MetricsWriter, method_folder_name
 from decentral.experiment.results.summary import compute_medians, describe_metric, find_target

@@ -27,7 +27,8 @@ from decentral.experiment.report.quantities import (
     in_percent,
     to_printable,
 )
-from decentral.experiment.results.comparison import MetricDescription, TopologySummary
+from decentral.experiment.results.comparison import MetricDescription
+from decentral.experiment.results.conditions import TopologySummary
 from decentral.topology.drawing.picture import ACCENT, INK, RC_PARAMS, Picture, render_svg
 from decentral.topology.stochastic_matrices import Floats
 

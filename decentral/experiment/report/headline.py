@@ -15,7 +15,8 @@ from decentral.experiment.report.quantities import (
 )
 from decentral.experiment.report.script_texts import describe_script_target, describe_variants
 from decentral.experiment.report.speedup_texts import describe_speedup
-from decentral.experiment.results.comparison import Comparison, MethodResult
+from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.speedups import find_best_baseline
 
 

@@ -14,7 +14,8 @@ from decentral.experiment.report.privacy_texts import describe_statements, summa
 from decentral.experiment.report.quantities import format_name
 from decentral.experiment.report.tables import Cell, Column, Row
 from decentral.experiment.report.tuning_table import describe_tuning
-from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, MethodResult
+from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
+from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.reading import read_comparison
 
 

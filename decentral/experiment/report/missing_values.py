@@ -3,7 +3,8 @@
 from collections import Counter
 
 from decentral.experiment.report.quantities import NONE
-from decentral.experiment.results.comparison import PARTIAL, MethodResult
+from decentral.experiment.results.comparison import PARTIAL
+from decentral.experiment.results.method_result import MethodResult
 
 NOT_REACHED = "not reached"
 TARGET_FIELDS: tuple[str, ...] = ("rounds_to_target", "bytes_to_target", "seconds_to_target", "samples_to_target")

@@ -12,7 +12,8 @@ from decentral.experiment.report.quantities import (
     in_seconds,
 )
 from decentral.experiment.report.tables import sort_methods
-from decentral.experiment.results.comparison import Comparison, MethodResult
+from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.results.method_result import MethodResult
 
 CAPTION = (
     "Predicted in virtual time from the experiment's clock section alone, with DDP as all-reduce. Steps/s are those of "

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from decentral.algorithms.private.accountant import round_up
 from decentral.experiment.report.quantities import format_value, in_loss, in_percent, to_printable
-from decentral.experiment.results.comparison import MethodResult
+from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.privacy import Privacy
 
 ADJACENCIES = {

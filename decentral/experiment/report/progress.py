@@ -14,7 +14,7 @@ from decentral.config.notices import print_stderr
 if TYPE_CHECKING:
     from rich.progress import Progress
 
-    from decentral.experiment.results.comparison import Evaluation
+    from decentral.experiment.results.evaluation import Evaluation
 
 LINE_EVERY_S = 10.0
 

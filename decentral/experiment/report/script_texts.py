@@ -2,7 +2,9 @@
 
 from decentral.experiment.report.quantities import format_name, format_value, in_times, to_printable
 from decentral.experiment.report.speedup_texts import format_interval
-from decentral.experiment.results.comparison import Comparison, MethodResult, ScriptSetup, Speedup
+from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.results.conditions import ScriptSetup
+from decentral.experiment.results.method_result import MethodResult, Speedup
 from decentral.experiment.results.paired_ratio import CONFIDENCE
 
 

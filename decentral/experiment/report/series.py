@@ -12,7 +12,9 @@ from decentral.experiment.report import tables
 from decentral.experiment.report.figures import COLORS, TITLES, Series
 from decentral.experiment.report.quantities import format_name
 from decentral.experiment.results.arrivals import find_worst
-from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison, Evaluation, SeedResult
+from decentral.experiment.results.comparison import COMPARISON_FILE, Comparison
+from decentral.experiment.results.evaluation import Evaluation
+from decentral.experiment.results.method_result import SeedResult
 from decentral.experiment.results.reading import EXPECTED_CONTENT, read_evaluations
 from decentral.topology.stochastic_matrices import Floats
 

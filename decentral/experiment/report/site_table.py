@@ -5,7 +5,8 @@ from typing import NamedTuple
 
 from decentral.experiment.report.quantities import NONE, format_name, format_value, in_loss, in_percent, to_printable
 from decentral.experiment.report.tables import sort_methods
-from decentral.experiment.results.comparison import Comparison, MethodResult
+from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.results.method_result import MethodResult
 
 
 class SiteTable(NamedTuple):

@@ -8,7 +8,7 @@ from decentral.experiment.report.quantities import (
     in_share,
     in_times,
 )
-from decentral.experiment.results.comparison import MethodResult, Speedup
+from decentral.experiment.results.method_result import MethodResult, Speedup
 from decentral.experiment.results.paired_ratio import CONFIDENCE, FEWEST_PAIRS
 
 NOTE = (

@@ -38,7 +38,9 @@ from decentral.experiment.report.speedup_texts import (
     describe_missing_speedup,
 )
 from decentral.experiment.report.transport_note import describe_transports
-from decentral.experiment.results.comparison import Comparison, MethodResult, Network
+from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.results.conditions import Network
+from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.tuning import Candidate, TuningResult
 
 

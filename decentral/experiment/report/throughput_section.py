@@ -15,7 +15,8 @@ from decentral.experiment.report.throughput_figures import (
     staleness_svg,
     throughputs_svg,
 )
-from decentral.experiment.results.comparison import Comparison, MethodResult, SeedResult
+from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.results.method_result import MethodResult, SeedResult
 from decentral.topology.stochastic_matrices import Floats
 
 

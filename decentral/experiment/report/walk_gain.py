@@ -12,7 +12,9 @@ from matplotlib.ticker import LogLocator, NullFormatter
 
 from decentral.experiment.report.figures import Series, style_axes
 from decentral.experiment.report.quantities import format_name, format_tick, to_printable
-from decentral.experiment.results.comparison import Comparison, MethodResult, TopologySummary
+from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.results.conditions import TopologySummary
+from decentral.experiment.results.method_result import MethodResult
 from decentral.topology.analysis.walk_analysis import logarithmic_marks
 from decentral.topology.analysis.walk_convergence import Convergence, simulate_convergence
 from decentral.topology.drawing.picture import INK, RC_PARAMS, render_svg

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from decentral.config import Metric
-from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.results.evaluation import Evaluation
 
 
 class Arrival(NamedTuple):

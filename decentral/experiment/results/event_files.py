@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from decentral.errors import MissingEnvironmentError
-from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.results.evaluation import Evaluation
 
 MOST_NODES = 16
 """That get curves of their own."""

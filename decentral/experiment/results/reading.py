@@ -8,7 +8,9 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from decentral.errors import ConfigError
-from decentral.experiment.results.comparison import Comparison, Evaluation, MethodResult
+from decentral.experiment.results.comparison import Comparison
+from decentral.experiment.results.evaluation import Evaluation
+from decentral.experiment.results.method_result import MethodResult
 from decentral.experiment.results.speedups import compare_with_best_baseline
 from decentral.experiment.results.summary import compute_medians
 

@@ -23,7 +23,8 @@ from decentral.config import Experiment
 from decentral.config.notices import print_stderr
 from decentral.config.resolved_methods import ResolvedMethod
 from decentral.errors import ConfigError
-from decentral.experiment.results.comparison import Evaluation, Network, TopologySummary
+from decentral.experiment.results.conditions import Network, TopologySummary
+from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.privacy_ledger import LEDGER_FILE
 from decentral.experiment.results.tensor_files import write_tensors
 from decentral.runtime.atomic_write import write_atomically

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from decentral.experiment.results.comparison import Evaluation
+from decentral.experiment.results.evaluation import Evaluation
 from decentral.experiment.results.run_folder import MetricsWriter, format_metrics
 from decentral.runtime.drivers.rank import RankDriver
 from decentral.runtime.pooling import pool

@@ -6,7 +6,7 @@ from math import inf
 from statistics import median
 from typing import Literal
 
-from decentral.experiment.results.comparison import MethodResult, SeedResult, Speedup
+from decentral.experiment.results.method_result import MethodResult, SeedResult, Speedup
 from decentral.experiment.results.paired_ratio import FEWEST_PAIRS, compare_runs, to_finite
 
 Cost = Literal["seconds_to_target", "rounds_to_target"]

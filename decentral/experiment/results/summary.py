@@ -8,14 +8,9 @@ from typing import Any
 from decentral.config import Algorithm, Experiment, MethodSection, Metric
 from decentral.config.resolved_methods import ResolvedMethod, describe_schedule
 from decentral.experiment.results.arrivals import add_last_merge, find_arrivals, find_worst
-from decentral.experiment.results.comparison import (
-    Evaluation,
-    MethodResult,
-    MetricDescription,
-    RepulsionSettings,
-    SeedResult,
-    Spread,
-)
+from decentral.experiment.results.comparison import MetricDescription
+from decentral.experiment.results.evaluation import Evaluation
+from decentral.experiment.results.method_result import MethodResult, RepulsionSettings, SeedResult, Spread
 from decentral.experiment.results.paired_ratio import to_finite
 from decentral.experiment.results.throughput import compute_throughputs, summarize_throughput
 

@@ -4,7 +4,9 @@ from collections.abc import Sequence
 from statistics import median
 
 from decentral.config import Experiment
-from decentral.experiment.results.comparison import ClockKind, Evaluation, SeedResult, ThroughputSpread
+from decentral.experiment.results.comparison import ClockKind
+from decentral.experiment.results.evaluation import Evaluation
+from decentral.experiment.results.method_result import SeedResult, ThroughputSpread
 
 
 def compute_throughputs(last: Evaluation, steps_per_round: int | None) -> list[float | None] | None:

@@ -5,7 +5,7 @@ from pathlib import Path
 from pydantic import Field, ValidationError
 
 from decentral.errors import ConfigError
-from decentral.experiment.results.comparison import Document
+from decentral.experiment.results.document import Document
 from decentral.experiment.results.paired_ratio import Finding
 
 DOCUMENT_FILE = "script-comparison.json"

@@ -6,13 +6,9 @@ from dataclasses import asdict
 from typing import Any
 
 from decentral.experiment.comparison.search import select_best
-from decentral.experiment.results.comparison import (
-    Comparison,
-    MethodResult,
-    MetricDescription,
-    ScriptSetup,
-    SeedResult,
-)
+from decentral.experiment.results.comparison import Comparison, MetricDescription
+from decentral.experiment.results.conditions import ScriptSetup
+from decentral.experiment.results.method_result import MethodResult, SeedResult
 from decentral.experiment.results.paired_ratio import compare_runs, to_finite
 from decentral.experiment.results.speedups import compare_with_best_baseline
 from decentral.experiment.results.summary import compute_medians
