@@ -58,17 +58,17 @@ __all__ = [
 COMPARISON_FILE = "comparison.json"
 """Name of the document in a run folder."""
 PARTIAL = "this record is partial"
-"""Beginning of the `failure` of a run that has gone on without the nodes of this disk."""
+"""Beginning of a run's `failure` if the run went on without the nodes that write to this disk."""
 
 ClockKind = Literal["wall", "virtual", "none"]
 ScoreName = Literal["accuracy", "test_loss", "metric"]
 
 
 class MetricDescription(Document):
-    """Score of the user's own."""
+    """Name and direction of the score that the user supplies as `metric:`."""
 
     name: str
-    """Name of its function."""
+    """Name of the function that computes the score."""
     better: Literal["higher", "lower"]
 
 
@@ -87,22 +87,23 @@ class Comparison(Document):
     """Main score, which the target refers to."""
     target: float | None
     target_model: Literal["merged", "every-node"] | None = None
-    """Which model the numbers to the target are of; null in older documents, which have those of every node alone."""
+    """Which model the `*_to_target` fields refer to; null in older documents, where it is always every node's own."""
     budget_s: float | None = None
     """Seconds that each method has trained, in place of `rounds`."""
     metric: MetricDescription | None = None
     """Score of the user's own; null if the experiment has none, and in older documents."""
     evaluate_every: int | None = None
-    """Rounds between evaluations, which limit how exactly a target is timed; null in timed runs and older documents."""
+    """Rounds between evaluations, which limit how exactly an arrival is timed; null in timed runs and older
+    documents."""
     parameters: int
-    """Number of parameters of the model; of different models, the largest; 0 for a script."""
+    """Number of parameters of the model, or of the largest if the nodes' models differ; 0 for a script."""
     models: int = 1
     """Number of different models among the nodes."""
     versions: dict[str, str]
     network: Network | None = None
-    """Null outside a network lab, where links are as fast as the machine's."""
+    """Null without a network lab or emulated links: links are then as fast as the machine's."""
     tuned: TuningSetup | None = None
-    """Null if the learning rates are those of the experiment file."""
+    """How the trials were made; null if the learning rates are those of the experiment file."""
     unequal: bool = False
     """True if the experiment gives nodes different speeds: by stragglers, a clock or different batch sizes."""
     topologies: dict[str, TopologySummary]
@@ -116,7 +117,7 @@ class Comparison(Document):
 
     @property
     def trials(self) -> int | None:
-        """The most trials of a method's search; None if there was none."""
+        """Maximum number of trials in each method's search; None if there was no search."""
         setup = self.tuned or self.script
         return setup.trials if setup else None
 

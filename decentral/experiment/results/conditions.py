@@ -21,49 +21,57 @@ class TopologySummary(Document):
     names: dict[int, str] | None = None
     """Names that a file gives its nodes; null without names."""
     plan: Plan | None = None
-    """The groups whose links these are; null unless the topology was planned."""
+    """The planned groups from which the edges come; null unless the topology was planned."""
 
 
 class Network(Document):
-    """Links of the network lab that the ranks ran in, or that were emulated; null if not limited."""
+    """Links between the hosts of a network lab, or emulated links. A null field means no such limit."""
 
     hosts: int
     rate_bit_s: float | None
-    """In each direction."""
+    """Rate of a link in each direction."""
     latency_s: float | None
-    """One way, from host to host."""
+    """One-way latency from host to host."""
     jitter_s: float | None
     loss: float | None
-    """Share of packets."""
+    """Share of packets that are dropped."""
     rates: list[list[float | None]] | None = None
-    """In place of rate_bit_s: by sender and receiver, with the hosts' own lines on the diagonal."""
+    """Rates by sender and receiver, in place of `rate_bit_s`; the diagonal has each host's own line."""
     latencies: list[list[float | None]] | None = None
-    """In place of latency_s: by sender and receiver."""
+    """Latencies by sender and receiver, in place of `latency_s`."""
     is_emulated: bool = False
     """Whether the processes paced their own messages, without a lab."""
 
     @property
     def kind(self) -> str:
-        """What tables call it."""
+        """The name of this kind of network in tables."""
         return "emulated links" if self.is_emulated else "network lab"
 
     @classmethod
     def of_emulated(cls, table: LinkTable) -> "Network":
-        """Describe emulated links."""
+        """Describe the emulated links of a table; a matrix that limits no link is left out."""
         rates = [[None if rate == inf else rate for rate in row] for row in table.rates]
-        latencies = [[value or None for value in row] for row in table.latencies]
-        given = {key: rows for key, rows in {"rates": rates, "latencies": latencies}.items() if any(map(any, rows))}
-        unused = dict.fromkeys(("rate_bit_s", "latency_s", "jitter_s", "loss"))
-        return cls.model_validate({"hosts": len(rates), "is_emulated": True, **unused, **given})
+        latencies = [[latency or None for latency in row] for row in table.latencies]
+        return cls(
+            hosts=len(rates),
+            rate_bit_s=None,
+            latency_s=None,
+            jitter_s=None,
+            loss=None,
+            rates=rates if any(map(any, rates)) else None,
+            latencies=latencies if any(map(any, latencies)) else None,
+            is_emulated=True,
+        )
 
     @property
     def matrices(self) -> dict[str, list[list[float | str]]]:
-        """Those that the lab had, without empty cells, as a clock takes them."""
-        both: tuple[tuple[str, list[list[float | None]] | None, float | str], ...] = (
-            ("rates", self.rates, "inf"),
-            ("latencies", self.latencies, 0.0),
-        )
-        return {key: [[value or empty for value in row] for row in rows] for key, rows, empty in both if rows}
+        """The network's `rates` and `latencies`, where set, with empty cells filled in as `clock:` requires."""
+        matrices: dict[str, list[list[float | str]]] = {}
+        if self.rates:
+            matrices["rates"] = [[rate or "inf" for rate in row] for row in self.rates]
+        if self.latencies:
+            matrices["latencies"] = [[latency or 0.0 for latency in row] for row in self.latencies]
+        return matrices
 
 
 class ScriptSetup(Document):
@@ -73,8 +81,8 @@ class ScriptSetup(Document):
     cores: int
     """Cores that a rank may use on its host."""
     network: str | None
-    """What `--emulate` said; null without it."""
+    """The value of `--emulate`; null without that flag."""
     trials: int | None
-    """The most trials of a variant's search; null without a search."""
+    """Maximum number of trials in each variant's search; null without a search."""
     notes: list[str]
-    """Why the figures may not mean what they seem to."""
+    """Caveats about the measurements, such as a busy machine."""

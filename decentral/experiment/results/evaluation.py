@@ -24,7 +24,7 @@ class ControlStatistics(Document):
     exchanges: int
     """Exchanges of whole models, for extra steps and to measure the distance when no step was needed."""
     short: int
-    """Rounds in which max_steps did not suffice."""
+    """Number of rounds in which `max_steps` gossip steps did not suffice."""
     bound: float | None
     """Upper bound on the consensus distance after the last controlled round; null if not finite."""
 
@@ -50,6 +50,7 @@ class TokenLocation(Document):
     generation: int
     """Number of times that the token was restored from a backup."""
     holder: int
+    """Node that has the token."""
     digest: str
     """CRC-32 of the token's tensors, in hexadecimal digits."""
 
@@ -63,16 +64,16 @@ class Scores(Document):
 
 
 class SiteResult(Document):
-    """Result of a node that has test samples of its own."""
+    """Result of a site, which is a node that has test samples of its own."""
 
     name: str | None
-    """Its file, or its origins; null if all sites call their file alike."""
+    """Name of the site's file, or the origins of its samples; null if the files of all sites have the same name."""
     samples: int
     test_samples: int
     together: Scores | None
-    """Of the averaged model, or without one of the node's own; null if the node failed."""
+    """Scores of the averaged model, or of the node's own if there is no averaged model; null if the node failed."""
     alone: Scores | None
-    """Of a model that the node has trained on its own samples; null before the run's end, or if there is none."""
+    """Scores of a model trained on this site's samples only; null before the run's end, or if none was trained."""
 
 
 class MergeCost(Document):
@@ -81,7 +82,7 @@ class MergeCost(Document):
     seconds: float
     bytes: int
     is_counted: bool
-    """Whether the evaluation's seconds and bytes include it, as for methods that end with a merge."""
+    """Whether the evaluation's seconds and bytes already include this cost, as for methods that end with a merge."""
 
 
 class Evaluation(Document):
@@ -90,7 +91,7 @@ class Evaluation(Document):
     round: int
     """Rounds completed."""
     seconds: float
-    """Training seconds so far by the run's clock, without evaluations; those of the slowest node."""
+    """Training seconds of the slowest node so far, by the run's clock and without evaluations."""
     loss: float | None
     """Mean minibatch loss of the nodes that trained in the last round; null if none did, and if not finite."""
     test_loss: float | None
@@ -116,9 +117,9 @@ class Evaluation(Document):
     disagreement: float | None = None
     """Share of test predictions in which a node differs from the averaged model; mean over nodes."""
     metric: float | None = None
-    """Score of the user's own for the averaged model; null if the experiment has none, or if it is not finite."""
+    """The user's own score of the averaged model; null if the experiment has no `metric:`, or if not finite."""
     node_metric: list[float | None] | None = None
-    """The same for each node's own model."""
+    """The user's own score of each node's model."""
     has_averaged_model: bool = True
     """False if nodes keep separate models. Test loss, accuracy and metric are then the means of the nodes' own, and
     disagreement is with the most frequent prediction."""
@@ -129,7 +130,7 @@ class Evaluation(Document):
     hessian_trace: float | None = None
     """Estimate of tr H of the training loss at the averaged model; null unless diagnostics has sharpness."""
     consensus_sharpness: float | None = None
-    """The same of tr(H Xi), with Xi the covariance of the nodes' models."""
+    """Estimate of tr(H Xi), with Xi the covariance of the nodes' models; null unless diagnostics has sharpness."""
     control: ControlStatistics | None = None
     """Totals of consensus control; null for other methods."""
     free_run: AsynchronousProgress | None = None
@@ -139,12 +140,14 @@ class Evaluation(Document):
     batch_sizes: list[int | None] | None = None
     """Batch size of each node in its last step, null if the node failed; null without `adaptive_batch`."""
     samples: list[int | None] | None = None
-    """The same of the samples in all of its minibatches so far."""
+    """Samples in all minibatches of each node so far, null if the node failed; null without `adaptive_batch`."""
     sites: list[SiteResult] | None = None
-    """Null unless nodes have test samples of their own. Each is then tested on these alone, and the scores of the
-    averaged model are means over the sites, weighted by their test samples."""
+    """Result of each site; null unless nodes have test samples of their own. Each node is then tested on its own
+    samples only, and the scores of the averaged model are means over the sites, weighted by their numbers of test
+    samples."""
     merge: MergeCost | None = None
-    """Null but in the last line of a run with a target or a budget, and where a hub has the merged model."""
+    """Cost of one merge. Set only in the last line of a run with a target or a budget, and not if a hub already has the
+    merged model."""
 
     @property
     def living_nodes(self) -> list[int]:

@@ -1,4 +1,4 @@
-"""A run's evaluations as events for TensorBoard, through torch's own writer."""
+"""Writes a run's evaluations as TensorBoard events, if the experiment has `tensorboard: true`."""
 
 from collections.abc import Iterator, Sequence
 from importlib.util import find_spec
@@ -8,15 +8,16 @@ from typing import Any
 from decentral.errors import MissingEnvironmentError
 from decentral.experiment.results.evaluation import Evaluation
 
-MOST_NODES = 16
-"""That get curves of their own."""
+MAX_NODE_CURVES = 16
+"""Number of nodes, counted from node 0, that get curves of their own."""
 
 
 class EventWriter:
-    """Keeps the folder `tensorboard` of a run in step with its evaluations.
+    """Keeps the folder `tensorboard` of a run up to date with the run's evaluations.
 
     Args:
-        metric: name of the experiment's further score.
+        run: the run folder.
+        metric: name of the user's own score; empty if there is none.
 
     Raises:
         MissingEnvironmentError: tensorboard is not installed.
@@ -27,36 +28,47 @@ class EventWriter:
             raise MissingEnvironmentError('`tensorboard: true` needs its package: pip install "decentral[tensorboard]"')
         self._folder = run / "tensorboard"
         self._metric = metric
-        self._count = 0
+        self._written_rows = 0
         self._writer: Any = None
 
     def write(self, rows: Sequence[Evaluation]) -> None:
-        """Write those of all evaluations that are new. The first call replaces what an earlier attempt has written."""
+        """Write the evaluations that are new since the last call.
+
+        The first call deletes the events of an earlier attempt at the run.
+
+        Args:
+            rows: all evaluations so far.
+        """
         if self._writer is None:
             from torch.utils.tensorboard import SummaryWriter
 
             for file in self._folder.glob("events.out.tfevents.*"):
                 file.unlink(missing_ok=True)
             self._writer = SummaryWriter(self._folder)
-        for row in rows[self._count :]:
+        for row in rows[self._written_rows :]:
             for tag, value in self._list_scalars(row):
                 if value is not None:
                     self._writer.add_scalar(tag, value, row.round)
-        self._count = len(rows)
+        self._written_rows = len(rows)
         self._writer.flush()
 
     def _list_scalars(self, row: Evaluation) -> Iterator[tuple[str, float | None]]:
-        yield from {"train/loss": row.loss, "train/seconds": row.seconds, "test/loss": row.test_loss}.items()
+        yield "train/loss", row.loss
+        yield "train/seconds", row.seconds
+        yield "test/loss", row.test_loss
+        # In a dict, since a metric that is named `accuracy` replaces the built-in one.
         yield from {"test/accuracy": row.accuracy, f"test/{self._metric}": row.metric}.items()
-        yield from {"nodes/consensus_distance": row.consensus_distance, "nodes/bytes_sent": row.bytes_per_node}.items()
+        yield "nodes/consensus_distance", row.consensus_distance
+        yield "nodes/bytes_sent", row.bytes_per_node
         yield "nodes/living", len(row.living_nodes)
-        by_node = {
+        by_node: dict[str, Sequence[float | None]] = {
             "test_loss": row.node_test_loss,
-            "accuracy": row.node_accuracy,
-            "steps": row.free_run and row.free_run.steps,
+            "accuracy": row.node_accuracy or [],
+            "steps": row.free_run.steps if row.free_run else [],
         }
         for name, values in by_node.items():
-            yield from ((f"node_{name}/{node}", value) for node, value in enumerate((values or [])[:MOST_NODES]))
+            for node, value in enumerate(values[:MAX_NODE_CURVES]):
+                yield f"node_{name}/{node}", value
 
     def close(self) -> None:
         """End the writer's thread."""

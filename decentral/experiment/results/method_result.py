@@ -13,8 +13,11 @@ from decentral.experiment.results.tuning import TuningResult
 
 
 class Spread(Document):
-    """Spread over the seeds. A seed that missed the target counts as the worst and has no number, so a median of three
-    needs two. In a speed-up, a seed at which only the baseline missed the target counts as the best."""
+    """Minimum, median and maximum of a number over the seeds.
+
+    A seed that missed the target counts as the worst and has no number, so the median of three seeds needs two that
+    reached it. In a speed-up, a seed at which only the baseline missed the target counts as the best.
+    """
 
     min: float | None
     median: float | None
@@ -34,62 +37,63 @@ class SeedResult(Document):
 
     seed: int
     folder: str
-    """Run folder, relative to that of the comparison."""
+    """Folder of the run, relative to the comparison's folder."""
     final_accuracy: float | None
     worst_node_accuracy: float | None
     final_test_loss: float | None
     final_metric: float | None = None
-    """Score of the user's own; null if the experiment has none."""
+    """The user's own score after the last round; null if the experiment has no `metric:`."""
     worst_node_metric: float | None = None
     has_averaged_model: bool = True
-    """False if the final scores are the means of the nodes' own."""
+    """False if nodes keep separate models; the final scores are then means over the nodes."""
     consensus_distance: float | None
     rounds_to_target: int | None
-    """Until the comparison's `target_model` has the target, as are the other numbers to the target."""
+    """Rounds until the target was met. All `*_to_target` fields refer to the comparison's `target_model`."""
     seconds_to_target: float | None
     bytes_to_target: float | None
     """Mean bytes sent by a node until the target."""
     rounds_to_merged: int | None = None
     seconds_to_merged: float | None = None
-    """Until the merged model has the target, with the merge; null also in older documents."""
+    """Seconds until the merged model met the target, including the merge; null if never, and in older documents."""
     rounds_to_every_node: int | None = None
     seconds_to_every_node: float | None = None
-    """Until every node's own model has it; null also in older documents."""
+    """Seconds until every node's own model met the target; null if never, and in older documents."""
     seconds: float | None
     """Training seconds of the whole run."""
     seconds_with_merge: float | None = None
-    """The same with a last merge, if the run needs one and has measured it."""
+    """Training seconds plus those of a final merge, if the run needs one and has measured it."""
     efficiency: float | None = None
-    """After a budget without a target: the seconds in which the limit gets to the final test loss, over these."""
+    """Seconds that the comparison's `limit` needs for this run's final test loss, divided by `seconds_with_merge`. Set
+    only for runs with a budget and without a target."""
     bytes_per_node: float | None
     """Mean bytes sent by a node in the whole run."""
     speedup_vs_allreduce: float | None
-    """Seconds to the target of the baseline over those of this method, same seed; null if either missed the target."""
+    """All-reduce's seconds to the target divided by this run's, at the same seed; null if either missed the target."""
     speedup_vs_ddp: float | None
     failure: str | None
     """Why the run ended early, such as a divergence, or that its record is partial; null if it finished."""
     steps_per_second: list[float | None] | None = None
-    """Steps per second of each node over the whole run; of a token method, the mean over nodes. null for failed nodes,
+    """Steps per second of each node over the whole run; for a token method, the mean over nodes. Null for failed nodes,
     for failed runs, without a clock, and in older documents."""
     staleness: list[list[int]] | None = None
     """Staleness of each node over the whole run, as in `AsynchronousProgress`; null unless it is asynchronous."""
     transport: str | None = None
     """What carried the messages, such as `shared memory`; null for simulated and failed runs and in older documents."""
     final_batch_size: float | None = None
-    """Mean over the nodes that have trained; null without `adaptive_batch`, as are the numbers of samples."""
+    """Mean last batch size of the nodes that trained; null without `adaptive_batch`, as are the `samples_*` fields."""
     samples_per_node: float | None = None
     """Mean samples in the minibatches of a node in the whole run."""
     samples_to_target: float | None = None
     samples_per_second: float | None = None
-    """Of the mean node; null without a clock."""
+    """Samples per second of a node, the mean over nodes; null without a clock."""
     sites: list[SiteResult] | None = None
-    """As in the last evaluation."""
+    """Result of each site at the last evaluation."""
     waited_s: float | None = None
-    """Of a script: seconds of a step in which a rank waits for others or for its messages, the mean over ranks."""
+    """Scripts only: seconds per step in which a rank waits for others or for its messages, the mean over ranks."""
     step_bytes: float | None = None
-    """Of a script: bytes that the busiest rank sends in a step."""
+    """Scripts only: bytes that the busiest rank sends in a step."""
     step_s: float | None = None
-    """Of a script without a target: seconds of a step of the slowest rank, by which its variants are compared."""
+    """Scripts without a target only: seconds per step of the slowest rank, by which the variants are compared."""
 
 
 class RepulsionSettings(Document):
@@ -103,9 +107,10 @@ class RepulsionSettings(Document):
 
 
 class Speedup(Document):
-    """Speed-up over the best centralized baseline: its seconds to the target over those of a method, at each seed.
+    """Speed-up of a method: the baseline's seconds to the target divided by the method's, seed by seed.
 
-    A run that misses the target counts as the worst. `results.paired_ratio` has the statistics.
+    The baseline is the best centralized method, or the comparison's `limit`. A run that misses the target counts as the
+    worst. `paired_ratio.py` has the statistics.
     """
 
     over: str
@@ -123,7 +128,7 @@ class Speedup(Document):
 
 
 class MethodResult(Document):
-    """Results of one method over all seeds; plain fields are medians over `per_seed`."""
+    """Results of one method over all seeds. A number that `SeedResult` has too is the median over `per_seed`."""
 
     name: str
     algorithm: str
@@ -131,9 +136,9 @@ class MethodResult(Document):
     """Key into `Comparison.topologies`; null for a centralized baseline."""
     baseline: bool
     consensus_step: float | None = None
-    """gamma, given or found; null if the method has none."""
+    """The consensus step gamma, as given or as found automatically; null if the method has none."""
     tuning: TuningResult | None = None
-    """Null if the learning rate is that of the experiment file."""
+    """The trials and the chosen settings; null if the learning rate is that of the experiment file."""
     steps_per_round: int | None = None
     """Steps of all nodes in a round: one each, or the visits of a token method; null for DDP and in older documents."""
     repelled: RepulsionSettings | None = None
@@ -142,7 +147,7 @@ class MethodResult(Document):
     worst_node_accuracy: float | None
     final_test_loss: float | None
     final_metric: float | None = None
-    """Score of the user's own; null if the experiment has none."""
+    """The user's own score after the last round; null if the experiment has no `metric:`."""
     worst_node_metric: float | None = None
     rounds_to_target: float | None
     seconds_to_target: float | None
@@ -162,11 +167,11 @@ class MethodResult(Document):
     waited_s: float | None = None
     step_bytes: float | None = None
     speedup: Speedup | None = None
-    """Null without a clock, a target or a baseline."""
+    """Speed-up over the best baseline; null without a clock, a target or a baseline."""
     over_limit: Speedup | None = None
-    """The same over the comparison's `limit`."""
+    """Speed-up over the comparison's `limit`, which is all-reduce over a network that costs nothing."""
     spread: dict[str, Spread]
-    """Spread of each of the plain numbers above."""
+    """Minimum, median and maximum over the seeds, by the name of each field that is a median."""
     per_seed: list[SeedResult]
     run_kind: Literal["seed", "repetition"] = "seed"
     """What tells the runs apart: a script has its own seeds, and is repeated."""
@@ -175,21 +180,21 @@ class MethodResult(Document):
     staleness_counts: str | None = None
     """What staleness counts, in words; null unless the method is asynchronous."""
     privacy: Privacy | None = None
-    """Null unless the method is one of differential privacy."""
+    """Null unless the method trains with differential privacy."""
 
     @property
     def epsilon(self) -> float | None:
-        """Epsilon of one run; None if none is claimed."""
+        """Epsilon of one run's differential privacy; None if no privacy is claimed."""
         return None if self.privacy is None else self.privacy.epsilon
 
     @property
     def delta(self) -> float | None:
-        """The delta of that epsilon."""
+        """Delta of one run's differential privacy; None if no privacy is claimed."""
         return None if self.privacy is None else self.privacy.delta
 
     @property
     def has_averaged_model(self) -> bool:
-        """False if the final scores are the means of the nodes' own."""
+        """False if nodes keep separate models; the final scores are then means over the nodes."""
         return all(run.has_averaged_model for run in self.per_seed)
 
     @property
@@ -204,7 +209,7 @@ class MethodResult(Document):
 
     @property
     def efficiency(self) -> float | None:
-        """Median of the limit's seconds to the target over this method's; None if one of the two did not arrive."""
+        """Median speed-up over the comparison's `limit`; None if this method or the limit did not arrive."""
         return self.over_limit.median if self.over_limit and self.has_arrived else None
 
     @property

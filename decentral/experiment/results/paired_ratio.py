@@ -1,4 +1,7 @@
-"""The ratio of two methods' costs over the same seeds: its median, a confidence interval, and what it shows."""
+"""Statistics of a speed-up: the median ratio of two methods' costs, with a confidence interval.
+
+A pair is one run of each method at the same seed. A run has "arrived" if it reached the target.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -7,10 +10,10 @@ from statistics import median, median_low
 from typing import Literal
 
 CONFIDENCE = 0.95
-"""Least probability that an interval contains the true median."""
+"""Minimum probability that an interval contains the true median."""
 
 MARGIN = 1.02
-"""Factor by which an interval must miss 1 to show a difference; the noise of timings can give smaller ones."""
+"""Factor by which an interval must miss 1 to show a difference; smaller differences may be noise of the timings."""
 
 Finding = Literal["faster", "slower", "no difference shown"]
 
@@ -38,15 +41,15 @@ class PairedRatio:
 
 
 def compare_pairs(costs: Sequence[float | None], baseline: Sequence[float | None]) -> PairedRatio:
-    """Compare a method with a baseline, whose costs at the same seeds stand at the same places.
+    """Compare a method's costs with a baseline's; the two costs at one index belong to the same seed.
 
-    None is a run that did not arrive, which is worse than any that did; two of them are equal.
+    A cost of None stands for a run that did not arrive. It is worse than any number, and equal to another None.
 
-    The interval lies between two of the ordered ratios, and contains the true median with `CONFIDENCE` whatever their
-    distribution is. If two methods are equal, it excludes 1 in at most 5 of 100 comparisons. A bootstrap of few pairs
-    is narrower than that: of five equal pairs it would find a difference in 1 of 16 cases.
+    The interval lies between two of the sorted ratios, and contains the true median with probability `CONFIDENCE`
+    whatever their distribution is. For two equal methods, it excludes 1 in at most 5 of 100 comparisons. A bootstrap
+    would be too narrow for few pairs: with five pairs, it finds a difference between equal methods in 1 of 16 cases.
     """
-    ratios = sorted(_divide(of_baseline, cost) for cost, of_baseline in zip(costs, baseline, strict=True))
+    ratios = sorted(_divide(baseline_cost, cost) for cost, baseline_cost in zip(costs, baseline, strict=True))
     pairs = len(ratios)
     if not pairs:
         raise ValueError("no pairs to compare")
@@ -57,23 +60,24 @@ def compare_pairs(costs: Sequence[float | None], baseline: Sequence[float | None
 
 
 def compare_runs(costs: Mapping[int, float | None], baseline: Mapping[int, float | None]) -> PairedRatio | None:
-    """Compare the costs of the runs that both have, by the run's seed or repetition; None if they share none."""
+    """Compare costs that are keyed by seed or repetition, at the keys that both have; None if they share no key."""
     shared = sorted(costs.keys() & baseline.keys())
     return compare_pairs([costs[run] for run in shared], [baseline[run] for run in shared]) if shared else None
 
 
 def to_finite(value: float | None) -> float | None:
-    """Return a number for a document, which has null in place of infinity and NaN."""
+    """Return the value if it is finite, and else None: JSON has neither infinity nor NaN."""
     return value if value is not None and isfinite(value) else None
 
 
 def count_outside(pairs: int) -> int:
-    """Return the place, from either end, of the ordered ratios between which the interval lies; 0 if there is none.
+    """Return k such that the interval reaches from the k-th lowest to the k-th highest ratio; 0 for too few pairs.
 
-    The true median is below the k-th of n values with the probability that fewer than k of n fair coins show heads.
+    The true median is below the k-th lowest of n values with the probability that fewer than k of n fair coins show
+    heads.
     """
     place = 0
-    below = 1
+    below = 1  # of the 2**pairs outcomes of the coins, those with at most `place` heads
     while 2 * below <= (1 - CONFIDENCE) * 2**pairs:
         place += 1
         below += comb(pairs, place)
@@ -85,6 +89,7 @@ FEWEST_PAIRS = next(pairs for pairs in range(1, 100) if count_outside(pairs))
 
 
 def _divide(baseline: float | None, cost: float | None) -> float:
+    """Return baseline / cost, where None is worse than any number."""
     if baseline == cost:
         return 1.0
     if cost is None:

@@ -1,4 +1,4 @@
-"""The statement of a method's differential privacy, as results and `explain` have it."""
+"""The differential privacy that is claimed for a method, as stored in results and printed by `explain`."""
 
 from typing import Literal
 
@@ -9,10 +9,10 @@ class Privacy(Document):
     """Differential privacy of a method's models, for each training sample."""
 
     epsilon: float | None
-    """Upper bound for one run, the largest over the seeds; null if something voids it."""
+    """Upper bound on epsilon for one run, the largest over the seeds; null if `voided_by` has a reason."""
     delta: float | None
     epsilon_all_seeds: float | None
-    """The same for the runs of all seeds together, at the same delta."""
+    """Upper bound on epsilon for the runs of all seeds together, at the same delta."""
     voided_by: list[str]
     """Reasons why epsilon and delta are not claimed; empty if they are."""
     adjacency: Literal["replace", "remove"]
@@ -21,8 +21,8 @@ class Privacy(Document):
     """nodes: only the mean of all nodes' messages is private. nobody: each message is."""
     seeds: int
     rounds: int
-    """Rounds that a run is charged for, with those that it repeated after resuming."""
+    """Rounds that a run is charged for, including rounds that it repeated after resuming."""
     noise: float
-    """Noise multiplier of gradients, in the last run since it last resumed."""
+    """Noise multiplier of the gradients in the last run, since that run last resumed."""
     sampling_rate: float
-    """Probability of a sample in a round of that run, at the node where it is highest."""
+    """Probability that a sample takes part in a round of the last run, at the node where it is highest."""

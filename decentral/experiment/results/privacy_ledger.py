@@ -13,15 +13,16 @@ LEDGER_FILE = "privacy.jsonl"
 
 
 class LedgerEntry(Document):
-    """What one round released."""
+    """The parameters of one round from which its privacy cost is computed."""
 
     round: int
     rate: float = Field(gt=0, le=1)
     """Probability with which a sample took part."""
     noise: float = Field(ge=0, allow_inf_nan=False)
-    """Standard deviation of the noise over the clipping norm."""
+    """Standard deviation of the noise, divided by the clipping norm."""
     voided_by: list[str]
-    """Settings that void the guarantee, in the first round after each start; a resumed run may have others."""
+    """Settings that void the guarantee. Recorded in the first round after each start, since resuming may change
+    them."""
 
 
 def append_entry(folder: Path, entry: LedgerEntry) -> None:

@@ -24,16 +24,16 @@ def read_comparison(path: Path) -> Comparison:
         ConfigError: the file is missing, or is not a comparison.
     """
     try:
-        found = Comparison.model_validate_json(path.read_bytes())
+        stored = Comparison.model_validate_json(path.read_bytes())
     except (OSError, ValidationError) as error:
         raise _to_config_error(str(path), error) from error
 
     def summarize(methods: Sequence[MethodResult]) -> list[MethodResult]:
-        summarized = [method.model_copy(update=compute_medians(method.per_seed, found.metric)) for method in methods]
-        return summarized if found.clock == "none" else compare_with_best_baseline(summarized)
+        summarized = [method.model_copy(update=compute_medians(method.per_seed, stored.metric)) for method in methods]
+        return summarized if stored.clock == "none" else compare_with_best_baseline(summarized)
 
-    predicted = found.predicted and summarize(found.predicted)
-    return found.model_copy(update={"methods": summarize(found.methods), "predicted": predicted})
+    predicted = stored.predicted and summarize(stored.predicted)
+    return stored.model_copy(update={"methods": summarize(stored.methods), "predicted": predicted})
 
 
 def read_evaluations(path: Path) -> list[Evaluation]:
@@ -46,22 +46,22 @@ def read_evaluations(path: Path) -> list[Evaluation]:
         *lines, rest = path.read_bytes().split(b"\n")
     except OSError as error:
         raise _to_config_error(str(path), error) from error
-    with suppress(ValueError):
+    with suppress(ValueError):  # a last line without a newline counts only if it is complete JSON
         json.loads(rest)
         lines.append(rest)
-    return [_evaluation(f"{path}:{number}", line) for number, line in enumerate(lines, start=1)]
+    return [_parse_evaluation(f"{path}:{number}", line) for number, line in enumerate(lines, start=1)]
 
 
 def _to_config_error(where: str, error: OSError | ValidationError) -> ConfigError:
     if isinstance(error, OSError):
-        found = f"cannot be read ({error.strerror})"
+        problem = f"cannot be read ({error.strerror})"
     else:
         first = error.errors()[0]
-        found = f"{'.'.join(map(str, first['loc']))}: {first['msg']}".removeprefix(": ")
-    return ConfigError(f"{where}: {found}; expected {EXPECTED_CONTENT}")
+        problem = f"{'.'.join(map(str, first['loc']))}: {first['msg']}".removeprefix(": ")
+    return ConfigError(f"{where}: {problem}; expected {EXPECTED_CONTENT}")
 
 
-def _evaluation(where: str, line: bytes) -> Evaluation:
+def _parse_evaluation(where: str, line: bytes) -> Evaluation:
     try:
         return Evaluation.model_validate_json(line)
     except ValidationError as error:

@@ -1,4 +1,8 @@
-"""The encoding of a run's table: in its folder, in an exported model, or rebuilt for a run that did not record it."""
+"""Saves and loads the encoding of a run's table, which says how raw columns become the model's inputs.
+
+An encoding is kept in the run folder and in the metadata of an exported model. For a run of an earlier release, which
+recorded none, it is rebuilt from the run's data.
+"""
 
 import json
 import warnings
@@ -9,6 +13,7 @@ from typing import Any
 import torch
 from safetensors import SafetensorError, safe_open
 
+from decentral.config import Experiment
 from decentral.config.data import Columns
 from decentral.config.loading import validate_sections
 from decentral.data.encoding import Encoding
@@ -44,7 +49,7 @@ class RecordedEncoding(Encoding):
 
 
 def save_encoding(run: Path, encoding: Encoding | None) -> None:
-    """Write the encoding of a run's table, if it has one and the folder lacks it."""
+    """Write the encoding into a run folder; do nothing if the encoding is None or the file exists."""
     if encoding is not None and not (run / ENCODING_FILE).exists():
         write_json(run / ENCODING_FILE, encoding.model_dump(mode="json"))
 
@@ -75,7 +80,7 @@ def load_encoding(path: str | PathLike[str]) -> RecordedEncoding:
 
 
 def find_encoding(run: Path) -> RecordedEncoding | None:
-    """Return the encoding of a run; None if its data is no table.
+    """Return the encoding of the run in a folder; None if the run's data is not a table.
 
     Raises:
         ConfigError: the folder is not that of one run, or the run recorded no encoding and its table is gone.
@@ -88,9 +93,14 @@ def find_encoding(run: Path) -> RecordedEncoding | None:
     except (OSError, ValueError) as error:
         raise ConfigError(f"{run}: not the folder of one run; give one that has a config.json") from error
     section = validate_sections(data=settings["data"]).data
-    if not isinstance(section, Columns) or "missing" in settings["data"]:
+    records_encodings = "missing" in settings["data"]  # only the releases before encodings lack this key
+    if not isinstance(section, Columns) or records_encodings:
         return None
-    experiment = restore_experiment(settings)
+    return _rebuild_encoding(run, restore_experiment(settings), section.name)
+
+
+def _rebuild_encoding(run: Path, experiment: Experiment, data_name: str) -> RecordedEncoding | None:
+    """Load the data of a run that recorded no encoding, and return the encoding if the data has not changed since."""
     problem = f"{run} records no encoding, which is rebuilt from its data"
     try:
         with warnings.catch_warnings(action="ignore"):  # the run gave the same warnings
@@ -99,14 +109,16 @@ def find_encoding(run: Path) -> RecordedEncoding | None:
     except ConfigError as error:
         raise ConfigError(f"{problem}: {error}") from error
     if (run / "data.json").exists() and json.loads((run / "data.json").read_bytes())["versions"] != data.versions:
-        raise ConfigError(f"{problem}, but {section.name} has changed since; restore it")
+        raise ConfigError(f"{problem}, but {data_name} has changed since; restore it")
     return None if data.encoding is None else RecordedEncoding(**dict(data.encoding))
 
 
 def describe_encoding(run: Path) -> dict[str, str]:
-    """Return the metadata by which an exported model carries its encoding; warn if that is lost."""
+    """Return the metadata that carries a run's encoding in an exported model; warn if the encoding is unavailable."""
+    if not (run / "config.json").exists() and not (run / ENCODING_FILE).exists():
+        return {}
     try:
-        encoding = find_encoding(run) if (run / "config.json").exists() or (run / ENCODING_FILE).exists() else None
+        encoding = find_encoding(run)
     except ConfigError as error:
         warnings.warn(f"the model is exported without an encoding: {error}", stacklevel=2)
         return {}

@@ -1,4 +1,4 @@
-"""The experiment of a run, from the settings that its folder records."""
+"""Restores an experiment from the settings in a run folder, for exporting and resuming."""
 
 import json
 from collections.abc import Mapping
@@ -22,19 +22,33 @@ def restore_experiment(settings: Mapping[str, Any]) -> Experiment:
 
 
 def keep_table_rules(experiment: Experiment, run: Path | None) -> Experiment:
-    """Return an experiment that reads its table as the run did which it continues; None stands for a new run."""
+    """Return the experiment, set to read its table by the same rules as the run that it resumes.
+
+    Earlier releases read tables differently, and a resumed run must go on with the same samples.
+
+    Args:
+        run: folder of the run to resume; None for a new run.
+    """
     if run is None or not isinstance(experiment.data, Columns):
         return experiment
+    settings = _read_settings(run)
+    return experiment if settings is None else _follow_record(experiment, settings)
+
+
+def _read_settings(run: Path) -> Mapping[str, Any] | None:
+    """Read a run's settings from its `config.json`, or else from any intact checkpoint; None if neither has them."""
     with suppress(OSError, ValueError):
-        return _follow_record(experiment, json.loads((run / "config.json").read_bytes()))
-    checkpoints = CheckpointStore(run)  # all that a host other than that of node 0 may have
+        settings: dict[str, Any] = json.loads((run / "config.json").read_bytes())
+        return settings
+    checkpoints = CheckpointStore(run)  # a host without node 0 may have checkpoints only
     for round in checkpoints.list_rounds():
         with suppress(ConfigError):
-            return _follow_record(experiment, checkpoints.read_manifest(round).experiment)
-    return experiment
+            return checkpoints.read_manifest(round).experiment
+    return None
 
 
 def _follow_record(experiment: Experiment, settings: Mapping[str, Any]) -> Experiment:
+    """Return the experiment with the rules for tables that the recorded settings imply."""
     if not isinstance(experiment.data, Columns):
         return experiment
     return experiment.model_copy(update={"data": experiment.data.follow_record(settings["data"])})

@@ -1,4 +1,8 @@
-"""Record of one run in its folder: its description, its evaluations and its final models."""
+"""Creates and locks run folders, and writes a run's description, evaluations and final models into them.
+
+The file `started.json` marks a run folder. Its content identifies the run, and the command that works in the folder
+holds a lock on it.
+"""
 
 import errno
 import fcntl
@@ -38,18 +42,19 @@ from decentral.topology.topology import Topology
 
 PACKAGES = ("torch", "numpy", "networkx", "scipy", "pydantic", "safetensors", "scikit-learn", "pyarrow", "pillow")
 GAMMA = 0.9
-"""gamma of the effective number of neighbors: what a node receives then counts for about ten rounds."""
+"""Decay gamma in the effective number of neighbors: at 0.9, what a node receives counts for about ten rounds."""
 NETWORK_VARIABLE = "NETLAB_LINK"
+"""Environment variable in which the network lab describes its links, as the JSON of a `Network`."""
 AVERAGED_MODEL_FILE = "average.safetensors"
 """File of the run's last averaged model; if it is missing, the mean of the nodes' models is the same."""
 EXPERIMENT_FILE = "experiment.json"
 """Experiment file of a run whose settings come from Python; it may exist before the run."""
 _HARMLESS_FILES = ("started.json", "consensus_steps.json", EXPERIMENT_FILE, LEDGER_FILE)
-"""Files that a command leaves if it ends before training, and that mislead no later run in the same folder."""
+"""Files of a command that ended before training which cannot mislead a later run in the same folder."""
 _DESCRIPTION_FILE = re.compile(r"(config|versions|topology|data|encoding|job|chaos)\.json|plan\.yaml")
-"""Names of the other files that it may leave."""
+"""Other files that a command may write before its first evaluation."""
 _WORK_FOLDER = re.compile(r"rounds|tune|\d\d-.+")
-"""Names of the folders that it may leave; the last are those of `method_folder_name`."""
+"""Folders that a command may create before its first evaluation; the last pattern is `method_folder_name`'s."""
 
 
 def name_run_folder(name: str) -> Path:
@@ -60,8 +65,9 @@ def name_run_folder(name: str) -> Path:
 def create_run_folder(out: Path | None, name: str) -> Path:
     """Create the folder of a new run: `out`, or `runs/<name>-<time>`.
 
-    `out` may be the folder of a command that has ended without any result, as when its file was refused. No rank can be
-    relied on to tidy up then, since launchers kill all when the first one ends. So commands hold `lock_run_folder`.
+    `out` may be the folder of a command that ended without any result, for example because its file was refused. Such a
+    command cannot tidy up, since launchers kill all ranks when the first one ends. Commands therefore hold
+    `lock_run_folder` while they run, and an unlocked folder without results is taken over.
 
     Raises:
         ConfigError: the folder has other content, another command runs in it, or it cannot be created.
@@ -85,7 +91,7 @@ def create_run_folder(out: Path | None, name: str) -> Path:
 
 
 def _is_begun_without_results(folder: Path) -> bool:
-    """Whether a command has begun in a folder, and that has nothing but what commands write before they evaluate."""
+    """Whether a command has begun in the folder, and has written only what comes before its first evaluation."""
     if not (folder / "started.json").exists():
         return False
     for path in folder.iterdir():
@@ -96,16 +102,16 @@ def _is_begun_without_results(folder: Path) -> bool:
 
 
 def _take_over(folder: Path) -> bool:
-    """Claim the folder of a command that has ended without results; what could mislead the new run is moved aside.
+    """Claim the folder of a command that ended without results, and move aside what could mislead the new run.
 
     Returns:
-        False if the file system has no locks, so that the command may still run.
+        Whether the folder was claimed. False if the file system has no locks, so that the other command may still run.
 
     Raises:
         ConfigError: the command still runs.
     """
     with _open_claim(folder) as claim:
-        if not _lock(claim.fileno()):
+        if not _try_lock(claim.fileno()):
             return False
         if any(path.name not in _HARMLESS_FILES for path in folder.iterdir()):
             kept = move_run_aside(folder, staying=_HARMLESS_FILES)
@@ -116,7 +122,7 @@ def _take_over(folder: Path) -> bool:
 
 
 def open_comparison_folder(out: Path | None, name: str, continues: bool) -> Path:
-    """Return the folder of a comparison: with `continues` one that has begun in `out`, or else a new one.
+    """Return the folder of a comparison: `out` if `continues` and a comparison has begun there, or else a new folder.
 
     Raises:
         ConfigError: the folder cannot be created, or has a run of another command.
@@ -135,39 +141,44 @@ def check_begun(folder: Path) -> None:
 
 
 def format_start() -> str:
-    """Return the `started.json` of a run that begins now."""
+    """Return the content of `started.json` for a run that begins now."""
     return json.dumps({"started": datetime.now(UTC).isoformat()}) + "\n"
 
 
 def read_start(folder: Path) -> str:
-    """Return the `started.json` of a run, which tells it from others; empty if there is none."""
-    return path.read_text() if (path := folder / "started.json").exists() else ""
+    """Return the content of a folder's `started.json`, which identifies the run; empty if the file is missing."""
+    path = folder / "started.json"
+    return path.read_text() if path.exists() else ""
 
 
 def adopt_run_folder(folder: Path, start: str, *, resumes: bool) -> None:
-    """Give this host the folder of a run with a `started.json`, unless it has it, as on a shared disk.
+    """Create this host's copy of a run folder, unless the host already sees the folder, as on a shared disk.
 
-    For a new run, what another one has left there is moved aside.
+    Args:
+        start: content of the run's `started.json`.
+        resumes: whether the run continues an earlier one. If not, the files of another run are moved aside.
     """
     folder.mkdir(parents=True, exist_ok=True)
     descriptor = os.open(folder, os.O_RDONLY)
     try:
-        with suppress(OSError):  # it is for the other ranks of this host; NFS locks no folders
+        with suppress(OSError):  # the lock keeps out this host's other ranks; NFS cannot lock folders
             fcntl.flock(descriptor, fcntl.LOCK_EX)
-        if (found := read_start(folder)) == start or (found and resumes):
+        existing_start = read_start(folder)
+        if existing_start == start or (existing_start and resumes):
             return
         if not resumes and any((folder / name).exists() for name in ("config.json", "checkpoints", "models")):
-            print_stderr(f"{folder} on {platform.node()} had another run, which is now in {move_run_aside(folder)}")
+            kept = move_run_aside(folder)
+            print_stderr(f"{folder} on {platform.node()} had another run, which is now in {kept}")
         write_atomically(folder / "started.json", start.encode())
     finally:
         os.close(descriptor)
 
 
 def move_run_aside(folder: Path, staying: Sequence[str] = (EXPERIMENT_FILE, LEDGER_FILE)) -> Path:
-    """Move what a run has written to a new folder beside its own, RUN.attempt-N, and return that.
+    """Move a run's files into a new folder beside its own, `RUN.attempt-N`, and return the new folder.
 
     Args:
-        staying: names of files that are not moved. What an attempt has spent of privacy stays spent.
+        staying: names of files that are not moved. The privacy ledger stays, since privacy that is spent stays spent.
     """
     folder = folder if folder.name else folder.resolve()  # `--out .`
     names = (folder.with_name(f"{folder.name}.attempt-{number}") for number in count(1))
@@ -197,7 +208,7 @@ def lock_run_folder(folder: Path) -> Iterator[None]:
     if not (folder / "started.json").exists():
         check_begun(folder)
     with _open_claim(folder) as claim:
-        _lock(claim.fileno())
+        _try_lock(claim.fileno())
         yield
 
 
@@ -211,8 +222,12 @@ def _open_claim(folder: Path) -> Iterator[TextIO]:
         raise ConfigError(f"another command runs in {folder}; wait for its end, or stop it") from error
 
 
-def _lock(descriptor: int) -> bool:
-    """Lock an open file for this process; return False if its file system has no locks, as some Lustre and NFS."""
+def _try_lock(descriptor: int) -> bool:
+    """Lock an open file; return False if its file system has no locks, as on some Lustre and NFS mounts.
+
+    Raises:
+        BlockingIOError: another process holds the lock.
+    """
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
@@ -230,13 +245,13 @@ def write_json(path: Path, document: Any) -> None:
 @cache
 def collect_versions() -> dict[str, str]:
     """Return the versions of packages and Python, the platform and the number of cores."""
-    found = {"decentral": __version__, "python": platform.python_version()}
+    versions = {"decentral": __version__, "python": platform.python_version()}
     for package in PACKAGES:
         try:
-            found[package] = version(package)
+            versions[package] = version(package)
         except PackageNotFoundError:
             continue
-    return found | {"platform": platform.platform(), "cores": str(os.cpu_count())}
+    return versions | {"platform": platform.platform(), "cores": str(os.cpu_count())}
 
 
 def read_network() -> Network | None:
@@ -249,8 +264,8 @@ def summarize_topology(topology: Topology) -> TopologySummary:
     """Summarize a graph and its weights, averaged over the turns of its schedule."""
     mean, gap = mean_matrix_and_gap(topology)
     rows = [mean.row(node).weights for node in range(topology.nodes)]
-    known = topology.schedule.kind != "column-stochastic" and topology.nodes <= EXACT_NODES
-    neighbors = compute_effective_neighbors(topology).at(GAMMA) if known else None
+    is_computable = topology.schedule.kind != "column-stochastic" and topology.nodes <= EXACT_NODES
+    neighbors = compute_effective_neighbors(topology).at(GAMMA) if is_computable else None
     return TopologySummary(
         nodes=topology.nodes,
         edges=[(i, j, (rows[i].get(j, 0.0) + rows[j].get(i, 0.0)) / 2) for i, j in topology.edges],
@@ -267,8 +282,8 @@ def write_run_description(
     folder: Path, experiment: Experiment, method: ResolvedMethod, seed: int, topology: Topology | None
 ) -> None:
     """Write `config.json`, `versions.json` and `topology.json`: all that the run depends on."""
-    shared = experiment.model_dump(mode="json", exclude={"compare", "baselines", "tune"})
-    own = {
+    experiment_settings = experiment.model_dump(mode="json", exclude={"compare", "baselines", "tune"})
+    run_settings = {
         "label": method.label,
         "algorithm": method.algorithm.model_dump(mode="json"),
         "topology": method.topology.model_dump(mode="json"),
@@ -278,14 +293,14 @@ def write_run_description(
         "seed": seed,
         "root": str(experiment.folder.resolve()),
     }
-    write_json(folder / "config.json", shared | own)
+    write_json(folder / "config.json", experiment_settings | run_settings)
     write_json(folder / "versions.json", collect_versions())
-    if topology is not None and topology.plan is not None:
+    if topology is None:
+        return
+    if topology.plan is not None:
         write_plan(topology.plan, folder / PLAN_FILE)
-    if topology is not None:
-        write_json(
-            folder / "topology.json", {"name": topology.name} | summarize_topology(topology).model_dump(mode="json")
-        )
+    summary = summarize_topology(topology).model_dump(mode="json")
+    write_json(folder / "topology.json", {"name": topology.name} | summary)
 
 
 class MetricsWriter:
@@ -294,7 +309,7 @@ class MetricsWriter:
     Several processes may write the same evaluations to one file.
 
     Attributes:
-        content: of the file, as this process has written it.
+        content: the bytes of the file, as this process has written them.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -310,19 +325,19 @@ class MetricsWriter:
         self.write(self.content + format_metrics([row]))
 
     def read_file(self) -> bytes:
-        """Return the whole lines that the file has, whoever wrote them."""
-        found = self._path.read_bytes() if self._path.exists() else b""
-        return found[: found.rfind(b"\n") + 1]
+        """Return the complete lines of the file on disk, whichever process wrote them."""
+        on_disk = self._path.read_bytes() if self._path.exists() else b""
+        return on_disk[: on_disk.rfind(b"\n") + 1]
 
     def write(self, content: bytes) -> None:
-        """Give the file a content; of one that continues the last, only the new lines are written."""
+        """Make `content` the file's content. If it extends the previous content, only the new lines are written."""
         before = self.content
         self.content = content
         size = self._path.stat().st_size if self._path.exists() else 0
         if not content.startswith(before) or size not in (len(before), len(content)):
             write_atomically(self._path, content)
         elif size < len(content):
-            # Not in the mode that appends: another process may be writing the same bytes to the same place.
+            # Not opened for appending: another process may be writing the same bytes to the same place.
             with open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
                 file.seek(size)
                 file.write(content[size:])

@@ -1,7 +1,10 @@
-"""Speed-ups over centralized baselines: seconds to the target or to the same loss, at the same seeds."""
+"""Adds speed-ups to the results of methods, by comparing their runs with a baseline's at the same seeds.
+
+Runs are compared by their seconds to the target, or without a target by their seconds to the same loss. The "limit" is
+all-reduce over a network that costs nothing, and a method's "efficiency" is its speed-up over the limit.
+"""
 
 from collections.abc import Mapping, Sequence
-from itertools import pairwise
 from math import inf
 from statistics import median
 from typing import Literal
@@ -17,97 +20,135 @@ def add_speedups(
 ) -> list[SeedResult]:
     """Add each run's speed-up over the baselines' fastest runs of the same seed; None if either missed the target."""
 
-    def speedup(run: SeedResult, baseline: Sequence[SeedResult]) -> float | None:
+    def compute_speedup(run: SeedResult, baseline: Sequence[SeedResult]) -> float | None:
         times = [other.seconds_to_target for other in baseline if other.seed == run.seed]
         reached = [seconds for seconds in times if seconds is not None]
         return min(reached) / run.seconds_to_target if reached and run.seconds_to_target else None
 
     return [
-        run.model_copy(update={"speedup_vs_allreduce": speedup(run, allreduce), "speedup_vs_ddp": speedup(run, ddp)})
+        run.model_copy(
+            update={
+                "speedup_vs_allreduce": compute_speedup(run, allreduce),
+                "speedup_vs_ddp": compute_speedup(run, ddp),
+            }
+        )
         for run in runs
     ]
 
 
 def compare_with_best_baseline(methods: Sequence[MethodResult]) -> list[MethodResult]:
-    """Add to every method its speed-up over the best baseline; leave the methods as they are if none has a time."""
+    """Return the methods with their speed-ups over the best baseline; unchanged without a baseline or any time."""
     best = find_best_baseline(methods, "seconds_to_target")
-    if best is None or all(read_time(run) is None for each in methods for run in each.per_seed):
+    if best is None or all(read_time(run) is None for method in methods for run in method.per_seed):
         return list(methods)
     return [method.model_copy(update={"speedup": _compare(method, best)}) for method in methods]
 
 
 def add_efficiencies(methods: Sequence[MethodResult], limit: MethodResult) -> list[MethodResult]:
-    """Add to every method its speed-up over the limit, if that has reached the target at some seed."""
+    """Return the methods with their speed-ups over the limit; unchanged if the limit never reached the target."""
     if all(run.seconds_to_target is None for run in limit.per_seed):
         return list(methods)
     return [method.model_copy(update={"over_limit": _compare(method, limit)}) for method in methods]
 
 
 def add_times_to_same_loss(methods: Sequence[MethodResult], limits: Sequence[MethodResult]) -> list[MethodResult]:
-    """Add efficiencies and speed-ups to the last of some limits, of different budgets, and to every method."""
+    """Add efficiencies and speed-ups to methods that had a budget of time and no target.
 
-    def convert(run: SeedResult) -> SeedResult:
-        same = (other for limit in limits for other in limit.per_seed if other.seed == run.seed)
-        known = [(each.seconds, each.final_test_loss) for each in same if each.seconds and each.final_test_loss]
-        if run.final_test_loss is None or not run.seconds_with_merge:
-            return run
-        found = interpolate_seconds(known, run.final_test_loss)
-        return run.model_copy(update={"efficiency": found and found / run.seconds_with_merge})
+    Args:
+        limits: the limit's results at several budgets, which show how long it needs for any loss. The last one had
+            the same budget as the methods.
 
-    rated = [each.model_copy(update={"per_seed": [*map(convert, each.per_seed)]}) for each in (limits[-1], *methods)]
-    rivals = [each for each in rated[1:] if each.baseline]
-    best = max(rivals, key=lambda each: median(run.efficiency or 0.0 for run in each.per_seed), default=None)
-    over = [{"over_limit": _compare(each, rated[0], dict.fromkeys(_read_costs(each), 1.0))} for each in rated]
-    for changes, each in zip(over[1:], rated[1:], strict=True):
-        changes["speedup"] = _compare(each, best) if best else None
-    return [each.model_copy(update=changes) for each, changes in zip(rated, over, strict=True)]
+    Returns:
+        The last limit, followed by the methods.
+    """
+
+    def rate_runs(method: MethodResult) -> MethodResult:
+        return method.model_copy(update={"per_seed": [_add_efficiency(run, limits) for run in method.per_seed]})
+
+    limit = rate_runs(limits[-1])
+    rated_methods = [rate_runs(method) for method in methods]
+    baselines = [method for method in rated_methods if method.baseline]
+    best = max(baselines, key=lambda method: median(run.efficiency or 0.0 for run in method.per_seed), default=None)
+
+    def compare_with_limit(method: MethodResult) -> Speedup | None:
+        # The method's costs are already relative to the limit, whose own cost is therefore 1.
+        return _compare(method, limit, dict.fromkeys(_read_costs(method), 1.0))
+
+    results = [limit.model_copy(update={"over_limit": compare_with_limit(limit)})]
+    for method in rated_methods:
+        speedup = _compare(method, best) if best else None
+        results.append(method.model_copy(update={"over_limit": compare_with_limit(method), "speedup": speedup}))
+    return results
+
+
+def _add_efficiency(run: SeedResult, limits: Sequence[MethodResult]) -> SeedResult:
+    """Return the run with its efficiency: the limit's seconds to the run's final loss, divided by the run's seconds."""
+    if run.final_test_loss is None or not run.seconds_with_merge:
+        return run
+    same_seed = [other for limit in limits for other in limit.per_seed if other.seed == run.seed]
+    points = [(other.seconds, other.final_test_loss) for other in same_seed if other.seconds and other.final_test_loss]
+    limit_s = interpolate_seconds(points, run.final_test_loss)
+    efficiency = None if limit_s is None else limit_s / run.seconds_with_merge
+    return run.model_copy(update={"efficiency": efficiency})
 
 
 def interpolate_seconds(known: Sequence[tuple[float, float]], loss: float) -> float | None:
-    """Return the seconds to a loss, which is linear in their logarithm between known (seconds, loss), and beyond them.
+    """Estimate the seconds that are needed to reach a loss, from runs whose (seconds, final loss) are known.
 
-    Runs that are no better than a shorter one are left out; None if fewer than two remain.
+    The loss is taken to be linear in the logarithm of the seconds, between the runs and beyond them. Runs that are no
+    better than a shorter one are left out; the result is None if fewer than two remain.
     """
-    ordered = sorted(known)
-    falling = [each for place, each in enumerate(ordered) if all(each[1] < other[1] for other in ordered[:place])]
-    if not (pairs := [*pairwise(falling)]):
+    improving: list[tuple[float, float]] = []
+    for seconds, final_loss in sorted(known):
+        if all(final_loss < earlier_loss for _, earlier_loss in improving):
+            improving.append((seconds, final_loss))
+    if len(improving) < 2:
         return None
-    (short, above), (long, below) = next((pair for pair in pairs if loss >= pair[1][1]), pairs[-1])
-    return float(short * (long / short) ** ((above - loss) / (above - below)))
+    # Use the first two neighboring runs of which the longer one reaches the loss, or else the last two.
+    longer = next((index for index in range(1, len(improving)) if loss >= improving[index][1]), len(improving) - 1)
+    short_s, short_loss = improving[longer - 1]
+    long_s, long_loss = improving[longer]
+    fraction = (short_loss - loss) / (short_loss - long_loss)
+    return float(short_s * (long_s / short_s) ** fraction)
 
 
 def find_best_baseline(methods: Sequence[MethodResult], cost: Cost) -> MethodResult | None:
     """Return the baseline with the lowest median cost, or None if there is no baseline.
 
-    If no baseline has one, the best is that which reached the target at the most seeds, then the fastest of these.
+    If no baseline has a median, the one that reached the target at the most seeds wins, and among those the fastest.
     """
 
     def rank(method: MethodResult) -> tuple[float, int, float]:
-        reached = [value for run in method.per_seed if (value := getattr(run, cost)) is not None]
-        middle = getattr(method, cost)
-        return inf if middle is None else middle, -len(reached), median(reached) if reached else inf
+        costs = [getattr(run, cost) for run in method.per_seed]
+        reached = [value for value in costs if value is not None]
+        median_of_all = getattr(method, cost)
+        median_of_reached = median(reached) if reached else inf
+        return (inf if median_of_all is None else median_of_all), -len(reached), median_of_reached
 
     return min((method for method in methods if method.baseline), key=rank, default=None)
 
 
 def _read_costs(method: MethodResult) -> dict[int, float | None]:
+    """Return each run's cost by seed: the inverse of its efficiency if it has one, and else its time."""
     return {run.seed: 1 / run.efficiency if run.efficiency else read_time(run) for run in method.per_seed}
 
 
 def read_time(run: SeedResult) -> float | None:
-    """Return the seconds by which a run is compared: of a step in a script without a target, else to the target."""
+    """Return the seconds by which a run is compared: to the target, or per step for a script without a target."""
     return run.step_s or run.seconds_to_target
 
 
-def _compare(method: MethodResult, best: MethodResult, costs: Mapping[int, float] | None = None) -> Speedup | None:
-    if (found := compare_runs(_read_costs(method), costs or _read_costs(best))) is None:
+def _compare(method: MethodResult, baseline: MethodResult, costs: Mapping[int, float] | None = None) -> Speedup | None:
+    """Return a method's speed-up over a baseline, or None without a common seed; `costs` replace the baseline's."""
+    ratio = compare_runs(_read_costs(method), costs or _read_costs(baseline))
+    if ratio is None:
         return None
-    has_interval = found.pairs >= FEWEST_PAIRS
+    has_interval = ratio.pairs >= FEWEST_PAIRS
     return Speedup(
-        over=best.name,
-        median=to_finite(found.median),
-        low=to_finite(found.low) if has_interval else None,
-        high=to_finite(found.high) if has_interval else None,
-        pairs=found.pairs,
-        finding=found.finding,
+        over=baseline.name,
+        median=to_finite(ratio.median),
+        low=to_finite(ratio.low) if has_interval else None,
+        high=to_finite(ratio.high) if has_interval else None,
+        pairs=ratio.pairs,
+        finding=ratio.finding,
     )

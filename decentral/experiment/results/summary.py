@@ -1,4 +1,4 @@
-"""Summaries of runs, computed from their evaluations: accuracy, time and bytes to the target, and speed-ups."""
+"""Summarizes a run's evaluations as a `SeedResult`, and a method's runs as a `MethodResult`."""
 
 from collections.abc import Sequence
 from math import inf
@@ -30,16 +30,17 @@ MEASURES = (
     "speedup_vs_allreduce",
     "speedup_vs_ddp",
 )
+"""Fields of `SeedResult` whose median and spread over the seeds every `MethodResult` has."""
 METRIC_MEASURES = ("final_metric", "worst_node_metric")
-"""Further ones of runs with a score of the user's own."""
+"""Fields that only runs with the user's own score have."""
 BATCH_MEASURES = ("final_batch_size", "samples_per_node", "samples_to_target", "samples_per_second")
-"""Further ones of runs with `adaptive_batch`."""
+"""Fields that only runs with `adaptive_batch` have."""
 SCRIPT_MEASURES = ("waited_s", "step_bytes")
-"""Further ones of runs of a script."""
+"""Fields that only runs of a script have."""
 
 
 def describe_metric(section: Metric | None) -> MetricDescription | None:
-    """Describe the score of the user's own, if the experiment has one."""
+    """Return the name and direction of the user's own score; None if the experiment has no `metric:`."""
     return None if section is None else MetricDescription(name=section.name.rpartition(":")[2], better=section.better)
 
 
@@ -60,13 +61,15 @@ def summarize_run(
     metric: Metric | None = None,
     is_merged: bool = False,
 ) -> SeedResult:
-    """Summarize one run; a failed run has no numbers.
+    """Summarize one run from its evaluations; a failed run gets no numbers.
 
     Args:
+        folder: folder of the run, relative to the comparison's folder.
         target: accuracy or test loss to reach.
-        steps_per_round: steps of all nodes in a round; None: one each.
-        metric: the experiment's own score, which may have a target in place of the other.
-        is_merged: whether the numbers to the target are those of the merged model, and not of every node's.
+        failure: why the run ended early; None if it finished.
+        steps_per_round: steps of all nodes together in a round; None for one step of each node.
+        metric: the user's own score; if it has a target, that replaces `target`.
+        is_merged: whether the `*_to_target` fields refer to the merged model, and not to every node's own.
     """
     last = rows[-1] if rows and failure is None else None
     merged, every_node = find_arrivals(rows, target, metric) if last else (None, None)
@@ -111,14 +114,14 @@ def _average_known(counts: Sequence[int | None] | None) -> float | None:
 
 
 def _average_batch_size(row: Evaluation) -> float | None:
-    """Return the mean over the nodes that have drawn samples, which a hub has not."""
+    """Return the mean batch size of the nodes that have drawn samples, which leaves out a hub."""
     return _average_known([size for size, drawn in zip(row.batch_sizes or (), row.samples or (), strict=True) if drawn])
 
 
 def summarize_method(
     method: ResolvedMethod, runs: Sequence[SeedResult], metric: MetricDescription | None = None, **fields: Any
 ) -> MethodResult:
-    """Summarize a method over all its seeds by medians and their spread; `fields` are others of `MethodResult`."""
+    """Summarize a method's runs by medians and their spread; `fields` are passed on to `MethodResult`."""
     return MethodResult(
         name=method.label,
         algorithm=method.algorithm.name,
@@ -133,19 +136,22 @@ def summarize_method(
 
 def compute_medians(runs: Sequence[SeedResult], metric: MetricDescription | None = None) -> dict[str, Any]:
     """Compute the fields of a `MethodResult` that summarize its seeds."""
-    spread = {name: _spread(_read_values(runs, name), name) for name in MEASURES}
+    spreads = {name: _spread(_read_values(runs, name), name) for name in MEASURES}
     if any(run.samples_per_node is not None for run in runs):
-        spread |= {name: _spread(_read_values(runs, name), name, name.endswith("second")) for name in BATCH_MEASURES}
+        for name in BATCH_MEASURES:
+            spreads[name] = _spread(_read_values(runs, name), name, is_higher_better=name == "samples_per_second")
     if any(run.waited_s is not None for run in runs):
-        spread |= {name: _spread(_read_values(runs, name), name) for name in SCRIPT_MEASURES}
+        for name in SCRIPT_MEASURES:
+            spreads[name] = _spread(_read_values(runs, name), name)
     if metric is not None:
-        is_higher = metric.better == "higher"
-        spread |= {name: _spread(_read_values(runs, name), name, is_higher) for name in METRIC_MEASURES}
-    return {name: each.median for name, each in spread.items()} | {"spread": spread, "pace": summarize_throughput(runs)}
+        for name in METRIC_MEASURES:
+            spreads[name] = _spread(_read_values(runs, name), name, is_higher_better=metric.better == "higher")
+    medians = {name: spread.median for name, spread in spreads.items()}
+    return medians | {"spread": spreads, "pace": summarize_throughput(runs)}
 
 
 def _read_values(runs: Sequence[SeedResult], name: str) -> list[float | None]:
-    """Return each seed's number; a speed-up is infinite if only the baseline missed the target."""
+    """Return the field `name` of each run; a speed-up is infinite if only the baseline missed the target."""
     values = [(run, getattr(run, name)) for run in runs]
     if not name.startswith("speedup"):
         return [value for _, value in values]
@@ -163,8 +169,10 @@ def topology_key(method: ResolvedMethod) -> str:
     """Return a key for a method's graph: its name, options, weights and schedule, and the size of its groups."""
     section = method.topology
     words = [section.name, *(f"{key}={value}" for key, value in sorted(section.options.items()))]
-    words += [section.weights] if section.weights not in (None, "metropolis") else []
-    words += [f"scaling={section.scaling}"] if section.scaling != "none" else []
+    if section.weights is not None and section.weights != "metropolis":
+        words.append(section.weights)
+    if section.scaling != "none":
+        words.append(f"scaling={section.scaling}")
     words += describe_schedule(section)
     if isinstance(method.algorithm, MethodSection) and hasattr(method.algorithm, "group"):
         words.append(f"of groups of {method.algorithm.group}")
@@ -172,7 +180,10 @@ def topology_key(method: ResolvedMethod) -> str:
 
 
 def _spread(values: Sequence[float | None], name: str, is_higher_better: bool = False) -> Spread:
-    """Return the minimum, median and maximum; a seed without a number counts as the worst."""
+    """Return the minimum, median and maximum of the field `name`; a seed without a number counts as the worst.
+
+    Higher is better for accuracies and speed-ups, and for other fields only with `is_higher_better`.
+    """
     worst = -inf if is_higher_better or name.endswith("accuracy") or name.startswith("speedup") else inf
     ordered = sorted(worst if value is None else value for value in values)
 

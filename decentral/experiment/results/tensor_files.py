@@ -1,4 +1,4 @@
-"""Writes safetensors files atomically, and reads them; large ones without a second copy in memory."""
+"""Writes safetensors files atomically, and reads them. Large files are handled without a second copy in memory."""
 
 import os
 from collections.abc import Mapping
@@ -15,25 +15,25 @@ from decentral.runtime.atomic_write import replace_atomically, write_atomically
 
 
 def is_large(tensors: Mapping[str, Tensor]) -> bool:
-    """Whether a copy of the file in memory is worth avoiding."""
+    """Whether the tensors are so large that their file should not be held in memory beside them."""
     return sum(tensor.nbytes for tensor in tensors.values()) > pieces.LARGE_BYTES
 
 
 def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> None:
-    """Write contiguous tensors of the CPU, which may be parts of one vector, or the same under several names."""
+    """Write contiguous CPU tensors atomically. They may be views of one vector, or one tensor under several names."""
     if not is_large(tensors):
         write_atomically(path, save({name: tensor.clone() for name, tensor in tensors.items()}, metadata))
         return
-    end = 0
-    apart = {}
+    end_address = 0
+    disjoint = {}
     for name, tensor in sorted(tensors.items(), key=lambda pair: pair[1].data_ptr()):
-        apart[name] = tensor.clone() if tensor.data_ptr() < end else tensor  # safetensors refuses an overlap
-        end = max(end, tensor.data_ptr() + tensor.nbytes)
+        disjoint[name] = tensor.clone() if tensor.data_ptr() < end_address else tensor  # safetensors refuses an overlap
+        end_address = max(end_address, tensor.data_ptr() + tensor.nbytes)
     with replace_atomically(path) as temporary:
         temporary.touch()
-        mode = temporary.stat().st_mode
+        mode = temporary.stat().st_mode  # to restore, since `save_file` may leave other permissions
         try:
-            save_file(apart, temporary, metadata)
+            save_file(disjoint, temporary, metadata)
         except SafetensorError as error:
             raise OSError(None, str(error), str(path)) from error
         temporary.chmod(mode)
@@ -42,7 +42,7 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str,
 
 
 def read_large_tensors(path: Path) -> dict[str, Tensor]:
-    """Read a file into memory that does not depend on it; only one tensor is mapped at a time."""
+    """Read all tensors of a file as copies, which stay valid if the file changes; one tensor is mapped at a time."""
 
     def read(name: str) -> Tensor:
         with safe_open(path, "pt") as file:

@@ -18,22 +18,31 @@ def compute_throughputs(last: Evaluation, steps_per_round: int | None) -> list[f
     nodes = len(last.bytes_sent)
     if (progress := last.free_run) is not None:
         seconds = progress.seconds or [last.seconds] * nodes
-        found = [steps / elapsed if elapsed else None for steps, elapsed in zip(progress.steps, seconds, strict=True)]
-        return found if all(seconds[node] for node in last.living_nodes) else None
+        throughputs = [
+            steps / elapsed if elapsed else None for steps, elapsed in zip(progress.steps, seconds, strict=True)
+        ]
+        return throughputs if all(seconds[node] for node in last.living_nodes) else None
     if not last.seconds:
         return None
-    throughput = last.round * (nodes if steps_per_round is None else steps_per_round) / nodes / last.seconds
+    total_steps = last.round * (nodes if steps_per_round is None else steps_per_round)
+    throughput = total_steps / nodes / last.seconds
     return [None if sent is None else throughput for sent in last.bytes_sent]
 
 
 def summarize_throughput(runs: Sequence[SeedResult]) -> ThroughputSpread | None:
-    """Return the slowest, median and fastest node, each the median over the seeds; None unless most seeds have one."""
-    known = [sorted(throughput for throughput in run.steps_per_second or () if throughput is not None) for run in runs]
-    known = [throughputs for throughputs in known if throughputs]
-    if 2 * len(known) <= len(runs):
+    """Return the throughput of the slowest, the median and the fastest node, each as the median over the seeds.
+
+    The result is None unless more than half of the runs have throughputs.
+    """
+    by_run = [[throughput for throughput in run.steps_per_second or () if throughput is not None] for run in runs]
+    measured = [throughputs for throughputs in by_run if throughputs]
+    if 2 * len(measured) <= len(runs):
         return None
-    slowest, middle, fastest = zip(*((each[0], median(each), each[-1]) for each in known), strict=True)
-    return ThroughputSpread(slowest=median(slowest), median=median(middle), fastest=median(fastest))
+    return ThroughputSpread(
+        slowest=median(min(throughputs) for throughputs in measured),
+        median=median(median(throughputs) for throughputs in measured),
+        fastest=median(max(throughputs) for throughputs in measured),
+    )
 
 
 def remove_throughputs(runs: Sequence[SeedResult]) -> list[SeedResult]:
@@ -43,12 +52,14 @@ def remove_throughputs(runs: Sequence[SeedResult]) -> list[SeedResult]:
 
 def has_unequal_speeds(experiment: Experiment, clock: ClockKind) -> bool:
     """Whether the experiment makes some nodes slower than others."""
-    sizes = experiment.batch_size
-    virtual_clock = experiment.clock if clock == "virtual" else None
-    times = virtual_clock.gradient_s if virtual_clock else 0.0
-    unequal = [each for each in (sizes, times) if isinstance(each, list) and len(set(each)) > 1]
-    return bool(
-        unequal
-        or experiment.stragglers
-        or (virtual_clock and (virtual_clock.stragglers or virtual_clock.crashes or virtual_clock.replay))
-    )
+    if experiment.stragglers or _differs_by_node(experiment.batch_size):
+        return True
+    section = experiment.clock
+    if clock != "virtual" or section is None:
+        return False
+    return _differs_by_node(section.gradient_s) or bool(section.stragglers or section.crashes or section.replay)
+
+
+def _differs_by_node(setting: object) -> bool:
+    """Whether a setting is a list with a value for each node, and these values are not all equal."""
+    return isinstance(setting, list) and len(set(setting)) > 1

@@ -1,4 +1,4 @@
-"""Documents of the trials by which the settings of methods were chosen."""
+"""The records of tuning: the trials that were made, and the settings that were chosen for each method."""
 
 from typing import Literal
 
@@ -7,7 +7,7 @@ from pydantic import Field
 from decentral.experiment.results.document import Document
 
 HOPELESS = "ended early, far behind the best trial"
-"""The `failure` of such a trial."""
+"""The `failure` of a trial that was stopped because it was far behind the best one."""
 
 
 class Candidate(Document):
@@ -15,21 +15,21 @@ class Candidate(Document):
 
     lr: float
     is_factor: bool = False
-    """Whether `lr` multiplies the rate that a script has."""
+    """Whether `lr` is a factor of a script's own learning rate, and not a rate itself."""
     options: dict[str, int | float | str] = Field(default={})
-    """Those of the method that a search has moved or could move."""
+    """Values of the method's options that a search can change."""
     accuracy: float | None
     """Accuracy of the averaged model on the validation samples after the last round; null if a run ended early."""
     loss: float | None
-    """Loss on the same samples; null if not finite."""
+    """Loss on the validation samples after the last round; null if not finite."""
     failure: str | None
-    """Why the first run that ended early did so, such as a divergence."""
+    """Why a run ended early, such as a divergence; of several such runs, the first. Null if all finished."""
     rounds_to_target: float | None = None
     """Rounds until the comparison's `target_model` has the target on the validation samples; null for never."""
     seconds_to_target: float | None = None
-    """The same in seconds, which decide unless they are null: in the grid of an experiment."""
+    """Seconds until the target, which rank candidates in place of the rounds; null in the grid of an experiment."""
     score: float | None = None
-    """Main score after the last round, by which rates are compared where the rounds do not decide; higher is better."""
+    """Main score after the last round, which ranks candidates of equal cost; higher is better."""
 
 
 class TuningResult(Document):
@@ -39,7 +39,7 @@ class TuningResult(Document):
     """Chosen learning rate; the lowest of the grid if no trial finished."""
     is_factor: bool = False
     options: dict[str, int | float | str] = Field(default={})
-    """Chosen options of the method; none of a grid."""
+    """Chosen options of the method; empty for a grid, which tries learning rates only."""
     edge: Literal["lowest", "highest"] | None
     """Set if the rate is the lowest or highest that was tried, beyond which a better one may lie."""
     candidates: list[Candidate]
@@ -57,7 +57,7 @@ class TuningSetup(Document):
     """Target of the trials; null without one, and in older documents."""
     rounds: int
     trials: int | None = None
-    """The most trials of a method's search; null for a grid."""
+    """Maximum number of trials in each method's search; null for a grid."""
     training_samples: int
     validation_samples: int
     """Samples set aside from the training samples; the test set is not used."""
