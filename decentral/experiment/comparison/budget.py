@@ -1,7 +1,7 @@
-"""Gives each compared method the same time, `budget_s`, over which its learning-rate schedule runs to its end.
+"""Gives each compared method the same training time, `budget_s`, and stretches its learning-rate schedule over it.
 
-An asynchronous method ends by the clock, and its schedule follows that. A method with rounds must end in the same round
-at all nodes, so short pilot runs find how many of them fit.
+An asynchronous method ends by the clock, and its schedule follows the clock too. A method with rounds must end in the
+same round at all nodes, so short pilot runs first measure how many rounds fit into the budget.
 """
 
 from bisect import bisect_right
@@ -17,23 +17,26 @@ from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.training.loop import TrainingSchedule
 
 EVALUATIONS = 20
+"""Number of evaluations within the budget, unless the experiment has `evaluate_every_s`."""
 FIRST_ROUNDS = 3
+"""Rounds that the first pilot run measures, before rounding up to whole periods."""
 PILOT_SHARE = 0.25
-"""Of the budget, about which a pilot lasts."""
+"""Approximate share of the budget that the longest pilot run lasts."""
 
 
 @dataclass
 class Budget:
-    """The rounds that fit, by method, for all seeds.
+    """Fits runs into the experiment's `budget_s`. A method's number of rounds is measured once, for all seeds.
 
     Args:
         run: performs a run and reports its evaluations.
-        broadcast: called as broadcast(key, own); returns the text of node 0's process.
-        is_steady: whether all periods take equally long, as in virtual time without random times.
+        broadcast: called as broadcast(key, text) by all processes; returns the text of node 0's process.
+        is_steady: whether all periods take equally long, as in virtual time without random times. Pilots then need no
+            warm-up. A period is the `every` rounds from one of a method's messages to the next.
     """
 
     run: Callable[[PreparedRun, EvaluationCallback], object]
-    broadcast: Callable[[str, str], str] = lambda _key, own: own
+    broadcast: Callable[[str, str], str] = lambda _key, text: text
     is_steady: bool = False
 
     def __post_init__(self) -> None:
@@ -41,46 +44,60 @@ class Budget:
         self._pilots = 0
 
     def fit(self, prepared: PreparedRun) -> PreparedRun:
-        """Return the run as it spends the experiment's budget, if that has one; all ranks call this together."""
+        """Return the run with the length that spends the budget, if there is one. All ranks call this together."""
         experiment = prepared.experiment
-        schedule = prepared.training_schedule
-        if (budget_s := experiment.budget_s) is None:
+        budget_s = experiment.budget_s
+        if budget_s is None:
             return prepared
         if prepared.is_asynchronous:
-            times_s = [0.0]
-            timed = replace(schedule, duration_s=budget_s, on_time=lambda now_s: times_s.__setitem__(0, now_s))
-            return _follow(prepared, timed, lambda _: times_s[0] / budget_s)
-        if (key := f"{prepared.label} {prepared.method.algorithm!r}") not in self._rounds:
+            return _end_by_clock(prepared, budget_s)
+        key = f"{prepared.label} {prepared.method.algorithm!r}"
+        if key not in self._rounds:
             self._rounds[key] = self._count_rounds(prepared, budget_s)
         rounds = self._rounds[key]
-        every = max(1, round(rounds * (experiment.evaluate_every_s or budget_s / EVALUATIONS) / budget_s))
-        return _follow(prepared, replace(schedule, rounds=rounds, evaluate_every=every), lambda round: round / rounds)
+        evaluate_every_s = experiment.evaluate_every_s or budget_s / EVALUATIONS
+        evaluate_every = max(1, round(rounds * evaluate_every_s / budget_s))
+        schedule = replace(prepared.training_schedule, rounds=rounds, evaluate_every=evaluate_every)
+        return _with_schedule(prepared, schedule, lambda round: round / rounds)
 
     def _count_rounds(self, prepared: PreparedRun, budget_s: float) -> int:
-        """Return the most rounds that fit; a message that follows the last one stands for the merge, and is extra."""
-        most = prepared.experiment.rounds
+        """Return the largest number of rounds that fit into the budget, at most the experiment's `rounds`.
+
+        A message right after the last round is not charged: it stands for the final merge, which is extra.
+        """
+        max_rounds = prepared.experiment.rounds
         period = int(getattr(prepared.method.stepping_algorithm, "every", None) or 1)
+        # A pilot that ends before the first message measures a step alone.
         step_s = self._time_round(prepared, min((period - 1) // 2, FIRST_ROUNDS)) if period > 2 else 0.0
-        if step_s and (alone := min(most, int(budget_s / step_s))) <= period:
-            return max(alone, 1)
-        half = period * ceil(FIRST_ROUNDS / period)
-        round_s = self._time_round(prepared, half)
-        longer = int(min(PILOT_SHARE * budget_s / round_s, most) / 2) // period * period
-        if longer > half and not self.is_steady:
-            round_s = self._time_round(prepared, longer)
+        if step_s:
+            local_rounds = min(max_rounds, int(budget_s / step_s))
+            if local_rounds <= period:
+                return max(local_rounds, 1)
+        # Pilots of whole periods measure the mean round, including its share of the messages.
+        short_pilot = period * ceil(FIRST_ROUNDS / period)
+        round_s = self._time_round(prepared, short_pilot)
+        affordable_rounds = min(PILOT_SHARE * budget_s / round_s, max_rounds)
+        long_pilot = int(affordable_rounds / 2) // period * period  # the other half is the warm-up
+        if long_pilot > short_pilot and not self.is_steady:
+            round_s = self._time_round(prepared, long_pilot)
         step_s = min(step_s, round_s) or round_s
 
         def predict_s(rounds: int) -> float:
-            return rounds * step_s + (rounds - 1) // period * period * (round_s - step_s)
+            messages = (rounds - 1) // period
+            return rounds * step_s + messages * period * (round_s - step_s)
 
-        return max(1, bisect_right(range(1, most + 1), budget_s * (1 + 1e-9), key=predict_s))
+        return max(1, bisect_right(range(1, max_rounds + 1), budget_s * (1 + 1e-9), key=predict_s))
 
     def _time_round(self, prepared: PreparedRun, rounds: int) -> float:
-        """Return the mean seconds of so many rounds, after as many in which an unsteady run warms up."""
+        """Run a pilot, and return the mean seconds of a round, the same at all ranks.
+
+        The pilot measures `rounds` rounds. Unless the budget `is_steady`, it first warms up for as many.
+        """
         rows: list[Evaluation] = []
-        still = replace(prepared.optimizer_factory, lr_factor=lambda _: 1e-6)  # so that no rate makes a pilot diverge
+        # The learning rate is tiny, so that the rate under test cannot make the pilot diverge.
+        optimizer_factory = replace(prepared.optimizer_factory, lr_factor=lambda _: 1e-6)
         schedule = TrainingSchedule(rounds if self.is_steady else 2 * rounds, rounds)
-        pilot = replace(prepared.with_optimizer(still), training_schedule=schedule)
+        pilot = replace(prepared.with_optimizer(optimizer_factory), training_schedule=schedule)
         with suppress(DivergedError):
             self.run(replace(pilot, diagnostics=frozenset()), rows.append)
         self._pilots += 1
@@ -88,10 +105,34 @@ class Budget:
         return max(float(self.broadcast(f"budget/{self._pilots}", repr(seconds))), 1e-9)
 
 
-def _follow(prepared: PreparedRun, schedule: TrainingSchedule, find_share: Callable[[int], float]) -> PreparedRun:
-    """Return the run with a new length; `find_share` returns the spent share of the budget in a round."""
-    local = prepared.optimizer_factory
+def _end_by_clock(prepared: PreparedRun, budget_s: float) -> PreparedRun:
+    """Return an asynchronous run that lasts `budget_s`, and whose learning rate follows the elapsed time."""
+    elapsed_s = 0.0
+
+    def record_time(now_s: float) -> None:
+        nonlocal elapsed_s
+        elapsed_s = now_s
+
+    schedule = replace(prepared.training_schedule, duration_s=budget_s, on_time=record_time)
+    return _with_schedule(prepared, schedule, lambda _: elapsed_s / budget_s)
+
+
+def _with_schedule(
+    prepared: PreparedRun, schedule: TrainingSchedule, spent_share: Callable[[int], float]
+) -> PreparedRun:
+    """Return the run with a new length, over which the experiment's learning-rate schedule is stretched.
+
+    Args:
+        spent_share: called with a round; returns the share of the budget that is spent by then.
+    """
+    factory = prepared.optimizer_factory
     rounds = prepared.experiment.rounds
-    if (factor := local.lr_factor) is not None:
-        local = replace(local, lr_factor=lambda round: factor(min(int(find_share(round) * rounds), rounds - 1)))
-    return replace(prepared.with_optimizer(local), training_schedule=schedule)
+    lr_factor = factory.lr_factor
+    if lr_factor is not None:
+
+        def stretched_factor(round: int) -> float:
+            original_round = min(int(spent_share(round) * rounds), rounds - 1)
+            return lr_factor(original_round)
+
+        factory = replace(factory, lr_factor=stretched_factor)
+    return replace(prepared.with_optimizer(factory), training_schedule=schedule)

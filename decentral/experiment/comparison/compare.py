@@ -1,6 +1,8 @@
-"""Compare methods: run each at each seed on the same processes, one after the other, and write one document.
+"""Compares methods: runs each method at each seed on the same processes, and writes `comparison.json`.
 
-Each seed begins with the next method, so that a drift of the machine's speed affects all methods alike.
+`compare_on_ranks` uses real processes, and `compare_simulated` the simulator. The order of the methods rotates from
+seed to seed, so that a drift of the machine's speed affects all of them alike. Single runs are recorded by the same
+functions, `run_and_record` and `write_comparison`.
 """
 
 import warnings
@@ -56,6 +58,7 @@ Runner = Callable[[EvaluationCallback], TrainedModules]
 """Performs one run, reporting its evaluations; returns the trained modules of the nodes of this process."""
 
 RunnerFactory = Callable[[PreparedRun, Path], Runner]
+"""Called as make_runner(run, its folder); returns the `Runner` of that run."""
 LogCallback = Callable[[str], None] | None
 
 
@@ -76,7 +79,10 @@ class Recording:
     writes: bool = True
 
     def follow(self, prepared: PreparedRun, name: str = ".") -> PreparedRun:
-        """Return the run, with its rounds reported to `progress`, and if private to the ledger of the folder `name`."""
+        """Return the run, set to report its rounds to `progress`.
+
+        A run with differential privacy also records its rounds in a ledger in the subfolder `name`.
+        """
         followed = prepared.report_rounds(partial(self.progress, prepared.run_name))
         return keep_ledger(followed, self.folder / name) if self.writes else followed
 
@@ -93,7 +99,8 @@ def compare_on_ranks(
 ) -> Comparison:
     """Run every method at every seed, as one of the ranks; rank 0 writes the comparison into the folder.
 
-    A run that diverges is recorded as such, and the others follow. One that the folder has is not repeated.
+    A run that diverges is recorded as such, and the others follow. A run whose result is already in the folder is
+    not repeated.
 
     Args:
         command: command that reproduces the comparison, for the report.
@@ -108,25 +115,26 @@ def compare_on_ranks(
     epochs = count()
     experiment = add_plans(experiment, resolve_methods(experiment), world)
 
-    def perform(method: PreparedRun, run_folder: Path) -> Runner:
+    def make_runner(prepared: PreparedRun, run_folder: Path) -> Runner:
         tracing = TraceSettings(run_folder, trace_rounds) if trace_rounds else None
-        return partial(run_rank, world, method, next(epochs), experiment_digest(experiment), tracing=tracing)
+        return partial(run_rank, world, prepared, next(epochs), experiment_digest(experiment), tracing=tracing)
 
-    def trial(method: PreparedRun, observe: EvaluationCallback) -> object:
-        return run_rank(world, method, next(epochs), experiment_digest(experiment), observe)
+    def run_trial(prepared: PreparedRun, observe: EvaluationCallback) -> object:
+        return run_rank(world, prepared, next(epochs), experiment_digest(experiment), observe)
 
-    steps = load_consensus_steps(folder, world, log)
+    consensus_steps = load_consensus_steps(folder, world, log)
     chosen = TunedMethods(resolve_methods(experiment))
     data = load_own_site(experiment, world)
-    budget = Budget(trial, world.broadcast_text)
+    budget = Budget(run_trial, world.broadcast_text)
     finished = FinishedRuns(folder, repr(read_network()), world.rank == 0, world.broadcast_text)
     check = partial(check_transport_support, transport=world.transport)
     if tuning:
-        with warnings.catch_warnings(action="ignore"):  # of settings that the trials replace
-            prepare_all(experiment, chosen.methods, experiment.seeds[0], steps, data, check)  # refuses before any trial
-        chosen = tune(experiment, list_untuned_methods(experiment), finished, budget, steps, progress)
+        # Prepare all methods once, to refuse bad input before any trial.
+        with warnings.catch_warnings(action="ignore"):  # they would be about settings that the trials replace
+            prepare_all(experiment, chosen.methods, experiment.seeds[0], consensus_steps, data, check)
+        chosen = tune(experiment, list_untuned_methods(experiment), finished, budget, consensus_steps, progress)
     recording = Recording(folder, command, progress, writes=world.rank == 0)
-    return _compare_methods(experiment, recording, chosen, perform, steps, budget, finished, check, data)
+    return _compare_methods(experiment, recording, chosen, make_runner, consensus_steps, budget, finished, check, data)
 
 
 def compare_simulated(
@@ -146,7 +154,7 @@ def compare_simulated(
     Raises:
         ConfigError: bad input, found before the first run of its seed.
     """
-    steps = load_consensus_steps(folder)
+    consensus_steps = load_consensus_steps(folder)
     experiment = add_plans(experiment, resolve_methods(experiment))
     chosen = TunedMethods(candidates or select_simulatable(resolve_methods(experiment)))
     clock = add_stragglers(experiment)
@@ -154,17 +162,19 @@ def compare_simulated(
     budget = Budget(simulate, is_steady=clock is not None and clock.is_steady)
     if tuning:
         untuned = select_simulatable(list_untuned_methods(experiment))
-        chosen = tune(experiment, untuned, finished, budget, steps, progress)
+        chosen = tune(experiment, untuned, finished, budget, consensus_steps, progress)
 
-    def perform(method: PreparedRun, run_folder: Path) -> Runner:
-        return partial(simulate, method, folder=run_folder)
+    def make_runner(prepared: PreparedRun, run_folder: Path) -> Runner:
+        return partial(simulate, prepared, folder=run_folder)
 
     recording = Recording(folder, command, progress, clock_kind(experiment))
-    return _compare_methods(experiment, recording, chosen, perform, steps, budget, finished, check_simulatable)
+    return _compare_methods(
+        experiment, recording, chosen, make_runner, consensus_steps, budget, finished, check_simulatable
+    )
 
 
 def select_simulatable(candidates: Sequence[ResolvedMethod]) -> list[ResolvedMethod]:
-    """Return the methods that have simulated nodes: all but DDP."""
+    """Return the methods that the simulator can run: all but DDP."""
     return [method for method in candidates if method.algorithm.name != "ddp"]
 
 
@@ -172,37 +182,47 @@ def _compare_methods(
     experiment: Experiment,
     recording: Recording,
     chosen: TunedMethods,
-    perform: RunnerFactory,
-    steps: ConsensusSteps,
+    make_runner: RunnerFactory,
+    consensus_steps: ConsensusSteps,
     budget: Budget,
     finished: FinishedRuns,
     check: Callable[[PreparedRun], None],
     data: Data | None = None,
 ) -> Comparison:
+    """Run the chosen methods at every seed, and write the comparison after each seed, in case the command is ended.
+
+    Args:
+        check: raises ConfigError for a run that cannot be performed here.
+        data: this node's data, if it has already been loaded.
+    """
     results: dict[str, list[SeedResult]] = {method.label: [] for method in chosen.methods}
 
-    def run(name: str, method: PreparedRun) -> SeedResult:
-        method = budget.fit(method)
-        return run_and_record(
-            recording, name, method, perform(recording.follow(method, name), recording.folder / name)
-        )[0]
+    def perform(name: str, prepared: PreparedRun) -> SeedResult:
+        fitted = budget.fit(prepared)
+        runner = make_runner(recording.follow(fitted, name), recording.folder / name)
+        result, _ = run_and_record(recording, name, fitted, runner)
+        return result
 
-    for turn, seed in enumerate(experiment.seeds):
-        prepared = prepare_all(experiment, chosen.methods, seed, steps, data, check)
-        order = list(enumerate(prepared))
-        for index, method in order[turn % len(order) :] + order[: turn % len(order)]:
-            name = f"{method_folder_name(index, method.label)}/seed-{seed}"
-            results[method.label].append(finished.find_or_run(name, method, partial(run, name, method)))
-        document = write_comparison(recording, prepared, results, chosen)  # also for a comparison that ends early
+    for seed_index, seed in enumerate(experiment.seeds):
+        prepared_runs = prepare_all(experiment, chosen.methods, seed, consensus_steps, data, check)
+        numbered = list(enumerate(prepared_runs))
+        first = seed_index % len(numbered)
+        for index, prepared in numbered[first:] + numbered[:first]:
+            name = f"{method_folder_name(index, prepared.label)}/seed-{seed}"
+            results[prepared.label].append(finished.find_or_run(name, prepared, partial(perform, name, prepared)))
+        document = write_comparison(recording, prepared_runs, results, chosen)
     return document
 
 
 def run_and_record(
     recording: Recording, name: str, prepared: PreparedRun, perform: Runner, metrics: MetricsWriter | None = None
 ) -> tuple[SeedResult, DivergedError | None]:
-    """Perform one run and record it in the folder `name` below the recording's.
+    """Perform one run, and record it in the subfolder `name` of the recording's folder.
 
     The process of the first living node writes the description and the metrics, and each process its nodes' models.
+
+    Returns:
+        The run's result, and the error with which it diverged; None if it did not.
     """
     folder = recording.folder / name
     diverged = None
@@ -254,39 +274,48 @@ def write_comparison(
     results: Mapping[str, Sequence[SeedResult]],
     chosen: TunedMethods | None = None,
 ) -> Comparison:
-    """Build the comparison of some runs, and write it into the folder if the recording `writes`."""
+    """Build the comparison of some runs, and write it into the folder if the recording `writes`.
+
+    Args:
+        prepared: one run of each method, at any seed.
+        results: the results at all seeds so far, by the method's label.
+        chosen: the outcome of tuning; None for a single run, which has neither tuning nor a budget.
+    """
     experiment = prepared[0].experiment
     clock = recording.clock
     metric = describe_metric(experiment.metric)
+    tunings = chosen.results if chosen else {}
 
-    def runs_of(name: str) -> list[SeedResult]:
-        baselines = [one.label for one in prepared if one.method.baseline and one.method.algorithm.name == name]
-        return [run for label in baselines for run in results[label]]
+    def list_baseline_runs(algorithm: str) -> list[SeedResult]:
+        labels = [run.label for run in prepared if run.method.baseline and run.method.algorithm.name == algorithm]
+        return [result for label in labels for result in results[label]]
 
-    def result(one: PreparedRun) -> MethodResult:
-        runs: Sequence[SeedResult] = results[one.label]
-        timed = clock != "none"
-        runs = add_speedups(runs, runs_of("allreduce"), runs_of("ddp")) if timed else remove_throughputs(runs)
+    def summarize(method_run: PreparedRun) -> MethodResult:
+        runs: Sequence[SeedResult] = results[method_run.label]
+        if clock == "none":
+            runs = remove_throughputs(runs)
+        else:
+            runs = add_speedups(runs, list_baseline_runs("allreduce"), list_baseline_runs("ddp"))
         return summarize_method(
-            one.method,
+            method_run.method,
             runs,
             metric,
-            consensus_step=one.consensus_step,
-            tuning=tunings.get(one.label),
-            steps_per_round=one.steps_per_round,
-            staleness_counts=one.algorithm.staleness_counts if one.algorithm else None,
-            privacy=account_privacy(one, recording.folder, runs, is_tuned=one.label in tunings),
+            consensus_step=method_run.consensus_step,
+            tuning=tunings.get(method_run.label),
+            steps_per_round=method_run.steps_per_round,
+            staleness_counts=method_run.algorithm.staleness_counts if method_run.algorithm else None,
+            privacy=account_privacy(method_run, recording.folder, runs, is_tuned=method_run.label in tunings),
         )
 
     graphs = {
-        topology_key(one.method): one.experiment_topology for one in prepared if one.experiment_topology is not None
+        topology_key(run.method): run.experiment_topology for run in prepared if run.experiment_topology is not None
     }
-    first = prepared[0].task
-    tunings = chosen.results if chosen else {}
-    score: ScoreName = "test_loss" if first.data.classes is None else "accuracy"
+    task = prepared[0].task
+    budget_s = experiment.budget_s if chosen else None
+    score: ScoreName = "test_loss" if task.data.classes is None else "accuracy"
     if experiment.metric is not None and experiment.metric.target is not None:
         score = "metric"
-    methods = [result(one) for one in prepared]
+    methods = [summarize(method_run) for method_run in prepared]
     document = Comparison(
         experiment=experiment.name,
         command=recording.command,
@@ -297,14 +326,14 @@ def write_comparison(
         score=score,
         target=find_target(experiment),
         target_model=experiment.target_model,
-        budget_s=experiment.budget_s if chosen else None,
+        budget_s=budget_s,
         metric=metric,
-        evaluate_every=None if prepared[0].is_timed or (chosen and experiment.budget_s) else experiment.evaluate_every,
-        parameters=first.parameter_count,
-        models=len(first.initial_models),
-        versions={**collect_versions(), **first.data.versions},
+        evaluate_every=None if prepared[0].is_timed or budget_s else experiment.evaluate_every,
+        parameters=task.parameter_count,
+        models=len(task.initial_models),
+        versions={**collect_versions(), **task.data.versions},
         network=_find_network(experiment) if clock == "wall" else None,
-        tuned=chosen and chosen.setup,
+        tuned=chosen.setup if chosen else None,
         unequal=has_unequal_speeds(experiment, clock),
         topologies={key: summarize_topology(topology) for key, topology in graphs.items()},
         methods=methods if clock == "none" else compare_with_best_baseline(methods),
@@ -315,6 +344,8 @@ def write_comparison(
 
 
 def _find_network(experiment: Experiment) -> Network | None:
-    if (section := experiment.transport.emulate) is None:
+    """Return the links that the experiment emulates, or else those of the network lab; None if there are neither."""
+    emulate = experiment.transport.emulate
+    if emulate is None:
         return read_network()
-    return Network.of_emulated(section.read(experiment.nodes, experiment.folder))
+    return Network.of_emulated(emulate.read(experiment.nodes, experiment.folder))

@@ -13,45 +13,60 @@ from decentral.experiment.setup.preparation import PreparedRun
 from decentral.experiment.setup.simulator_setup import fingerprint_link_matrices
 
 RESULT_FILE = "result.json"
-_OF_OTHER_RUNS = {"name", "seeds", "algorithm", "topology", "optimizer", "compare", "baselines", "limit", "tune"}
+_IGNORED_KEYS = {"name", "seeds", "algorithm", "topology", "optimizer", "compare", "baselines", "limit", "tune"}
+"""Keys of the experiment that do not affect a single run, or that the run's own method and seed replace."""
 
 
 @dataclass
 class FinishedRuns:
-    """The runs below a folder.
+    """The results of finished runs in the subfolders of a folder, each stored with a digest of its settings.
 
     Args:
-        where: what else all results depend on, such as the links of a lab.
-        writes: whether this process has the results; one does.
-        broadcast: called as broadcast(key, own); returns the text of that process.
+        where: describes what else all results depend on, such as the links of a network lab.
+        writes: whether this process reads and writes the files; exactly one process does.
+        broadcast: called as broadcast(key, text) by all processes; returns the text of the process that `writes`.
     """
 
     folder: Path
     where: str
     writes: bool = True
-    broadcast: Callable[[str, str], str] = lambda _key, own: own
+    broadcast: Callable[[str, str], str] = lambda _key, text: text
 
     def find_or_run(self, name: str, prepared: PreparedRun, run: Callable[[], SeedResult]) -> SeedResult:
-        """Return the result in the folder `name`; all processes perform the run unless that is of the same settings."""
+        """Return the result in the subfolder `name` if it has the same settings; otherwise call `run` and store that.
+
+        All processes call this together, and all get the result of the process that `writes`.
+        """
         path = self.folder / name / RESULT_FILE
         digest = self._digest(prepared)
-        text = ""
+        stored = ""
         if self.writes:
-            with suppress(OSError, ValueError, KeyError, TypeError):  # what cannot be read is made again
-                kept = json.loads(path.read_text())
-                text = SeedResult(**kept["result"]).model_dump_json() if kept["settings"] == digest else ""
-            if not text:
+            stored = _read_result(path, digest)
+            if not stored:
                 path.unlink(missing_ok=True)
-        if text := self.broadcast(f"finished/{name}", text):
-            return SeedResult.model_validate_json(text)
+        stored = self.broadcast(f"finished/{name}", stored)
+        if stored:
+            return SeedResult.model_validate_json(stored)
         result = run()
         if self.writes:
             write_json(path, {"settings": digest, "result": result.model_dump(mode="json")})
         return SeedResult.model_validate_json(self.broadcast(f"result/{name}", result.model_dump_json()))
 
     def _digest(self, prepared: PreparedRun) -> str:
+        """Return a hash of all that a run's result depends on. Stored results count only while this stays the same."""
         experiment = prepared.experiment
         task = prepared.task
-        common = experiment.model_dump_json(exclude=_OF_OTHER_RUNS, exclude_defaults=True)
-        own = replace(prepared.method, label="", baseline=False), task.seed, len(task.data.train_targets)
-        return sha256(repr((self.where, common, own, fingerprint_link_matrices(experiment))).encode()).hexdigest()[:16]
+        experiment_settings = experiment.model_dump_json(exclude=_IGNORED_KEYS, exclude_defaults=True)
+        method = replace(prepared.method, label="", baseline=False)
+        run_settings = (method, task.seed, len(task.data.train_targets))
+        text = repr((self.where, experiment_settings, run_settings, fingerprint_link_matrices(experiment)))
+        return sha256(text.encode()).hexdigest()[:16]
+
+
+def _read_result(path: Path, digest: str) -> str:
+    """Return a stored result as JSON; empty if the file is missing or damaged, or is of other settings."""
+    with suppress(OSError, ValueError, KeyError, TypeError):  # a damaged file may hold JSON of any shape
+        stored = json.loads(path.read_text())
+        if stored["settings"] == digest:
+            return SeedResult(**stored["result"]).model_dump_json()
+    return ""

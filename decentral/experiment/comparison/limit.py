@@ -1,4 +1,7 @@
-"""The limit of a comparison: all-reduce over a network that costs nothing, in virtual time."""
+"""Adds the limit to a comparison: all-reduce over a network that costs nothing, simulated in virtual time.
+
+The limit shows how much time a method loses to communication. A method's speed-up over it is called its efficiency.
+"""
 
 import warnings
 from pathlib import Path
@@ -19,8 +22,9 @@ from decentral.experiment.setup.preparation import prepare_main_method
 
 LIMIT_FOLDER = "limit"
 LIMIT_NAME = "all-reduce, free network"
-PARTS = (256, 64, 16, 8, 4, 2)
-"""Without a target, the limit also runs for these parts of the budget, each with a whole learning-rate schedule."""
+BUDGET_DIVISORS = (256, 64, 16, 8, 4, 2)
+"""Without a target, the limit also runs for the budget divided by each of these, with a whole learning-rate schedule
+each time. These runs show how long the limit needs for any loss."""
 
 
 def add_limit(experiment: Experiment, folder: Path, progress: Progress, tuning: bool = False) -> None:
@@ -29,33 +33,42 @@ def add_limit(experiment: Experiment, folder: Path, progress: Progress, tuning: 
 
     def simulate(name: str, budget_s: float | None, **changes: object) -> MethodResult:
         (folder / name).mkdir(parents=True, exist_ok=True)
-        changed = free.model_copy(update={"budget_s": budget_s, **changes})
-        (found,) = compare_simulated(changed, folder / name, compared.command, progress, tuning).methods
-        runs = [run.model_copy(update={"folder": f"{name}/{run.folder}"}) for run in found.per_seed]
-        return found.model_copy(update={"name": LIMIT_NAME, "baseline": True, "per_seed": runs})
+        changed = limit_experiment.model_copy(update={"budget_s": budget_s, **changes})
+        (result,) = compare_simulated(changed, folder / name, compared.command, progress, tuning).methods
+        runs = [run.model_copy(update={"folder": f"{name}/{run.folder}"}) for run in result.per_seed]
+        return result.model_copy(update={"name": LIMIT_NAME, "baseline": True, "per_seed": runs})
 
-    with warnings.catch_warnings(action="ignore"):  # the other runs gave the same
-        free = _free_network(experiment, compared)
+    with warnings.catch_warnings(action="ignore"):  # the compared runs gave the same warnings
+        limit_experiment = _build_limit_experiment(experiment, compared)
         budget_s = experiment.budget_s
         limit = simulate(LIMIT_FOLDER, budget_s)
         if compared.target is None and budget_s is not None:
-            short = [simulate(f"{LIMIT_FOLDER}/{n}th", budget_s / n, evaluate_every_s=budget_s) for n in PARTS]
-            limit, *methods = add_times_to_same_loss(compared.methods, [*short, limit])
+            shorter_limits = [
+                simulate(f"{LIMIT_FOLDER}/{divisor}th", budget_s / divisor, evaluate_every_s=budget_s)
+                for divisor in BUDGET_DIVISORS
+            ]
+            limit, *methods = add_times_to_same_loss(compared.methods, [*shorter_limits, limit])
         else:
             limit, *methods = add_efficiencies([limit, *compared.methods], limit)
     document = compared.model_copy(update={"limit": limit, "methods": methods})
     write_json(folder / COMPARISON_FILE, document.model_dump(mode="json"))
 
 
-def _free_network(experiment: Experiment, compared: Comparison) -> Experiment:
-    """Return the experiment of all-reduce, whose nodes never fail and all have the mean speed of the experiment's."""
-    changes: dict[str, object] = {"compare": [], "baselines": [], "participation": None, "stragglers": []}
-    changes["transport"] = Transport()
-    changes |= {"algorithm": method_section("allreduce")(name="allreduce"), "topology": Topology(name="complete")}
-    changes["tune"] = experiment.tune and experiment.tune.model_copy(update={"only": {}})
-    free = experiment.model_copy(update=changes)
+def _build_limit_experiment(experiment: Experiment, compared: Comparison) -> Experiment:
+    """Return an experiment of all-reduce over free links, whose nodes never fail and all have the mean speed."""
+    changes: dict[str, object] = {
+        "compare": [],
+        "baselines": [],
+        "participation": None,
+        "stragglers": [],
+        "transport": Transport(),
+        "algorithm": method_section("allreduce")(name="allreduce"),
+        "topology": Topology(name="complete"),
+        "tune": experiment.tune.model_copy(update={"only": {}}) if experiment.tune else None,
+    }
+    allreduce = experiment.model_copy(update=changes)
     if compared.clock == "virtual" and experiment.clock is not None:
         step_s = harmonic_mean(read_gradient_seconds(experiment.clock, experiment.nodes))
     else:
-        step_s = max(measure_step_seconds(prepare_main_method(free)), experiment.least_gradient_s or 0.0)
-    return free.model_copy(update={"clock": Clock(gradient_s=step_s, latency_s=0, rate_bit_s=None)})
+        step_s = max(measure_step_seconds(prepare_main_method(allreduce)), experiment.least_gradient_s or 0.0)
+    return allreduce.model_copy(update={"clock": Clock(gradient_s=step_s, latency_s=0, rate_bit_s=None)})

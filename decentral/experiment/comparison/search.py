@@ -1,9 +1,13 @@
-"""The search for a method's best settings, with equally many trials for every method."""
+"""Searches for a method's best settings, by changing one setting at a time.
+
+Every method gets the same maximum number of trials. The caller supplies the function that makes a trial, so experiments
+(`tuning.py`) and scripts (`scripts/tuning.py`) share this search.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
 from itertools import cycle, islice
 from math import inf, isclose
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from decentral.algorithms.updates.inner_step import OUTER_MOMENTUM, SGD_OUTER_MOMENTUM
 from decentral.config import Algorithm, MethodSection
@@ -11,20 +15,23 @@ from decentral.experiment.results.tuning import Candidate, TuningResult
 
 Settings = Mapping[str, Any]
 Trial = Callable[[Settings, Candidate | None], Candidate]
-"""Called as trial(settings, the best candidate so far)."""
+"""Makes one trial. Called as trial(settings, best), where `best` is the best candidate so far or None."""
 
 SEARCHED = ("lr", "every", "bits", "rank", "outer_momentum", "outer_lr", "server_lr", "buffer")
-"""The settings that a search moves, in its order."""
+"""The settings that a search changes, in the order in which it tries them."""
 FACTOR = 1.5
+"""Factor by which one move changes a setting."""
 BITS = (2, 4, 8, 16)
 _OUTER_MOMENTA = {"torch.optim.SGD": SGD_OUTER_MOMENTUM, None: "default"}
 
 
 def list_options(section: Algorithm, topology: str, optimizer: str | None = None) -> dict[str, Any]:
-    """Return those options of an algorithm that a search can move, with the values that it has on a topology.
+    """Return the algorithm's options that a search can change, with their defaults filled in.
 
     Args:
-        optimizer: its import path; None for a script's, which is not known.
+        topology: name of the topology, on which the default of `bits` depends.
+        optimizer: import path of the optimizer, on which the default of `outer_momentum` depends; None for a script,
+            whose optimizer is not known.
     """
     options = section.model_dump() if isinstance(section, MethodSection) else {}
     if "bits" in options and options["bits"] is None:
@@ -37,29 +44,39 @@ def list_options(section: Algorithm, topology: str, optimizer: str | None = None
 
 
 def try_grid(trial: Trial, rates: Iterable[float]) -> TuningResult:
-    """Try each learning rate."""
+    """Make a trial with each learning rate, and select the best."""
     return select_best([trial({"lr": lr}, None) for lr in rates])
 
 
 def search(trial: Trial, start: Settings, trials: int) -> TuningResult:
-    """Move each setting in turn up, or down if that does not help, until the trials are spent or no move helps."""
-    best = start
-    tried = [(trial(start, None), start)]
+    """Search from the settings `start`, until `trials` trials are made or no move helps.
+
+    The settings take turns. Each is moved in the direction that helped last, at first upward, and in the opposite
+    direction if that brings no improvement.
+    """
+    best_settings = start
+    best = trial(start, None)
+    candidates = [best]
+    tried = [start]
     directions = dict.fromkeys(start, 1)
     for key in islice(cycle(start), trials * len(start)):
         for direction in (directions[key], -directions[key]):
-            moved = {**best, key: move(key, best[key], direction)}
-            if len(tried) < trials and not any(_is_repeated(moved, other) for _, other in tried):
-                tried.append((trial(moved, min((each for each, _ in tried), key=rank)), moved))
-                best = min(tried, key=lambda pair: rank(pair[0]))[1]
-                if best is moved:
-                    directions[key] = direction
-                    break
-    return select_best([each for each, _ in tried])
+            moved = {**best_settings, key: move(key, best_settings[key], direction)}
+            if len(tried) >= trials or any(_is_repeated(moved, earlier) for earlier in tried):
+                continue
+            candidate = trial(moved, best)
+            candidates.append(candidate)
+            tried.append(moved)
+            if rank(candidate) < rank(best):
+                best = candidate
+                best_settings = moved
+                directions[key] = direction
+                break
+    return select_best(candidates)
 
 
 def _is_repeated(settings: Settings, earlier: Settings) -> bool:
-    """Whether two trials are the same, but for the rounding of a rate that was moved there and back."""
+    """Whether two trials have the same settings, ignoring the rounding of a rate that was moved up and down again."""
     return all(
         isclose(value, earlier[key], rel_tol=0.01) if key.endswith("lr") else value == earlier[key]
         for key, value in settings.items()
@@ -67,29 +84,51 @@ def _is_repeated(settings: Settings, earlier: Settings) -> bool:
 
 
 def move(key: str, value: Any, direction: int) -> Any:
-    """Return a setting's next larger (1) or smaller (-1) value."""
+    """Return the next larger (`direction` 1) or next smaller (-1) value of the setting `key`."""
     if key == "bits":
         place = BITS.index(value if value in BITS else 4) + direction
         return BITS[min(max(place, 0), len(BITS) - 1)]
     if key == "outer_momentum":
-        rest = 1 - (OUTER_MOMENTUM if value == "default" else value)
-        return min(max(0.0, round(1 - rest / FACTOR**direction, 2)), 0.99)
+        momentum = OUTER_MOMENTUM if value == "default" else value
+        moved = round(1 - (1 - momentum) / FACTOR**direction, 2)  # the factor applies to the distance from 1
+        return min(max(0.0, moved), 0.99)
     if key in ("every", "rank", "buffer"):
-        return max(1, (max if direction > 0 else min)(value + direction, round(value * FACTOR**direction)))
+        scaled = round(value * FACTOR**direction)
+        moved = max(value + 1, scaled) if direction > 0 else min(value - 1, scaled)  # an integer moves by at least 1
+        return max(1, moved)
     return float(f"{value * FACTOR**direction:.3g}")
 
 
-def rank(candidate: Candidate) -> tuple[bool, float, float, float]:
-    """Order candidates: those that finished first, then by the cost of the target, the score and the loss."""
+class SortKey(NamedTuple):
+    """What candidates are ordered by, from the most important field to the least; lower is better."""
+
+    has_failed: bool
+    cost: float
+    """Seconds or rounds to the target."""
+    negated_score: float
+    loss: float
+
+
+def rank(candidate: Candidate) -> SortKey:
+    """Return the key that sorts the best candidate first; a missing number counts as the worst."""
     cost = candidate.rounds_to_target if candidate.seconds_to_target is None else candidate.seconds_to_target
     score = candidate.accuracy if candidate.score is None else candidate.score
-    loss = inf if candidate.loss is None else candidate.loss
-    return candidate.failure is not None, inf if cost is None else cost, inf if score is None else -score, loss
+    return SortKey(
+        has_failed=candidate.failure is not None,
+        cost=inf if cost is None else cost,
+        negated_score=inf if score is None else -score,
+        loss=inf if candidate.loss is None else candidate.loss,
+    )
 
 
 def select_best(candidates: list[Candidate]) -> TuningResult:
-    """Select the first of the best candidates, and tell whether its rate is the lowest or the highest of several."""
+    """Select the best candidate, the earliest of equal ones, and note if its rate is the lowest or highest tried."""
     best = min(candidates, key=rank)
-    rates = sorted({each.lr for each in candidates})
-    edge = None if len(rates) < 2 else "lowest" if best.lr == rates[0] else "highest" if best.lr == rates[-1] else None
+    rates = sorted({candidate.lr for candidate in candidates})
+    edge: Literal["lowest", "highest"] | None = None
+    if len(rates) > 1:
+        if best.lr == rates[0]:
+            edge = "lowest"
+        elif best.lr == rates[-1]:
+            edge = "highest"
     return TuningResult(lr=best.lr, is_factor=best.is_factor, options=best.options, edge=edge, candidates=candidates)

@@ -1,4 +1,8 @@
-"""Choose each method's settings by the trials of `tune:`, on samples that are set aside."""
+"""Chooses each method's settings before a comparison, by the trials that the experiment's `tune:` describes.
+
+A trial is a run with one choice of settings. It is scored on training samples that are set aside, never on the test
+set. `search.py` decides which settings to try.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -30,18 +34,20 @@ from decentral.runtime.planning.consensus_step import ConsensusSteps
 Progress = Callable[[str, Evaluation | int], None]
 """Called as progress(name of the run, evaluation), and before each round as progress(name, completed rounds)."""
 
-LEAST_GAIN, EARLIEST = 0.75, 0.25
-"""A trial is hopeless if its loss has fallen less than that share of the best one's, after that share of the run."""
+MIN_GAIN = 0.75
+"""A trial is hopeless if its loss has fallen by less than this share of what the best trial's loss had fallen."""
+SPARED_SHARE = 0.25
+"""Share of a run, at its beginning and at its end, in which no trial is ended as hopeless."""
 
 
 @dataclass(frozen=True, slots=True)
 class TunedMethods:
-    """Methods to compare.
+    """The methods to compare, and how their settings were chosen.
 
     Attributes:
-        methods: methods with the settings that they use.
-        setup: settings of the trials; None if the settings are those of the file.
-        results: results of the trials, by label.
+        methods: the methods with their chosen settings.
+        setup: how the trials were made; None if the settings are those of the file.
+        results: results of the trials, by the method's label.
     """
 
     methods: Sequence[ResolvedMethod]
@@ -56,7 +62,9 @@ def build_trial_task(experiment: Experiment, seed: int | None = None) -> Task:
         ConfigError: the experiment has no `tune:`, or no samples can be set aside.
     """
     section = _read_section(experiment)
-    return build_task(experiment, _seeds_of(section, experiment)[0] if seed is None else seed, section.validation)
+    if seed is None:
+        seed = _choose_seeds(section, experiment)[0]
+    return build_task(experiment, seed, section.validation)
 
 
 def check_tuning(experiment: Experiment) -> None:
@@ -69,12 +77,12 @@ def list_untuned_methods(experiment: Experiment) -> list[ResolvedMethod]:
     """List the methods from which trials begin, labeled without their learning rates.
 
     Raises:
-        ConfigError: `tune:` is missing, or names a method or a setting that there is not.
+        ConfigError: `tune:` is missing, or names a method or a setting that does not exist.
     """
     section = _read_section(experiment)
-    own = resolve_methods(experiment)
-    labeled = resolve_methods(with_common_learning_rate(experiment))
-    methods = {each.label: replace(method, label=each.label) for method, each in zip(own, labeled, strict=True)}
+    resolved = resolve_methods(experiment)
+    labels = [method.label for method in resolve_methods(with_common_learning_rate(experiment))]
+    methods = {label: replace(method, label=label) for method, label in zip(resolved, labels, strict=True)}
     for label, keys in section.only.items():
         if label not in methods:
             raise ConfigError(f"found no method {label!r}{suggest_name(label, methods)}", (*section.path, "only"))
@@ -97,7 +105,9 @@ def tune(
     The same experiment gives the same choice: trials are runs like any other, and all processes get node 0's results.
 
     Args:
-        budget: performs the runs.
+        candidates: the methods with the settings from which their trials begin.
+        finished: has the folder of the trials, and the results of those that need not be repeated.
+        budget: performs the runs, and fits them into `budget_s`.
 
     Raises:
         ConfigError: the experiment has no `tune:`, or a method has an error.
@@ -105,41 +115,40 @@ def tune(
     """
     section = _read_section(experiment)
     tunings = {}
-    seeds = _seeds_of(section, experiment)
-    trials = _build_trial_experiment(experiment, section)
-    common = [build_trial_task(experiment, seed) for seed in seeds]
+    chosen = []
+    seeds = _choose_seeds(section, experiment)
+    trial_experiment = _build_trial_experiment(experiment, section)
+    common_tasks = [build_trial_task(experiment, seed) for seed in seeds]
     for index, method in enumerate(candidates):
-        fewer = method.nodes and keep_first_nodes(experiment, method.nodes)
-        tasks = [build_trial_task(fewer, seed) for seed in seeds] if fewer else common
+        tasks = common_tasks
+        if method.nodes:  # the method uses only some of the experiment's nodes
+            smaller_experiment = keep_first_nodes(experiment, method.nodes)
+            tasks = [build_trial_task(smaller_experiment, seed) for seed in seeds]
         name = f"tune/{method_folder_name(index, method.label)}"
-        trial = _Trials(trials, method, tasks, name, finished, budget, steps, progress).run
-        start = {
-            key: value
-            for key, value in _read_settings(method).items()
-            if key in section.only.get(method.label, SEARCHED)
-        }
-        found = (
-            search(trial, start, section.trials) if section.trials else try_grid(trial, sorted({*(section.lr or ())}))
-        )
-        tunings[method.label] = found
-    chosen = [
-        apply_settings(each, {"lr": tunings[each.label].lr, **tunings[each.label].options}) for each in candidates
-    ]
+        trial = _Trials(trial_experiment, method, tasks, name, finished, budget, steps, progress).run
+        if section.trials:
+            searched_keys = section.only.get(method.label, SEARCHED)
+            start = {key: value for key, value in _read_settings(method).items() if key in searched_keys}
+            result = search(trial, start, section.trials)
+        else:
+            result = try_grid(trial, sorted(set(section.lr or ())))
+        tunings[method.label] = result
+        chosen.append(apply_settings(method, {"lr": result.lr, **result.options}))
     setup = TuningSetup(
         seed=seeds[0],
         seeds=[*seeds],
         target=find_target(experiment),
-        rounds=trials.rounds,
+        rounds=trial_experiment.rounds,
         trials=section.trials,
-        training_samples=len(common[0].data.train_targets),
-        validation_samples=len(common[0].data.test_targets),
+        training_samples=len(common_tasks[0].data.train_targets),
+        validation_samples=len(common_tasks[0].data.test_targets),
     )
     return TunedMethods(chosen, setup, tunings)
 
 
 @dataclass
 class _Trials:
-    """The trials of one method, in the folder `name`."""
+    """Makes the trials of one method, below the subfolder `name`; `tasks` has one task for each seed."""
 
     experiment: Experiment
     method: ResolvedMethod
@@ -151,7 +160,7 @@ class _Trials:
     progress: Progress
 
     def run(self, settings: Settings, best: Candidate | None) -> Candidate:
-        """Try some settings at each seed."""
+        """Run the method with the settings at each seed; a run that falls far behind `best` is ended early."""
         method = apply_settings(self.method, settings)
         runs = []
         options = {key: value for key, value in settings.items() if key != "lr"}
@@ -160,7 +169,7 @@ class _Trials:
             try:
                 prepared = prepare(self.experiment, method, task.seed, task, self.steps)
             except ConfigError as error:
-                if best is None:  # the user's own settings
+                if best is None:  # these settings are the user's, not the search's
                     raise
                 return Candidate(lr=method.optimizer.lr, options=options, accuracy=None, loss=None, failure=str(error))
             runs.append(self.finished.find_or_run(name, prepared, partial(self._perform, name, prepared, best)))
@@ -171,21 +180,21 @@ class _Trials:
         return f"{self.name}/{','.join([f'lr={lr:g}', *words])}/seed-{seed}"
 
     def _perform(self, name: str, prepared: PreparedRun, best: Candidate | None) -> SeedResult:
+        """Perform the run of one trial at one seed, in the subfolder `name`."""
         folder = self.finished.folder / name
         seed = prepared.task.seed
         folder.mkdir(parents=True, exist_ok=True)
         metrics = MetricsWriter(folder)
         title = f"tune {prepared.label} {folder.parent.name} seed={seed}"
-        rival: list[Evaluation] = []
+        best_rows: list[Evaluation] = []
         if best is not None and best.failure is None and self.finished.writes:
-            rival = read_evaluations(
-                self.finished.folder / self._name_run(best.lr, best.options, seed) / "metrics.jsonl"
-            )
+            best_folder = self.finished.folder / self._name_run(best.lr, best.options, seed)
+            best_rows = read_evaluations(best_folder / "metrics.jsonl")
 
         def observe(row: Evaluation) -> None:
             metrics(row)
             self.progress(title, row)
-            if is_hopeless(row, rival):
+            if is_hopeless(row, best_rows):
                 raise DivergedError(HOPELESS)
 
         try:
@@ -196,18 +205,27 @@ class _Trials:
 
 
 def is_hopeless(row: Evaluation, best: Sequence[Evaluation]) -> bool:
-    """Whether a trial is far behind where the best one was at the same time, if there is one."""
-    if not best or not EARLIEST * best[-1].seconds <= row.seconds < (1 - EARLIEST) * best[-1].seconds:
+    """Whether a trial's test loss is far behind where the best trial's was after the same time.
+
+    Args:
+        row: the trial's latest evaluation.
+        best: all evaluations of the best trial so far; empty if there is none.
+    """
+    if not best:
         return False
-    first = best[0].test_loss
-    then = [each for each in best if each.seconds <= row.seconds * 1.05][-1].test_loss
-    if first is None or then is None or then >= first:
+    duration_s = best[-1].seconds
+    if not SPARED_SHARE * duration_s <= row.seconds < (1 - SPARED_SHARE) * duration_s:
         return False
-    return row.test_loss is None or first - row.test_loss < LEAST_GAIN * (first - then)
+    initial_loss = best[0].test_loss
+    rows_until_now = [best_row for best_row in best if best_row.seconds <= row.seconds * 1.05]  # timings vary a little
+    best_loss = rows_until_now[-1].test_loss
+    if initial_loss is None or best_loss is None or best_loss >= initial_loss:
+        return False
+    return row.test_loss is None or initial_loss - row.test_loss < MIN_GAIN * (initial_loss - best_loss)
 
 
 def _read_settings(method: ResolvedMethod) -> dict[str, Any]:
-    """Return those of a method's settings that a search can move."""
+    """Return a method's learning rate, and its options that a search can change."""
     return {"lr": method.optimizer.lr, **list_options(method.algorithm, method.topology.name, method.optimizer.name)}
 
 
@@ -219,46 +237,50 @@ def apply_settings(method: ResolvedMethod, settings: Settings) -> ResolvedMethod
 
 
 def _build_trial_experiment(experiment: Experiment, section: Tune) -> Experiment:
-    """Return the experiment of the trials; those of a grid are evaluated only at their end if there is no target."""
+    """Return the experiment that the trials run; without a target, a grid's trials are evaluated only at their end."""
     rounds = experiment.rounds if experiment.budget_s else section.rounds or experiment.rounds
     every = rounds if find_target(experiment) is None and section.lr else min(experiment.evaluate_every, rounds)
     return experiment.model_copy(update={"rounds": rounds, "evaluate_every": every, "diagnostics": []})
 
 
 def _read_section(experiment: Experiment) -> Tune:
+    """Return the experiment's `tune:`; raise ConfigError if it is missing, or is a search with no cost to compare."""
     if (section := experiment.tune) is None:
         raise ConfigError("--tune found no `tune:` section; give it the grid, such as `tune: {lr: [0.01, 0.1, 1]}`")
     if section.trials and find_target(experiment) is None and experiment.budget_s is None:
-        found = "found neither a target nor budget_s, so a search would not see what messages cost; give one of them"
-        raise ConfigError(found, (*section.path, "trials"))
+        message = "found neither a target nor budget_s, so a search would not see what messages cost; give one of them"
+        raise ConfigError(message, (*section.path, "trials"))
     return section
 
 
-def _seeds_of(section: Tune, experiment: Experiment) -> Sequence[int]:
+def _choose_seeds(section: Tune, experiment: Experiment) -> Sequence[int]:
+    """Return the seeds of the trials; by default the two that follow the experiment's largest seed."""
     if section.seed is not None and section.seeds is not None:
         raise ConfigError("found seed and seeds; give one of them", section.path)
     if section.seed is not None:
         return [section.seed]
-    return section.seeds or [(max(experiment.seeds) + more) % 2**31 for more in (1, 2)]
+    return section.seeds or [(max(experiment.seeds) + offset) % 2**31 for offset in (1, 2)]
 
 
 def _summarize_trials(lr: float, runs: Sequence[SeedResult], experiment: Experiment) -> Candidate:
+    """Summarize the runs of one trial by their medians over the seeds."""
     metric = experiment.metric
     has_target = find_target(experiment) is not None
-    found = compute_medians(runs, describe_metric(metric))
-    is_worst = has_target and experiment.target_model == "every-node"
-    score = found["worst_node_accuracy" if is_worst else "final_accuracy"]
+    medians = compute_medians(runs, describe_metric(metric))
+    scores_worst_node = has_target and experiment.target_model == "every-node"
+    score = medians["worst_node_accuracy" if scores_worst_node else "final_accuracy"]
     if metric is not None and (metric.target is not None or not has_target):
-        score = found["worst_node_metric" if is_worst else "final_metric"]
-        score = -score if score is not None and metric.better == "lower" else score
-    if experiment.budget_s and not has_target and found["final_test_loss"] is not None:
-        score = -found["final_test_loss"]
+        score = medians["worst_node_metric" if scores_worst_node else "final_metric"]
+        if score is not None and metric.better == "lower":
+            score = -score
+    if experiment.budget_s and not has_target and medians["final_test_loss"] is not None:
+        score = -medians["final_test_loss"]
     return Candidate(
         lr=lr,
-        accuracy=found["final_accuracy"],
-        loss=found["final_test_loss"],
+        accuracy=medians["final_accuracy"],
+        loss=medians["final_test_loss"],
         failure=next((run.failure for run in runs if run.failure is not None), None),
-        rounds_to_target=found["rounds_to_target"],
-        seconds_to_target=found["seconds_to_target"] if experiment.tune and experiment.tune.trials else None,
+        rounds_to_target=medians["rounds_to_target"],
+        seconds_to_target=medians["seconds_to_target"] if experiment.tune and experiment.tune.trials else None,
         score=score,
     )
